@@ -15,8 +15,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, Self, TypeVar, overload
 
 from dsm.base import limits, parsers
-from dsm.base.limits import MIN_MEMORY_BYTES as MIN_MEMORY_BYTES
-from dsm.base.parsers import etcd_endpoints as etcd_endpoints
 from dsm.errors import UsageError
 
 T = TypeVar("T")
@@ -421,21 +419,3 @@ VARIABLES = {row.name: row for row in vars(Settings).values() if isinstance(row,
 CHECKPOINT_VARIABLES = ("DSM_CHECKPOINT", "DSM_CHECKPOINT_EVERY", "DSM_RESUME")
 #: The settings of this process.
 settings = Settings()
-
-# Function forms, for callers that do not use `settings` yet.
-address_range: Callable[[Mapping[str, str]], tuple[int, int]] = lambda e: Settings(e).address_range  # noqa: E731
-page_timeout: Callable[[Mapping[str, str]], float] = lambda e: Settings(e).page_timeout  # noqa: E731
-torchrun: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).torchrun  # noqa: E731
-host_failure_grace: Callable[[Mapping[str, str]], float] = lambda e: Settings(e).host_failure_grace  # noqa: E731
-failure_timeout: Callable[[Mapping[str, str]], float] = lambda e: Settings(e).failure_timeout  # noqa: E731
-lease_bytes: Callable[[Mapping[str, str]], int | None] = lambda e: Settings(e).lease_bytes  # noqa: E731
-table_bytes: Callable[[Mapping[str, str]], int] = lambda e: Settings(e).table_bytes  # noqa: E731
-memory_limit: Callable[[Mapping[str, str]], int | None] = lambda e: Settings(e).memory_limit  # noqa: E731
-spill_directory: Callable[[Mapping[str, str]], str | None] = lambda e: Settings(e).spill_directory  # noqa: E731
-default_replicas: Callable[[Mapping[str, str]], int | None] = lambda e: Settings(e).default_replicas  # noqa: E731
-mesh_nodes: Callable[[Mapping[str, str]], int] = lambda e: Settings(e).mesh_nodes  # noqa: E731
-metadata: Callable[[Mapping[str, str]], str] = lambda e: Settings(e).metadata  # noqa: E731
-direct_copy: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).direct_copy  # noqa: E731
-huge_pages: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).huge_pages  # noqa: E731
-hints: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).hints  # noqa: E731
-fast_path: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).fast_path  # noqa: E731

@@ -4,10 +4,6 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from dsm.base.limits import HEAP_CONSISTENCIES as HEAP_CONSISTENCIES
-from dsm.base.limits import HEAP_KINDS as HEAP_KINDS
-from dsm.base.limits import HEAP_MANAGERS as HEAP_MANAGERS
-
 #: Consistency models that a region can use.
 CONSISTENCIES = ("sequential", "release", "bounded")
 #: Rules that assign a home to each page of a region.  `RegionOptions.home` can also be the number of a node.
