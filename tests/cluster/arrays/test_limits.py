@@ -449,7 +449,7 @@ def test_a_region_may_be_larger_than_memory_but_not_a_prefetch():
 
 
 OPTIONS = {
-    "page_size": [np.array([1, 2]), np.array(4096), 4097, 0, -4096, 1 << 22, "4096", None, True, 4096.0],
+    "page_size": [np.array([1, 2]), np.array(4096), 4097, 0, -4096, 1 << 22, "5K", None, True, 4096.0],
     "consistency": [np.array([1, 2]), "weak", 1],
     "home": [np.array([1, 2]), "moon", None, 64, -1, 1.5],
     "order": [np.array([1, 2]), "A", None],
@@ -471,7 +471,7 @@ def _wrong_options(node):
             words = str(found.value)
             assert option in words or "cannot create a region" in words, words
             assert len(words) < 700, words
-    for nbytes in (np.array([1, 2]), -1, 1.5, None, "8", 1 << 70, True):
+    for nbytes in (np.array([1, 2]), -1, 1.5, None, "8X", 1 << 70, True):
         with pytest.raises((dsm.UsageError, dsm.LimitError)):
             node.region(None, nbytes)
     for parties in (np.array([1, 2]), 0, -1, 1 << 31, 1.5, "2", True):
