@@ -17,18 +17,21 @@ import signal
 import socket
 import sys
 
-from dsm.base.settings import Settings
-from dsm.manager.core import Core
-from dsm.protocol.wire.membership import RankDied
-
 if __name__ == "__main__":
     gc.disable()  # until the manager is ready
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # importing numpy would start a spinning thread for each core
 
+# Deep in a chain of imports, this one can straddle two chunks of CPython's frame stack.  The interpreter then
+# maps and unmaps a chunk hundreds of times, which slows down the start.
+import numpy.typing  # noqa: F401
+
+from dsm.base.settings import Settings
 from dsm.errors import DSMError, LimitError
+from dsm.manager.core import Core
 from dsm.manager.manager import Manager
 from dsm.manager.storage.resources import shortage
 from dsm.protocol.wire.companies import NO_LEADER
+from dsm.protocol.wire.membership import RankDied
 from dsm.protocol.wire.secret import load_secret
 from dsm.system import log
 from dsm.system.processes.manager_process import (

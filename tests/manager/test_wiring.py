@@ -83,6 +83,11 @@ def test_no_attribute_defaults_to_a_callback_that_does_nothing(nodes):
     assert [ast.unparse(target) for target, value in lambdas if isinstance(value.body, ast.Constant)] == []
 
 
+def test_a_manager_turns_off_the_threads_of_blas_before_its_imports_load_numpy():
+    before, found, _ = (PACKAGE / "manager/__main__.py").read_text().partition("OPENBLAS_NUM_THREADS")
+    assert found and "from dsm" not in before and "import numpy" not in before
+
+
 def test_a_fanout_reports_a_dead_node_as_silent_without_waiting_for_its_timeout():
     members, gathered = Membership(Inbox(), Mock(), pytest.fail), Mock()
     link = Mock(traffic=Traffic(), lose=lambda reason: members.link_lost(link, reason))
