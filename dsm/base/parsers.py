@@ -28,7 +28,7 @@ def _invalid(value: object, what: str, expected: str) -> UsageError:
 
 
 def _word(value: object) -> str:
-    return str(value).strip().lower()
+    return (value if isinstance(value, str) else str(value)).strip().lower()  # str() names an enum's member
 
 
 def text(value: str, _what: str) -> str:

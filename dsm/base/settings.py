@@ -23,7 +23,7 @@ D = TypeVar("D")
 #: How far dsm forwards a variable: not at all, over ssh, or also from a client of Dask or Ray to its workers.
 HOST, JOB, CLUSTER = range(3)
 #: Prefixes of the variables that dsm's own processes and tests pass to each other.
-_INTERNAL = ("DSM_SECRET_PEM", "DSM_FORK_SERVER_ROOM", "DSM_TEST_")
+_INTERNAL = ("DSM_SECRET_PEM", "DSM_TEST_")
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
 #: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000
@@ -50,9 +50,9 @@ class Variable(Generic[T, D]):
         self.reach = reach
 
     def read(self, environ: Mapping[str, str]) -> T | D:
-        """Return the parsed value, or the default if the variable is unset or blank."""
+        """Return the parsed value, or the default if the variable is unset or empty."""
         text = environ.get(self.name, "")
-        if not text.strip():
+        if not (text if self.parse is parsers.switch else text.strip()):  # a blank must not turn TLS off
             return self.default
         return self.parse(text, f"{self.flag} or {self.name}" if self.metavar else self.name)
 
@@ -191,8 +191,8 @@ class Settings:
         "DSM_METADATA",
         parsers.metadata,
         "embedded",
-        "Where to keep members and names: `embedded` (in node 0), `etcd` (a private one) or "
-        "`etcd://HOST:PORT,...`. Nodes that join default to the cluster's etcd.",
+        "Where to keep members and names: `embedded` (in node 0) or, to outlive node 0, `etcd` (a private "
+        "one) or `etcd://HOST:PORT,...`. Nodes that join default to the cluster's etcd.",
         flag="--metadata STORE",
     )
     direct_copy = Variable("DSM_DIRECT_COPY", parsers.switch, True, "Copy pages within a host without TCP.")
@@ -212,8 +212,8 @@ class Settings:
         "DSM_REPLICAS",
         parsers.count_of("backups", 0, limits.MAX_REPLICAS),
         None,
-        "The number of backups of each page, from 0 (the default) to 7. In a worker, it applies to the "
-        "arrays that the worker creates.",
+        "The number of backups of each page, and so of nodes that a job can lose, from 0 (the default) "
+        "to 7. In a worker, it applies to the arrays that the worker creates.",
         flag="--replicas R",
     )
     mesh_nodes = Variable(
@@ -411,7 +411,7 @@ def _reach_of(name: str) -> int:
         return VARIABLES[name].reach
     if not name.startswith("DSM_") or name.startswith("DSM_SECRET"):
         return HOST
-    return JOB if name.startswith("DSM_TLS") else CLUSTER  # programs may define variables of their own
+    return JOB if name.startswith(("DSM_TLS", "DSM_CHECKPOINT")) else CLUSTER  # a program's own variable
 
 
 #: The rows by name.

@@ -105,6 +105,8 @@ def seconds_of(duration: Any, what: str) -> float:
     if not isinstance(duration, str) or len(duration) > _MAX_TEXT:
         return math.nan
     _refuse_comma(duration, what)
+    if re.fullmatch(r"[\d.\s]+M\s*", duration):
+        raise UsageError(f"{what} is {duration!r}, which is ambiguous: M marks a size. Write min for minutes")
     text = duration.strip().lower()
     if re.fullmatch(r"\d+:\d\d", text):
         raise UsageError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import re
 from pathlib import Path
 
@@ -163,3 +164,8 @@ def test_the_documentation_has_every_property():
     text = (ROOT / "docs" / "heaps.md").read_text()
     rows = dict(re.findall(r"^\| `(\w+)` \| `(DSM_HEAP_\w+)` \|", text, re.MULTILINE))
     assert rows == VARIABLES
+
+
+def test_a_word_may_be_a_member_of_an_enum():
+    kinds = enum.Enum("Kinds", {"DIRECT": "direct"}, type=str)
+    assert heap_options("h", {"manager": kinds.DIRECT}, {}) == heap_options("h", {"manager": "direct"}, {})

@@ -49,3 +49,8 @@ def test_one_end_of_the_address_range_is_enough(low, high, addresses):
 def test_an_empty_address_range_is_refused():
     with pytest.raises(UsageError, match="is empty"):
         _ = Settings({"DSM_ADDRESS_LOW": "5c0000000000", "DSM_ADDRESS_HIGH": "5b0000000000"}).address_range
+
+
+def test_a_blank_does_not_turn_tls_off():
+    with pytest.raises(UsageError, match="on or off"):
+        _ = Settings({"DSM_TLS": " "}).tls

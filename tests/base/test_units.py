@@ -99,3 +99,8 @@ def test_what_is_shown():
         "5.0 m",
         "2.0 h",
     ]
+
+
+def test_a_size_is_not_a_duration():
+    with pytest.raises(UsageError, match="M marks a size"):
+        milliseconds_of("64M")

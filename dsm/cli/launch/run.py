@@ -213,7 +213,7 @@ def _check_node() -> None:
 
 def _apply_checkpoints(options: argparse.Namespace) -> None:
     """Pass the options on to the workers, and report an unusable directory before any of them starts."""
-    if options.checkpoint == "":
+    if options.checkpoint is not None and not options.checkpoint.strip():
         raise UsageError("--checkpoint is empty: pass a directory")
     options.every = options.every or None
     if os.environ.get("DSM_RESUME", "").strip().lower() == "force":

@@ -12,6 +12,7 @@ from dsm.cli.launch.hosts.host_list import parse_hosts
         *[(f"--hosts={hosts}", "invalid host") for hosts in ("", ",", "-v", "a;b", "$a", "a:x", "u@-a")],
         ("--hosts a,a -n 3", "asks for 2 workers"),
         ("--hosts n[1-999999999]x[1-999999999]", "at most 1024"),
+        ("--hosts a,,b", "a name is missing"),
         ("--hosts n[4-1]", "backwards"),
         ("--hosts n[1-", "invalid host"),
         ("--hostfile absent", "cannot read the host file absent"),
@@ -40,6 +41,7 @@ def test_hosts_may_be_on_separate_lines():
     [
         ("\ufeffa\r\nb\r", {"a": None, "b": None}),
         ("a slots=4 max_slots=8\nb\tslots = 2", {"a": 4, "b": 2}),
+        ("a max_slots=8", {"a": 8}),
         ("# mine\na # first\n#b", {"a": None}),
         ("a\na\nb:2\nb", {"a": 2, "b": 3}),
         ("n[09-10,12]:2", {"n09": 2, "n10": 2, "n12": 2}),

@@ -57,7 +57,7 @@ def parse_hosts(text: str, source: str = "--hosts") -> dict[str, int | None]:
         if max(len(hosts), len(expanded)) > MAX_NODES:
             raise UsageError(f"{source} lists too many hosts: pass at most {MAX_NODES}")
     if not hosts:
-        raise UsageError(f"invalid host list: {source} names no host")
+        raise UsageError(f"invalid host list: {source} names no host. List at least one")
     return hosts
 
 
@@ -65,8 +65,11 @@ def _entries(text: str, source: str) -> Iterator[str]:
     """Yield each ``PATTERN[:WORKERS]``."""
     for written in text.removeprefix("\ufeff").splitlines():
         line = " ".join(written.partition("#")[0].split()).replace(", ", ",")
-        line = re.sub(r"(?i) max[-_]slots ?= ?\d+", "", line)
-        line = re.sub(r"(?i) slots ?= ?", ":", line)
+        if re.search(r"(^|,) ?,", line):
+            raise UsageError(f"invalid host list {short_repr(written)} in {source}: a name is missing")
+        if re.search(r"(?i) slots ?=", line):
+            line = re.sub(r"(?i) max[-_]slots ?= ?\d+", "", line)
+        line = re.sub(r"(?i) (max[-_])?slots ?= ?", ":", line)
         if number := re.search(r" (\d+)(?![^ ,])", line):
             raise UsageError(
                 f"{short_repr(written)} in {source} is ambiguous: {number[1]} could be a host or a number "
