@@ -18,13 +18,12 @@ from dsm.manager.events import Event
 from dsm.manager.eviction.install import install_eviction
 from dsm.manager.heaps.install import install_heaps
 from dsm.manager.pages.install import install_pages
-from dsm.manager.peers.acceptor import store_key
 from dsm.manager.peers.install import install_peers
 from dsm.manager.status.install import install_status
 from dsm.manager.status.parts import Parts
 from dsm.manager.store.install import install_store
 from dsm.manager.sync.install import install_sync
-from dsm.manager.workers.install import install_workers
+from dsm.manager.workers.job import Job
 from dsm.system import log
 
 
@@ -90,12 +89,13 @@ class Manager:
         """
         core = self.core
         loop, members, sessions, client = core.loop, core.members, core.sessions, core.coordinator
-        key, fds = store_key(core.secret), (core.node_fd, core.doorbell_fd)
 
         replicator = install_peers(
             members, core.inbox, client, loop.call_later, core.settings.failure_timeout
         )
-        job = install_workers(sessions, members, client, loop, ranks, key, fds)
+        job = Job(
+            sessions, members, client, loop, ranks, core.acceptor.store_key, core.node_fd, core.doorbell_fd
+        )
         pages, release = install_pages(core, replicator)
         residency, memory = install_eviction(core, pages)
         regions, pins, remote = install_arrays(core, job, pages, residency)

@@ -20,12 +20,12 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm.errors import Status
+from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.peers.membership import Membership
-from dsm.manager.peers.rpc import CoordinatorClient, Fanout
+from dsm.manager.peers.rpc import Fanout
 from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.source_file import SourceReader, copy_bytes, open_regular
-from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.page_table.rows import UNKNOWN
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.region import ReleaseRegion
@@ -35,7 +35,6 @@ from dsm.protocol.wire.membership import MetaKind
 from dsm.system.files.spill import is_hole
 from dsm.system.libc import libc
 from dsm.system.log import logger
-from dsm.system.loop import Loop
 from dsm.system.processes import proc
 
 #: How often to check whether a process is waiting to write to a loaded file.
@@ -46,25 +45,14 @@ Reply = Callable[[FileAnswer], None]
 
 
 class FileRequests:
-    """Answers the questions of `dsm.protocol.wire.files`, and watches the files of loaded regions.
+    """Answers the questions of `dsm.protocol.wire.files`, and watches the files of loaded regions."""
 
-    `timeout` is the number of seconds that a node may take to answer; 0 for no limit.
-    """
-
-    def __init__(
-        self,
-        sessions: Sessions,
-        members: Membership,
-        loop: Loop,
-        coordinator: CoordinatorClient,
-        pages: PageDriver,
-        timeout: float,
-    ) -> None:
-        self._node = members.node
-        self._loop = loop
-        self._coordinator = coordinator
+    def __init__(self, core: Core, pages: PageDriver) -> None:
+        self._node = core.members.node
+        self._loop = core.loop
+        self._coordinator = core.coordinator
         self._pages = pages
-        self._timeout = timeout
+        self._timeout = core.settings.page_timeout
         self._handlers: dict[type, Callable[[Any, Reply], None]] = {
             files.ProbeSource: self._probe,
             files.FindStripes: self._find,
@@ -72,9 +60,9 @@ class FileRequests:
             files.ReadEdge: self._read,
         }
         self._forwarded: Fanout[FileAnswer] = Fanout(
-            members, loop.call_later, MetaKind.ASK_FILE, MetaKind.FILE, self._answer
+            core.members, core.loop.call_later, MetaKind.ASK_FILE, MetaKind.FILE, self._answer
         )
-        sessions.on(files.AskAboutFile, self._ask)
+        core.sessions.on(files.AskAboutFile, self._ask)
         pages.events.on_loaded.subscribe(self._add_source)
 
     def _ask(self, session: WorkerSession, number: int, body: files.AskAboutFile) -> None:

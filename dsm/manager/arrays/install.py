@@ -12,7 +12,7 @@ from dsm.manager.arrays.remote_access import RemoteDriver
 from dsm.manager.core import Core
 from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.workers.install import Job
+from dsm.manager.workers.job import Job
 from dsm.protocol.coherence.remote_access import RemoteAccess
 
 
@@ -20,11 +20,11 @@ def install_arrays(
     core: Core, job: Job, pages: PageDriver, residency: ResidencyDriver
 ) -> tuple[RegionRequests, RangeCalls, RemoteAccess]:
     """Answer the requests, and return the parts that other features use."""
-    sessions, members, coordinator = core.sessions, core.members, core.coordinator
-    regions = RegionRequests(sessions, coordinator, pages)
-    FileRequests(sessions, members, core.loop, coordinator, pages, core.settings.page_timeout)
+    sessions, members = core.sessions, core.members
+    regions = RegionRequests(core, pages)
+    FileRequests(core, pages)
 
-    leases = LeaseRequests(sessions, coordinator, regions, pages.frames, pages.access)
+    leases = LeaseRequests(core, pages, regions)
     pages.events.on_ending.subscribe(leases.region_ends)
     sessions.on_gone.subscribe(lambda session: leases.remove_worker(session.worker))
 
@@ -32,7 +32,7 @@ def install_arrays(
     for event in (job.on_finished, sessions.on_gone):
         event.subscribe(lambda session: pins.remove_worker(session.worker))
 
-    remote = RemoteDriver(core.control_block, members, pages, residency.memory_limit)
+    remote = RemoteDriver(core, pages, residency.memory_limit)
     pages.events.on_ending.subscribe(remote.access.drop_region)
     members.on_node_lost.subscribe(remote.access.node_lost)
     sessions.removal_delays.append(remote.abandon)

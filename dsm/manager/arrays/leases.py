@@ -12,10 +12,9 @@ from typing import Final, get_args
 
 from dsm.errors import Status
 from dsm.manager.arrays.regions import RegionRequests
-from dsm.manager.peers.rpc import CoordinatorClient
-from dsm.manager.storage.access import WorkerAccess
-from dsm.manager.storage.frames import Frames
-from dsm.manager.workers.session import Sessions, WorkerSession, relay
+from dsm.manager.core import Core
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.workers.session import WorkerSession, relay
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.memory import mapped_leases
 
@@ -30,38 +29,22 @@ MAX_PENDING: Final = 65536
 class LeaseRequests:
     """Answers requests about leases.
 
-    Parameters
-    ----------
-    sessions
-        This node's workers.
-    coordinator
-        Makes the decisions about leases.
-    regions
-        Sends a worker the descriptors of a region.
-    frames, access
-        The regions, and the workers that have mapped them.
+    `regions` sends a worker the descriptors of a region.
     """
 
-    def __init__(
-        self,
-        sessions: Sessions,
-        coordinator: CoordinatorClient,
-        regions: RegionRequests,
-        frames: dict[int, Frames],
-        access: WorkerAccess,
-    ) -> None:
-        self._sessions = sessions
-        self._coordinator = coordinator
+    def __init__(self, core: Core, pages: PageDriver, regions: RegionRequests) -> None:
+        self._sessions = core.sessions
+        self._coordinator = core.coordinator
         self._regions = regions
-        self._frames = frames
-        self._access = access
+        self._frames = pages.frames
+        self._access = pages.access
         #: The pending `AwaitEnds` request of each worker, and the ended leases that have not been reported to
         #: it yet.
         self._waiting: dict[int, tuple[WorkerSession, int]] = {}
         self._ended: dict[int, deque[int]] = {}
         for question in get_args(mapped_leases.CoordinatorRequest):
-            sessions.on(question, self._ask)
-        sessions.on(mapped_leases.AwaitEnds, self._wait)
+            core.sessions.on(question, self._ask)
+        core.sessions.on(mapped_leases.AwaitEnds, self._wait)
 
     def _ask(self, session: WorkerSession, number: int, body: mapped_leases.CoordinatorRequest) -> None:
         """Forward a request to the coordinator."""

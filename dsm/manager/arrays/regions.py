@@ -13,10 +13,10 @@ from functools import partial
 from dsm.base.limits import MAX_CONTROL_BYTES
 from dsm.base.types import RegionInfo
 from dsm.errors import Status
+from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.peers.rpc import CoordinatorClient
 from dsm.manager.storage.resources import shortage
-from dsm.manager.workers.session import Sessions, WorkerSession, relay
+from dsm.manager.workers.session import WorkerSession, relay
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 
@@ -25,30 +25,20 @@ _LIST_BYTES = MAX_CONTROL_BYTES // 2
 
 
 class RegionRequests:
-    """Answers requests about regions.
+    """Answers requests about regions."""
 
-    Parameters
-    ----------
-    sessions
-        This node's workers.
-    coordinator
-        Creates and destroys regions.
-    pages
-        Has the frames of all regions.
-    """
-
-    def __init__(self, sessions: Sessions, coordinator: CoordinatorClient, pages: PageDriver) -> None:
-        self._coordinator = coordinator
+    def __init__(self, core: Core, pages: PageDriver) -> None:
+        self._coordinator = core.coordinator
         self._pages = pages
         #: Use of a region -> ``prepare(region, then)``, which runs before its creator gets a new region.
         self.preparers: dict[str, Callable[[RegionInfo, Callable[[], None]], None]] = {}
-        sessions.on(control.CreateRegion, self._open)
-        sessions.on(control.OpenRegion, self._open)
-        sessions.on(control.RegionReady, self._change)
-        sessions.on(control.DestroyRegion, self._change)
-        sessions.on(control.CloseRegion, self._close)
-        sessions.on(control.ListRegions, self._list)
-        sessions.on(control.ListInventory, partial(relay, coordinator, control.Inventory))
+        core.sessions.on(control.CreateRegion, self._open)
+        core.sessions.on(control.OpenRegion, self._open)
+        core.sessions.on(control.RegionReady, self._change)
+        core.sessions.on(control.DestroyRegion, self._change)
+        core.sessions.on(control.CloseRegion, self._close)
+        core.sessions.on(control.ListRegions, self._list)
+        core.sessions.on(control.ListInventory, partial(relay, core.coordinator, control.Inventory))
 
     def _open(
         self, session: WorkerSession, number: int, body: control.CreateRegion | control.OpenRegion

@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from dsm._native import OP_REMOTE_LOAD, OP_REMOTE_STORE, ControlBlock, ffi, lib
+from dsm._native import OP_REMOTE_LOAD, OP_REMOTE_STORE, ffi, lib
 from dsm.errors import Status
+from dsm.manager.core import Core
 from dsm.manager.eviction.memory_limit import MemoryLimit
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.link import Link
-from dsm.manager.peers.messaging import Messenger
 from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.protocol.coherence.remote_access import Numbers, RemoteAccess, RowCall
 from dsm.protocol.wire.membership import MetaKind
@@ -51,17 +51,15 @@ class _FrameRows(NamedTuple):
 class RemoteDriver:
     """Serves the remote accesses of this node's workers, and those of other nodes."""
 
-    def __init__(
-        self, control_block: ControlBlock, members: Messenger, pages: PageDriver, memory_limit: MemoryLimit
-    ) -> None:
-        self._control_block = control_block
-        self._members = members
+    def __init__(self, core: Core, pages: PageDriver, memory_limit: MemoryLimit) -> None:
+        self._control_block = core.control_block
+        self._members = core.members
         self._pages = pages
         self._memory_limit = memory_limit
         self.access = RemoteAccess(pages.engine, self._memory, self._room, self._send, pages.waiters.wake)
         pages.calls[OP_REMOTE_LOAD] = pages.calls[OP_REMOTE_STORE] = self._called
-        members.on(MetaKind.ASK_REMOTE, self._asked)
-        members.on(MetaKind.REMOTE, self._answered)
+        core.members.on(MetaKind.ASK_REMOTE, self._asked)
+        core.members.on(MetaKind.REMOTE, self._answered)
 
     def abandon(self, worker: int) -> float:
         """Stop using an ended worker's control block; return the seconds until its stores expire."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.memory import heaps, mapped_leases

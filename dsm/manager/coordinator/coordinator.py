@@ -25,7 +25,8 @@ from dsm.manager.coordinator.joining import Admission
 from dsm.manager.coordinator.lease_servers import WorkerId
 from dsm.manager.coordinator.leases import MappedLeases, Regions, refuse_region
 from dsm.manager.coordinator.ranks import JobRanks
-from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.events import countdown
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers import validation
 from dsm.manager.peers.acceptor import PeerAcceptor
 from dsm.manager.peers.link import Link
@@ -150,7 +151,7 @@ class Coordinator:
         store = self._store
         drops, unannounced = self._announcer.unfinished_drops(), sorted(self._announcing)
         self._members.expel(sorted(set(range(store.next_node())) - set(store.nodes())))
-        done = _after(len(drops) + 1, self._answers.resume)
+        done = countdown(len(drops) + 1, self._answers.resume)
         self.ranks.announce(done)
         for kind, number in drops:
             self._announcer.drop(kind, number, done)
@@ -238,7 +239,7 @@ class Coordinator:
     def _destroy_heap(self, _worker: WorkerId, body: heaps.DestroyHeap, answer: Answer) -> None:
         """Destroy a heap and its regions, after every node has stopped adding regions to it."""
         regions = self._store.destroy_heap(body.heap)
-        done = _after(len(regions) + 1, lambda: answer(meta.Finished()))
+        done = countdown(len(regions) + 1, lambda: answer(meta.Finished()))
         self._announcer.drop(MetaKind.HEAP_DROP, body.heap, done)
         for region in regions:
             self._destroy(region.region, done)
@@ -436,19 +437,6 @@ class Coordinator:
         for number, worker in of_each.items():
             if lost(worker):
                 self._destroy(number, lambda: None)
-
-
-def _after(count: int, then: Callable[[], None]) -> Callable[[], None]:
-    """Return a function that calls `then` the `count`-th time it is called."""
-    left = count
-
-    def part() -> None:
-        nonlocal left
-        left -= 1
-        if not left:
-            then()
-
-    return part
 
 
 def _destroyed(region: RegionInfo) -> control.Failed:

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S
 from dsm.errors import UsageError
 from dsm.manager.metadata.election import TICK_S, Election
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.metadata.etcd import EtcdStore
 from dsm.manager.metadata.journal import EtcdJournal
 from dsm.manager.metadata.keyspace import Keyspace
-from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.peers.membership import Membership
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.log import logger
@@ -55,7 +55,7 @@ class Failover:
                 "the same etcd with --metadata or DSM_METADATA."
             )
         election = self._election = Election(members.node, members.nodes, self.keys.send, self)
-        members.etcd = keys.url
+        members.use_etcd(keys.url)
         members.on_suspect.subscribe(lambda node, has_left: self.soon(lambda: election.lose(node, has_left)))
         members.on_adopted.subscribe(lambda: self.soon(lambda: election.set_members(members.nodes)))
         members.on(MetaKind.CANVASS, lambda link, ballot, _: election.canvassed(link.node, ballot))

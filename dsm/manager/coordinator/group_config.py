@@ -7,7 +7,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from dsm.errors import UsageError
-from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.protocol.replication.planning import plan
 from dsm.protocol.wire.companies import NO_LEADER, Company, GroupConfig
 

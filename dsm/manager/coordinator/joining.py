@@ -27,7 +27,7 @@ from dsm.errors import DSMError, NodeLostError, Status, WireError, error_for, st
 from dsm.manager.coordinator.broadcast import MembershipBroadcast
 from dsm.manager.coordinator.group_config import GroupConfigKeeper
 from dsm.manager.events import Event
-from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.acceptor import PeerAcceptor, announced_address, numeric_address
 from dsm.manager.peers.dialing import Dialer
 from dsm.manager.peers.link import Inbox, Link
@@ -91,7 +91,7 @@ class Joining:
         """
         members = self._members
         link, welcome = self._apply(text)
-        members.clock_offset_ns = welcome.clock_ns - time.monotonic_ns()
+        members.set_clock(welcome.clock_ns)
         for member in members.enter(welcome):
             self._connect(member.address, member.node, welcome.node)
         prepare(welcome)
@@ -106,7 +106,7 @@ class Joining:
         deadline = time.monotonic() + JOIN_WAIT_S
         while True:
             link = self._connect(text, None, NO_NODE)
-            members.coordinator = link.node
+            members.expect_coordinator(link.node)
             own = announced_address(members.address, link.sock.getsockname()[0])
             join = meta.Join(own, proc.host_identity(), numeric=numeric_address(own))
             members.send(link, MetaKind.JOIN, join)
@@ -247,7 +247,10 @@ class Admission:
         self.on_welcomed: Event[Link] = Event()
         self.companies = GroupConfigKeeper(store, self._announce)
         self._broadcast = MembershipBroadcast(members, call_later, lambda: bool(self._queue))
-        members.coordinate(self)
+        members.coordinate()
+        members.on_publish.subscribe(self._broadcast.publish)
+        members.on_unreachable.subscribe(self.link_lost)
+        members.on_expel.subscribe(self.expel)
         members.on(MetaKind.JOIN, lambda link, _, body: self._join(link, body), Sender.ANYONE)
         members.on(MetaKind.READY, lambda link, *_: self._ready(link))
         members.on(MetaKind.LOST, lambda link, _, node: self._unreachable(link, node))
@@ -360,7 +363,3 @@ class Admission:
         decided = store.next_node() - (self._joining is not None)
         body = meta.Members(store.epoch(), list(store.nodes()), decided, store.group_config())
         store.when_durable(lambda: self._members.update(body))
-
-    def publish(self, members: meta.Members) -> None:
-        """Pass on the list that this node has just adopted."""
-        self._broadcast.publish(members)

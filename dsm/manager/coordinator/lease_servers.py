@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from dsm.base.limits import LEASE_SERVER_WAIT_S
 from dsm.errors import Status, UsageError
-from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.memory import mapped_leases
@@ -28,7 +28,7 @@ Then = Callable[[control.Failed | None], None]
 _MAX_MESSAGE = 1000
 
 
-@dataclass
+@dataclass(eq=False, repr=False)
 class _Server:
     """A lease server."""
 
@@ -38,7 +38,7 @@ class _Server:
     queue: deque[mapped_leases.MapLease] = field(default_factory=deque)
 
 
-@dataclass
+@dataclass(eq=False, repr=False)
 class _Search:
     """A search for the lease with a given id and key."""
 

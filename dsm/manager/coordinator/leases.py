@@ -34,7 +34,8 @@ from dsm.errors import (
 )
 from dsm.manager.coordinator.answers import Answer
 from dsm.manager.coordinator.lease_servers import LeaseServers, WorkerId
-from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.events import countdown
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.protocol.memory.lease_table import LeaseRecord, LeaseTable
 from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.wire import control
@@ -54,7 +55,7 @@ _TIMER_MAX_S = 3600.0
 _SAVED_ENDINGS = 1024
 
 
-@dataclass
+@dataclass(eq=False, repr=False)
 class Regions:
     """Functions of the coordinator that `MappedLeases` calls."""
 
@@ -71,7 +72,7 @@ class Regions:
     after: CallLater
 
 
-@dataclass
+@dataclass(eq=False, repr=False)
 class _Pending:
     """A lease whose region is being created."""
 
@@ -176,7 +177,7 @@ class MappedLeases:
         record = self._table.end(body.id, body.key, self._now_ms())
         logger.info("lease %s was released", show_id(record.id))
         # Don't wait for a stopped worker: it cannot acknowledge, but it cannot read the memory either.
-        finish = _once(lambda: answer(meta.Finished()))
+        finish = countdown(1, lambda: answer(meta.Finished()))
         self._regions.after(LEASE_RELEASE_WAIT_S, finish)
         self._regions.destroy(self._forget(record), finish)
 
@@ -394,14 +395,3 @@ def refuse_region(options: RegionOptions) -> None:
 
 def _failed(error: DSMError) -> control.Failed:
     return control.Failed(status_of(error), str(error))
-
-
-def _once(function: Callable[[], None]) -> Callable[[], None]:
-    """Return a function that calls `function` only the first time."""
-    left = [function]
-
-    def call() -> None:
-        if left:
-            left.pop()()
-
-    return call

@@ -9,8 +9,7 @@ from dsm.base.limits import ADDRESS_ALIGNMENT
 from dsm.base.settings import Settings
 from dsm.errors import UsageError
 from dsm.manager.coordinator.coordinator import Coordinator
-from dsm.manager.metadata.embedded import EmbeddedStore
-from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.acceptor import PeerAcceptor
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.rpc import CoordinatorClient
@@ -65,7 +64,7 @@ class CoordinatorRole:
     def found_cluster(self) -> None:
         """Become the coordinator of a new cluster."""
         low, high = _addresses(self._settings)
-        create = self._failover.create_store if self._failover else EmbeddedStore
+        create = self._failover.create_store if self._failover else MetadataStore
         store = create(self._ranks, low, high)
         store.add_member(self._members.address, proc.host_identity())
         replicas = self._settings.default_replicas or 0

@@ -10,6 +10,7 @@ from functools import partial
 import numpy as np
 
 from dsm.errors import LimitError
+from dsm.manager.events import countdown
 from dsm.manager.eviction.offers import PageOffers
 from dsm.manager.eviction.sections import RegionSections
 from dsm.manager.pages.driver import PageDriver
@@ -106,7 +107,7 @@ class Evictor:
         for region, index in batch.keys:
             self.gated[region].tables.set_section(index, False)
         runs = self._runs(batch.keys)
-        done = _after(len(runs), partial(self._finish, batch))
+        done = countdown(len(runs), partial(self._finish, batch))
         for region, rows in runs.items():
             self._pages.unmap(region, np.array(rows, np.int64), done)
 
@@ -116,7 +117,7 @@ class Evictor:
         if batch.cost != EvictionCost.SOLE:
             self._drop(batch)
             return
-        done = _after(len(batch.keys), partial(self._drop, batch))
+        done = countdown(len(batch.keys), partial(self._drop, batch))
 
         def answered(key: SectionKey, nbytes: int, was_declined: bool) -> None:
             if was_declined:
@@ -133,7 +134,7 @@ class Evictor:
 
     def _drop(self, batch: SectionBatch) -> None:
         runs = [(region, *run) for region, rows in self._runs(batch.keys).items() for run in rows]
-        done = _after(len(runs), partial(self._finish, batch))
+        done = countdown(len(runs), partial(self._finish, batch))
         for region, page, count in runs:
             ticket = next(self._tickets)
             self._evicting[ticket] = region, done
@@ -165,15 +166,3 @@ class Evictor:
             ]
             for region, group in itertools.groupby(sorted(keys), lambda key: key[0])
         }
-
-
-def _after(count: int, then: Callable[[], None]) -> Callable[[], None]:
-    """Return a function that runs `then` after `count` calls.  If `count` is 0, run `then` now."""
-    calls = itertools.count()
-
-    def call() -> None:
-        if next(calls) == count:
-            then()
-
-    call()
-    return call

@@ -207,7 +207,7 @@ class ResidencyDriver:
             is_modest = self._locked + nbytes <= self._budget.limit // 2
             if not (is_modest and self._budget.try_open(sections.keys(page, count))):
                 return False
-        sections.locked += count
+        sections.count_locked(count)
         self._locked += nbytes
         return True
 

@@ -45,6 +45,10 @@ class RegionSections:
         self.locked = 0
         self._can_shed = frames.source is not None and not frames.on_disk
 
+    def count_locked(self, pages: int) -> None:
+        """Count pages that an eager heap locks in memory."""
+        self.locked += pages
+
     @property
     def region(self) -> AnyRegion:
         """The engine's region, which a switch to multiple writers replaces."""
@@ -56,7 +60,7 @@ class RegionSections:
         is_plain = not (frames.on_disk or frames.source or frames.live)
         if is_plain and frames.region.size >= _MIN_HUGE_REGION_BYTES and can_collapse():
             self.pages = SLAB_BYTES // frames.page_size  # only a closed slab can be split
-            frames.allows_huge = True
+            frames.allow_huge_pages()
             self.tables.allow_huge_pages()
 
     def keys(self, page: int, count: int) -> list[SectionKey]:

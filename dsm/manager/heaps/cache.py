@@ -51,10 +51,6 @@ class WorkerCacheFile:
             logger.warning("%s", error)
             return []
 
-    def counted(self) -> tuple[int, int, int, int]:
-        """Return the worker's counters: blocks allocated, blocks freed, bytes allocated and bytes freed."""
-        return self.cache.counters()
-
     def away(self) -> dict[int, list[tuple[int, int]]]:
         """Remove and return the freed blocks that belong to other nodes, as (address, size) by node."""
         try:

@@ -88,7 +88,7 @@ class Backing:
         if frames is None:
             then(0)
             return
-        frames.allocates_ahead = True
+        frames.allow_allocating_ahead()
         self._jobs.append(_Job(frames, then))
         if len(self._jobs) == 1:
             self._call_later(0, self._step)

@@ -14,11 +14,8 @@ def install_heaps(
     core: Core, pages: PageDriver, residency: ResidencyDriver, regions: RegionRequests
 ) -> HeapRequests:
     """Answer requests about heaps, and take back the cached blocks of departed workers."""
-    sessions, frames, call_later = core.sessions, pages.frames, core.loop.call_later
-    backing = Backing(frames, pages.claim, call_later, residency.may_lock)
-    heaps = HeapRequests(
-        sessions, core.members, call_later, core.coordinator, frames, pages.replicator, backing
-    )
+    backing = Backing(pages.frames, pages.claim, core.loop.call_later, residency.may_lock)
+    heaps = HeapRequests(core, pages, backing)
     regions.preparers["block"] = heaps.block_created
-    sessions.on_leaving.subscribe(heaps.remove_worker)
+    core.sessions.on_leaving.subscribe(heaps.remove_worker)
     return heaps

@@ -99,7 +99,7 @@ class NodePool:
         return self.tracker.changes()
 
     def _totals(self) -> list[int]:
-        cached = (cache.counted() for cache in self.caches.values())
+        cached = (cache.cache.counters() for cache in self.caches.values())
         return list(map(sum, zip(self._counted, *cached, strict=True)))
 
     def _saved_counters(self) -> list[int]:
@@ -198,7 +198,7 @@ class NodePool:
         if cache is None:
             return {}
         away = cache.away()
-        for index, value in enumerate(cache.counted()):
+        for index, value in enumerate(cache.cache.counters()):
             self._counted[index] += value
         self.put_back(cache.held())
         cache.close()
@@ -274,6 +274,10 @@ class NodePool:
             else:
                 self.count_free(nbytes)
         return refused
+
+    def count_lost(self, blocks: int) -> None:
+        """Count freed blocks that could not be returned to their pool."""
+        self.lost += blocks
 
     def count_free(self, nbytes: int) -> None:
         self._counted[1] += 1

@@ -30,24 +30,22 @@ from dsm.errors import (
     error_for,
     status_of,
 )
+from dsm.manager.core import Core
+from dsm.manager.events import countdown
 from dsm.manager.heaps.backups import HeapBackups
 from dsm.manager.heaps.eager import Backing
 from dsm.manager.heaps.extents import HeapExtents
 from dsm.manager.heaps.pool import NodePool, closed
 from dsm.manager.heaps.routing import PoolRouter
-from dsm.manager.peers.membership import Membership
-from dsm.manager.peers.rpc import CoordinatorClient
-from dsm.manager.storage.frames import Frames
+from dsm.manager.pages.driver import PageDriver
 from dsm.manager.storage.resources import shortage
-from dsm.manager.workers.session import Sessions, WorkerSession, relay
-from dsm.protocol.replication.replicator import Replicator
+from dsm.manager.workers.session import WorkerSession, relay
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.memory import heaps
 from dsm.protocol.wire.store.objects import ObjectBlock
 from dsm.system.log import logger
-from dsm.system.loop import CallLater
 from dsm.system.processes import proc
 
 #: Answers a request about a pool of this node: ``handler(pool, body, then)``.
@@ -71,47 +69,29 @@ _REPLIES_WITHOUT_POOL: dict[type, heaps.NodeReply] = {
 class HeapRequests:
     """Answers requests about heaps.
 
-    Parameters
-    ----------
-    sessions
-        This node's workers.
-    members, call_later
-        For requests to other nodes.
-    coordinator
-        Keeps the list of heaps.
-    frames, replicator, backing
-        The frames of all regions, the backups of pools, and the memory of eager heaps.
+    `backing` provides the memory of eager heaps.
     """
 
-    def __init__(
-        self,
-        sessions: Sessions,
-        members: Membership,
-        call_later: CallLater,
-        coordinator: CoordinatorClient,
-        frames: dict[int, Frames],
-        replicator: Replicator,
-        backing: Backing,
-    ) -> None:
-        self._node = members.node
-        self._call_later = call_later
-        self._coordinator = coordinator
-        self._frames = frames
-        self._replicator = replicator
+    def __init__(self, core: Core, pages: PageDriver, backing: Backing) -> None:
+        self._node = core.members.node
+        self._call_later = core.loop.call_later
+        self._coordinator = core.coordinator
+        self._frames = pages.frames
+        self._replicator = pages.replicator
         self._backups = HeapBackups(self._replicator, self._make_pool)
-        self._pools = self._backups.companies[members.node].pools
-        self._router = PoolRouter(members, call_later, self._replicator, self._answer_node)
+        self._pools = self._backups.companies[core.members.node].pools
+        self._router = PoolRouter(core.members, core.loop.call_later, self._replicator, self._answer_node)
         self._backing = backing
-        sessions.on(heaps.OpenHeap, self._open)
-        sessions.on(heaps.FindHeap, self._open)
-        sessions.on(heaps.DestroyHeap, partial(relay, coordinator, meta.Finished))
-        sessions.on(heaps.HeapTake, self._take)
-        sessions.on(heaps.HeapAllocate, self._allocate)
-        sessions.on(heaps.HeapReturn, self._return)
-        sessions.on(heaps.HeapImport, self._import)
-        sessions.on(heaps.HeapTrim, self._trim)
-        sessions.on(heaps.HeapFigures, self._count)
-        sessions.on(heaps.HeapCheck, self._check)
+        core.sessions.on(heaps.OpenHeap, self._open)
+        core.sessions.on(heaps.FindHeap, self._open)
+        core.sessions.on(heaps.DestroyHeap, partial(relay, core.coordinator, meta.Finished))
+        core.sessions.on(heaps.HeapTake, self._take)
+        core.sessions.on(heaps.HeapAllocate, self._allocate)
+        core.sessions.on(heaps.HeapReturn, self._return)
+        core.sessions.on(heaps.HeapImport, self._import)
+        core.sessions.on(heaps.HeapTrim, self._trim)
+        core.sessions.on(heaps.HeapFigures, self._count)
+        core.sessions.on(heaps.HeapCheck, self._check)
         for request in (
             heaps.HeapFree,
             heaps.HeapRetire,
@@ -122,7 +102,7 @@ class HeapRequests:
             heaps.HeapBlocks,
             heaps.HeapExport,
         ):
-            sessions.on(request, self._forward)
+            core.sessions.on(request, self._forward)
         self._pool_handlers: dict[type, PoolHandler] = {
             heaps.HeapFree: lambda pool, body, then: then(pool.free(body.address, body.nbytes, body.place)),
             heaps.HeapRetire: _finishing(lambda pool, body: pool.retire(body.addresses)),
@@ -149,7 +129,7 @@ class HeapRequests:
                 heaps.HeapReturned(tuple(pool.return_blocks(body.blocks)))
             ),
         }
-        members.on_announcement(MetaKind.HEAP_DROP, self._dropped)
+        core.members.on_announcement(MetaKind.HEAP_DROP, self._dropped)
 
     def _pool(self, heap: int) -> NodePool:
         pool = self._pools.get(heap)
@@ -243,12 +223,8 @@ class HeapRequests:
         return pool
 
     def _dropped(self, number: int, done: Callable[[], None]) -> None:
-        self.drop(number)
-        done()
-
-    def drop(self, number: int) -> None:
-        """Drop the pool of a heap that was destroyed."""
         self._backups.drop(number)
+        done()
 
     # -- memory for a worker -----------------------------------------------------------------------------
 
@@ -321,19 +297,14 @@ class HeapRequests:
     ) -> None:
         mine = away.pop(self._node, [])
         refused: list[int] = pool.return_blocks(mine) if mine else []
-        left = len(away)
-        if not left:
-            then(tuple(refused))
+        done = countdown(len(away), lambda: then(tuple(refused)))
 
         def returned(blocks: int, reply: heaps.NodeReply | None) -> None:
-            nonlocal left
-            left -= 1
             if isinstance(reply, heaps.HeapReturned):
                 refused.extend(reply.refused)
             else:
-                pool.lost += blocks
-            if not left:
-                then(tuple(refused))
+                pool.count_lost(blocks)
+            done()
 
         for node, blocks in away.items():
             body = heaps.HeapFreeMany(pool.heap.number, tuple(blocks))
@@ -365,7 +336,7 @@ class HeapRequests:
         if isinstance(body, heaps.HeapFree):
             pool = self._pools.get(body.heap)
             if pool is not None:
-                pool.lost += 1
+                pool.count_lost(1)
             session.answer(number, heaps.HeapFreed(lost=True))
         elif isinstance(body, heaps.HeapBlocks) and not body.patient:
             why = f"cannot list the blocks of node {body.node}: the node did not answer in time, or is lost"
@@ -484,13 +455,7 @@ class HeapRequests:
         request_id: heaps.PoolRequestId | None = None,
     ) -> None:  # fmt: skip
         """Start freeing a block on whichever node has its pool."""
-        left = 1 + block.direct
-
-        def answered(_reply: object) -> None:
-            nonlocal left
-            left -= 1
-            if not left:
-                done()
+        answered = countdown(1 + block.direct, done)
 
         body: heaps.NodeRequest = heaps.HeapFree(block.heap, block.node, block.address, block.nbytes)
         if block.direct:

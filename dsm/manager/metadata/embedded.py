@@ -1,6 +1,10 @@
 """A metadata store that uses an in-memory SQLite database in the coordinator's process.
 
-The metadata is lost when the coordinator exits, but the whole cluster shuts down then anyway.
+The metadata is lost when the coordinator exits, unless the subclass `EtcdStore` also writes it to etcd.  A
+store only records decisions; the coordinator announces them to the nodes once they are durable.
+
+Every method is atomic: it either succeeds completely, or raises an error and changes nothing.  The numbers of
+nodes, regions and objects are never reused.
 """
 
 from __future__ import annotations
@@ -9,6 +13,7 @@ import sqlite3
 import zlib
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
+from typing import TypeVar
 
 import msgspec
 
@@ -35,7 +40,6 @@ from dsm.manager.metadata.options import (
     check_same_sync,
     check_sync,
 )
-from dsm.manager.metadata.store import Key, MemberRecord, Value
 from dsm.protocol.memory.addresses import AddressRange
 from dsm.protocol.wire.companies import GroupConfig
 
@@ -67,9 +71,24 @@ _decode_options = msgspec.msgpack.Decoder(RegionOptions).decode
 _decode_heap = msgspec.msgpack.Decoder(HeapOptions).decode
 _decode_members = msgspec.msgpack.Decoder(tuple[int, ...]).decode
 
+Key = TypeVar("Key")
+Value = TypeVar("Value")
 
-class EmbeddedStore:
-    """A `MetadataStore` in this process.
+
+class MemberRecord(msgspec.Struct, frozen=True):
+    """A live node."""
+
+    node: int
+    #: ``host:port`` at which it accepts other nodes; empty if it accepts none.
+    address: str
+    #: Epoch that began when it was added.
+    epoch: int
+    #: Equal for nodes that would fail together.
+    host: str = ""
+
+
+class MetadataStore:
+    """The metadata of one cluster.
 
     Parameters
     ----------
@@ -89,29 +108,41 @@ class EmbeddedStore:
         self._database.executescript(_SCHEMA)
 
     def close(self) -> None:
-        """Delete all metadata."""
+        """Close the connections and files of the store in this process."""
         self._database.close()
 
     def version(self) -> int:
-        """Return 0, because there is no later coordinator."""
+        """Return a number that grows with every change that a later coordinator could see."""
         return 0
 
     def when_durable(self, then: Callable[[], None]) -> None:
-        """Call `then` immediately."""
+        """Call `then` once no later coordinator can miss the changes so far, possibly before this returns.
+
+        Callbacks run in order.  All changes that one event causes become durable together.
+        """
         then()
 
     def records(self, name: str, kind: type[dict[Key, Value]]) -> MutableMapping[Key, Value]:
-        """Return an empty dictionary."""
+        """Return a mapping that a later coordinator inherits.  Call this once for each name.
+
+        Values must not be None or be changed in place, and the order of the keys is not preserved.
+        """
         return {}
 
     # -- members -----------------------------------------------------------------------------------------
 
     def epoch(self) -> int:
-        """Return the number of membership changes so far."""
+        """Return the number of membership changes so far; 1 after the first node was added."""
         return self._number("SELECT epoch FROM cluster")
 
     def add_member(self, address: str, host: str = "", joined: bool = True) -> int:
-        """Add a node; see `MetadataStore.add_member`."""
+        """Add a node, which begins a new epoch; return the node's number.
+
+        Raises
+        ------
+        LimitError
+            All node numbers have been used.
+        """
         with self._transaction() as database:
             node = self.next_node()
             if node >= MAX_NODES:
@@ -137,7 +168,7 @@ class EmbeddedStore:
         return bool(self._group_config.replicas) or any(region.options.replicas for region in regions)
 
     def mark_joined(self, node: int) -> None:
-        """Make a joining node live."""
+        """Make a node live that was added with ``joined=False``."""
         self._database.execute("UPDATE members SET joined = 1 WHERE node = ?", (node,))
 
     def nodes(self) -> tuple[int, ...]:
@@ -178,7 +209,39 @@ class EmbeddedStore:
     def create_region(
         self, options: RegionOptions, members: tuple[int, ...], ready: bool = True, address: int = 0
     ) -> tuple[RegionInfo, bool]:
-        """Create or find a region; see `MetadataStore.create_region`."""
+        """Create a region, or find the existing one with this name.
+
+        Parameters
+        ----------
+        options
+            Options of the region.  Without a name, a region is always created.
+        members
+            Live nodes, which become the directory nodes of the region.
+        ready
+            False if the creator has yet to fill the region.  Call `mark_ready` once the region is filled.
+        address
+            Where a new region must start; 0 for anywhere.
+
+        Returns
+        -------
+        region : RegionInfo
+            The new or existing region.
+        created : bool
+            True if the region is new.
+
+        Raises
+        ------
+        UsageError
+            An option is invalid, or the region exists with other options.  The message contains every
+            difference.
+        LimitError
+            No addresses are left.
+        UnknownNameError
+            The region belongs to a heap that does not exist.
+        FullError, TooLargeError
+            The heap would exceed its `max_bytes`; `TooLargeError` if the region would not fit even into an
+            empty heap.
+        """
         if options.name is not None:
             check_name("region", options.name)
         with self._transaction() as database:
@@ -229,14 +292,17 @@ class EmbeddedStore:
         return bool(row[0])
 
     def destroy_region(self, key: str | int) -> RegionInfo:
-        """Delete a region and return it; see `MetadataStore.destroy_region`."""
+        """Delete a region and return it.  Its name can be reused, but its addresses cannot."""
         with self._transaction() as database:
             region = self.find_region(key)
             database.execute("DELETE FROM regions WHERE number = ?", (region.region,))
         return region
 
     def list_regions(self, named_only: bool = True) -> list[RegionInfo]:
-        """Return the regions in the order of their creation; see `MetadataStore.list_regions`."""
+        """Return the regions in the order of their creation.
+
+        With `named_only`, return only regions that a user can open: those that are named and ready.
+        """
         condition = "name IS NOT NULL AND ready" if named_only else "1"
         rows = self._database.execute(
             f"SELECT number, options, address, members FROM regions WHERE {condition} ORDER BY number"
@@ -246,7 +312,21 @@ class EmbeddedStore:
     # -- heaps -------------------------------------------------------------------------------------------
 
     def open_heap(self, options: HeapOptions, given: tuple[str, ...]) -> tuple[HeapRecord, bool]:
-        """Create or find a heap; see `MetadataStore.open_heap`."""
+        """Create a heap, or find the existing one with this name; return it, and whether it is new.
+
+        Parameters
+        ----------
+        options
+            Options of the heap.
+        given
+            Names of the options that an existing heap must match.
+
+        Raises
+        ------
+        UsageError
+            An option is invalid, or the heap exists with other options.  The message contains every
+            difference.
+        """
         check_heap(options)
         with self._transaction() as database:
             existing = self._heap("name = ?", options.name)
@@ -274,7 +354,7 @@ class EmbeddedStore:
         return [HeapRecord(number, _decode_heap(options)) for number, options in rows]
 
     def destroy_heap(self, number: int) -> list[RegionInfo]:
-        """Delete a heap and return its regions; see `MetadataStore.destroy_heap`."""
+        """Delete a heap and return its regions, which the caller must destroy.  The name can be reused."""
         with self._transaction() as database:
             self.find_heap(number)
             rows = database.execute(
@@ -317,7 +397,30 @@ class EmbeddedStore:
     def open_sync(
         self, kind: str, name: str, value: int, members: tuple[int, ...], bounded: bool = False
     ) -> SyncObject:
-        """Create or find a synchronization object; see `MetadataStore.open_sync`."""
+        """Create a synchronization object, or find the existing one with this kind and name.
+
+        Parameters
+        ----------
+        kind
+            Kind of the object; see `SyncObject`.  Objects of different kinds may have the same name.
+        name
+            Name of the object.
+        value
+            Parties of a barrier, units of a semaphore, number of a condition's lock, or initial value of an
+            atomic.  The initial value is ignored if the atomic already exists.
+        members
+            Live nodes, one of which becomes the home of a new object.  A condition always has the same home
+            as its lock.
+        bounded
+            Whether a semaphore is bounded.
+
+        Raises
+        ------
+        UsageError
+            An argument is invalid, or the object exists with another value.
+        PageLostError, BrokenBarrierError
+            The home of the existing object has died, so the object's state is lost.
+        """
         bounded = bounded and kind == "semaphore"
         if kind in ("lock", "rwlock", "event"):
             value = 0
@@ -374,12 +477,28 @@ class EmbeddedStore:
         return [_object_of(row) for row in rows]
 
     def forget_ranks(self) -> None:
-        """Restart rank numbering at 0; see `MetadataStore.forget_ranks`."""
+        """Restart rank numbering at 0 after the last worker has left."""
         with self._transaction() as database:
             database.execute("DELETE FROM ranks")
 
     def take_rank(self, rank: int | None = None) -> tuple[int, int]:
-        """Assign a rank to a worker; see `MetadataStore.take_rank`."""
+        """Assign a rank to a worker.
+
+        Parameters
+        ----------
+        rank
+            The rank that the launcher chose; None for the lowest free one.
+
+        Returns
+        -------
+        rank, size : int
+            The worker's rank, and the number of ranks of the job (without a launcher: those assigned so far).
+
+        Raises
+        ------
+        UsageError
+            The job has no such rank.
+        """
         if rank is not None:
             check_rank(rank, self._ranks)
         with self._transaction() as database:

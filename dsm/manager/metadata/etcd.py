@@ -13,17 +13,16 @@ from typing import Any
 from msgspec import json, msgpack
 
 from dsm.base.limits import ADDRESS_HIGH, ADDRESS_LOW
-from dsm.manager.metadata.embedded import EmbeddedStore
+from dsm.manager.metadata.embedded import Key, MetadataStore, Value
 from dsm.manager.metadata.journal import Changes, EtcdJournal, below
-from dsm.manager.metadata.store import Key, Value
 from dsm.protocol.memory.addresses import AddressRange
 from dsm.protocol.wire.companies import GroupConfig
 
 
-class EtcdStore(EmbeddedStore):
+class EtcdStore(MetadataStore):
     """A `MetadataStore` in etcd.
 
-    It continues from the journal's data.  The other parameters, those of `EmbeddedStore`, apply only to a new
+    It continues from the journal's data.  The other parameters, those of `MetadataStore`, apply only to a new
     cluster.
     """
 

@@ -1,7 +1,4 @@
-"""Checks the options with which regions, heaps and synchronization objects are created.
-
-Every `MetadataStore` uses the same checks.
-"""
+"""Checks the options with which regions, heaps and synchronization objects are created."""
 
 from __future__ import annotations
 

@@ -13,7 +13,6 @@ Simple faults never get here, because the fast path serves them in C (`fast_path
 
 from __future__ import annotations
 
-import bisect
 import itertools
 import time
 from collections.abc import Callable
@@ -35,7 +34,8 @@ from dsm.manager.core import Core
 from dsm.manager.events import Event
 from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.pages.fast_path import FastPages
-from dsm.manager.pages.payloads import Payloads
+from dsm.manager.pages.payloads import Payloads, padded, trimmed
+from dsm.manager.pages.reclaimer import Reclaimer
 from dsm.manager.pages.waiters import NO_WAITER, SLOT_BITS, SLOT_MASK, Waiters
 from dsm.manager.peers import validation
 from dsm.manager.peers.link import Link
@@ -78,30 +78,11 @@ _FREE_PAUSE_NS = 1_000_000
 #: The shortest wait for a woken thread to map its page.  A retry can take longer than the engine's delay, and
 #: a manager that never sleeps would keep that thread from running.
 _MAPPING_PAUSE_NS = 40_000
-#: The largest page whose trailing zeros are not sent (`DSM_FEW_BYTES`).
-_MAX_TRIMMED_BYTES = 16 << 10
-_ZEROS = bytes(_MAX_TRIMMED_BYTES)
-_ZERO_BLOCK_BYTES = 128
 #: Bounds for the size at which a spilling node starts a backup batch.
 _MIN_BACKUP_BATCH_BYTES, _MAX_BACKUP_BATCH_BYTES = 4 << 20, 64 << 20
 
 #: ``handler(op, object, a, b, c, waiter, worker)`` handles a call that a worker's thread posted.
 CallHandler = Callable[[int, int, int, int, int, int, int], None]
-
-
-def _trimmed(page: bytes | memoryview) -> bytes | memoryview:
-    """Omit the blocks of zeros at the end of a small page, like `trimmed_length` in fast_io.c."""
-    if len(page) > _MAX_TRIMMED_BYTES or page[-1]:
-        return page
-    ends = range(_ZERO_BLOCK_BYTES, len(page) + 1, _ZERO_BLOCK_BYTES)
-    return page[: ends[bisect.bisect_left(ends, True, key=lambda end: _ZEROS.startswith(page[end:]))]]
-
-
-def _padded(payload: memoryview, size: int) -> memoryview:
-    """Restore the trailing zeros of a small page."""
-    if len(payload) < size <= _MAX_TRIMMED_BYTES:
-        return memoryview(payload.tobytes().ljust(size, b"\0"))
-    return payload
 
 
 class MemoryGate(Protocol):
@@ -118,7 +99,11 @@ class MemoryGate(Protocol):
 
 
 class RegionEvents:
-    """The life of a region on this node, in order.  The argument is the region's number."""
+    """Changes to this node's regions.  An integer argument is the region's number.
+
+    The driver reports its own steps.  The handlers of the coordinator's announcements call `on_ending` and
+    `on_fence_changed`.
+    """
 
     def __init__(self) -> None:
         #: The region has a source file, which has not been read yet.
@@ -180,10 +165,7 @@ class PageDriver:
         self.fast = FastPages(
             self.engine, self.access, links, self.loans, lambda: self.gate is not None, self.perform
         )
-        #: Regions with discarded frames whose memory must be returned to the system.
-        self._reclaim: set[int] = set()
-        #: Frames of destroyed regions whose memory has not been freed yet.
-        self._closing: list[Frames] = []
+        self._reclaimer = Reclaimer(self.engine, self.frames, self.loans)
         #: What to do once the workers have lost access to a destroyed region or to closed sections, by a
         #: negative token.
         self._drops: dict[int, Callable[[], None]] = {}
@@ -206,7 +188,7 @@ class PageDriver:
             Raise: self._raise,
             SetExpiry: self._set_expiry,
             Wake: self.waiters.finish,
-            Discard: self._discard,
+            Discard: self._reclaimer.discard,
             WhenSafe: self._when_safe,
         }
         #: Kind of diff -> its handler, which takes the sender, header and payload, and the region's frames.
@@ -275,7 +257,7 @@ class PageDriver:
         def free() -> None:
             logger.info("region %d was destroyed", number)
             self.access.drop_region(number)
-            self._closing.append(frames)
+            self._reclaimer.close(frames)
             done()
 
         token = -next(self._numbers)
@@ -380,7 +362,7 @@ class PageDriver:
     def _install(self, message: Message, payload: memoryview) -> None:
         """Write pages into their frames and let the engine grant access."""
         if message.count == 1 and message.region in self.frames:
-            payload = _padded(payload, self.frames[message.region].page_size)
+            payload = padded(payload, self.frames[message.region].page_size)
         frames = self._frames_of(message, len(payload))
         if frames is None:
             return
@@ -482,10 +464,11 @@ class PageDriver:
             deadline = engine.deadline
             if deadline is not None and engine.unapplied:
                 deadline = max(deadline, time.monotonic_ns() + _MAPPING_PAUSE_NS)
-        if self._reclaim or self._closing or self.backups.deleted:
+        if self._reclaimer.has_work or self.backups.deleted:
             self.backups.free_part()
-            self._free_memory()
-            if self.backups.deleted or any(frames.freeing for frames in self._closing):
+            if not any(link.sending for link in self.links.values()):  # ordering rule 11
+                self._reclaimer.free(self.gate is not None)
+            if self.backups.deleted or any(frames.freeing for frames in self._reclaimer.closing):
                 soon = now + _FREE_PAUSE_NS
                 return soon if deadline is None else min(deadline, soon)
         return deadline
@@ -558,9 +541,14 @@ class PageDriver:
         self.pages_out += message.count
         self.bytes_out += len(payload)
         if message.count == 1:
-            payload = _trimmed(payload)
+            payload = trimmed(payload)
         link.send(pack_coherence(message, self.epoch, len(payload)), payload)
         link.flush()
+
+    def count_sent(self, pages: int, page_size: int) -> None:
+        """Count pages that another part of the manager has sent."""
+        self.pages_out += pages
+        self.bytes_out += pages * page_size
 
     def _lower(self, effect: Lower) -> None:
         self.access.lower(effect.region, effect.page, effect.count, effect.level, effect.token)
@@ -586,10 +574,6 @@ class PageDriver:
 
     def _set_expiry(self, effect: SetExpiry) -> None:
         self.access.tables[effect.region].set_expiry(effect.page, effect.count, effect.expiry)
-
-    def _discard(self, effect: Discard) -> None:
-        if self.frames[effect.region].discard(effect.count):
-            self._reclaim.add(effect.region)
 
     def _when_safe(self, effect: WhenSafe) -> None:
         self.replicator.when_safe(effect.company, lambda: self.run(effect.then))
@@ -621,14 +605,3 @@ class PageDriver:
     def backup_bytes(self) -> int:
         """The memory that shelves and backup stores occupy."""
         return self.backups.resident_bytes + (0 if self._disk else self.backup_batches.backup_stores.nbytes)
-
-    def _free_memory(self) -> None:
-        """Return memory to the system, unless a socket is still sending from frames (ordering rule 11)."""
-        if any(link.sending for link in self.links.values()):
-            return
-        for number in self._reclaim:
-            if frames := self.frames.get(number):
-                self.loans.recall(frames, 0, frames.region.pages)
-                frames.reclaim(self.engine.regions[number].table.unreachable(), self.gate is not None)
-        self._reclaim.clear()
-        self._closing = [frames for frames in self._closing if not frames.close()]

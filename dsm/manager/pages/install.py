@@ -24,7 +24,7 @@ def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, Relea
     release = ReleaseDriver(pages)
     connect_backup_batches(pages)
     connect_home_recovery(members, pages, release, call_later)
-    SwitchDriver(members, core.coordinator, pages, call_later, pages.events.on_fence_changed)
+    SwitchDriver(core, pages)
 
     def add_region(region: RegionInfo, done: Callable[[], None]) -> None:
         pages.add_region(region)

@@ -10,24 +10,45 @@ to scratch memory first.
 
 from __future__ import annotations
 
+import bisect
+
+import msgspec
+
 from dsm.manager.peers.link import Link
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import DIFF_KINDS, Message
 
+#: The largest page whose trailing zeros are not sent (`DSM_FEW_BYTES`).
+_MAX_TRIMMED_BYTES = 16 << 10
+_ZEROS = bytes(_MAX_TRIMMED_BYTES)
+_ZERO_BLOCK_BYTES = 128
 
-class _Payload:
+
+def trimmed(page: bytes | memoryview) -> bytes | memoryview:
+    """Omit the blocks of zeros at the end of a small page, like `trimmed_length` in fast_io.c."""
+    if len(page) > _MAX_TRIMMED_BYTES or page[-1]:
+        return page
+    ends = range(_ZERO_BLOCK_BYTES, len(page) + 1, _ZERO_BLOCK_BYTES)
+    return page[: ends[bisect.bisect_left(ends, True, key=lambda end: _ZEROS.startswith(page[end:]))]]
+
+
+def padded(payload: memoryview, size: int) -> memoryview:
+    """Restore the trailing zeros of a small page."""
+    if len(payload) < size <= _MAX_TRIMMED_BYTES:
+        return memoryview(payload.tobytes().ljust(size, b"\0"))
+    return payload
+
+
+class _Payload(msgspec.Struct, eq=False):
     """The payload that is arriving over one link."""
 
-    __slots__ = ("direct", "in_frames", "message", "scratch")
-
-    def __init__(self, message: Message) -> None:
-        self.message = message
-        #: True if the payload goes into the frames, not into `scratch`.
-        self.in_frames = False
-        self.scratch: bytearray | None = None
-        #: Number of bytes at the beginning that went directly into the frames, if the rest is in `scratch`.
-        self.direct = 0
+    message: Message
+    #: True if the payload goes into the frames, not into `scratch`.
+    in_frames: bool = False
+    scratch: bytearray | None = None
+    #: Number of bytes at the beginning that went directly into the frames, if the rest is in `scratch`.
+    direct: int = 0
 
 
 class Payloads:

@@ -84,8 +84,7 @@ class ReplicaMemory:
     def send(self, node: int, message: Message) -> None:
         """Send a `DATA` message with the `settled` pages."""
         self._release.send(node, message, memoryview(self.settled(message.page, message.count)))
-        self._pages.pages_out += message.count
-        self._pages.bytes_out += message.count * self.page_size
+        self._pages.count_sent(message.count, self.page_size)
 
     def merge(self, page: int, data: bytes) -> None:
         """Make `data` the `settled` pages."""

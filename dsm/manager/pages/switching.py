@@ -6,48 +6,28 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.link import Link
-from dsm.manager.peers.messaging import Messenger
-from dsm.manager.peers.rpc import CoordinatorClient
 from dsm.protocol.coherence.messages import HomeReport, SendHomeReport, StepDone, SwitchStep, SwitchWanted
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.log import logger
-from dsm.system.loop import CallLater
 
 
 class SwitchDriver:
-    """Asks the coordinator for switches, and carries out the steps that it announces.
+    """Asks the coordinator for switches, and carries out the steps that it announces."""
 
-    Parameters
-    ----------
-    members, coordinator, pages
-        This node's links, its client of the coordinator, and its pages.
-    call_later
-        Schedules a callback on the event loop.
-    start_fencing
-        Called when this node's releases and acquires must cover another region.
-    """
-
-    def __init__(
-        self,
-        members: Messenger,
-        coordinator: CoordinatorClient,
-        pages: PageDriver,
-        call_later: CallLater,
-        start_fencing: Callable[[], None],
-    ) -> None:
-        self._members = members
-        self._coordinator = coordinator
+    def __init__(self, core: Core, pages: PageDriver) -> None:
+        self._members = core.members
+        self._coordinator = core.coordinator
         self._pages = pages
-        self._call_later = call_later
-        self._start_fencing = start_fencing
+        self._call_later = core.loop.call_later
         #: (region, step) -> the function that acknowledges the announcement.
         self._unfinished: dict[tuple[int, SwitchStep], Callable[[], None]] = {}
         pages.effects.update({SwitchWanted: self._ask, SendHomeReport: self._send, StepDone: self._done})
-        members.on_announcement(MetaKind.SWITCH, self._announced)
-        members.on(MetaKind.HOMES, self._received)
+        core.members.on_announcement(MetaKind.SWITCH, self._announced)
+        core.members.on(MetaKind.HOMES, self._received)
 
     def _ask(self, effect: SwitchWanted) -> None:
         question = meta.SwitchRegion(effect.region)
@@ -66,7 +46,7 @@ class SwitchDriver:
     def _done(self, effect: StepDone) -> None:
         frames = self._pages.frames.get(effect.region)
         if frames and effect.step is SwitchStep.CONVERT:  # ordering rule 73
-            self._start_fencing()
+            self._pages.events.on_fence_changed()
         elif frames and effect.step is SwitchStep.RESUME:
             logger.info("region %d switched to multiple writers", effect.region)
             if not frames.sheddings:

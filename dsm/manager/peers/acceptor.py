@@ -43,11 +43,6 @@ if TYPE_CHECKING:
 _BACKLOG = MAX_HALF_OPEN + MAX_NODES
 
 
-def store_key(secret: bytes) -> bytes:
-    """Return the key that authenticates workers to the store.  It does not reveal the cluster's secret."""
-    return hmac.digest(secret, b"dsm depot key", "sha256")
-
-
 class _HalfOpen:
     """A connection whose peer has not yet proven that it knows the secret."""
 
@@ -95,7 +90,9 @@ class PeerAcceptor:
         self._loop = loop
         certificate = tls.certificate if tls else b""
         self._secret = bound_secret(secret, certificate)
-        self._store_key = bound_secret(store_key(secret), certificate)
+        #: Authenticates workers to the store.  It does not reveal the cluster's secret.
+        self.store_key = hmac.digest(secret, b"dsm depot key", "sha256")
+        self._bound_store_key = bound_secret(self.store_key, certificate)
         self._tls = None
         if tls:
             from dsm.system.tls.listening import TlsAcceptor
@@ -138,7 +135,7 @@ class PeerAcceptor:
                 f"cannot listen on {text}: {error.strerror}. Use an address of this host and a free port."
             ) from None
         self._listener = listener
-        self._members.address = show_address(host, listener.getsockname()[1])
+        self._members.set_address(show_address(host, listener.getsockname()[1]))
 
     def start(self) -> None:
         """Start accepting connections."""
@@ -197,7 +194,7 @@ class PeerAcceptor:
                 return
             for handshake in self.services:
                 if half.silent and data.startswith(handshake.magic):
-                    half.engine = handshake(self._store_key, secrets.token_bytes(NONCE_BYTES))
+                    half.engine = handshake(self._bound_store_key, secrets.token_bytes(NONCE_BYTES))
             half.silent = False
             reply = half.engine.feed(data)
             if reply:

@@ -11,7 +11,6 @@ The coordinator is the live node with the lowest number.  Without etcd, the clus
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
 
 from dsm.base.limits import MESH_NODES
 from dsm.errors import InternalError, WireError
@@ -24,19 +23,6 @@ from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.handshake import NO_NODE
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.log import LimitedLog, logger
-
-
-class Authority(Protocol):
-    """The coordinator's decisions about members."""
-
-    def publish(self, members: meta.Members) -> None:
-        """Send a new list of members to the other nodes."""
-
-    def link_lost(self, link: Link, reason: str) -> None:
-        """Decide about a node whose link has closed."""
-
-    def expel(self, nodes: list[int]) -> None:
-        """Declare nodes dead."""
 
 
 class Membership(Messenger):
@@ -72,8 +58,14 @@ class Membership(Messenger):
         self.unconnected: set[int] = set()
         #: The addresses of the nodes that this one may have to dial.
         self.addresses: dict[int, str] = {}
-        #: Set once this node is the coordinator.
-        self._authority: Authority | None = None
+        #: Set once this node is the coordinator, which subscribes to the next three events.
+        self._decides = False
+        #: A new list of members must be sent to the other nodes.
+        self.on_publish: Event[meta.Members] = Event()
+        #: ``(link, reason)``: the link to a node with a number has closed.
+        self.on_unreachable: Event[Link, str] = Event()
+        #: These nodes must be declared dead.
+        self.on_expel: Event[list[int]] = Event()
         self.on_link_lost: Event[Link] = Event()
         #: ``(node, has_left)``: this node has no link to a member.
         self.on_suspect: Event[int, bool] = Event()
@@ -156,8 +148,8 @@ class Membership(Messenger):
             if link.leaving:
                 logger.info("node %d left", node)
                 self._left.add(node)
-            if self._authority:
-                self._authority.link_lost(link, reason)
+            if self._decides:
+                self.on_unreachable(link, reason)
             else:
                 self._report_unreachable(link, reason)
             self.on_suspect(node, link.leaving)
@@ -206,14 +198,14 @@ class Membership(Messenger):
             nodes = sorted({*self.nodes, *joined}.difference(changes.dead))
             self._announced(link, request, meta.Members(changes.epoch, nodes, changes.decided))
 
-    def coordinate(self, authority: Authority) -> None:
+    def coordinate(self) -> None:
         """Decide about members on this node from now on, instead of reporting to another one."""
-        self._authority = authority
+        self._decides = True
 
     def expel(self, nodes: list[int]) -> None:
         """Declare nodes dead."""
-        assert self._authority, "only the coordinator expels nodes"
-        self._authority.expel(nodes)
+        assert self._decides, "only the coordinator expels nodes"
+        self.on_expel(nodes)
 
     def begin_epoch(self) -> None:
         """Tell the other parts of the manager about the current epoch."""
@@ -236,8 +228,8 @@ class Membership(Messenger):
         for node in dead:
             if node in self.links:
                 self.links[node].lose("the coordinator declared it dead")
-        if self._authority and self.node == self.coordinator:
-            self._authority.publish(members)
+        if self._decides and self.node == self.coordinator:
+            self.on_publish(members)
         elif members.group_config.replicas or self.etcd:  # ordering rule 31
             for link in filter(None, map(self.reach, self.nodes)):
                 self.send(link, MetaKind.MEMBERS, members)

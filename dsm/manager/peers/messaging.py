@@ -62,6 +62,22 @@ class ClusterView:
         self.decided = 1
         self.group_config = GroupConfig()
 
+    def set_address(self, address: str) -> None:
+        """Record where this node listens."""
+        self.address = address
+
+    def expect_coordinator(self, node: int) -> None:
+        """Treat the node that this one asks to join as the coordinator."""
+        self.coordinator = node
+
+    def use_etcd(self, url: str) -> None:
+        """Record that the metadata is in etcd, so the cluster survives its coordinator."""
+        self.etcd = url
+
+    def set_clock(self, now_ns: int) -> None:
+        """Make `clock_ns` continue from the coordinator's time."""
+        self.clock_offset_ns = now_ns - time.monotonic_ns()
+
     def clock_ns(self) -> int:
         """Return the time on a monotonic clock that all possible coordinators share."""
         return time.monotonic_ns() + self.clock_offset_ns

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from dsm.errors import DSMError, Status, WireError
-from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.link import Link
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.messaging import Sender

@@ -212,7 +212,7 @@ def _check_welcome(body: meta.Welcome, _node: int) -> None:
         raise WireError("the list of live nodes lacks the coordinator")
     for region in body.regions:
         _check_region(region)
-    if len(body.cluster) != 32 or not _is_hexadecimal(body.cluster):
+    if len(body.cluster) != 32 or body.cluster.strip("0123456789abcdef"):
         raise WireError(f"invalid cluster id {body.cluster[:40]!r}")
     _check_u32("epoch", body.epoch)
 
@@ -273,7 +273,3 @@ def _check_region(region: RegionInfo) -> None:
 def _check_u32(what: str, value: int) -> None:
     if not 0 <= value < 1 << 32:
         raise WireError(f"{what} {value} does not fit into 32 bits")
-
-
-def _is_hexadecimal(text: str) -> bool:
-    return all(digit in "0123456789abcdef" for digit in text)

@@ -14,12 +14,10 @@ from dsm.manager.status.statistics import StatisticsRequests
 
 def install_status(parts: Parts, memory: MemoryWatch) -> AdminRequests:
     """Answer the requests.  The search for false sharing uses the timer of `memory`."""
-    core, engine, frames = parts.core, parts.pages.engine, parts.pages.frames
-    sessions, members = core.sessions, core.members
+    core = parts.core
     statistics = StatisticsRequests(parts)
-    sessions.on_leaving.subscribe(lambda session: statistics.remove_worker(session.worker))
+    core.sessions.on_leaving.subscribe(lambda session: statistics.remove_worker(session.worker))
     ObservationRequests(parts, StatusRequests(parts), statistics)
-    PageTableRequests(sessions, members, core.loop.call_later, engine, frames)
-    hints = SharingHints(sessions.workers, core.control_block, members, engine, frames, core.settings.hints)
-    memory.on_sample.subscribe(hints.check)
+    PageTableRequests(core, parts.pages)
+    memory.on_sample.subscribe(SharingHints(core, parts.pages).check)
     return AdminRequests(core, parts.pages, parts.sync.ordering.release_now)

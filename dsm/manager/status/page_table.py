@@ -11,47 +11,28 @@ from collections.abc import Callable
 from dsm.base.limits import MAX_NODES, MAX_ROWS
 from dsm.base.types import RegionInfo
 from dsm.errors import ClosedError, UnknownNameError, UsageError, WireError
-from dsm.manager.peers.membership import Membership
+from dsm.manager.core import Core
+from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.rpc import Fanout
-from dsm.manager.storage.frames import Frames
-from dsm.manager.workers.session import Sessions, WorkerSession
-from dsm.protocol.coherence.engine import Engine
+from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.page_table.rows import parse
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.monitoring.status import SilentNode
-from dsm.system.loop import CallLater
 
 
 class PageTableRequests:
-    """Answers `GetPages` requests from workers and tools.
+    """Answers `GetPages` requests from workers and tools."""
 
-    Parameters
-    ----------
-    sessions
-        The local processes that send requests.
-    members, call_later
-        For questions to the other nodes.
-    engine, frames
-        This node's pages.
-    """
-
-    def __init__(
-        self,
-        sessions: Sessions,
-        members: Membership,
-        call_later: CallLater,
-        engine: Engine,
-        frames: dict[int, Frames],
-    ) -> None:
-        self._members = members
-        self._engine = engine
-        self._frames = frames
+    def __init__(self, core: Core, pages: PageDriver) -> None:
+        self._members = core.members
+        self._engine = pages.engine
+        self._frames = pages.frames
         self._fanout: Fanout[meta.PageTablePart] = Fanout(
-            members, call_later, MetaKind.ASK_PAGES, MetaKind.PAGES, self._rows
+            core.members, core.loop.call_later, MetaKind.ASK_PAGES, MetaKind.PAGES, self._rows
         )
-        sessions.on(control.GetPages, self._ask)
+        core.sessions.on(control.GetPages, self._ask)
 
     def _ask(self, session: WorkerSession, number: int, request: control.GetPages) -> None:
         """Answer a request once every node has answered.

@@ -11,14 +11,11 @@ from __future__ import annotations
 import operator
 import time
 from collections import Counter
-from collections.abc import Collection
 from typing import NamedTuple
 
-from dsm._native import ControlBlock
-from dsm.manager.peers.messaging import Messenger
+from dsm.manager.core import Core
+from dsm.manager.pages.driver import PageDriver
 from dsm.manager.status.observation import SAMPLING_NS, program_line
-from dsm.manager.storage.frames import Frames
-from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.sequential.turns import TurnPhase
 from dsm.protocol.wire.membership import MetaKind, SharingHint
 from dsm.system.log import logger
@@ -43,35 +40,15 @@ class _SampledFault(NamedTuple):
 
 
 class SharingHints:
-    """Finds the line of a program at which this node keeps taking pages from other nodes.
+    """Finds the line of a program at which this node keeps taking pages from other nodes."""
 
-    Parameters
-    ----------
-    workers, control_block
-        This node's workers, and their counters and samples.
-    members
-        For the hints to and from other nodes.
-    engine, frames
-        The node's regions.
-    is_on
-        False if this node must neither find nor log hints.
-    """
-
-    def __init__(
-        self,
-        workers: Collection[int],
-        control_block: ControlBlock,
-        members: Messenger,
-        engine: Engine,
-        frames: dict[int, Frames],
-        is_on: bool,
-    ) -> None:
-        self._workers = workers
-        self._control_block = control_block
-        self._members = members
-        self._engine = engine
-        self._frames = frames
-        self._is_on = is_on
+    def __init__(self, core: Core, pages: PageDriver) -> None:
+        self._workers = core.sessions.workers
+        self._control_block = core.control_block
+        self._members = core.members
+        self._engine = pages.engine
+        self._frames = pages.frames
+        self._is_on = core.settings.hints
         #: At the last check: the time, each worker's time in faults, and the node's interval.
         self._checked = self._interval = 0
         self._fault_ns: dict[int, int] = {}
@@ -79,7 +56,7 @@ class SharingHints:
         #: True from this node's hint until all its workers have left.
         self._has_hinted = False
         self._silent_until = 0
-        members.on(MetaKind.HINT, lambda link, _, hint: self._log(hint))
+        core.members.on(MetaKind.HINT, lambda link, _, hint: self._log(hint))
 
     def check(self) -> None:
         """Examine the time since the last call, which should be about a second."""

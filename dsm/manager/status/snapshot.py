@@ -340,9 +340,8 @@ class _Lists:
 
     def objects(self) -> Iterable[ObjectStatus]:
         """Yield the synchronization objects whose home is this node."""
-        node = self._engine.node
         for it in self._sync.describe():
-            yield self._object(it, node)
+            yield self._object(it, self._engine.node)
 
     def lent(self) -> Iterable[ObjectStatus]:
         """Yield the locks and barriers that are lent to this node."""

@@ -92,6 +92,14 @@ class Frames:
         self.is_shed = np.zeros(region.pages if file else 0, np.bool_)
         self.sheddings = 0
 
+    def allow_huge_pages(self) -> None:
+        """Let scans ask for huge pages."""
+        self.allows_huge = True
+
+    def allow_allocating_ahead(self) -> None:
+        """Stop assuming that holes occupy no memory."""
+        self.allocates_ahead = True
+
     @property
     def failed(self) -> bool:
         """True if frames could not be filled from the source.  Workers and other nodes must not get them."""

@@ -38,6 +38,10 @@ class SpillDisk:
         self.accessed: set[DiskMap] = set()
         self._accessed_bytes = 0
 
+    def count_overflow(self, nbytes: int) -> None:
+        """Add to `overflow_bytes`; `nbytes` may be negative."""
+        self.overflow_bytes += nbytes
+
     def record_access(self, accessed: DiskMap, nbytes: int) -> None:
         """Record an access that is about to happen, and unmap the pages of earlier ones if there are many."""
         if self._accessed_bytes >= _MAPPED_BYTES:
@@ -150,7 +154,7 @@ class DiskMap:
     def close(self) -> None:
         """Stop using the map."""
         self._disk.accessed.discard(self)
-        self._disk.overflow_bytes -= self.overflow_bytes
+        self._disk.count_overflow(-self.overflow_bytes)
         self._overflowing.clear()
 
     def _reserve(self, start: int) -> None:
@@ -173,12 +177,12 @@ class DiskMap:
             )
         self._remap(start, mmap.MAP_ANONYMOUS, -1, 0)
         self._overflowing.add(start)
-        self._disk.overflow_bytes += SLAB_BYTES
+        self._disk.count_overflow(SLAB_BYTES)
 
     def _end_overflow(self, start: int) -> None:
         self._remap(start, 0, self._fd, self._offset + start)
         self._overflowing.remove(start)
-        self._disk.overflow_bytes -= SLAB_BYTES
+        self._disk.count_overflow(-SLAB_BYTES)
 
     def _remap(self, start: int, flags: int, fd: int, offset: int) -> None:
         address, length = self._address + start, self._end(start) - start

@@ -294,7 +294,7 @@ class Twins:
         _advise(self._map, mmap.MADV_NOHUGEPAGE)  # with huge pages, one twin would take 2 MiB
         address = diffs.address_of(memoryview(self._map))
         frames = self._frames
-        frames.allocates_ahead = True
+        frames.allow_allocating_ahead()
         self._table = diffs.TwinTable(
             frames.address, frames.direct_fd, address, frames.region.pages, frames.page_size
         )

@@ -20,6 +20,8 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+import msgspec
+
 from dsm.base.limits import FAIR_SHARE, MAX_STORE_CONNECTIONS, MAX_STORE_FRAME_BYTES, STORE_TICK_S
 from dsm.errors import Status, WireError
 from dsm.manager.storage.resources import shortage
@@ -38,22 +40,19 @@ from dsm.system.network.sockets import hang_up, tune
 _RECEIVE_BYTES = 1 << 20
 
 
-class StoreSocket:
+class StoreSocket(msgspec.Struct, eq=False):
     """The store's end of a connection."""
 
-    def __init__(
-        self, number: int, sock: socket.socket, reader: StoreReader, closed: Callable[[], None]
-    ) -> None:
-        self.number = number
-        self.sock = sock
-        self.reader = reader
-        self.on_close = closed
-        self.unsent = bytearray()
-        #: Frames that wait for room in `unsent`.  Until they are encoded, they share the data of their pages.
-        self.backlog: deque[tuple[int, object]] = deque()
-        #: True if requests may be left in `reader`, because the client's turn ended.
-        self.behind = False
-        self.events = IN
+    number: int
+    sock: socket.socket
+    reader: StoreReader
+    on_close: Callable[[], None]
+    unsent: bytearray = msgspec.field(default_factory=bytearray)
+    #: Frames that wait for room in `unsent`.  Until they are encoded, they share the data of their pages.
+    backlog: deque[tuple[int, object]] = msgspec.field(default_factory=deque)
+    #: True if requests may be left in `reader`, because the client's turn ended.
+    behind: bool = False
+    events: int = IN
 
 
 class StoreDriver:

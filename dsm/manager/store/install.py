@@ -10,7 +10,6 @@ from dsm.errors import DSMError, LimitError, Status
 from dsm.manager.core import Core
 from dsm.manager.heaps.requests import HeapRequests
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.peers.acceptor import store_key
 from dsm.manager.peers.dialing import Dialed, Dialer
 from dsm.manager.store.driver import StoreDriver
 from dsm.manager.store.object_streams import ObjectStream
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
 
 def install_store(core: Core, pages: PageDriver, heaps: HeapRequests, join: str | None) -> StoreDriver | None:
     """Return the store if it can run on this node.  Otherwise, send workers to the node at `join`."""
-    members, key = core.members, store_key(core.secret)
+    members, key = core.members, core.acceptor.store_key
     core.acceptor.services[StreamHandshake] = partial(ObjectStream, core.loop, pages.engine, pages.frames)
 
     def gateway() -> int | None:

@@ -83,10 +83,6 @@ class Lending:
             self._finish(ticket, Status.NOT_OWNER, 0)
         return True
 
-    def cancel(self, number: int, ticket: int) -> bool:
-        """Remove a call that is waiting for a cached lock; return False if it is not waiting here."""
-        return self.locks.cancel(number, ticket)
-
     def _deliver(self, replies: Iterable[Reply]) -> None:
         for reply in replies:
             if reply.ticket != NO_TICKET:
@@ -130,10 +126,6 @@ class Lending:
             self._calls.set_stage([waiter.ticket], Stage.SENT)
             self._request(_ACQUIRE, number, waiter.ticket, *waiter.owner, 0)
 
-    def remove_waiters(self, worker: int) -> None:
-        """Remove the waiting calls of a worker that departed."""
-        self.locks.remove_waiters(worker)
-
     def remove_worker(self, worker: int, cause: int) -> None:
         """Pass a departed worker's locks to the next waiters.  The caller must do a memory release first."""
         self._deliver(self.locks.remove_worker(worker, cause, time.monotonic_ns()))
@@ -152,10 +144,6 @@ class Lending:
         """Return every lock, because no lock stays lent in a cluster with replicas."""
         for number in self.locks:
             self.recall(number)
-
-    def drop(self, number: int) -> None:
-        """Forget a cached lock whose home has died.  Do nothing if this node does not have the lock."""
-        self.locks.remove(number)
 
     def describe(self, known: Mapping[int, SyncObject]) -> Iterator[Description]:
         """Describe the locks that are lent to this node, because their homes do not know who holds them."""

@@ -150,7 +150,7 @@ class Delegation:
                     slot, number, it.worker, it.op, it.a, it.b, age, bool(it.is_relaxed), Stage.SENT
                 )
         if state := self._home.state(number):
-            records.read(record, state)
+            records.READERS[state.info.kind](record, state)
 
     # -- delegating ----------------------------------------------------------------------------------------
 
@@ -202,7 +202,11 @@ class Delegation:
         record.is_open = number in self._objects
         if info.home == self._node:
             state = self._home.state(number)  # None until the coordinator has announced the object
-            if state is None or self._ordering.times.of(number) or not records.write(record, state):
+            if (
+                state is None
+                or self._ordering.times.of(number)
+                or not records.WRITERS[info.kind](record, state)
+            ):
                 return
         else:
             records.fill(record.waiting, [(self._node, ticket) for ticket in calls])

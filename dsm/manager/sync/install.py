@@ -16,7 +16,7 @@ from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
 from dsm.manager.sync.steady_releases import SteadyRounds
-from dsm.manager.workers.install import Job
+from dsm.manager.workers.job import Job
 from dsm.manager.workers.session import WorkerSession, relay
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta

@@ -15,7 +15,6 @@ from dsm.protocol.sync.atomic import AtomicState
 from dsm.protocol.sync.lock import LockState, PlainLock
 from dsm.protocol.sync.queue import Waiter
 from dsm.protocol.sync.semaphore import PlainSemaphore, SemaphoreState, Share, UnitsWaiter
-from dsm.protocol.sync.state import SyncState
 
 #: The kinds of objects that can have a record.
 KINDS: dict[str, int] = {
@@ -23,16 +22,6 @@ KINDS: dict[str, int] = {
     "semaphore": lib.DSM_RECORD_SEMAPHORE,
     "atomic": lib.DSM_RECORD_ATOMIC,
 }
-
-
-def write(record: Any, state: SyncState) -> bool:
-    """Copy an object's state into a new record; return False if the fast path cannot continue from it."""
-    return _WRITERS[state.info.kind](record, state)
-
-
-def read(record: Any, state: SyncState) -> None:
-    """Bring an object's state up to date with its record."""
-    _READERS[state.info.kind](record, state)
 
 
 def items(callers: Any) -> list[Any]:
@@ -104,12 +93,14 @@ def _waiter(caller: Any) -> tuple[int, int, tuple[int, int], int]:
     return caller.node, caller.ticket, (caller.worker, caller.a), caller.since
 
 
-_WRITERS: dict[str, Callable[[Any, Any], bool]] = {
+#: Copy the state of an object into a record; return False if C cannot serve it.
+WRITERS: dict[str, Callable[[Any, Any], bool]] = {
     "lock": _write_lock,
     "semaphore": _write_semaphore,
     "atomic": _write_atomic,
 }
-_READERS: dict[str, Callable[[Any, Any], None]] = {
+#: Copy a record back into the state of its object.
+READERS: dict[str, Callable[[Any, Any], None]] = {
     "lock": _read_lock,
     "semaphore": _read_semaphore,
     "atomic": _read_atomic,

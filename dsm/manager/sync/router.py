@@ -288,7 +288,7 @@ class Sync:
             del calls.waiting[ticket]
             self._wake(waiter, Status.CANCELLED, 0)
             return True
-        if self.lending.cancel(call.number, ticket):
+        if self.lending.locks.cancel(call.number, ticket):
             self._finish(ticket, Status.CANCELLED, 0)
             return True
         call.cancelled = True
@@ -424,7 +424,7 @@ class Sync:
         self.delegation.reclaim_all()
         self.barriers.close_all()
         self.calls.remove_worker(worker)
-        self.lending.remove_waiters(worker)
+        self.lending.locks.remove_waiters(worker)
         # The next owners of its locks must see its writes, which are still in this node's frames.
         self.ordering.release(worker, lambda: self._announce_removal(worker, rank & NO_RANK, died))
 
@@ -456,7 +456,7 @@ class Sync:
             lost = {home for home in homes if not self.replicas.survives(home)}
         for number, info in self.objects.items():
             if info.home in lost:
-                self.lending.drop(number)
+                self.lending.locks.remove(number)
         if self._is_replicated:
             self.replicas.remove_node(node)
         else:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 
@@ -55,6 +56,7 @@ class _TreeMessage(msgspec.Struct, gc=False):
     time: Time
 
 
+@dataclass(eq=False, repr=False)
 class TreeBarriers:
     """The barriers that one node has lent or borrowed.
 
@@ -77,27 +79,17 @@ class TreeBarriers:
         Sends a call to its home: ``resubmit(call, is_released)``.
     """
 
-    def __init__(
-        self,
-        node: int,
-        peers: Collection[int],
-        states: Mapping[int, BarrierState],
-        objects: Mapping[int, SyncObject],
-        ordering: Ordering,
-        send: Callable[[int, int, int, int, int, int, int, bytes], None],
-        wake: Callable[[int, int, int], None],
-        call_later: CallLater,
-        resubmit: Callable[[SlotCall, bool], None],
-    ) -> None:
-        self._node = node
-        self._peers = peers
-        self._states = states
-        self._objects = objects
-        self._ordering = ordering
-        self._send = send
-        self._wake = wake
-        self._call_later = call_later
-        self._resubmit = resubmit
+    _node: int
+    _peers: Collection[int]
+    _states: Mapping[int, BarrierState]
+    _objects: Mapping[int, SyncObject]
+    _ordering: Ordering
+    _send: Callable[[int, int, int, int, int, int, int, bytes], None]
+    _wake: Callable[[int, int, int], None]
+    _call_later: CallLater
+    _resubmit: Callable[[SlotCall, bool], None]
+
+    def __post_init__(self) -> None:
         #: While this is None, the node neither lends nor borrows barriers.
         self.local_barriers: LocalBarriers | None = None
         self._open: dict[int, LocalBarrier] = {}

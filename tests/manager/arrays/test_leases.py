@@ -25,7 +25,8 @@ class _World:
         self.handlers = {}
         sessions = SimpleNamespace(workers=[3], on=self.handlers.__setitem__)
         access = SimpleNamespace(is_mapped=lambda number, worker: True)
-        self.leases = LeaseRequests(sessions, None, None, _Frames(), access)
+        core = SimpleNamespace(sessions=sessions, coordinator=None)
+        self.leases = LeaseRequests(core, SimpleNamespace(frames=_Frames(), access=access), None)
         self.session = SimpleNamespace(
             worker=3,
             answer=lambda number, body: self.reported.append(list(body.regions)),

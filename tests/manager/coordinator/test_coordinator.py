@@ -11,7 +11,7 @@ import dsm
 from dsm.base.types import RegionOptions
 from dsm.errors import LimitError, Status
 from dsm.manager.coordinator.coordinator import Coordinator
-from dsm.manager.metadata.embedded import EmbeddedStore
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.link import Inbox, Traffic
 from dsm.manager.peers.membership import Membership
 from dsm.protocol.wire import control
@@ -59,7 +59,7 @@ class Node:
         self.members.nodes, self.members.decided = [0, 1], 2
         for kind in (MetaKind.REGION_ADD, MetaKind.REGION_DROP):
             self.members.on_announcement(kind, lambda body, done: done())
-        store = EmbeddedStore()
+        store = MetadataStore()
         store.add_member("")
         store.add_member("")
         self.coordinator = Coordinator(

@@ -42,15 +42,14 @@ class _Node:
             on=self.handlers.__setitem__,
             on_announcement=self.handlers.__setitem__,
         )
-        self.heaps = HeapRequests(
-            SimpleNamespace(on=self.requests.__setitem__),
-            self.members,
-            lambda seconds, then: self.timers.append(then),
-            SimpleNamespace(ask=self.found),
-            {},
-            Replicator(0, None, None),
-            None,
+        core = SimpleNamespace(
+            sessions=SimpleNamespace(on=self.requests.__setitem__),
+            members=self.members,
+            loop=SimpleNamespace(call_later=lambda seconds, then: self.timers.append(then)),
+            coordinator=SimpleNamespace(ask=self.found),
         )
+        pages = SimpleNamespace(frames={}, replicator=Replicator(0, None, None))
+        self.heaps = HeapRequests(core, pages, None)
         self.session = SimpleNamespace(
             worker=0,
             closed=False,
@@ -85,7 +84,7 @@ def _counted(node):
 def node():
     node = _Node()
     yield node
-    node.heaps.drop(1)
+    node.handlers[MetaKind.HEAP_DROP](1, lambda: None)
 
 
 def test_a_node_lost_during_a_count_is_silent(node):
@@ -157,7 +156,7 @@ def test_a_node_that_cannot_count_is_silent(node):
 
 def test_destroying_a_heap_during_a_count_makes_no_node_silent(node):
     node.ask(heaps.HeapFigures(1))
-    node.heaps.drop(1)
+    node.handlers[MetaKind.HEAP_DROP](1, lambda: None)
     for other in (1, 2):
         node.reply(other, heaps.HeapDone())
     for other in (1, 2):

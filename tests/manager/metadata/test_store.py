@@ -20,10 +20,9 @@ from dsm.errors import (
     UnknownNameError,
     UsageError,
 )
-from dsm.manager.metadata.embedded import EmbeddedStore
+from dsm.manager.metadata.embedded import MemberRecord, MetadataStore
 from dsm.manager.metadata.etcd import EtcdStore
 from dsm.manager.metadata.journal import EtcdJournal
-from dsm.manager.metadata.store import MemberRecord, MetadataStore
 from helpers.matrix import repeats
 from simulator.metadata.etcd import SimulatedEtcd
 
@@ -57,14 +56,14 @@ class Successors:
         self._etcd.keys.clear()
 
 
-@pytest.fixture(params=[EmbeddedStore, Successors], ids=["embedded", "etcd"])
+@pytest.fixture(params=[MetadataStore, Successors], ids=["embedded", "etcd"])
 def create(request):
     return request.param
 
 
 @pytest.fixture
 def store(create):
-    made: MetadataStore = create()
+    made = create()
     made.add_member("127.0.0.1:1000")
     made.add_member("127.0.0.1:1001")
     yield made
@@ -418,7 +417,7 @@ def test_addresses_run_out_with_figures(create):
 
 def test_a_wrong_address_range_is_refused():
     with pytest.raises(UsageError, match="DSM_ADDRESS_LOW=0x1000"):
-        EmbeddedStore(address_low=0x1000)
+        MetadataStore(address_low=0x1000)
 
 
 class StoreMachine(RuleBasedStateMachine):
@@ -426,7 +425,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def __init__(self):
         super().__init__()
-        self.store = EmbeddedStore()
+        self.store = MetadataStore()
         self.named = {}
         self.anonymous = []
         self.numbers = [0]

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 from dsm.errors import AuthenticationError
 from dsm.manager.coordinator.joining import Admission
-from dsm.manager.metadata.embedded import EmbeddedStore
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.dialing import Dialed
 from dsm.manager.peers.link import Inbox, Traffic
 from dsm.manager.peers.membership import Membership
@@ -189,7 +189,7 @@ class JoiningCluster:
         self.hosts, self.cuts = {}, []
         first = self.first = JoiningNode(self)
         first.has_joined, first.members.mesh = True, mesh
-        self.store = EmbeddedStore()
+        self.store = MetadataStore()
         self.store.add_member(first.address)
         acceptor = SimpleNamespace(set_deadline=_ignore, cancel_deadline=_ignore)
         self.admission = Admission(self.store, first.members, acceptor, first.call_later, 0, dict, _ignore)

@@ -116,7 +116,7 @@ def test_backups_survive_a_full_disk(small_disk, backups):
 
 
 def test_an_archive_frees_a_slab_with_its_last_page(backups):
-    contents = backups.archive_contents(1, 0)
+    contents = backups.backup_store_contents(1, 0)
     contents.update({1: b"a" * PAGE, 2: b"b" * PAGE})
     del contents[1]
     assert contents == {2: b"b" * PAGE}

@@ -185,7 +185,7 @@ class _HostAgent:
     def _signal(self, rank: int | None, number: int) -> None:
         if rank is None:
             # After Ctrl-Z, the launcher stops too and sends no heartbeats.
-            self._tunnel.timeout_s = math.inf if number == signal.SIGSTOP else SILENCE_S
+            self._tunnel.set_timeout(math.inf if number == signal.SIGSTOP else SILENCE_S)
             if self._managers:
                 self._managers.signal(number)
         elif rank in self._workers:

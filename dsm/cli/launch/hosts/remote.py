@@ -172,7 +172,7 @@ class RemoteNode(ExitRecord):
         """Send a signal to the manager, or to the worker `rank`."""
         self._send("signal", rank, number)
         if number == signal.SIGKILL and self._tunnel:
-            self._tunnel.timeout_s = _ENDING_S
+            self._tunnel.set_timeout(_ENDING_S)
 
     def rank_died(self, rank: int, node: int) -> None:
         """Tell the manager that a rank of the job has died."""
@@ -200,7 +200,7 @@ class RemoteNode(ExitRecord):
     def finish(self) -> None:
         """Stop the processes that the workers left behind; `is_finished` is True afterwards."""
         if self._tunnel and self.socket:
-            self._tunnel.timeout_s = _ENDING_S
+            self._tunnel.set_timeout(_ENDING_S)
             self._send("finish")
         else:
             self._close()

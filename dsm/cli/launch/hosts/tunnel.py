@@ -95,6 +95,10 @@ class Tunnel:
         loop.watch(read_fd, lambda _: self.receive(1))
         self._beat()
 
+    def set_timeout(self, seconds: float) -> None:
+        """Change the longest silence to accept."""
+        self.timeout_s = seconds
+
     def send(self, verb: str, *arguments: object, data: bytes = b"") -> None:
         """Send a message without blocking."""
         if not self._closed:

@@ -1,9 +1,10 @@
-"""Installs the requests with which a worker attaches, learns about its job, and retires."""
+"""Answers the requests with which a worker attaches, learns about its job, and retires."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from dsm.errors import Status
@@ -21,33 +22,9 @@ from dsm.system.processes import proc
 from dsm.system.processes.manager_process import HostPlan
 
 
-def install_workers(
-    sessions: Sessions,
-    members: Messenger,
-    client: CoordinatorClient,
-    loop: Loop,
-    ranks: int,
-    key: bytes,
-    fds: tuple[int, int],
-) -> Job:
-    """Answer questions about the cluster, and return the `Job`, which gets the same arguments."""
-
-    def locate(session: WorkerSession, number: int, body: control.LocateNode) -> None:
-        first = members.links.get(0)
-        if body.node == 0 and first:  # the first node may not know the address under which others reach it
-            session.answer(number, control.NodeAddress(first.peer.strip("?")))
-        else:
-            relay(client, control.NodeAddress, session, number, body)
-
-    sessions.on(control.LocateNode, locate)
-    sessions.on(control.ListNodes, lambda session, n, _: session.answer(n, control.NodeList(members.nodes)))
-    sessions.on(control.CountWorkers, partial(relay, client, control.WorkerCount))
-    sessions.on_gone.subscribe(lambda it: client.tell(it.worker, meta.WorkerGone(it.worker, it.left)))
-    return Job(sessions, members, client, loop, ranks, key, fds)
-
-
+@dataclass(eq=False, repr=False)
 class Job:
-    """Gives this node's workers their ranks, and takes them back.
+    """Gives this node's workers their ranks, takes them back, and answers questions about the cluster.
 
     Parameters
     ----------
@@ -55,27 +32,20 @@ class Job:
         This node's workers, connections and event loop.
     ranks
         Ranks of the job; 0 without a launcher.
-    key, fds
+    store_key, node_fd, doorbell_fd
         Each worker gets the store's key, and the descriptors of the node's control block and doorbell.
     """
 
-    def __init__(
-        self,
-        sessions: Sessions,
-        members: Messenger,
-        client: CoordinatorClient,
-        loop: Loop,
-        ranks: int,
-        key: bytes,
-        fds: tuple[int, int],
-    ) -> None:
-        self._sessions = sessions
-        self._members = members
-        self._client = client
-        self._loop = loop
-        self._ranks = ranks
-        self._store_key = key
-        self._node_fd, self._doorbell_fd = fds
+    _sessions: Sessions
+    _members: Messenger
+    _client: CoordinatorClient
+    _loop: Loop
+    _ranks: int
+    _store_key: bytes
+    _node_fd: int
+    _doorbell_fd: int
+
+    def __post_init__(self) -> None:
         self._pidfd = os.pidfd_open(os.getpid())
         #: The process for which this node was started, until it attaches or exits.
         self.owner: int | None = None
@@ -87,10 +57,16 @@ class Job:
         self.on_retired: Event[WorkerSession] = Event()
         #: A worker waits inside ``exit``, and no longer uses its pages.
         self.on_finished: Event[WorkerSession] = Event()
-        sessions.on(control.Attach, self._attach)
-        sessions.on(control.Retire, self._retire)
-        sessions.on(control.Linger, self._linger)
-        sessions.on(control.FindAncestor, self._find_ancestor)
+        self._sessions.on(control.Attach, self._attach)
+        self._sessions.on(control.Retire, self._retire)
+        self._sessions.on(control.Linger, self._linger)
+        self._sessions.on(control.FindAncestor, self._find_ancestor)
+        self._sessions.on(control.LocateNode, self._locate)
+        self._sessions.on(
+            control.ListNodes, lambda it, n, _: it.answer(n, control.NodeList(self._members.nodes))
+        )
+        self._sessions.on(control.CountWorkers, partial(relay, self._client, control.WorkerCount))
+        self._sessions.on_gone.subscribe(self._report_gone)
 
     def expect_owner(self, pid: int, on_exit: Callable[[], None]) -> None:
         """Make a process the `owner` if it exists, and call `on_exit` when it exits."""
@@ -162,6 +138,16 @@ class Job:
                 session.answer(number, control.Ancestor(ranks[process.pid] if self._ranks else None))
                 return
         session.answer(number, control.Done())
+
+    def _locate(self, session: WorkerSession, number: int, body: control.LocateNode) -> None:
+        first = self._members.links.get(0)
+        if body.node == 0 and first:  # the first node may not know the address under which others reach it
+            session.answer(number, control.NodeAddress(first.peer.strip("?")))
+        else:
+            relay(self._client, control.NodeAddress, session, number, body)
+
+    def _report_gone(self, session: WorkerSession) -> None:
+        self._client.tell(session.worker, meta.WorkerGone(session.worker, session.left))
 
     def _retire(self, session: WorkerSession, number: int, body: control.Retire) -> None:
         self._release_rank(session, body.unlock)
