@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     import numpy as np
     import numpy.typing as npt
 
-#: The C functions themselves, for callers that cannot afford another Python call.
+#: The C functions themselves, for calls that need no conversion or cannot afford another Python call.
 lib: Any = _shim.lib
 ffi: Any = _shim.ffi
 _unpack: Any = ffi.unpack
@@ -398,19 +398,6 @@ def store_words(shared: memoryview, data: memoryview) -> None:
     lib.dsm_words_store(ffi.from_buffer(shared), ffi.from_buffer(data), len(shared))
 
 
-# ---- memory at an address --------------------------------------------------------------------------
-
-
-def zero_memory(address: int, nbytes: int) -> None:
-    """Fill memory with zeros."""
-    lib.dsm_zero(address, nbytes)
-
-
-def copy_memory(to: int, source: int, nbytes: int) -> None:
-    """Copy memory; the two ranges may overlap."""
-    lib.dsm_copy(to, source, nbytes)
-
-
 # ---- the worker ------------------------------------------------------------------------------------
 
 
@@ -449,40 +436,10 @@ def linger_at_exit(fd: int) -> None:
     check(lib.dsm_linger_at_exit(fd), "register an exit function")
 
 
-def worker_lost() -> bool:
-    """Return whether the manager has died."""
-    return bool(lib.dsm_worker_lost())
-
-
 def worker_refusal(number: int) -> str:
     """Return why the manager had no memory for an access; `number` is the result of its answer."""
     text: bytes = ffi.string(lib.dsm_worker_refusal(number))
     return text.decode(errors="replace") or "this node has reached its memory limit. Raise --memory"
-
-
-def worker_replicated() -> bool:
-    """Return whether the cluster has replicas."""
-    return bool(lib.dsm_worker_replicated())
-
-
-def worker_forked() -> bool:
-    """Return whether this is a forked child that has not started its own worker."""
-    return bool(lib.dsm_worker_forked())
-
-
-def worker_statuses(lost: int, closed: int, limit: int) -> None:
-    """Set the statuses to report if the manager dies, a region or worker is closed, or maps run out."""
-    lib.dsm_worker_statuses(lost, closed, limit)
-
-
-def syscalls_enable(enabled: bool) -> None:
-    """Choose whether system calls on regions fetch absent pages.  Call this before mapping a region."""
-    lib.dsm_syscalls_enable(enabled)
-
-
-def syscalls_state() -> int:
-    """Return 1 if system calls fetch pages, 0 if that is disabled, or -errno if the filter failed."""
-    return int(lib.dsm_syscalls_state())
 
 
 def region_map(
@@ -533,11 +490,6 @@ def region_find(address: int) -> tuple[int, int] | None:
     return (region[0], offset[0]) if lib.dsm_region_find(address, region, offset) else None
 
 
-def region_closed_end(address: int) -> int:
-    """Return the end of the closed region at `address`; 0 if there is none."""
-    return int(lib.dsm_region_closed_end(address))
-
-
 def region_poison_count(address: int) -> int:
     """Return how many times pages of the region at `address` have been poisoned.
 
@@ -570,18 +522,6 @@ def error_raised(error: PageError) -> None:
         check(code, "finish a page error")
 
 
-def call_begin(op: int, object: int, a: int = 0, b: int = 0, c: int = 0) -> int:
-    """Post a call to the manager and return its number.
-
-    Raises
-    ------
-    BlockingIOError
-        All slots are in use.
-    """
-    call: int = lib.dsm_call_begin(op, object, a, b, c)
-    return call if call >= 0 else check(call, f"post call {op} of object {object}")
-
-
 def call_post(op: int, object: int, a: int = 0, b: int = 0, c: int = 0) -> bool:
     """Post a call that gets no answer.  Return False if all slots are in use."""
     code = lib.dsm_call_post(op, object, a, b, c)
@@ -603,11 +543,6 @@ def call_wait(call: int, timeout_ns: int) -> tuple[int, int] | None:
     if code != -errno.EINTR:
         check(code, f"wait for the answer to call {call}")
     return None
-
-
-def call_end(call: int) -> None:
-    """Free the slot of a call after `call_wait` has returned its answer."""
-    lib.dsm_call_end(call)
 
 
 # ---- minimum costs for `dsm bench` -----------------------------------------------------------------

@@ -29,8 +29,7 @@ from dsm.base.units import bytes_of, show_bytes, show_milliseconds
 from dsm.cli import Verb
 from dsm.cli.arguments import duration
 from dsm.client.blocking import LeaseCalls, RemoteLease
-from dsm.client.connection import ServerConnection
-from dsm.client.options import Secret
+from dsm.client.connection import Secret, ServerConnection
 from dsm.errors import (
     DSMError,
     LeaseExpiredError,

@@ -7,6 +7,7 @@ the addresses of other hosts.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import getpass
 import hashlib
 import os
@@ -193,11 +194,8 @@ def _secrets() -> list[str]:
     """Return the secrets in the environment and in the secret file, longest first."""
     found = {value for name, value in os.environ.items() if name.startswith("DSM_") and _PRIVATE.search(name)}
     if path := settings.secret_file:
-        try:
-            with open(path, "rb") as file:
-                found.add(trim_secret(file.read(MAX_SECRET_BYTES)).decode("utf-8", "replace").strip())
-        except OSError:
-            pass
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            found.add(trim_secret(file.read(MAX_SECRET_BYTES)).decode("utf-8", "replace").strip())
     return sorted((secret for secret in found if len(secret) > 3), key=len, reverse=True)
 
 

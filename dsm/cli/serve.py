@@ -89,12 +89,9 @@ def run(options: argparse.Namespace) -> int:
             if server.error is not None:
                 print(f"dsm serve: the server failed: {server.error}", file=sys.stderr)
                 return 1
-    except UsageError as error:
-        print(f"dsm serve: {error}", file=sys.stderr)
-        return 2
     except DSMError as error:
         print(f"dsm serve: {error}", file=sys.stderr)
-        return 1
+        return 2 if isinstance(error, UsageError) else 1
     return 0
 
 

@@ -16,25 +16,15 @@ import socket
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from dsm.base.public import public
 from dsm.base.units import Duration
 from dsm.client import lease as leases
-from dsm.client.connection import ServerConnection
+from dsm.client.connection import Secret, ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
 from dsm.client.lease import ClientLease, ServerLeaseInfo, ignoring_release_errors
-from dsm.client.options import Secret
-from dsm.client.protocol import (
-    Buffer,
-    ClientProtocol,
-    Reply,
-    closed_error,
-    connect_failure,
-    failure_of,
-    fixed,
-)
+from dsm.client.protocol import Buffer, ClientProtocol, Reply, closed_error, connect_failure, fixed
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.address import show_address
 from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake
@@ -45,11 +35,6 @@ from dsm.store.pages.asynchronous import AsyncPageCalls
 from dsm.store.session import StoreClient
 from dsm.system.callbacks import Callback, check_callback
 from dsm.system.log import logger
-
-if TYPE_CHECKING:
-    from dsm.system.tls.identity import TlsIdentity
-
-__all__ = ["AsyncLeaseClient", "AsyncRemoteLease", "connect_async"]
 
 #: Requests up to this size are passed to the transport together with their header.
 _JOIN_BYTES = 64 * 1024
@@ -190,16 +175,14 @@ class Transport(asyncio.Protocol):
         """End the connection.  Tasks that are waiting on the connection get `error`."""
         if self.lost is None:
             self.lost = error
-        owner = self._transport is not None and os.getpid() == self._pid
-        if owner:
-            assert self._transport is not None
+        own = self._transport if os.getpid() == self._pid else None
+        if own is not None:
             with contextlib.suppress(OSError):  # forked children may keep the socket open
-                self._transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+                own.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
         if self._loop.is_closed():  # no task can be waiting for it
             return
-        if owner:
-            assert self._transport is not None
-            self._transport.abort()
+        if own is not None:
+            own.abort()
         self.resume_writing()
         waiting: list[asyncio.Future[Any]] = [self.ready, *self._waiting]
         self._waiting.clear()
@@ -222,27 +205,16 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
     connection is handled in the same way as by `dsm.LeaseClient`.
     """
 
-    def __init__(
-        self,
-        address: tuple[str, int],
-        secret: bytes | None,
-        timeout: float | None,
-        tls: TlsIdentity | None = None,
-    ) -> None:
-        self._address = address
-        self._tls = tls
-        self._secret = secret
-        self._timeout = timeout
-        self._store = AsyncStoreClient(
-            StoreClient(ServerConnection(address, secret, timeout, tls).dial_store, timeout)
-        )
+    def __init__(self, server: ServerConnection) -> None:
+        #: Has the server's address and the options, but never connects itself.
+        self._server = server
+        self._store = AsyncStoreClient(StoreClient(server.clone().dial_store, server.timeout))
         self._transport: Transport | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._connecting = asyncio.Lock()
         #: Number of attempts to connect, and why the last one failed.
         self._attempts = 0
         self._failure: DSMError | None = None
-        self._closed = False
         self._expiries: ExpirySchedule[AsyncRemoteLease] = ExpirySchedule()
         #: Set when a lease's expiry has changed, or a lease has been added to `_expiries`.
         self._expiries_changed = asyncio.Event()
@@ -253,24 +225,22 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
     @property
     def address(self) -> str:
         """The server's address, as ``HOST:PORT``."""
-        return show_address(*self._address)
+        return show_address(*self._server.address)
 
     @property
     def closed(self) -> bool:
         """Whether `close` was called."""
-        return self._closed
+        return self._server.closed
 
     # -- leases ------------------------------------------------------------------------------------------
 
     async def lease(self, nbytes: int | str, duration: Duration) -> AsyncRemoteLease:
         """Lease memory for a limited time; see `dsm.LeaseClient.lease`."""
-        return AsyncRemoteLease(
-            self, *leases.leased(await self._ask(*leases.lease_request(nbytes, duration)))
-        )
+        return AsyncRemoteLease(self, leases.leased(await self._ask(*leases.lease_request(nbytes, duration))))
 
     async def open(self, token: str) -> AsyncRemoteLease:
         """Open the lease that a token refers to; see `dsm.LeaseClient.open`."""
-        return AsyncRemoteLease(self, *leases.opened(token, await self._ask(*leases.open_request(token))))
+        return AsyncRemoteLease(self, leases.opened(token, await self._ask(*leases.open_request(token))))
 
     async def leases(self) -> list[ServerLeaseInfo]:
         """Return the server's leases without their keys, in order of expiry."""
@@ -293,14 +263,14 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
 
     async def clone(self) -> AsyncLeaseClient:
         """Return a client of the same server with its own connection."""
-        client = AsyncLeaseClient(self._address, self._secret, self._timeout, self._tls)
+        client = AsyncLeaseClient(self._server.clone())
         await client._connected()
         client._store = AsyncStoreClient(self._store.client)
         return client
 
     async def close(self) -> None:
         """Close the connection.  Leases remain until they expire.  Calling this again has no effect."""
-        self._closed = True
+        self._server.closed = True
         self._store.close()
         self._expiries.clear()
         for task in {self._watcher, *self._callbacks} - {None, asyncio.current_task()}:
@@ -313,13 +283,11 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
     async def __aenter__(self) -> AsyncLeaseClient:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         await self.close()
 
     def __repr__(self) -> str:
-        return f"<dsm.AsyncLeaseClient of {self.address}{', closed' if self._closed else ''}>"
+        return f"<dsm.AsyncLeaseClient of {self.address}{', closed' if self._server.closed else ''}>"
 
     # -- requests ----------------------------------------------------------------------------------------
 
@@ -345,17 +313,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
             except OSError as error:
                 if isinstance(error, DSMError):
                     raise
-                failure = failure_of(
-                    self.address,
-                    op,
-                    error,
-                    sent=sent,
-                    repeated=repeated,
-                    closed=self._closed,
-                    timeout=self._timeout,
-                )
-                if failure is not None:
-                    raise failure from None
+                self._server.check_retry(op, error, sent=sent, repeated=repeated)
                 repeated = True
 
     async def _wait(self, transport: Transport, future: asyncio.Future[Any]) -> None:
@@ -363,13 +321,13 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
         asked = time.monotonic()
         while not future.done():
             left = None
-            if self._timeout is not None:
-                left = max(asked, transport.active_at()) + self._timeout - time.monotonic()
+            if self._server.timeout is not None:
+                left = max(asked, transport.active_at()) + self._server.timeout - time.monotonic()
                 if left <= 0:
                     transport.close(TimeoutError("the server is silent"))
                     return
                 if transport.sending:
-                    left = min(left, self._timeout / _PROGRESS_CHECKS)
+                    left = min(left, self._server.timeout / _PROGRESS_CHECKS)
             await asyncio.wait((future,), timeout=left)
 
     async def _connected(self) -> Transport:
@@ -396,7 +354,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
             except DSMError as error:
                 self._failure = error
                 raise
-            if self._closed:
+            if self._server.closed:
                 transport.close(ConnectionResetError("the connection was closed"))
             self._check_open()
             self._transport = transport
@@ -404,7 +362,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
 
     async def _connect_with_tls(self, loop: asyncio.AbstractEventLoop) -> Transport:
         """Connect through a bridge.  asyncio's own TLS would hide the progress of a slow upload."""
-        blocking = ServerConnection(self._address, self._secret, self._timeout, self._tls)
+        blocking = self._server.clone()
 
         def connect() -> socket.socket:
             with blocking.lock:
@@ -418,12 +376,12 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
         return (await loop.create_connection(lambda: Transport(None, loop), sock=sock))[1]
 
     async def _connect(self, loop: asyncio.AbstractEventLoop) -> Transport:
-        if self._tls:
+        if self._server.tls:
             return await self._connect_with_tls(loop)
         try:
-            async with asyncio.timeout(self._timeout):
+            async with asyncio.timeout(self._server.timeout):
                 _, transport = await loop.create_connection(
-                    lambda: Transport(self._secret, loop), *self._address
+                    lambda: Transport(self._server.secret, loop), *self._server.address
                 )
                 try:
                     await transport.ready
@@ -432,10 +390,10 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
                     raise
                 return transport
         except (OSError, ValueError, DSMError) as error:
-            raise connect_failure(self.address, error, self._timeout) from None
+            raise connect_failure(self.address, error, self._server.timeout) from None
 
     def _check_open(self) -> None:
-        if self._closed:
+        if self._server.closed:
             raise closed_error()
 
     # -- the end of leases -------------------------------------------------------------------------------
@@ -500,11 +458,8 @@ class AsyncRemoteLease(ClientLease):
     Like `dsm.RemoteLease`, but with coroutines.
     """
 
-    def __init__(
-        self, client: AsyncLeaseClient, identity: bytes, key: bytes | None, read_key: bytes | None,
-        nbytes: int, remaining_ms: int,
-    ) -> None:  # fmt: skip
-        super().__init__(identity, key, read_key, nbytes, remaining_ms)
+    def __init__(self, client: AsyncLeaseClient, fields: leases.HandleFields) -> None:
+        super().__init__(*fields)
         self._client = client
 
     async def get(self, offset: int = 0, n: int | None = None) -> bytes:
@@ -537,9 +492,7 @@ class AsyncRemoteLease(ClientLease):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._key is not None and not self._released:
             with ignoring_release_errors(error):
                 await self.release()
@@ -557,7 +510,6 @@ async def connect_async(
     >>> lease = await client.lease("1K", "60s")  # doctest: +SKIP
     >>> parts = await asyncio.gather(*(lease.get(i, 1) for i in range(100)))  # doctest: +SKIP
     """
-    checked = ServerConnection.from_options(address, secret, timeout)
-    client = AsyncLeaseClient(checked.address, checked.secret, checked.timeout, checked.tls)
+    client = AsyncLeaseClient(ServerConnection.from_options(address, secret, timeout))
     await client._connected()
     return client

@@ -11,7 +11,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from types import TracebackType
 from typing import Self
 
 from dsm.base.public import public
@@ -78,9 +77,7 @@ class LeaseCalls:
         UsageError
             An argument is invalid.
         """
-        return RemoteLease(
-            self, *leases.leased(self._connection.ask(*leases.lease_request(nbytes, duration)))
-        )
+        return RemoteLease(self, leases.leased(self._connection.ask(*leases.lease_request(nbytes, duration))))
 
     def open(self, token: str) -> RemoteLease:
         """Open the lease that a token refers to.
@@ -94,7 +91,7 @@ class LeaseCalls:
         UsageError
             The text is not a token.
         """
-        return RemoteLease(self, *leases.opened(token, self._connection.ask(*leases.open_request(token))))
+        return RemoteLease(self, leases.opened(token, self._connection.ask(*leases.open_request(token))))
 
     def leases(self) -> list[ServerLeaseInfo]:
         """Return the server's leases without their keys, in order of expiry."""
@@ -130,9 +127,7 @@ class LeaseCalls:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:
@@ -184,11 +179,8 @@ class RemoteLease(ClientLease):
     turns on the client's connection.
     """
 
-    def __init__(
-        self, client: LeaseCalls, identity: bytes, key: bytes | None, read_key: bytes | None, nbytes: int,
-        remaining_ms: int,
-    ) -> None:  # fmt: skip
-        super().__init__(identity, key, read_key, nbytes, remaining_ms)
+    def __init__(self, client: LeaseCalls, fields: leases.HandleFields) -> None:
+        super().__init__(*fields)
         self._client = client
         self._ask = client._connection.ask
 
@@ -264,9 +256,7 @@ class RemoteLease(ClientLease):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._key is not None and not self._released:
             with ignoring_release_errors(error):
                 self.release()

@@ -5,8 +5,7 @@ from __future__ import annotations
 from dsm.base.public import public
 from dsm.base.units import Duration
 from dsm.client.blocking import LeaseCalls
-from dsm.client.connection import ServerConnection
-from dsm.client.options import Secret
+from dsm.client.connection import Secret, ServerConnection
 from dsm.store.objects.calls import ObjectCalls
 from dsm.store.pages.blocking import PageCalls
 from dsm.store.session import StoreClient

@@ -8,31 +8,33 @@ arrives in that time, it skips polling for the next few requests.
 from __future__ import annotations
 
 import errno
+import math
 import os
 import select
 import socket
 import threading
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
-from dsm.base.units import Duration
-from dsm.client.options import Secret, checked_timeout, server_address, server_secret
+from dsm.base.settings import settings
+from dsm.base.units import Duration, seconds_of
 from dsm.client.protocol import (
     COPY_BYTES,
+    REPEATABLE,
     Buffer,
     ClientProtocol,
     Reply,
     Request,
     closed_error,
     connect_failure,
-    failure_of,
     fixed,
 )
-from dsm.errors import DSMError, UsageError, WireError
-from dsm.protocol.wire.address import show_address
+from dsm.errors import ClosedError, DSMError, NodeLostError, UsageError, WaitTimeoutError, WireError
+from dsm.protocol.wire.address import DEFAULT_PORT, parse_address, show_address
 from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, bound_secret
 from dsm.protocol.wire.memory.lease_service import NO_TOKEN, REPLY_BYTES, LeaseOp
+from dsm.protocol.wire.secret import checked_secret, find_secret
 from dsm.system.network.sockets import authenticate, hang_up, limit_waits, shut_down, tune
 from dsm.system.tls.settings import lease_identity
 
@@ -52,6 +54,8 @@ _CLOSE_S: Final = 1.0
 _SURE_BYTES: Final = 8 * 1024
 
 T = TypeVar("T")
+
+Secret = str | bytes | Literal[False] | None
 
 
 class ServerConnection:
@@ -110,7 +114,7 @@ class ServerConnection:
         Raises
         ------
         DSMError
-            The server's error, or the error that `failure_of` returns for a broken connection.
+            The server's error, or the error that `check_retry` raises for a broken connection.
         """
         nbytes = len(data)
         if nbytes <= _AT_ONCE and type(data) is not bytes:
@@ -228,17 +232,30 @@ class ServerConnection:
             raise error
         if isinstance(error, BlockingIOError):  # the socket timed out
             error = TimeoutError()
-        failure = failure_of(
-            show_address(*self.address),
-            op,
-            error,
-            sent=True,
-            repeated=repeated,
-            closed=self.closed,
-            timeout=self.timeout,
-        )
-        if failure is not None:
-            raise failure from None
+        self.check_retry(op, error, sent=True, repeated=repeated)
+
+    def check_retry(self, op: LeaseOp, error: OSError, *, sent: bool, repeated: bool) -> None:
+        """Raise the error for a request whose connection broke, unless the request should be retried.
+
+        `sent` is True if the request may have reached the server, and `repeated` if this was the retry.
+        """
+        address = show_address(*self.address)
+        if self.closed:
+            raise ClosedError(
+                f"{op.name} was not answered, because this lease client was closed. Connect again"
+            ) from None
+        if isinstance(error, TimeoutError):
+            raise WaitTimeoutError(
+                f"the lease server at {address} did not answer {op.name} within {self.timeout} s. The "
+                "operation may already have taken effect, so check before you retry it"
+            ) from None
+        if not repeated and (op in REPEATABLE or not sent):
+            return
+        raise NodeLostError(
+            f"the connection to the lease server at {address} broke during {op.name} "
+            f"({error.strerror or error}). The operation may already have taken effect, so check before you "
+            "retry it"
+        ) from None
 
     # -- the socket --------------------------------------------------------------------------------------
 
@@ -368,3 +385,31 @@ def _send_all(sock: socket.socket, data: Buffer) -> None:
                 raise
             sent = sock.send(bytes(rest[:COPY_BYTES]))  # fetches a node's absent pages, or raises an error
         rest = rest[sent:]
+
+
+def server_address(address: str | None) -> tuple[str, int]:
+    """Return the server's host and port."""
+    if address is not None:
+        host, port = parse_address(address)
+    else:
+        text = settings.server
+        host, port = parse_address(text, "DSM_SERVER") if text else ("", DEFAULT_PORT)
+    return host or "127.0.0.1", port
+
+
+def server_secret(secret: Secret) -> bytes | None:
+    """Return the secret from the argument or, if that is None, the environment.  False means no secret."""
+    if secret is False:
+        return None
+    return find_secret(os.environ) if secret is None else checked_secret(secret, "secret=")
+
+
+def checked_timeout(timeout: Duration | None) -> float | None:
+    """Return the number of seconds to wait for an answer, or None to wait forever."""
+    if timeout is None or timeout == math.inf:
+        return None
+    if not (seconds := seconds_of(timeout, "timeout")) > 0:
+        raise UsageError(
+            f"invalid timeout {timeout!r}. Pass a positive number of seconds, or None to wait forever"
+        )
+    return float(min(seconds, 10**9))

@@ -6,7 +6,6 @@ This module collects the requests, divides them into batches, and distributes th
 from __future__ import annotations
 
 from collections.abc import Sequence
-from types import TracebackType
 from typing import Any, Final, Generic, TypeVar
 
 from dsm.client.connection import ServerConnection
@@ -128,9 +127,7 @@ class Pipeline:
     def __enter__(self) -> Pipeline:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
             self.execute()
 

@@ -160,56 +160,6 @@ def connect_failure(address: str, error: Exception, timeout: float | None) -> DS
     return UsageError(f"cannot connect to {address!r}: not a valid address ({error}). Write HOST:PORT")
 
 
-def failure_of(
-    address: str,
-    op: LeaseOp,
-    error: OSError,
-    *,
-    sent: bool,
-    repeated: bool,
-    closed: bool,
-    timeout: float | None,
-) -> DSMError | None:
-    """Decide how a broken connection affects a request.
-
-    Parameters
-    ----------
-    address
-        The server's address.
-    op
-        The request.
-    error
-        Why the connection broke.  A `TimeoutError` if the server was silent for the whole timeout.
-    sent
-        False if the request cannot have reached the server.
-    repeated
-        Whether this was the second attempt.
-    closed
-        Whether the client has been closed in the meantime.
-    timeout
-        The client's timeout.
-
-    Returns
-    -------
-    DSMError or None
-        The error to raise; None to repeat the request on a new connection.
-    """
-    if closed:
-        return ClosedError(f"{op.name} was not answered, because this lease client was closed. Connect again")
-    if isinstance(error, TimeoutError):
-        return WaitTimeoutError(
-            f"the lease server at {address} did not answer {op.name} within {timeout} s. The operation may "
-            "already have taken effect, so check before you retry it"
-        )
-    if not repeated and (op in REPEATABLE or not sent):
-        return None
-    return NodeLostError(
-        f"the connection to the lease server at {address} broke during {op.name} "
-        f"({error.strerror or error}). The operation may already have taken effect, so check before you "
-        "retry it"
-    )
-
-
 def closed_error() -> ClosedError:
     """Return the error to raise when a closed client is used."""
     return ClosedError("this lease client is closed. Connect again")

@@ -16,6 +16,8 @@ import socket
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S, LEASE_LINGER_S, LEASE_TURN_BYTES, MAX_FOREIGN_BYTES
 from dsm.errors import DSMError, LeaseExpiredError
 from dsm.protocol.memory.lease_token import show_id
@@ -78,7 +80,7 @@ class ServerContext:
         }
 
 
-class Upload:
+class Upload(msgspec.Struct, eq=False):
     """A SET whose bytes are arriving.
 
     Parameters
@@ -100,28 +102,14 @@ class Upload:
         The error to reply with if the bytes are discarded.
     """
 
-    __slots__ = ("allocation", "count", "destination", "failure", "lease", "number", "remaining", "target")
-
-    def __init__(
-        self,
-        number: int,
-        count: int,
-        remaining: int,
-        target: memoryview | None = None,
-        *,
-        allocation: Allocation | None = None,
-        destination: memoryview | None = None,
-        lease: tuple[Lease, int] | None = None,
-        failure: DSMError | None = None,
-    ) -> None:
-        self.number = number
-        self.count = count
-        self.remaining = remaining
-        self.target = target
-        self.allocation = allocation
-        self.destination = destination
-        self.lease = lease
-        self.failure = failure
+    number: int
+    count: int
+    remaining: int
+    target: memoryview | None = None
+    allocation: Allocation | None = None
+    destination: memoryview | None = None
+    lease: tuple[Lease, int] | None = None
+    failure: DSMError | None = None
 
     def put(self, data: memoryview) -> int:
         """Store bytes that arrived with the header; return how many of them belong to this SET."""

@@ -280,15 +280,7 @@ class ClusterLeases:
                 raise LeaseExpiredError(
                     f"lease {show_id(record.id)} has expired. Take a new lease, and renew it in time"
                 )
-            self._node._features.served.adopt(
-                record.id,
-                record.write_digest,
-                record.read_digest,
-                record.nbytes,
-                remaining,
-                fill,
-                self._node.release,
-            )
+            self._node._features.served.adopt(record, remaining, fill)
             moved = True
         finally:
             with self._moves:

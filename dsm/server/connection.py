@@ -241,14 +241,7 @@ class ClientConnection(Channel):
         target, destination = memory.view[start : start + request.count], None
         if len(payload) < request.count <= LEASE_COPY_BYTES:
             target, destination = memoryview(bytearray(request.count)), target
-        upload = Upload(
-            request.number,
-            request.count,
-            request.payload,
-            target,
-            allocation=allocation,
-            destination=destination,
-        )
+        upload = Upload(request.number, request.count, request.payload, target, allocation, destination)
         return self._take(upload, payload)
 
     # -- leases of the cluster ---------------------------------------------------------------------------

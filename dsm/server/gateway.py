@@ -11,12 +11,19 @@ import contextlib
 import socket
 import threading
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from dsm.errors import DSMError, Status
 from dsm.protocol.wire.memory import lease_service as wire
 from dsm.protocol.wire.memory.lease_service import LeaseOp
+from dsm.protocol.wire.store.objects import OfferAgent
+from dsm.store.objects.session import ObjectSession, session_of
+from dsm.store.session import StoreClient
 from dsm.system.network.sockets import hang_up, shut_down
-from dsm.worker.store.connection import DirectStoreSocket
+from dsm.worker.store.connection import DirectStoreSocket, dial_store
+
+if TYPE_CHECKING:
+    from dsm.worker.node import Node
 
 _RELAY_BYTES = 256 * 1024
 
@@ -86,3 +93,30 @@ def _relay(source: socket.socket, target: socket.socket) -> None:
             target.sendall(data)
     shut_down(source)
     shut_down(target)
+
+
+class ObjectAgent:
+    """Lets the store use this process to allocate, read and write data objects for remote clients.
+
+    The agent has its own session at the store, which begins when the first client needs the store.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._store = StoreClient(node._store.dial, node._store.timeout, node.node_id).used_by(self)
+        self._session: ObjectSession | None = None
+
+    def dial_for_client(self) -> socket.socket:
+        """Offer this process as an agent, and return a client's connection to the store."""
+        heaps = self._node._object_heaps
+        assert heaps is not None
+        session = session_of(self._store, heaps)
+        if session is not self._session:
+            session.ask(OfferAgent(heaps.proof(session.link.session)))
+            self._session = session
+        return dial_store(self._node._attachment, for_client=True)
+
+    def close(self) -> None:
+        """End the session once no job is running, or the store could free an object that a job is using."""
+        with self._session.working if self._session else threading.Lock():
+            self._store.close(self)

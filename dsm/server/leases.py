@@ -321,8 +321,3 @@ class ServerLeases:
             "leased_bytes": self.leased_bytes,
             **self.counts,
         }
-
-    def check(self) -> None:
-        """Raise `InternalError` at the first invariant that does not hold."""
-        self.table.check()
-        self.pool.check()

@@ -12,7 +12,6 @@ import os
 import socket
 import threading
 import weakref
-from types import TracebackType
 from typing import TYPE_CHECKING
 
 from dsm.base.limits import OS_PAGE_BYTES
@@ -210,9 +209,7 @@ class Server:
     def __enter__(self) -> Server:
         return self if self._thread is not None else self.start()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:

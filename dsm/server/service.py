@@ -19,11 +19,10 @@ from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason, bou
 from dsm.server.channel import ServerContext
 from dsm.server.cluster_leases import ClusterLeases
 from dsm.server.connection import ClientConnection
-from dsm.server.gateway import StoreGateway
+from dsm.server.gateway import ObjectAgent, StoreGateway
 from dsm.server.leases import Allocation, ServerLeases
 from dsm.server.loop_calls import LoopCalls
 from dsm.server.memory import Cleaner, ServerMemory
-from dsm.server.object_access import ObjectAgent
 from dsm.system.log import LimitedLog, logger
 from dsm.system.loop import Loop
 from dsm.system.network.sockets import tune

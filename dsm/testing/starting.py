@@ -20,7 +20,6 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from types import TracebackType
 from typing import Self, TypeAlias
 
 from dsm.errors import NodeLostError
@@ -184,9 +183,7 @@ class ForkServer:
         self._before, _current = _current, self
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         global _current
         _current = self._before
         self.close()

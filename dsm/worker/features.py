@@ -32,11 +32,11 @@ class NodeFeatures:
         self, attachment: Attachment, regions: RegionTable, pins: PinTable, acquire: Callable[[], None],
         release: Callable[[], None],
     ) -> None:  # fmt: skip
-        self._attachment, self._regions, self._pins = attachment, regions, pins
+        self._new_servers = functools.partial(LocalLeaseServers, attachment, regions, pins, release)
         dial = functools.partial(dial_store, attachment)
         self.store = StoreClient(dial, STORE_TIMEOUT_S, attachment.node_id).used_by(self)
         self.leases = HeldLeases(attachment, regions)
-        self.served = LocalLeaseServers(attachment, regions, pins)
+        self.served = self._new_servers()
         self.heaps = HeapTable(HeapContext(attachment, regions, acquire, release))
         self.object_heaps = ObjectHeaps(attachment, regions, self.heaps)
 
@@ -58,4 +58,4 @@ class NodeFeatures:
         """Reopen the heaps and leases after a forked child has attached."""
         self.heaps.renew()
         self.leases.renew()
-        self.served = LocalLeaseServers(self._attachment, self._regions, self._pins)
+        self.served = self._new_servers()

@@ -11,7 +11,6 @@ import uuid
 import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
@@ -1138,9 +1137,7 @@ class Node(StoreCalls):
     def __enter__(self) -> Node:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._close(failed=kind is not None and not issubclass(kind, SystemExit))
 
     def __repr__(self) -> str:

@@ -15,7 +15,7 @@ from dsm.base.units import bytes_of, milliseconds_of
 from dsm.cli.arguments import duration
 from dsm.cli.doctor.command import variables
 from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
-from dsm.client.options import checked_timeout
+from dsm.client.connection import checked_timeout
 from dsm.errors import UsageError
 from dsm.protocol.wire.secret import checked_secret, create_secret_file, read_secret
 

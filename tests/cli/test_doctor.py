@@ -99,10 +99,10 @@ def test_addresses_to_listen_on(listen, text, mend):
 
 def test_a_secret_in_the_environment_is_noted(monkeypatch):
     monkeypatch.setenv("DSM_SECRET", "s" * 40)
-    [found] = doctor.secret()
+    [found] = doctor.findings("secret", doctor.secret)
     assert found.verdict == NOTE and "s" * 40 not in found.text + found.fix
     monkeypatch.setenv("DSM_SECRET", "short")
-    [found] = doctor.secret()
+    [found] = doctor.findings("secret", doctor.secret)
     assert found.verdict == BAD and found.fix.startswith("python3 -c")
 
 

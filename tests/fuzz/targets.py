@@ -29,6 +29,7 @@ from dsm.protocol.wire.memory import lease_service
 from dsm.server.loop_calls import now_ms
 from dsm.server.service import Service
 from fuzz.store import store_frames, store_requests, valid_frames
+from helpers.lease_tables import check_table
 from helpers.links import LinkRig
 
 SECRET = b"a secret that the fuzzer does not know"
@@ -205,7 +206,8 @@ def lease_client(data: bytes) -> None:
             if connection.closed:
                 break
         _check_replies(heard + _drain(mine))
-        service.leases.check()
+        check_table(service.leases.table)
+        service.leases.pool.check()
         assert lease.high <= lease.nbytes and not other.high
         assert bytes(service.memory.view[start : start + 1000]) == b"o" * 1000
     finally:

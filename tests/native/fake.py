@@ -38,6 +38,18 @@ def memfd(name: str, size: int) -> int:
     return fd
 
 
+def call_begin(op: int, object: int, a: int = 0, b: int = 0, c: int = 0) -> int:
+    """Post a call to the manager and return its number.
+
+    Raises
+    ------
+    BlockingIOError
+        All slots are in use.
+    """
+    call: int = _native.lib.dsm_call_begin(op, object, a, b, c)
+    return call if call >= 0 else _native.check(call, f"post call {op} of object {object}")
+
+
 def until(condition: Callable[[], object], timeout_s: float = 10.0, what: str = "") -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
@@ -145,7 +157,7 @@ class Node:
         settings = {
             "spin_ns": 50_000, "map_limit": 60_000, "error_pause_ns": 50_000_000, "error_fd": self.error_fd,
         } | options  # fmt: skip
-        _native.worker_statuses(LOST, CLOSED, LIMIT)
+        _native.lib.dsm_worker_statuses(LOST, CLOSED, LIMIT)
         _native.worker_start(
             node_fd=self.node_fd, worker_fd=self.control_blocks[number], doorbell_fd=self.doorbell_fd,
             nudge_fd=self.nudges[number], manager_pidfd=manager.pidfd if manager else -1, **settings,

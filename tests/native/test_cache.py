@@ -185,9 +185,9 @@ def test_counters_of_all_workers_add_up_to_the_live_blocks():
 
 def test_zero_and_copy():
     memory = np.arange(100, dtype=np.uint8)
-    _native.copy_memory(memory.ctypes.data + 10, memory.ctypes.data, 50)
+    _native.lib.dsm_copy(memory.ctypes.data + 10, memory.ctypes.data, 50)
     assert list(memory[10:60]) == list(range(50))
-    _native.zero_memory(memory.ctypes.data, 100)
+    _native.lib.dsm_zero(memory.ctypes.data, 100)
     assert not memory.any()
 
 

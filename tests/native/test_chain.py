@@ -97,7 +97,7 @@ def test_a_thread_that_blocks_all_signals_can_fault_and_make_system_calls(run, b
         thread = ThreadPoolExecutor(1)
         def block():
             return thread.submit(signal.pthread_sigmask, signal.SIG_BLOCK, signal.valid_signals()).result()
-        _native.syscalls_enable(True)
+        _native.lib.dsm_syscalls_enable(True)
         node = Node(); r = node.region(pages=4)
         {"block()" if before else ""}
         with running(node) as manager:
@@ -112,7 +112,7 @@ def test_a_thread_that_blocks_all_signals_can_fault_and_make_system_calls(run, b
 @pytest.mark.parametrize("before", [True, False])
 def test_another_filter_and_its_handler_keep_working(run, before):
     run(f"""
-        _native.syscalls_enable(True)
+        _native.lib.dsm_syscalls_enable(True)
         node = Node(); r = node.region(pages=4)
         {"helper.trap_getsid(1)" if before else ""}
         with running(node) as manager:
@@ -126,7 +126,7 @@ def test_another_filter_and_its_handler_keep_working(run, before):
 
 def test_function_pointers_and_asynchronous_io_fetch_pages(run):
     run("""
-        _native.syscalls_enable(True)
+        _native.lib.dsm_syscalls_enable(True)
         node = Node(); r = node.region(pages=4)
         notified = []
         signal.signal(signal.SIGUSR1, lambda *_: notified.append(1))
@@ -153,10 +153,10 @@ def test_a_trap_of_another_filter_kills_if_it_has_no_handler(run):
 def test_faults_work_if_the_kernel_refuses_our_filter(run):
     run("""
         helper.forbid_filters()
-        _native.syscalls_enable(True)
+        _native.lib.dsm_syscalls_enable(True)
         node = Node(); r = node.region(pages=4)
         with running(node) as manager:
-            assert _native.syscalls_state() == -errno.EPERM
+            assert _native.lib.dsm_syscalls_state() == -errno.EPERM
             r.bytes[0] = 1
     """)
 

@@ -72,7 +72,7 @@ def test_a_worker_wakes_a_sleeping_manager_and_a_spinning_one(run):
         node.worker(None)
         for spin in (0, 20_000_000):
             for _ in range(20):
-                timer = threading.Timer(0.005, _native.call_begin, (20, 1, 2, 3, 4))
+                timer = threading.Timer(0.005, fake.call_begin, (20, 1, 2, 3, 4))
                 timer.start()
                 events, ready = wait(5_000_000_000, spin)
                 assert events[0] == 0 and events[2:8] == [20, 1, 2, 3, 4, 0] and ready == []
@@ -80,7 +80,7 @@ def test_a_worker_wakes_a_sleeping_manager_and_a_spinning_one(run):
                 control_block.complete(0, events[1], 1, 2**64 - 1)
                 assert control_block.unapplied(0, events[1])
                 assert _native.call_wait(events[1], 0) == (1, 2**64 - 1)
-                _native.call_end(events[1])
+                _native.lib.dsm_call_end(events[1])
                 assert not control_block.unapplied(0, events[1])
     """
     )
@@ -137,7 +137,7 @@ def test_the_next_wait_reports_events_that_did_not_fit(run):
         small.add(0, node.control_blocks[0], node.nudges[0])
         control_block = small
         node.worker(None)
-        slots = [_native.call_begin(20, i) for i in range(10)]
+        slots = [fake.call_begin(20, i) for i in range(10)]
         pipes = [os.pipe() for _ in range(5)]
         for reading, writing in pipes:
             epoll.register(reading, select.EPOLLIN)
@@ -224,7 +224,7 @@ def test_waits_are_listed_with_their_question_and_start(run):
         started = time.monotonic_ns()
         node.worker(None)
         assert control_block.waits(0) == []
-        call = _native.call_begin(40, 7, 1, 2, 3)
+        call = fake.call_begin(40, 7, 1, 2, 3)
         [waiting] = control_block.waits(0)
         slot = waiting.slot
         assert waiting[:7] == (slot, 40, 7, 1, 2, 3, os.getpid())
@@ -237,13 +237,13 @@ def test_waits_are_listed_with_their_question_and_start(run):
         control_block.complete(0, slot, 0, 5)
         assert control_block.waits(0) == []
         assert _native.call_wait(call, -1) == (0, 5)
-        _native.call_end(call)
+        _native.lib.dsm_call_end(call)
         assert _native.call_post(41, 7)
         assert control_block.waits(0) == []  # a call without an answer has no waiting thread
-        call = _native.call_begin(42, 7)
+        call = fake.call_begin(42, 7)
         assert control_block.waits(0)[0].since == 0
         control_block.complete(0, control_block.waits(0)[0].slot)
-        _native.call_end(call)
+        _native.lib.dsm_call_end(call)
         try:
             control_block.waits(1)
         except OSError as error:

@@ -131,15 +131,15 @@ def test_the_death_of_the_manager_ends_all_waits(run):
     watching()
     r.bytes[0] = 1
     waiting = threading.Thread(target=helper.touch, args=(r.address + 5 * PAGE, 1, PAGE, 0, 1, 0, 0))
-    call = _native.call_begin(17, 0)
+    call = fake.call_begin(17, 0)
     waiting.start()
     until(lambda: manager.held() == 2)
     manager.kill()
     waiting.join()
     assert _native.call_wait(call, -1) == (LOST, 0)
-    _native.call_end(call)
+    _native.lib.dsm_call_end(call)
     until(lambda: errors)
-    assert errors[0].status == LOST and _native.worker_lost()
+    assert errors[0].status == LOST and _native.lib.dsm_worker_lost()
     # All regions are closed, including the pages that were mapped.
     until(lambda: r.bytes[0] == 255)
     assert r.bytes[6 * PAGE] == 255
@@ -280,8 +280,8 @@ def test_all_regions_close_when_any_thread_notices_the_death_of_the_manager(run)
     manager.lower(1, 0, 1, _native.READ)
     helper.set_clock(time.monotonic_ns())  # stops what the service thread does once a second
     manager.kill()
-    assert _native.worker_lost()
-    until(lambda: _native.region_closed_end(r.address), what="it is closed")
+    assert _native.lib.dsm_worker_lost()
+    until(lambda: _native.lib.dsm_region_closed_end(r.address), what="it is closed")
     helper.set_clock(0)
     assert r.bytes[0] == 255
     """,

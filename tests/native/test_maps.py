@@ -45,7 +45,7 @@ def test_invalid_arguments_raise_an_error(run):
         fds = r.frames_fd, r.wanted_fd, r.applied_fds[0]
         fails(errno.ESRCH, _native.region_map, 2, r.address, 8, 12, *fds)
         fails(errno.ESRCH, _native.worker_stop)
-        fails(errno.ESRCH, _native.call_begin, 16, 0)
+        fails(errno.ESRCH, fake.call_begin, 16, 0)
         with running(node) as manager:
             fails(errno.EALREADY, r.map)
             fails(errno.EEXIST, _native.region_map, 2, r.address + 4 * PAGE, 8, 12, *fds)
@@ -57,7 +57,7 @@ def test_invalid_arguments_raise_an_error(run):
             fails(errno.ENOENT, _native.region_apply, 2, 0, 1)
             fails(errno.ENOENT, _native.region_close, 2)
             fails(errno.EBUSY, node.worker, manager)
-            fails(errno.EINVAL, _native.call_begin, 3, 0)
+            fails(errno.EINVAL, fake.call_begin, 3, 0)
             assert _native.region_find(r.address - 1) is None
             assert _native.region_find(r.address + r.size) is None
             r.bytes[0] = 1

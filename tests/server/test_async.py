@@ -195,7 +195,7 @@ def test_a_stopped_server_raises_node_lost_error(node):
 def test_a_silent_server_times_out(server):
     async def work(client):
         lease = await client.lease(10, 60)
-        client._timeout = 0.2
+        client._server.timeout = 0.2
         goes_on = threading.Event()
         stands = threading.Event()
         server._service.calls.call(lambda: (stands.set(), goes_on.wait(10)))
@@ -203,7 +203,7 @@ def test_a_silent_server_times_out(server):
         with pytest.raises(dsm.WaitTimeoutError, match=r"did not answer GET within 0\.2 s"):
             await lease.get()
         goes_on.set()
-        client._timeout = 20
+        client._server.timeout = 20
         assert await lease.get() == bytes(10)
         await lease.release()
 
@@ -326,7 +326,7 @@ class _Slow:
 async def _connected(address, timeout):
     """Connect, and be less patient from then on: how soon a thread answers the handshake says nothing."""
     async with await dsm.connect_async(address, secret=False, timeout=20) as client:
-        client._timeout = timeout
+        client._server.timeout = timeout
         yield client
 
 

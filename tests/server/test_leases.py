@@ -17,6 +17,7 @@ from hypothesis.stateful import (
 
 from dsm.errors import FullError, LeaseExpiredError, NotPermittedError, TooLargeError, UnknownLeaseError
 from dsm.server.leases import CleaningError, MovingError, ServerLeases
+from helpers.lease_tables import check_table
 from helpers.matrix import repeats
 
 BASE, SIZE = 1 << 21, 1 << 16
@@ -195,7 +196,8 @@ class Modelled(RuleBasedStateMachine):
 
     @invariant()
     def figures_are_true(self):
-        self.leases.check()
+        check_table(self.leases.table)
+        self.leases.pool.check()
         figures = self.leases.figures()
         live = [about for about in self.model.values() if about]
         assert figures["leases"] == len(live)

@@ -16,7 +16,7 @@ import numpy as np
 
 import dsm
 from dsm.cli.bench.harness import baselines
-from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.cli.bench.harness.rows import BenchRow, Progress, alternate, combine
 from dsm.testing import Cluster
 
 _SCAN_BYTES = 256 << 20
@@ -25,15 +25,8 @@ _METADATA_PAGES = 1 << 20
 
 def _scan(progress: Progress) -> Iterator[BenchRow]:
     """Compare reading a remote array with receiving the same number of bytes over TCP."""
-    values, bases = [], []
     with baselines.stream(_SCAN_BYTES, None) as stream_ms, Cluster(nodes=2) as cluster:
-        reader, owner = cluster.workers
-        for number in rounds("scan", progress):
-            name = f"scan {number}"
-            owner.call(fill, name, _SCAN_BYTES)
-            values.append(reader.call(scan_seconds, name, _SCAN_BYTES) * 1000)
-            bases.append(stream_ms())
-            reader.call(destroy, name)
+        values, bases = alternate("scan", progress, lambda: scan_ms(cluster, _SCAN_BYTES), stream_ms)
     yield combine("scan", "ms", values, bases, target=2.5)
 
 

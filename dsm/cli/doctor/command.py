@@ -109,12 +109,16 @@ def examine(listen: str | None = None, engines: bool = False) -> Iterator[tuple[
     if engines:
         checks["engines"] = internals.check_engines
     for name, check in checks.items():
-        try:
-            for finding in check():
-                yield name, finding
-        except DSMError as error:
-            fix = f"unset {_CHECKED[name]}" if name in _CHECKED else command_in(str(error))
-            yield name, Finding(BAD, str(error), fix)
+        yield from ((name, finding) for finding in findings(name, check))
+
+
+def findings(name: str, check: Callable[[], Iterator[Finding]]) -> Iterator[Finding]:
+    """Run one check.  An error becomes its last finding."""
+    try:
+        yield from check()
+    except DSMError as error:
+        fix = f"unset {_CHECKED[name]}" if name in _CHECKED else command_in(str(error))
+        yield Finding(BAD, str(error), fix)
 
 
 def command_in(message: str) -> str:
@@ -192,7 +196,6 @@ def metadata() -> Iterator[Finding]:
     if "://" in store:
         with closing(EtcdClient(store)) as client:
             client.check()
-    if "://" in store:
         yield Finding(OK, f"etcd answers at {store} (DSM_METADATA)")
     elif shutil.which("etcd"):
         yield Finding(OK, "etcd is installed; with --metadata etcd, a job can outlive node 0")
@@ -204,12 +207,8 @@ def metadata() -> Iterator[Finding]:
 
 def tls() -> Iterator[Finding]:
     """Check DSM_TLS, and that a node could use the certificate."""
-    try:
-        variables = job_variables(os.environ)
-        identity = node_identity(variables)
-    except DSMError as error:
-        yield Finding(BAD, str(error), command_in(str(error)))
-        return
+    variables = job_variables(os.environ)
+    identity = node_identity(variables)
     if identity:
         yield Finding(
             OK, f"TLS is on, with {variables.get('DSM_TLS_CERT', 'a new certificate for each job')}"
@@ -223,11 +222,7 @@ def secret() -> Iterator[Finding]:
     if not os.environ.get("DSM_SECRET_FILE") and not os.environ.get("DSM_SECRET"):
         yield Finding(OK, "no secret is set (DSM_SECRET_FILE); only `dsm node` needs one")
         return
-    try:
-        load_secret(os.environ)
-    except DSMError as error:
-        yield Finding(BAD, str(error), command_in(str(error)))
-        return
+    load_secret(os.environ)
     if os.environ.get("DSM_SECRET"):
         yield Finding(
             NOTE,

@@ -89,10 +89,6 @@ def _add_pages(parser: argparse.ArgumentParser) -> None:
     _add_common(parser, limit=100)
 
 
-def _run_pages(options: argparse.Namespace) -> int:
-    return _run("pages", options, _answer_pages)
-
-
 def _answer_pages(options: argparse.Namespace) -> None:
     cluster = _choose_cluster(options.at)
     with closing(PageTables(cluster)) as tables, closing(Database([PAGES])) as database:
@@ -319,5 +315,5 @@ def _report_silent(verb: str, silent: Iterable[SilentNode]) -> None:
         )
 
 
-PAGES_VERB = Verb(_add_pages, _run_pages)
+PAGES_VERB = Verb(_add_pages, lambda options: _run("pages", options, _answer_pages))
 SQL_VERB = Verb(_add_sql, _run_sql)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, TypeAlias
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -125,7 +126,7 @@ def _is_within(region: SequentialRegion, offsets: Numbers, size: int) -> bool:
     return is_small and int(offsets.min()) >= 0 and int(offsets.max()) + size <= end
 
 
-class RemoteAccess:
+class RemoteAccess(msgspec.Struct, eq=False):
     """Both sides of remote access on one node.
 
     Parameters
@@ -140,28 +141,20 @@ class RemoteAccess:
         ``send(node, message)`` and ``wake(waiter, status, node)``, where `node` has caused a failure.
     """
 
-    def __init__(
-        self,
-        engine: Engine,
-        memory: Callable[[int, int], RowMemory | None],
-        room: Callable[[], int],
-        send: Callable[[int, RemoteRequest | RemoteAnswer], None],
-        wake: Callable[[int, int, int], None],
-    ) -> None:
-        self._engine = engine
-        self._memory = memory
-        self._room = room
-        self._send = send
-        self._wake = wake
-        self.calls: list[RowCall] = []
-        #: The requests in flight, by number.
-        self.asked: dict[int, _PendingRequest] = {}
-        self._last_number = 0
-        self._histories: dict[int, _History] = {}
-        #: Node -> its clock in its latest answer, and this node's clock when that answer arrived.
-        self._clocks: dict[int, tuple[int, int]] = {}
-        #: The rows that other nodes have loaded or stored for this one.
-        self.rows_served = 0
+    _engine: Engine
+    _memory: Callable[[int, int], RowMemory | None]
+    _room: Callable[[], int]
+    _send: Callable[[int, RemoteRequest | RemoteAnswer], None]
+    _wake: Callable[[int, int, int], None]
+    calls: list[RowCall] = msgspec.field(default_factory=list)
+    #: The requests in flight, by number.
+    asked: dict[int, _PendingRequest] = msgspec.field(default_factory=dict)
+    _last_number: int = 0
+    _histories: dict[int, _History] = msgspec.field(default_factory=dict)
+    #: Node -> its clock in its latest answer, and this node's clock when that answer arrived.
+    _clocks: dict[int, tuple[int, int]] = msgspec.field(default_factory=dict)
+    #: The rows that other nodes have loaded or stored for this one.
+    rows_served: int = 0
 
     def _usable(self, number: int) -> SequentialRegion | None:
         """Return a region if its only copy of a writable page is the frame."""

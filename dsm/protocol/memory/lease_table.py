@@ -23,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dsm.base.units import MAX_DURATION_MS, show_milliseconds
-from dsm.errors import InternalError, LeaseExpiredError, NotPermittedError, UnknownLeaseError, UsageError
+from dsm.errors import LeaseExpiredError, NotPermittedError, UnknownLeaseError, UsageError
 from dsm.protocol.memory.lease_token import ID_BYTES, KEY_BYTES, show_id
 
 DIGEST_BYTES = 32
@@ -314,19 +314,6 @@ class LeaseTable:
     def has_ended(self, identity: bytes) -> bool:
         """Whether the lease is recorded as ended.  Expired leases are recorded when `due` removes them."""
         return identity in self._ended
-
-    def check(self) -> None:
-        """Raise `InternalError` at the first invariant that does not hold."""
-        queued = set(self._queue)
-        for identity, record in self._live.items():
-            if record.id != identity or (record.deadline_ms, identity) not in queued:
-                raise InternalError(f"lease {show_id(identity)} is not in the queue of deadlines")
-            if identity in self._ended:
-                raise InternalError(f"lease {show_id(identity)} is both alive and ended")
-        if len(self._ended) > self._max_ended:
-            raise InternalError(f"{len(self._ended)} ended leases are kept, more than {self._max_ended}")
-        if len(self._queue) > 2 * len(self._live) + _STALE:
-            raise InternalError(f"{len(self._queue)} deadlines are queued for {len(self._live)} leases")
 
     # -- helpers -----------------------------------------------------------------------------------------
 

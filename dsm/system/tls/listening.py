@@ -7,6 +7,8 @@ import socket
 import weakref
 from collections.abc import Callable, Generator
 
+import msgspec
+
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S, MAX_HALF_OPEN
 from dsm.errors import AuthenticationError
 from dsm.protocol.wire.address import show_address
@@ -30,27 +32,18 @@ class _TlsCaller:
             self.name = show_address(*sock.getpeername()[:2])
 
 
-class TlsAcceptor:
+class TlsAcceptor(msgspec.Struct, eq=False):
     """Passes connections with a trusted certificate to `accepted`.  Refuses plain clients in `protocol`."""
 
-    def __init__(
-        self,
-        loop: Loop,
-        identity: TlsIdentity,
-        protocol: type[Handshake],
-        log: LimitedLog,
-        accepted: Callable[[TlsSocket], None],
-        most_half_open: Callable[[], int] = lambda: MAX_HALF_OPEN,
-    ) -> None:
-        self._loop = loop
-        self._identity = identity
-        self._protocol = protocol
-        self._log = log
-        self._accepted = accepted
-        self._most_half_open = most_half_open
-        #: The remaining steps of each connection, oldest first.
-        self._callers: dict[_TlsCaller, Generator[int, None, bool]] = {}
-        self._bridges: weakref.WeakSet[TlsBridge] = weakref.WeakSet()
+    _loop: Loop
+    _identity: TlsIdentity
+    _protocol: type[Handshake]
+    _log: LimitedLog
+    _accepted: Callable[[TlsSocket], None]
+    _most_half_open: Callable[[], int] = lambda: MAX_HALF_OPEN
+    #: The remaining steps of each connection, oldest first.
+    _callers: dict[_TlsCaller, Generator[int, None, bool]] = msgspec.field(default_factory=dict)
+    _bridges: weakref.WeakSet[TlsBridge] = msgspec.field(default_factory=weakref.WeakSet)
 
     def begin(self, sock: socket.socket) -> None:
         """Take a new, non-blocking connection."""

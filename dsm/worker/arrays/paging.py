@@ -10,7 +10,6 @@ import contextlib
 import errno
 import threading
 from collections.abc import Callable
-from types import TracebackType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -310,9 +309,7 @@ class Pin:
         self._holding = True
         return self._array
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._holding = False
         self._thread_pins.discard(self)
         if self._pages is not None:

@@ -215,7 +215,7 @@ def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
 def _refuse_closed(array: np.ndarray[Any, Any]) -> None:
     """Raise the error that a library would otherwise get later, while it writes the array to a socket."""
     address = array.__array_interface__["data"][0]
-    if array.size and _native.region_closed_end(address) and (found := _native.region_find(address)):
+    if array.size and _native.lib.dsm_region_closed_end(address) and (found := _native.region_find(address)):
         raise expired(array) or ClosedError(
             f"cannot send an array of {label(found[0])}: the region was destroyed, or this process has "
             "closed its node. Open or create it again"

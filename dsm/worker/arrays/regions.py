@@ -582,7 +582,7 @@ def _occupant(info: types.RegionInfo) -> str:
     try:
         for low, high, name in proc.mappings():
             at = max(low, first)  # the kernel may merge a closed region with the memory after it
-            while at < min(high, end) and (behind := _native.region_closed_end(at)):
+            while at < min(high, end) and (behind := _native.lib.dsm_region_closed_end(at)):
                 at = behind
             if at < min(high, end):
                 ours = _native.region_find(at)

@@ -66,7 +66,7 @@ def allocate(memory: HeapMemory, nbytes: int, align: int, zero: bool) -> heaps.H
     whole[:start] = block_guards.front(nbytes, align)
     whole[start + nbytes :] = block_guards.back()
     if zero:
-        _native.zero_memory(address, nbytes)
+        _native.lib.dsm_zero(address, nbytes)
     else:
         whole[start : start + nbytes] = bytes([block_guards.NEW]) * nbytes
     _publish(memory, address)

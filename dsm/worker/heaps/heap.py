@@ -214,8 +214,8 @@ class Heap:
         moved = self.alloc(new, 16, False, "direct" if isinstance(old, DirectBlock) else "pooled")
         try:
             kept = min(old._nbytes, new)
-            _native.copy_memory(moved._place(), old._place(), kept)
-            _native.zero_memory(moved._place() + kept, new - kept)
+            _native.lib.dsm_copy(moved._place(), old._place(), kept)
+            _native.lib.dsm_zero(moved._place() + kept, new - kept)
         except BaseException:
             self.free(moved)
             raise
@@ -373,7 +373,7 @@ class Heap:
             return block
         allocated = self._memory.allocate(nbytes, align)
         if zero and not allocated.fresh:
-            _native.zero_memory(allocated.address, nbytes)
+            _native.lib.dsm_zero(allocated.address, nbytes)
         return self._pool_block(allocated, nbytes)
 
     def _check_size(self, nbytes: int) -> None:
@@ -411,7 +411,7 @@ class Heap:
                 return False
             block._size = grown.usable
         if nbytes > before:
-            _native.zero_memory(block._place() + before, nbytes - before)
+            _native.lib.dsm_zero(block._place() + before, nbytes - before)
         block._nbytes = nbytes
         if isinstance(block, DirectBlock):
             self._direct.report_size(block)

@@ -17,6 +17,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from dsm import _native
 from dsm._native import caches
 from dsm.base.types import HeapOptions, RegionInfo
@@ -32,7 +34,7 @@ from dsm.worker.runtime.threads import RequestLock, finishes_elsewhere
 HOME_BATCH = 32
 
 
-class HeapContext:
+class HeapContext(msgspec.Struct, eq=False):
     """The parts of a node that its heaps use.
 
     Parameters
@@ -43,21 +45,13 @@ class HeapContext:
         The methods `Node.acquire` and `Node.release`.
     """
 
-    def __init__(
-        self,
-        attachment: Attachment,
-        regions: RegionTable,
-        acquire: Callable[[], None],
-        release: Callable[[], None],
-    ) -> None:
-        self.attachment = attachment
-        self.regions = regions
-        self.acquire = acquire
-        self.release = release
-        #: Held while a heap sends the manager a request about memory.  All heaps share this lock.  With a
-        #: lock for each heap, two threads whose signal handlers use each other's heap could wait for each
-        #: other forever.
-        self.lock = RequestLock()
+    attachment: Attachment
+    regions: RegionTable
+    acquire: Callable[[], None]
+    release: Callable[[], None]
+    #: Held while a heap sends the manager a request about memory.  All heaps share this lock.  With a lock
+    #: for each heap, two threads whose signal handlers use each other's heap could deadlock.
+    lock: RequestLock = msgspec.field(default_factory=RequestLock)
 
 
 class HeapMemory:

@@ -17,7 +17,6 @@ import time
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from types import TracebackType
 from typing import Any, TypeVar
 
 import numpy as np
@@ -348,9 +347,7 @@ class Lease(LeaseHandle):
         self._check()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         """Release the lease, unless it has already ended or was opened with the read key."""
         if self.key is not None and not self._held.ended and not self._attachment.closed:
             with contextlib.suppress(LeaseExpiredError):

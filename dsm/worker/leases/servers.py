@@ -19,6 +19,7 @@ from dsm.errors import (
     UsageError,
     status_of,
 )
+from dsm.protocol.memory.lease_table import LeaseRecord
 from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import mapped_leases
@@ -44,7 +45,10 @@ class LocalLeaseServers:
         The node's attachment, region table and pin table.
     """
 
-    def __init__(self, attachment: Attachment, regions: RegionTable, pins: PinTable) -> None:
+    def __init__(
+        self, attachment: Attachment, regions: RegionTable, pins: PinTable, release: Callable[[], None]
+    ) -> None:
+        self._release = release
         self._attachment = attachment
         self._session = attachment.session
         self._regions = regions
@@ -128,16 +132,7 @@ class LocalLeaseServers:
             if not self._session.lost:
                 logger.error("cannot answer the request to map lease %s: %s", show_id(request.id), error)
 
-    def adopt(
-        self,
-        identity: bytes,
-        write_digest: bytes,
-        read_digest: bytes,
-        nbytes: int,
-        remaining_ms: int,
-        fill: Callable[[memoryview], None],
-        release: Callable[[], None] = lambda: None,
-    ) -> None:
+    def adopt(self, record: LeaseRecord, remaining_ms: int, fill: Callable[[memoryview], None]) -> None:
         """Turn a server's lease into a mapped lease with the same id and keys.
 
         No process can open the mapped lease until `fill` has returned.  If `fill` raises an exception or this
@@ -145,15 +140,13 @@ class LocalLeaseServers:
 
         Parameters
         ----------
-        identity, write_digest, read_digest, nbytes
-            The values from the server's `LeaseRecord`.
+        record
+            The server's lease.
         remaining_ms
             Milliseconds until the lease expires.
         fill
             A function that writes the lease's contents to the memoryview that it is called with.  The memory
             is zeroed and pinned on this node.
-        release
-            With replicas, waits until the backups have the contents.
 
         Raises
         ------
@@ -165,17 +158,17 @@ class LocalLeaseServers:
             The lease expired during the call.
         """
         request = mapped_leases.CreateLease(
-            identity, nbytes, remaining_ms, write_digest, read_digest, ready=False
+            record.id, record.nbytes, remaining_ms, record.write_digest, record.read_digest, ready=False
         )
         session, regions = self._session, self._regions
-        region = regions.create_for_lease(request, show_id(identity))
+        region = regions.create_for_lease(request, show_id(record.id))
         number = region.number
         try:
             with self._pins.pin(region, write=True):
                 fill(region.buffer)
             self._attachment.raiser.check()
             if region.options.replicas:
-                release()
+                self._release()  # waits until the backups have the contents
             regions.close(number)  # if this process opens the lease, it will map the region again
             session.call(control.RegionReady(number), control.Done)
         except BaseException as error:
@@ -183,7 +176,7 @@ class LocalLeaseServers:
                 session.call(control.DestroyRegion(number), control.Done)
             if isinstance(error, (UnknownNameError, ClosedError)) and not self._attachment.closed:
                 raise LeaseExpiredError(
-                    f"lease {show_id(identity)} expired while it was being mapped; take a new lease"
+                    f"lease {show_id(record.id)} expired while it was being mapped; take a new lease"
                 ) from None
             raise
         finally:

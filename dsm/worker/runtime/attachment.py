@@ -67,7 +67,7 @@ class Attachment:
             self._descriptors = received.take(5)
             node_fd, worker_fd, doorbell_fd, nudge_fd, pidfd = self._descriptors
             self._descriptors += (publish(self.place),)
-            _native.worker_statuses(Status.NODE_LOST, Status.CLOSED, Status.LIMIT)
+            _native.lib.dsm_worker_statuses(Status.NODE_LOST, Status.CLOSED, Status.LIMIT)
             _native.worker_start(
                 node_fd=node_fd,
                 worker_fd=worker_fd,

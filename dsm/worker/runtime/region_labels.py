@@ -30,10 +30,8 @@ _MAX_CLOSED = 65536
 def note_opened(number: int, name: str | None) -> None:
     """Remember a region that is about to be mapped."""
     _names[number] = name
-    _closed.pop(number, None)
-    _leases.pop(number, None)  # another cluster may have used the number for a lease
-    _sources.pop(number, None)
-    _writers.pop(number, None)
+    for table in (_closed, _leases, _sources, _writers):  # another cluster may have used the number
+        table.pop(number, None)
 
 
 def note_writer(number: int, rank: int) -> None:
@@ -56,10 +54,8 @@ def note_closed(number: int) -> None:
     _closed[number] = None
     if len(_closed) > _MAX_CLOSED:
         oldest, _ = _closed.popitem(last=False)
-        _names.pop(oldest, None)
-        _leases.pop(oldest, None)
-        _sources.pop(oldest, None)
-        _writers.pop(oldest, None)
+        for table in (_names, _leases, _sources, _writers):
+            table.pop(oldest, None)
 
 
 def forget_lease(number: int) -> None:

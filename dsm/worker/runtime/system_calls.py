@@ -26,14 +26,14 @@ _SHORT_WRITE = re.compile(r"^\d+ requested and \d+ written$")
 
 def install() -> None:
     """Apply DSM_SYSCALLS and install the exception hooks.  Call this once per process."""
-    _native.syscalls_enable(settings.syscalls)
+    _native.lib.dsm_syscalls_enable(settings.syscalls)
     sys.excepthook = _explaining(sys.excepthook)
     threading.excepthook = _explaining_thread(threading.excepthook)
 
 
 def obstacle() -> str | None:
     """Return the reason why system calls in this process cannot fetch absent pages; None if they can."""
-    state = _native.syscalls_state()
+    state = _native.lib.dsm_syscalls_state()
     if state < 0:
         return f"the kernel refused dsm's seccomp filter ({os.strerror(-state)})"
     return None if state else "DSM_SYSCALLS is off"

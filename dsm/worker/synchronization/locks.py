@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable
 from enum import Enum
 from itertools import starmap
-from types import TracebackType
 from typing import Any, ClassVar, SupportsIndex, TypeVar
 
 from dsm import _native
@@ -210,7 +209,7 @@ class RobustLock(SyncHandle):
 
     def _granted(self, op: Op, token: int, status: int) -> None:
         """Record that this thread holds the lock."""
-        if _native.worker_lost():  # this process may have lost the lock while it was stopped
+        if _native.lib.dsm_worker_lost():  # this process may have lost the lock while it was stopped
             raise NodeLostError(
                 f"cannot acquire {self._what}: the manager of this node is gone. Start the program again"
             )
@@ -273,7 +272,7 @@ class RobustLock(SyncHandle):
             if self._held.remove(self._number, token) is None:
                 return False
             request, what = (self._release_op, self._number, token, inconsistent), f"releasing {self._what}"
-            if _native.worker_replicated():
+            if _native.lib.dsm_worker_replicated():
                 calls.ask(
                     *request, what=what, brief=True, undo=confirmed.append, meaning=self._explain_release
                 )
@@ -310,7 +309,7 @@ class RobustLock(SyncHandle):
         """Like `_exit`, without blocking the event loop while the backups confirm the release."""
         from dsm.worker.synchronization import coroutines
 
-        if _native.worker_replicated() and (found := self._held.find(self._number)):
+        if _native.lib.dsm_worker_replicated() and (found := self._held.find(self._number)):
             await coroutines.complete(functools.partial(self._release, found[0]))
         else:
             self._exit(error)
@@ -426,15 +425,11 @@ class Lock(RobustLock):
             )
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._release(owners.plain_token()):
             self._exit(error)
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self._exit_async(error)
 
     def __repr__(self) -> str:
@@ -562,14 +557,10 @@ class RWLockSection:
             )
         return self._lock
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._lock._exit(error)
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self._lock._exit_async(error)
 
 
@@ -820,14 +811,10 @@ class Condition(SyncHandle):
         await self._lock.__aenter__()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._lock._exit(error)
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self._lock._exit_async(error)
 
     def __repr__(self) -> str:

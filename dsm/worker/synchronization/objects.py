@@ -8,7 +8,6 @@ import functools
 import threading
 from collections.abc import Callable
 from itertools import starmap
-from types import TracebackType
 from typing import Any, SupportsIndex
 
 from dsm import _native
@@ -211,14 +210,10 @@ class Semaphore(SyncHandle):
             )
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
         self.release()
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         await self.release_async()
 
     def __repr__(self) -> str:

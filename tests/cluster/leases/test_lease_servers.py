@@ -64,11 +64,8 @@ class Server:
             record = self.table.find(demand.id, demand.key, now_ms())
         except dsm.UnknownLeaseError:
             return False
-        digests = record.write_digest, record.read_digest
         remaining = record.remaining_ms(now_ms())
-        self.node._features.served.adopt(
-            record.id, *digests, record.nbytes, remaining, lambda to: self.fill(record, to)
-        )
+        self.node._features.served.adopt(record, remaining, lambda to: self.fill(record, to))
         self.table.move(record.id)
         return True
 

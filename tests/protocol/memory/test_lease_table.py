@@ -9,6 +9,7 @@ from dsm.base.units import MAX_DURATION_MS
 from dsm.errors import LeaseExpiredError, NotPermittedError, UnknownLeaseError, UsageError
 from dsm.protocol.memory.lease_table import LeaseTable, digest
 from dsm.protocol.memory.lease_token import show_id
+from helpers.lease_tables import check_table
 from helpers.matrix import repeats
 
 
@@ -140,7 +141,7 @@ def test_only_so_many_ended_leases_are_remembered():
     for number in (2, 3):
         with pytest.raises(LeaseExpiredError):
             table.find(_id(number), _keys(number)[0], 9)
-    table.check()
+    check_table(table)
 
 
 @pytest.mark.parametrize(
@@ -285,7 +286,7 @@ class _Model(RuleBasedStateMachine):
 
     @invariant()
     def agrees(self):
-        self.table.check()
+        check_table(self.table)
         assert len(self.table) == len(self.live)
         shown = [(record.deadline_ms, record.id) for record in self.table.records()]
         assert shown == sorted((deadline, _id(n)) for n, deadline in self.live.items())

@@ -54,7 +54,7 @@ def test_a_join_token_turns_tls_on_and_hides_the_key(monkeypatch):
 def test_the_doctor_names_the_missing_extra(monkeypatch):
     monkeypatch.setenv("DSM_TLS", "on")
     monkeypatch.setitem(sys.modules, "cryptography", None)
-    assert "dsm[tls]" in str(list(doctor.tls()))
+    assert "dsm[tls]" in str(list(doctor.findings("tls", doctor.tls)))
 
 
 def test_only_the_first_node_creates_the_certificate_file(tmp_path):

@@ -101,18 +101,12 @@ def main() -> None:
     with contextlib.redirect_stdout(output):
         runpy.run_path(options.program, run_name="__main__")
     time, tasks = _SECONDS.search(output.getvalue()), _TASKS.search(output.getvalue())
-    cost = Cost(
-        0,
-        seconds=None if time is None else float(time[1]),
-        tasks=0 if tasks is None else sum(map(int, tasks[1].split(","))),
-    )
-    if not options.plain:
-        node = dsm.attach()
-        node.barrier("tally", parties=node.size)
-        counters = node.statistics()
-        cost = msgspec.structs.replace(
-            cost, node=node.node_id, messages=counters.messages_out, bytes=counters.message_bytes_out
-        )
+    seconds = None if time is None else float(time[1])
+    count = 0 if tasks is None else sum(map(int, tasks[1].split(",")))
+    node = dsm.attach()
+    node.barrier("tally", parties=node.size)
+    counters = node.statistics()
+    cost = Cost(node.node_id, seconds, count, counters.messages_out, counters.message_bytes_out)
     print(msgspec.json.encode(cost).decode())
 
 

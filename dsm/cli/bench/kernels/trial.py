@@ -7,8 +7,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import msgspec
 
-class Trial:
+
+class Trial(msgspec.Struct, eq=False):
     """One run of a kernel, as one of its ranks sees it.
 
     Parameters
@@ -23,21 +25,14 @@ class Trial:
         Called with the number of each step before this rank begins it.
     """
 
-    def __init__(
-        self,
-        size: int,
-        steps: int,
-        rank: int,
-        ranks: int,
-        barrier: Callable[[], object] = lambda: None,
-        on_step: Callable[[int], object] | None = None,
-    ) -> None:
-        self.size, self.steps = size, steps
-        self.rank, self.ranks = rank, ranks
-        self.barrier = barrier
-        self.on_step = on_step
-        #: The duration of the `timed` block.
-        self.seconds = 0.0
+    size: int
+    steps: int
+    rank: int
+    ranks: int
+    barrier: Callable[[], object] = lambda: None
+    on_step: Callable[[int], object] | None = None
+    #: The duration of the `timed` block.
+    seconds: float = 0.0
 
     def part(self, count: int) -> slice:
         """Return this rank's block of `count` items."""
