@@ -22,6 +22,7 @@ ROOT = HERE.parent.parent
 #: The headers that declare what Python uses.
 HEADERS = (
     "shim.h",
+    "interpose/numpy.h",
     "release/diff.h",
     "manager/fast_path/fast.h",
     "prefetch/plans.h",

@@ -1,6 +1,6 @@
 """The manager of a node: joins a cluster, installs the features in order, and runs the loop.
 
-Each feature's ``install.py`` registers its handlers and subscribes to the events that concern it.
+Each feature registers its handlers and subscribes to the events that concern it.
 `Membership` has the events of nodes and epochs, `Sessions` those of workers, and `RegionEvents` those of
 regions.
 """

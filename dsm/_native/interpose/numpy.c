@@ -24,6 +24,7 @@
 #include <string.h>
 #include <time.h>
 
+#include "interpose/numpy.h"
 #include "shim.h"
 #include "system/os.h"
 

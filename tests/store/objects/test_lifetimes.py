@@ -219,5 +219,5 @@ def test_a_stream_disconnects_a_silent_reader(monkeypatch):
     monkeypatch.setattr(object_streams, "STORE_TIMEOUT_S", 0.01)
     ours, theirs = socket.socketpair()
     with ours, theirs, contextlib.closing(Loop()) as loop:
-        object_streams.ObjectStream(loop, None, ours)
+        object_streams.ObjectStream(loop, None, {}, ours)
         assert loop.run_until(lambda: ours.fileno() < 0, 10)

@@ -115,7 +115,7 @@ def test_backups_survive_a_full_disk(small_disk, backups):
     assert shelf.read(0, 1) == backups.shelf(1, 1).read(3, 1) == DATA
 
 
-def test_an_archive_frees_a_slab_with_its_last_page(backups):
+def test_a_backup_store_frees_a_slab_with_its_last_page(backups):
     contents = backups.backup_store_contents(1, 0)
     contents.update({1: b"a" * PAGE, 2: b"b" * PAGE})
     del contents[1]
