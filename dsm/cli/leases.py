@@ -71,8 +71,8 @@ def _verb(
             "--timeout",
             type=duration,
             default=30.0,
-            metavar="S",
-            help="seconds to wait for an answer (default: 30)",
+            metavar="DURATION",
+            help="time to wait for an answer (default: 30s)",
         )
 
     def run(options: argparse.Namespace) -> int:
@@ -297,7 +297,7 @@ def _release(client: LeaseCalls, options: argparse.Namespace) -> None:
 def _add_leases(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print one line of JSON")
     parser.add_argument(
-        "--watch", type=duration, metavar="S", help="print again every S seconds until Ctrl-C"
+        "--watch", type=duration, metavar="DURATION", help="repeat at this interval until Ctrl-C"
     )
 
 

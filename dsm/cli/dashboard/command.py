@@ -42,8 +42,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--interval",
         type=duration,
-        metavar="S",
-        help="seconds between updates (default: 2, more if they are costly)",
+        metavar="DURATION",
+        help="time between updates (default: 2s, more if they are costly)",
     )
     parser.add_argument("--no-browser", action="store_true", help="do not open the page in a browser")
 

@@ -69,7 +69,7 @@ def _add_common(parser: argparse.ArgumentParser, limit: int) -> None:
         metavar="ADDRESS",
         help="local socket of a manager, @dsm-... (default: DSM_NODE, else the only cluster on this machine)",
     )
-    parser.add_argument("--timeout", default=60.0, metavar="S", help="stop after S seconds (default: 60)")
+    parser.add_argument("--timeout", default=60.0, metavar="DURATION", help="time limit (default: 60s)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON")
 
 

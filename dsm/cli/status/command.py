@@ -60,7 +60,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--json", action="store_true", help="print one line of JSON")
     parser.add_argument(
-        "--watch", type=arguments.duration, metavar="S", help="print again every S seconds until Ctrl-C"
+        "--watch", type=arguments.duration, metavar="DURATION", help="repeat at this interval until Ctrl-C"
     )
 
 

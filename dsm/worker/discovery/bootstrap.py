@@ -86,7 +86,7 @@ class _SlurmChannel:
         step = "--jobid={SLURM_JOB_ID}.{SLURM_STEP_ID}".format_map(os.environ)
         # With SBCAST_FORCE, sbcast would write into a file that another user has created.
         environment = {key: value for key, value in os.environ.items() if not key.startswith("SBCAST_")}
-        with open(os.memfd_create("dsm-join_token"), "wb", buffering=0) as file:
+        with open(os.memfd_create("dsm-join-token"), "wb", buffering=0) as file:
             os.fchmod(file.fileno(), 0o600)  # the copies get this mode
             file.write(join_token.encode().encode())
             _run(["sbcast", step, "/dev/stdin", self._path], stdin=file, env=environment)
