@@ -31,7 +31,7 @@ from dsm.protocol.coherence.page_table.copysets import Copysets, nodes_in
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
 from dsm.protocol.coherence.release.fence import Fence
-from dsm.protocol.coherence.release.homes import Phase
+from dsm.protocol.coherence.release.home_table import Phase
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.rehoming import RehomeRequest
 

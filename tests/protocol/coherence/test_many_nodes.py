@@ -11,7 +11,7 @@ from dsm.manager.peers.validation import page_message
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Kind, Message
 from dsm.protocol.coherence.page_table.copysets import Copysets, nodes_in
-from dsm.protocol.coherence.release.homes import Homes
+from dsm.protocol.coherence.release.home_table import Homes
 from dsm.protocol.coherence.release.intervals import Interval, Log
 from helpers.scale import size_of
 

@@ -7,7 +7,7 @@ import numpy.typing as npt
 
 from dsm.protocol.coherence.base import RegionBase
 from dsm.protocol.coherence.release.carried.sharing import WriteSharing
-from dsm.protocol.coherence.release.homes import Homes
+from dsm.protocol.coherence.release.home_table import Homes
 from dsm.protocol.coherence.release.replicas.replica import RegionReplica
 from dsm.protocol.coherence.release.runs import Pages
 

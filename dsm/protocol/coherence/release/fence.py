@@ -21,7 +21,7 @@ from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import Acquired, Released, Runs
 from dsm.protocol.coherence.page_table.table import PageTable
 from dsm.protocol.coherence.release.eviction import ReleaseEvictions
-from dsm.protocol.coherence.release.homes import Phase
+from dsm.protocol.coherence.release.home_table import Phase
 from dsm.protocol.coherence.release.intervals import Interval, Log
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.runs import NONE, union

@@ -37,7 +37,7 @@ from dsm.protocol.coherence.messages import (
 from dsm.protocol.coherence.page_table.copysets import MESSAGE_MASK, NODES_PER_MESSAGE
 from dsm.protocol.coherence.page_table.states import PENDING, State
 from dsm.protocol.coherence.release.base import ReleaseBase
-from dsm.protocol.coherence.release.homes import Phase
+from dsm.protocol.coherence.release.home_table import Phase
 from dsm.protocol.coherence.release.patterns import AccessPatterns
 from dsm.protocol.coherence.release.requester import ReleaseRequester
 from dsm.protocol.coherence.release.runs import NONE, Pages, count_of, masked_pages, pages_of, runs_of

@@ -28,7 +28,7 @@ from dsm.protocol.coherence.release.carried.privatizer import Privatizer
 from dsm.protocol.coherence.release.carried.sharing import WriteSharing
 from dsm.protocol.coherence.release.eviction import ReleaseEviction, ReleaseEvictions, ReleaseEvictor
 from dsm.protocol.coherence.release.home import Home
-from dsm.protocol.coherence.release.homes import Homes, Phase
+from dsm.protocol.coherence.release.home_table import Homes, Phase
 from dsm.protocol.coherence.release.patterns import AccessPatterns
 from dsm.protocol.coherence.release.replicas.replica import RegionReplica
 from dsm.protocol.coherence.release.requester import ReleaseRequester

@@ -25,7 +25,7 @@ from dsm.base.limits import MAX_REPLICATED_NODES
 from dsm.errors import WireError
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import HomeClaimReport, WhenSafe
-from dsm.protocol.coherence.release.homes import Phase
+from dsm.protocol.coherence.release.home_table import Phase
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.replicas.holdings import (
     CHANGE_HEAD,

@@ -19,7 +19,7 @@ import numpy.typing as npt
 from dsm.protocol.coherence.base import Handlers, RegionBase
 from dsm.protocol.coherence.messages import DiffPart, Kind, Level, Message, Raise, Replicate, Runs, WhenSafe
 from dsm.protocol.coherence.page_table.states import READABLE, State
-from dsm.protocol.coherence.release.homes import Homes
+from dsm.protocol.coherence.release.home_table import Homes
 from dsm.protocol.coherence.release.replicas.holdings import (
     CHANGE_HEAD,
     FRESH,
