@@ -13,6 +13,8 @@ import sys
 from functools import partial
 from pathlib import Path
 
+__all__ = ["add_arguments", "run"]
+
 _KERNELS = [
     "stencil",
     "cg",
@@ -37,11 +39,11 @@ ROWS = {
     "topology": "faults.topology",
     **dict.fromkeys(("strides", "random"), "arrays.access"),
     **dict.fromkeys(("save", "syscalls"), "arrays.system_calls"),
-    **dict.fromkeys(("npy-save", "npy-load"), "arrays.system_calls"),
+    **dict.fromkeys(("npy-save", "npy-load"), "arrays.npy_files"),
     **dict.fromkeys(_KERNELS, "kernels.rows"),
     "columns": "arrays.columns",
-    "turns": "arrays.columns",
-    **dict.fromkeys(("indices", "maps"), "arrays.access"),
+    "turns": "arrays.turns",
+    **dict.fromkeys(("indices", "maps"), "arrays.indices"),
     **dict.fromkeys(("sharing", "dirty", "fill"), "arrays.release"),
     "replicas": "jobs.replicas",
     "watched": "arrays.watched",
@@ -51,7 +53,7 @@ ROWS = {
     "direct": "faults.transports",
     "tls": "faults.transports",
     "limit": "arrays.memory_limit",
-    "spill": "arrays.memory_limit",
+    "spill": "arrays.spill",
     "start": "jobs.starting",
     "start-hosts": "jobs.starting",
     **dict.fromkeys(("blocks", "leases", "clients"), "services.memory"),

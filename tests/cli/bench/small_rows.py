@@ -16,8 +16,11 @@ def shrink():
         access,
         columns,
         memory_limit,
+        npy_files,
         release,
+        spill,
         system_calls,
+        turns,
         watched,
     )
     from dsm.cli.bench.faults import latency, steps, topology, transports
@@ -37,12 +40,12 @@ def shrink():
     for name, (size, count) in SMALL.items():
         KERNELS[name] = KERNELS[name]._replace(size=size, steps=count)
     columns._SHAPE, columns._PASSES = (40, 40), 2
-    columns._TURNS_SHAPE, columns._STEPS = (600, 4), 8
+    turns._SHAPE, turns._STEPS = (600, 4), 8
     release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
     store._SAMPLES, store._GET_BYTES = 5, 5 << 20
     transports._BYTES = 4 << 20
     memory_limit._BYTES = 4 << 20
-    memory_limit._SPILL_LIMIT_BYTES, memory_limit._UPDATES = 16 << 20, 20
+    spill._LIMIT_BYTES, spill._UPDATES = 16 << 20, 20
     starting._WORKERS = 2
     access._ROW_COUNT = 16
     watched._SECONDS = 0.05
@@ -54,7 +57,7 @@ def shrink():
     programs.OPTIONS["sort"] = programs.PLACED["sort"] = ("--keys", "100000")
     for name in set(programs.PLACED) - {"sort"}:
         del programs.PLACED[name]
-    system_calls._ITEMS = 1 << 19
+    npy_files._ITEMS = 1 << 19
 
 
 def main(quick):
