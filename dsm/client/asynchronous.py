@@ -16,7 +16,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from dsm.base.public import public
 from dsm.base.units import Duration
@@ -35,6 +35,9 @@ from dsm.store.pages.asynchronous import AsyncPageCalls
 from dsm.store.session import StoreClient
 from dsm.system.callbacks import Callback, check_callback
 from dsm.system.log import logger
+
+if TYPE_CHECKING:
+    from dsm.system.tls.identity import TlsIdentity
 
 #: Requests up to this size are passed to the transport together with their header.
 _JOIN_BYTES = 64 * 1024
@@ -205,9 +208,15 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
     connection is handled in the same way as by `dsm.LeaseClient`.
     """
 
-    def __init__(self, server: ServerConnection) -> None:
+    def __init__(
+        self,
+        address: tuple[str, int],
+        secret: bytes | None,
+        timeout: float | None,
+        tls: TlsIdentity | None = None,
+    ) -> None:
         #: Has the server's address and the options, but never connects itself.
-        self._server = server
+        server = self._server = ServerConnection(address, secret, timeout, tls)
         self._store = AsyncStoreClient(StoreClient(server.clone().dial_store, server.timeout))
         self._transport: Transport | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -236,11 +245,13 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
 
     async def lease(self, nbytes: int | str, duration: Duration) -> AsyncRemoteLease:
         """Lease memory for a limited time; see `dsm.LeaseClient.lease`."""
-        return AsyncRemoteLease(self, leases.leased(await self._ask(*leases.lease_request(nbytes, duration))))
+        return AsyncRemoteLease(
+            self, *leases.leased(await self._ask(*leases.lease_request(nbytes, duration)))
+        )
 
     async def open(self, token: str) -> AsyncRemoteLease:
         """Open the lease that a token refers to; see `dsm.LeaseClient.open`."""
-        return AsyncRemoteLease(self, leases.opened(token, await self._ask(*leases.open_request(token))))
+        return AsyncRemoteLease(self, *leases.opened(token, await self._ask(*leases.open_request(token))))
 
     async def leases(self) -> list[ServerLeaseInfo]:
         """Return the server's leases without their keys, in order of expiry."""
@@ -263,7 +274,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
 
     async def clone(self) -> AsyncLeaseClient:
         """Return a client of the same server with its own connection."""
-        client = AsyncLeaseClient(self._server.clone())
+        client = AsyncLeaseClient(*self._server.options)
         await client._connected()
         client._store = AsyncStoreClient(self._store.client)
         return client
@@ -458,8 +469,11 @@ class AsyncRemoteLease(ClientLease):
     Like `dsm.RemoteLease`, but with coroutines.
     """
 
-    def __init__(self, client: AsyncLeaseClient, fields: leases.HandleFields) -> None:
-        super().__init__(*fields)
+    def __init__(
+        self, client: AsyncLeaseClient, identity: bytes, key: bytes | None, read_key: bytes | None,
+        nbytes: int, remaining_ms: int,
+    ) -> None:  # fmt: skip
+        super().__init__(identity, key, read_key, nbytes, remaining_ms)
         self._client = client
 
     async def get(self, offset: int = 0, n: int | None = None) -> bytes:
@@ -510,6 +524,6 @@ async def connect_async(
     >>> lease = await client.lease("1K", "60s")  # doctest: +SKIP
     >>> parts = await asyncio.gather(*(lease.get(i, 1) for i in range(100)))  # doctest: +SKIP
     """
-    client = AsyncLeaseClient(ServerConnection.from_options(address, secret, timeout))
+    client = AsyncLeaseClient(*ServerConnection.from_options(address, secret, timeout).options)
     await client._connected()
     return client

@@ -84,6 +84,7 @@ class ServerConnection:
         self.secret = secret
         self.timeout = timeout
         self.tls = tls
+        self.options = address, secret, timeout, tls
         #: Held while the socket is used.  The lock knows its owner, so `ask` can refuse a call that
         #: interrupts another call in the same thread.
         self.lock = threading.RLock()
@@ -104,7 +105,7 @@ class ServerConnection:
 
     def clone(self) -> ServerConnection:
         """Return a new connection to the same server.  It connects on first use."""
-        return ServerConnection(self.address, self.secret, self.timeout, self.tls)
+        return ServerConnection(*self.options)
 
     # -- requests ----------------------------------------------------------------------------------------
 

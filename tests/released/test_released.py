@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+import dsm
+
 HERE = Path(__file__).parent
 RELEASES = sorted(HERE.glob("*.json"))
 
@@ -81,3 +83,7 @@ def test_a_removed_parameter_is_found():
     old = {"members": {"array": [["self", "POSITIONAL_OR_KEYWORD", None], ["fill", "KEYWORD_ONLY", "0"]]}}
     new = {"members": {"array": [["self", "POSITIONAL_OR_KEYWORD", None]]}}
     assert list(_changes(old, new)) == ["array: parameter fill is missing"]
+
+
+def test_an_asyncio_client_is_created_from_plain_values():
+    assert dsm.AsyncLeaseClient(address=("localhost", 7), secret=None, timeout=1).address == "localhost:7"
