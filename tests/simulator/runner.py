@@ -15,9 +15,6 @@ import msgspec
 
 from dsm.errors import InternalError
 from dsm.protocol.coherence.page_table.states import (
-    BOUNDED_ONLY,
-    EVICTION_ONLY,
-    RELEASE_ONLY,
     TRANSITIONS,
     State,
 )
@@ -65,6 +62,11 @@ from simulator.world import TRACE_TAIL, Violation
 MAX_EVENTS = 400_000
 #: Lines of the trace in the report of a failure.
 REPORT_LINES = 60
+#: Events that only one consistency model has.
+RELEASE_ONLY = frozenset({"upgrade", "claim", "receive"})
+BOUNDED_ONLY = frozenset({"expire"})
+#: Events that occur only when memory is short.
+EVICTION_ONLY = frozenset({"evict", "retain"})
 
 
 class Model(NamedTuple):

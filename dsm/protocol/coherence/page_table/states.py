@@ -84,11 +84,6 @@ TRANSITIONS: Final[dict[str, dict[State, State]]] = {
     # `bounded` only: a copy has expired
     "expire": {S.SHARED: S.INVALID, S.UPGRADING: S.WRITING},
 }
-#: Events that only one consistency model has.
-RELEASE_ONLY: Final = frozenset({"upgrade", "claim", "receive"})
-BOUNDED_ONLY: Final = frozenset({"expire"})
-#: Events that occur only when memory is short.
-EVICTION_ONLY: Final = frozenset({"evict", "retain"})
 
 
 def _table(event: dict[State, State]) -> bytes:
