@@ -178,10 +178,24 @@ class Raiser:
 
     def collect(self) -> BaseException:
         """Return the exception for the calling thread's error."""
-        error = self._take_own()
+        try:
+            error = self._take_own()
+        except Exception:
+            self._exit_if_finalizing()
+            raise
         if error is None:
             return InternalError("a page could not be fetched, and its error has already been raised")
         return error
+
+    @staticmethod
+    def _exit_if_finalizing(calls: Any = (sys.is_finalizing, os.write, os._exit)) -> None:
+        """Fail the process if no exception can be created.  Python may have cleared any module by now."""
+        is_finalizing, write, exit_now = calls
+        if is_finalizing():
+            try:
+                write(2, b"dsm: exiting with status 1, because a memory access failed during shutdown\n")
+            finally:
+                exit_now(1)
 
     def _take_own(self) -> BaseException | None:
         """Return the calling thread's first error and discard any others; None if there is no error."""
@@ -202,10 +216,9 @@ class Raiser:
             except RuntimeError:  # Ctrl-C ended the wait for the lock
                 pass
         for error in taken:
+            # An earlier thread may have had the same identifier.
             if error.ident == ident and error.thread != threading.get_native_id():
-                discarded_errors.exit_process(
-                    self._exception(error)
-                )  # an earlier thread had the same identifier
+                discarded_errors.exit_process(self._exception(error))
         due = discarded_errors.take_due()
         exception = self._exception(taken[0]) if taken else due
         return discarded_errors.watch(exception) if exception else None

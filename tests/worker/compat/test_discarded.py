@@ -136,6 +136,19 @@ def test_the_end_of_a_program_does_not_hide_the_error(run_worker, ending, size):
     assert_fails_unsaved(run_worker(program([], ENDINGS[ending], size=size)))
 
 
+@pytest.mark.parametrize("module", ["compat.safepoints", "compat.discarded_errors", "runtime.region_labels"])
+def test_the_order_in_which_python_clears_modules_does_not_hide_the_error(run_worker, module):
+    ending = f"""
+import dsm.worker.{module} as cleared
+class Last:
+    def __del__(self, names=vars(cleared)):
+        names.update(dict.fromkeys(names))
+        fail()
+        (lambda: None)()
+last = Last()"""
+    assert_fails_unsaved(run_worker(program([], ending)))
+
+
 @pytest.mark.parametrize("shape", ["closed generator", "ctypes callback", "thread"])
 def test_a_program_can_catch_the_repeated_error_and_continue(run_worker, shape):
     ending = """
