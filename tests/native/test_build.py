@@ -5,12 +5,12 @@ from __future__ import annotations
 import subprocess
 
 from dsm._native import _shim
-from helpers.c_source import FILES, HEADERS
+from helpers.c_source import FILES, HEADERS, NATIVE
 
 
 def test_every_file_compiles_without_a_warning(tmp_path):
     flags = ["-std=c11", "-O2", "-Wall", "-Wextra", "-Werror", "-Wshadow", "-Wvla", "-c", "-D_GNU_SOURCE"]
-    subprocess.run(["gcc", *flags, *FILES], check=True, cwd=tmp_path)
+    subprocess.run(["gcc", *flags, f"-I{NATIVE}", *FILES], check=True, cwd=tmp_path)
 
 
 def test_nothing_but_the_module_is_exported():
