@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import TypeVar
+from typing import TypeVar, get_type_hints
 
 _T = TypeVar("_T")
 
@@ -41,6 +41,8 @@ _MOVED = {
 
 def public(exported: _T) -> _T:
     """Name `dsm` as the module of a class or function that it exports."""
+    if hasattr(exported, "__dataclass_fields__"):  # later, their names would be looked up in `dsm`
+        exported.__annotations__ = get_type_hints(exported)
     exported.__module__ = "dsm"
     return exported
 

@@ -1,7 +1,9 @@
 """The pickles of a release still load, although they name modules that have moved."""
 
+import dataclasses
 import json
 import pickle
+import typing
 from pathlib import Path
 
 import pytest
@@ -50,3 +52,8 @@ def test_a_lease_is_looked_up_by_its_id(current):
 def test_public_names_pickle_with_a_public_module():
     exported = [getattr(dsm, name) for name in dsm.__all__]
     assert {each.__module__ for each in exported if callable(each)} == {"dsm", "dsm.errors"}
+
+
+def test_the_fields_of_public_classes_have_types_that_serializers_can_resolve():
+    classes = [each for name in dsm.__all__ if dataclasses.is_dataclass(each := getattr(dsm, name))]
+    assert classes and all(map(typing.get_type_hints, classes))
