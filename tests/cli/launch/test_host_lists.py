@@ -41,7 +41,7 @@ def test_hosts_may_be_on_separate_lines():
     [
         ("\ufeffa\r\nb\r", {"a": None, "b": None}),
         ("a slots=4 max_slots=8\nb\tslots = 2", {"a": 4, "b": 2}),
-        ("a max_slots=8", {"a": 8}),
+        ("a max_slots=8,b max_slots=4 slots=2", {"a": 8, "b": 2}),
         ("# mine\na # first\n#b", {"a": None}),
         ("a\na\nb:2\nb", {"a": 2, "b": 3}),
         ("n[09-10,12]:2", {"n09": 2, "n10": 2, "n12": 2}),

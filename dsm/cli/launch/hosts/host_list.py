@@ -16,6 +16,8 @@ _HOST = r"(?a)((?:\w[\w.@-]*@)?(?:\w[\w.-]*|\[[\da-fA-F:.]+\]))(?::(\d{1,9}))?"
 #: Brackets at the start of a name enclose an IPv6 address instead.
 _RANGES = r"(?<=[\w.-])\[((?:\d{1,9}(?:-\d{1,9})?(?:,|(?=\])))+)\]"
 _MAX_BRACKETS = 8
+#: This counts only for a host without ``slots=``.
+_MAX_SLOTS = r" max[-_]slots ?= ?\d+"
 #: PBS writes one line for each worker.
 _MAX_FILE_BYTES = 16 << 20
 
@@ -66,9 +68,8 @@ def _entries(text: str, source: str) -> Iterator[str]:
     for written in text.removeprefix("\ufeff").splitlines():
         line = " ".join(written.partition("#")[0].split()).replace(", ", ",")
         if re.search(r"(^|,) ?,", line):
-            raise UsageError(f"invalid host list {short_repr(written)} in {source}: a name is missing")
-        if re.search(r"(?i) slots ?=", line):
-            line = re.sub(r"(?i) max[-_]slots ?= ?\d+", "", line)
+            raise UsageError(f"invalid host list in {source}: a name is missing. Add it, or remove its comma")
+        line = re.sub(rf"(?i)(?:{_MAX_SLOTS})?( slots ?= ?\d+)(?:{_MAX_SLOTS})?", r"\1", line)
         line = re.sub(r"(?i) (max[-_])?slots ?= ?", ":", line)
         if number := re.search(r" (\d+)(?![^ ,])", line):
             raise UsageError(
