@@ -2,7 +2,7 @@
 
 To read the C code, start with ``shared.h``: it explains the data structures and how a manager and its workers
 use them.  ``worker.h`` lists the C files of the worker's side, ``handler.c`` has the signal handler, and
-The headers in `build_shim.HEADERS` document each function that Python calls.
+the headers in `build_shim.HEADERS` document each function that Python calls.
 
 The manager uses two classes, `ControlBlock` and `Tables`.  A process has at most one worker, so the worker's
 side is a set of functions.  `diffs` and `caches` wrap the functions for diffs and for block caches.

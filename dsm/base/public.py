@@ -41,7 +41,7 @@ _MOVED = {
 
 def public(exported: _T) -> _T:
     """Name `dsm` as the module of a class or function that it exports."""
-    if hasattr(exported, "__dataclass_fields__"):  # later, their names would be looked up in `dsm`
+    if hasattr(exported, "__dataclass_fields__"):  # `dsm` lacks the names that its annotations use
         exported.__annotations__ = get_type_hints(exported)
     exported.__module__ = "dsm"
     return exported

@@ -84,7 +84,6 @@ class ServerConnection:
         self.secret = secret
         self.timeout = timeout
         self.tls = tls
-        self.options = address, secret, timeout, tls
         #: Held while the socket is used.  The lock knows its owner, so `ask` can refuse a call that
         #: interrupts another call in the same thread.
         self.lock = threading.RLock()
@@ -102,6 +101,11 @@ class ServerConnection:
         server = server_address(address)
         tls = lease_identity(os.environ, server[0], is_server=False)
         return cls(server, server_secret(secret), checked_timeout(timeout), tls)
+
+    @property
+    def options(self) -> tuple[tuple[str, int], bytes | None, float | None, TlsIdentity | None]:
+        """The constructor's arguments for a connection like this one."""
+        return self.address, self.secret, self.timeout, self.tls
 
     def clone(self) -> ServerConnection:
         """Return a new connection to the same server.  It connects on first use."""

@@ -1,8 +1,7 @@
 """The client's side of the lease protocol, without I/O.
 
-`ClientProtocol` turns requests into bytes to send, and received bytes into replies.  `failure_of` decides how
-a broken connection affects a request.  Both front ends use them: `dsm.client.connection` with a blocking
-socket, `dsm.client.asynchronous` with an asyncio transport.
+`ClientProtocol` turns requests into bytes to send, and received bytes into replies.  Both front ends use it:
+`dsm.client.connection` with a blocking socket, `dsm.client.asynchronous` with an asyncio transport.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 On the first node, and with etcd on every node, the client's socket is passed to the manager, so requests
 bypass this process.  Otherwise, two threads for each connection relay the bytes, because the client may not
-be able to reach the first node.
+be able to reach the first node.  `ObjectAgent` accesses the memory of data objects for these clients.
 """
 
 from __future__ import annotations
