@@ -57,7 +57,7 @@ class Variable(Generic[T, D]):
         return self.parse(text, f"{self.flag} or {self.name}" if self.metavar else self.name)
 
     def shown_default(self) -> str:
-        """Return the default as a user would type it; empty if there is none, or `meaning` describes it."""
+        """Return the default as a user would type it; empty unless it is a plain value."""
         if isinstance(self.default, bool):
             return "on" if self.default else "off"
         if isinstance(self.default, float):
