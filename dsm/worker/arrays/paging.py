@@ -150,7 +150,7 @@ def prefetch(array: Any, regions: RegionTable, write: bool) -> None:
     except OSError as error:
         if error.errno != errno.ENOENT:
             raise
-        raise _closed(pages, f"prefetching {_label(pages)}") from None
+        raise _unmapped(pages, f"prefetching {_label(pages)}") from None
 
 
 def rehome(array: Any, regions: RegionTable, release: Callable[[], None]) -> int:
@@ -203,6 +203,11 @@ def _closed(pages: PageRange, what: str) -> DSMError:
     return lease_over(pages.region) or calls.failure(Status.CLOSED, what)
 
 
+def _unmapped(pages: PageRange, what: str) -> DSMError:
+    """Return the error for a region that the shim has closed, which it also does when the manager dies."""
+    return calls.failure(Status.NODE_LOST, what) if _native.lib.dsm_worker_lost() else _closed(pages, what)
+
+
 def _label(pages: PageRange) -> str:
     return f"pages {pages.page} to {pages.page + pages.pages - 1} of {label(pages.region)}"
 
@@ -245,7 +250,7 @@ class PinTable:
         with contextlib.suppress(ClosedError):
             calls.ask(Op.UNPIN, *pages, int(write), what=f"unpinning {_label(pages)}", brief=True)
         if reason.errno == errno.ENOENT:  # the region was closed after the manager granted the pin
-            raise _closed(pages, f"pinning {_label(pages)}") from None
+            raise _unmapped(pages, f"pinning {_label(pages)}") from None
         raise LimitError(
             f"cannot pin {_label(pages)}: {reason.strerror}. Pin fewer pages, or raise vm.max_map_count"
         )

@@ -10,10 +10,12 @@ import signal
 import subprocess
 import sys
 import textwrap
+from unittest import mock
 
 import pytest
 
 import dsm
+from dsm import _native
 from dsm.base.types import JOB_BARRIER
 from dsm.testing import Cluster
 from dsm.testing.cluster import ManagerProcess
@@ -460,3 +462,27 @@ def test_a_worker_stopped_while_its_manager_died_does_not_get_a_lock():
         os.kill(waiter.pid, signal.SIGCONT)
         with pytest.raises(dsm.NodeLostError):
             acquiring.result(SOON_S)
+
+
+def lose_the_manager_after_its_answer(node, manager, call):
+    array = node.array("a", ITEMS, "i8")
+    apply = _native.region_apply
+
+    def apply_late(*arguments):
+        os.kill(manager, signal.SIGKILL)
+        wait_until(lambda: _native.lib.dsm_region_closed_end(array.ctypes.data))
+        apply(*arguments)
+
+    with mock.patch.object(_native, "region_apply", apply_late), pytest.raises(dsm.DSMError) as raised:
+        if call == "pin":
+            node.pin(array).__enter__()
+        else:
+            node.prefetch(array)
+    return raised.type
+
+
+@pytest.mark.parametrize("call", ["prefetch", "pin"])
+def test_a_manager_that_dies_before_its_pages_are_mapped_is_reported_as_lost(call):
+    with Cluster(nodes=1) as cluster:
+        raised = cluster.workers[0].call(lose_the_manager_after_its_answer, cluster.managers[0].pid, call)
+    assert raised is dsm.NodeLostError
