@@ -218,7 +218,7 @@ def _refuse_closed(array: np.ndarray[Any, Any]) -> None:
     if array.size and _native.lib.dsm_region_closed_end(address) and (found := _native.region_find(address)):
         raise expired(array) or ClosedError(
             f"cannot send an array of {label(found[0])}: the region was destroyed, or this process has "
-            "closed its node. Open or create it again"
+            "closed or lost its node. Open or create it again"
         )
 
 
