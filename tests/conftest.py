@@ -60,7 +60,9 @@ def pytest_sessionstart():
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests
 def pytest_collection_modifyitems(items):
-    """Mark the tests that `slow.toml` lists."""
+    """Keep the tests of the requested shard, and mark those that `slow.toml` lists."""
+    if shard := os.environ.get("DSM_TEST_SHARD"):
+        items[:] = [item for item in items if tiers.is_in_shard(item.nodeid, shard)]
     for item in items:
         if tiers.is_slow(str(item.path).removeprefix(f"{tiers.TESTS}/"), item.name):
             item.add_marker(pytest.mark.slow)

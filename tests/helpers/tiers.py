@@ -1,6 +1,7 @@
-"""Reads `tests/slow.toml`, which divides the suite between `make test` and `make slow`."""
+"""Divides the suite: into the tiers of `tests/slow.toml`, and into shards."""
 
 import tomllib
+import zlib
 from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
@@ -16,3 +17,9 @@ def is_slow(file, test, tables=TABLES):
     if file in tables["all_except"]:
         return not is_among(tables["all_except"][file])
     return is_among(tables["only"].get(file, ()))
+
+
+def is_in_shard(test, shard):
+    """Return whether a test is in a shard such as ``3/32``.  The first number counts modulo the second."""
+    number, count = map(int, shard.split("/"))
+    return zlib.crc32(test.encode()) % count == number % count

@@ -2,7 +2,7 @@
 
 import re
 
-from helpers.tiers import TABLES, TESTS, is_slow
+from helpers.tiers import TABLES, TESTS, is_in_shard, is_slow
 
 
 def test_every_listed_test_exists():
@@ -23,3 +23,10 @@ def test_an_entry_selects_a_function_or_some_of_its_cases():
     listed, others = ["test_a", "test_a[1]", "test_b[2-x]"], ["test_ab", "test_b[3-x]"]
     for file, slow in ("few.py", listed), ("most.py", others), ("new.py", []):
         assert [test for test in listed + others if is_slow(file, test, tables)] == slow
+
+
+def test_consecutive_shards_contain_every_test_once():
+    tests = [f"test_a[{number}]" for number in range(100)]
+    shards = [[test for test in tests if is_in_shard(test, f"{number}/4")] for number in range(7, 11)]
+    assert all(shards)
+    assert sorted(test for shard in shards for test in shard) == sorted(tests)
