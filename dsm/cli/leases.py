@@ -38,7 +38,7 @@ from dsm.errors import (
     UnknownLeaseError,
     UsageError,
 )
-from dsm.protocol.wire.secret import read_secret
+from dsm.system.secret import read_secret
 
 #: Maximum number of bytes per request, so that a large lease does not have to fit in this process's memory.
 _CHUNK_BYTES = 16 * 1024 * 1024

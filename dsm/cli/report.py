@@ -29,8 +29,8 @@ from dsm.cli.text import plural, seconds
 from dsm.cli.version import versions
 from dsm.errors import DSMError
 from dsm.inspection import find_clusters
-from dsm.protocol.wire.secret import MAX_SECRET_BYTES, trim_secret
 from dsm.system.capacity import find_capacity
+from dsm.system.secret import MAX_SECRET_BYTES, trim_secret
 
 #: Variables of other libraries that change how numerical programs run.
 _FOREIGN_VARIABLES = (

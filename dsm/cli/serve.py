@@ -14,9 +14,9 @@ from dsm.base.settings import settings
 from dsm.base.units import bytes_of, show_bytes
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.address import DEFAULT_PORT
-from dsm.protocol.wire.secret import find_secret, read_secret
 from dsm.server.server import Server
 from dsm.system import log
+from dsm.system.secret import find_secret, read_secret
 from dsm.system.tls.settings import file_variables
 
 

@@ -34,8 +34,8 @@ from dsm.errors import ClosedError, DSMError, NodeLostError, UsageError, WaitTim
 from dsm.protocol.wire.address import DEFAULT_PORT, parse_address, show_address
 from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, bound_secret
 from dsm.protocol.wire.memory.lease_service import NO_TOKEN, REPLY_BYTES, LeaseOp
-from dsm.protocol.wire.secret import checked_secret, find_secret
 from dsm.system.network.sockets import authenticate, hang_up, limit_waits, shut_down, tune
+from dsm.system.secret import checked_secret, find_secret
 from dsm.system.tls.settings import lease_identity
 
 if TYPE_CHECKING:

@@ -32,7 +32,6 @@ from dsm.manager.manager import Manager
 from dsm.manager.storage.resources import shortage
 from dsm.protocol.wire.companies import NO_LEADER
 from dsm.protocol.wire.membership import RankDied
-from dsm.protocol.wire.secret import load_secret
 from dsm.system import log
 from dsm.system.processes.manager_process import (
     DRAINED_STATUS,
@@ -44,6 +43,7 @@ from dsm.system.processes.manager_process import (
     wait_for_join_address,
 )
 from dsm.system.processes.parent_death import continue_on_parent_death
+from dsm.system.secret import load_secret
 from dsm.system.tls.settings import node_identity
 
 #: Seconds after which a private manager exits if no worker has attached.

@@ -19,11 +19,11 @@ from dsm.base.public import public
 from dsm.base.units import bytes_of
 from dsm.errors import ClosedError, DSMError, LimitError, UsageError
 from dsm.protocol.wire.address import is_loopback, parse_address, show_address
-from dsm.protocol.wire.secret import checked_secret
 from dsm.server.memory import ServerMemory
 from dsm.server.service import Service
 from dsm.system.log import logger
 from dsm.system.processes.signal_mask import block_signals
+from dsm.system.secret import checked_secret
 from dsm.system.tls.settings import lease_identity
 
 if TYPE_CHECKING:

@@ -17,7 +17,6 @@ import msgspec
 from dsm.base.settings import settings
 from dsm.errors import UsageError
 from dsm.protocol.wire.address import parse_address, show_address
-from dsm.protocol.wire.secret import make_secret
 from dsm.system.network.interfaces import Route, candidate_hosts
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import (
@@ -26,6 +25,7 @@ from dsm.system.processes.manager_process import (
     manager_environment,
     start_detached,
 )
+from dsm.system.secret import make_secret
 from dsm.system.tls.settings import job_variables
 
 

@@ -27,10 +27,10 @@ from dsm.errors import ClosedError, DSMError, NodeLostError, PageTimeoutError, U
 from dsm.inspection import ManagerConnection
 from dsm.protocol.wire import control
 from dsm.protocol.wire.monitoring.administration import Administer, DrainNode
-from dsm.protocol.wire.secret import admin_key
 from dsm.system.join_token import JoinToken, start_first, start_joining
 from dsm.system.network.interfaces import find_route
 from dsm.system.processes.manager_process import ManagerStart, claim_address, cluster_address
+from dsm.system.secret import admin_key
 from dsm.worker.attach import attach
 from dsm.worker.discovery import find_node
 from dsm.worker.discovery.process_tree import Place

@@ -17,7 +17,7 @@ from dsm.cli.doctor.command import variables
 from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
 from dsm.client.connection import checked_timeout
 from dsm.errors import UsageError
-from dsm.protocol.wire.secret import checked_secret, create_secret_file, read_secret
+from dsm.system.secret import checked_secret, create_secret_file, read_secret
 
 
 @pytest.mark.parametrize("name", [name for name, row in VARIABLES.items() if "switch" in row.parse.__name__])

@@ -16,8 +16,8 @@ from dsm.protocol.wire.control import StatusReply
 from dsm.protocol.wire.monitoring.administration import AdminAction, Administer, Administered
 from dsm.protocol.wire.monitoring.observation import NodeActivity, Observation, ObservationQuestion, Observe
 from dsm.protocol.wire.monitoring.status import STOPPED
-from dsm.protocol.wire.secret import admin_key
 from dsm.system.processes.proc import manager_sockets, process_state
+from dsm.system.secret import admin_key
 
 #: How long to wait for an administrative request.
 _ACTION_S = 300.0

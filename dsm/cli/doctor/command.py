@@ -25,10 +25,10 @@ from dsm.base.units import show_bytes
 from dsm.cli.doctor import internals, machine
 from dsm.cli.doctor.machine import BAD, NOTE, OK, Finding
 from dsm.errors import DSMError, UsageError
-from dsm.protocol.wire.secret import load_secret
 from dsm.system.capacity import find_capacity
 from dsm.system.etcd.client import EtcdClient
 from dsm.system.files.spill import check_directory
+from dsm.system.secret import load_secret
 from dsm.system.tls.settings import job_variables, node_identity
 
 #: The variables that have a check of their own, by the name of the check.

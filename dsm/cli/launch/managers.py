@@ -18,13 +18,13 @@ from dsm.base.limits import MESH_NODES
 from dsm.base.settings import settings
 from dsm.cli.launch.stdio import Relay, Sink
 from dsm.errors import DSMError
-from dsm.protocol.wire.secret import make_secret
 from dsm.system.etcd.server import PrivateEtcd, provide_etcd
 from dsm.system.log import logger
 from dsm.system.loop import Loop
 from dsm.system.processes import proc
 from dsm.system.processes.children import ChildProcess, before_exec, detach
 from dsm.system.processes.manager_process import GroupConfigReport, manager_environment, parse_ready
+from dsm.system.secret import make_secret
 from dsm.system.tls.settings import job_variables
 
 #: How many seconds a manager has to start up and to shut down, respectively.

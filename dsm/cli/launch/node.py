@@ -25,11 +25,11 @@ from dsm.inspection import SilentManager, ask_status
 from dsm.protocol.replication.planning import survives
 from dsm.protocol.wire.address import parse_address
 from dsm.protocol.wire.monitoring.status import ClusterStatus
-from dsm.protocol.wire.secret import read_secret
 from dsm.system import log
 from dsm.system.etcd.server import provide_etcd
 from dsm.system.loop import Loop
 from dsm.system.processes.manager_process import DRAINED_STATUS, manager_command, manager_environment
+from dsm.system.secret import read_secret
 from dsm.system.tls.settings import file_variables
 
 _EPILOG = """\

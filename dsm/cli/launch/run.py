@@ -15,8 +15,8 @@ from dsm.cli.launch.hosts import ssh
 from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
 from dsm.cli.launch.options import CHECKPOINT_FLAGS, NODE_FLAGS, add_flags, apply_node_flags, export_flags
 from dsm.errors import UsageError
-from dsm.protocol.wire.secret import read_secret
 from dsm.system import log
+from dsm.system.secret import read_secret
 
 _EPILOG = """\
 examples:

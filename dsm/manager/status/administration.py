@@ -26,9 +26,9 @@ from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.control import Failed
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.monitoring import administration as wire
-from dsm.protocol.wire.secret import admin_key
 from dsm.system.log import logger
 from dsm.system.loop import CallLater
+from dsm.system.secret import admin_key
 
 Report = Callable[[wire.Administered | Failed], None]
 

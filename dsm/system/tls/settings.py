@@ -13,7 +13,7 @@ from dsm.base.parsers import etcd_endpoints
 from dsm.base.settings import Settings
 from dsm.errors import UsageError
 from dsm.protocol.wire.address import is_loopback
-from dsm.protocol.wire.secret import create_secret_file
+from dsm.system.secret import create_secret_file
 
 if TYPE_CHECKING:
     from dsm.system.tls.identity import TlsIdentity

@@ -13,7 +13,7 @@ from dsm.inspection import ManagerConnection, ask_status
 from dsm.manager.peers.link import Inbox, Traffic
 from dsm.manager.peers.membership import Membership
 from dsm.protocol.wire.monitoring.administration import Administer, DrainNode
-from dsm.protocol.wire.secret import admin_key
+from dsm.system.secret import admin_key
 from dsm.testing import Cluster
 from dsm.testing.cluster import Worker
 from helpers.companies import kill_node, node_statuses, wait_protected

@@ -59,7 +59,7 @@ class Administer(msgspec.Struct, frozen=True, tag=True):
     """Carry out an action; allowed before `Attach`.  Answer: `Administered`."""
 
     action: AdminAction
-    #: From `dsm.protocol.wire.secret.admin_key`.
+    #: From `dsm.system.secret.admin_key`.
     key: bytes
 
 

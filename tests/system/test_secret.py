@@ -5,7 +5,7 @@ import os
 import pytest
 
 from dsm.errors import UsageError
-from dsm.protocol.wire.secret import MIN_SECRET_BYTES, checked_secret, load_secret, make_secret
+from dsm.system.secret import MIN_SECRET_BYTES, checked_secret, load_secret, make_secret
 
 GOOD = "0123456789abcdef0123"
 
