@@ -93,12 +93,12 @@ def run(seed, kind=Budget):
             if (thread := chance.randrange(40)) < 10 and thread not in waiting:
                 fault(thread)
             if chance.random() < 0.1:
-                budget.offers.append(Demand([chance.choice(keys)], lambda: None, lambda offer: None))
+                budget.incoming_offers.append(Demand([chance.choice(keys)], lambda: None, lambda offer: None))
         elif not waiting:
             break
         store.held[chance.choice(sorted(store.mapped))] = MIB
         # The other node is full too, and answers an offer only after its own have been answered.
-        ready = [it for it in budget.batches if it.cost != EvictionCost.SOLE or not budget.offers]
+        ready = [it for it in budget.batches if it.cost != EvictionCost.SOLE or not budget.incoming_offers]
         if ready and chance.random() < 0.5:
             store.complete(chance.choice(ready))
         if turn % 5 == 0:

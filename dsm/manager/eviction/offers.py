@@ -166,7 +166,7 @@ class PageOffers:
         if not (runs and fits and all(0 < length <= count - offset for offset, length in runs)):
             raise WireError(f"malformed offer of {count} pages from page {first} of region {region}")
         keys = self._keys(region, first, count)
-        budget.offers.append(
+        budget.incoming_offers.append(
             Demand(keys, fetch, lambda _: answer(RoomKind.DECLINED), is_urgent=bool(fields[4]))
         )
 

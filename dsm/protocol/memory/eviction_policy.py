@@ -140,7 +140,7 @@ class Budget:
         self.batches: list[SectionBatch] = []
         #: The demands of this node's workers, and those for pages that other nodes offer.
         self.demands: list[Demand] = []
-        self.offers: list[Demand] = []
+        self.incoming_offers: list[Demand] = []
         #: Number of accepted offers in flight.  Their sections may be sparse, and leave room once closed.
         self.arriving = 0
         #: One bit for each other node that is above its limit.
@@ -170,7 +170,10 @@ class Budget:
     @property
     def needs_ticks(self) -> bool:
         """True while anything can time out or should be retried."""
-        return bool(self.demands or self.offers or self.batches or self._guards) or self.used > self.limit
+        return (
+            bool(self.demands or self.incoming_offers or self.batches or self._guards)
+            or self.used > self.limit
+        )
 
     # -- accounting --------------------------------------------------------------------------------------
 
@@ -216,7 +219,7 @@ class Budget:
         """Forget the sections of a region.  Demands for them no longer need any memory."""
         for key in [key for key in self.charges if key[0] == region]:
             self._file(key, 0, EvictionCost.CLEAN)
-        for demand in (*self.demands, *self.offers):
+        for demand in (*self.demands, *self.incoming_offers):
             if any(key[0] == region for key in demand.keys):
                 demand.keys = [key for key in demand.keys if key[0] != region]
                 demand.extra = demand.receivers = 0
@@ -305,8 +308,8 @@ class Budget:
             for demand in self.demands:
                 demand.stalled = 0
             self._grant(first)
-        while not first and self.offers and self._lack(self.offers[0]) <= 0:
-            offer = self.offers.pop(0)
+        while not first and self.incoming_offers and self._lack(self.incoming_offers[0]) <= 0:
+            offer = self.incoming_offers.pop(0)
             idle = [key for key in offer.keys if key not in self.opened]
             self._grant(offer)
             for key in idle:  # no worker is using them, so they are closed first
@@ -332,7 +335,7 @@ class Budget:
         is_urgent = missing > 0
         if self._has_grown:
             own = max(own, self.used + self.batch_bytes - self.target)
-        lack = max(own, self._lack(self.offers[0])) if self.offers else own
+        lack = max(own, self._lack(self.incoming_offers[0])) if self.incoming_offers else own
         if lack <= 0:
             self._has_grown = self._has_closed = False
             return
@@ -347,12 +350,12 @@ class Budget:
             if self._close(factor * amount, floor):
                 return
         for cost in (EvictionCost.CLEAN, EvictionCost.DIRTY):
-            if (is_urgent or self.offers or self._is_worthwhile(cost)) and self._evict(cost, amount):
+            if (is_urgent or self.incoming_offers or self._is_worthwhile(cost)) and self._evict(cost, amount):
                 return
         if not active and own > 0 and self._move(amount, missing):
             return
-        if self.offers or not active:
-            is_needed = is_urgent or any(offer.is_urgent for offer in self.offers)
+        if self.incoming_offers or not active:
+            is_needed = is_urgent or any(offer.is_urgent for offer in self.incoming_offers)
             if self._close(amount, 0 if is_needed else floor):
                 return
         if first or not self.arriving:
@@ -389,7 +392,7 @@ class Budget:
 
     def _refuse_offers(self) -> None:
         """Offers never wait for this node's own offers, which may be waiting for them (ordering rule 70)."""
-        offers, self.offers = self.offers, []
+        offers, self.incoming_offers = self.incoming_offers, []
         for offer in offers:
             offer.refused(offer)
 

@@ -64,7 +64,9 @@ def test_ordinary_offers_do_not_displace_the_pages_in_use():
         store.touch(index)
     for key in [(2, index) for index in range(64)]:
         store.held[key], store.costs[key] = MIB, EvictionCost.SOLE
-        store.budget.offers.append(Demand([key], lambda: None, store.refused.append, is_urgent=False))
+        store.budget.incoming_offers.append(
+            Demand([key], lambda: None, store.refused.append, is_urgent=False)
+        )
         store.settle()
     assert len(store.refused) == 24
     assert not store.evicted
@@ -111,7 +113,7 @@ def test_only_the_limit_refuses_a_demand():
 def test_an_offer_is_not_declined_while_earlier_ones_are_arriving():
     store = ModelStore()
     store.budget.set_overhead(16 * MIB)
-    store.budget.offers.append(Demand([(1, 0)], pytest.fail, store.refused.append))
+    store.budget.incoming_offers.append(Demand([(1, 0)], pytest.fail, store.refused.append))
     store.budget.arriving = 1
     store.budget.step()
     assert not store.refused

@@ -111,7 +111,7 @@ class RegionTakeover:
                 homes.set(page, count, engine.leader(company))
                 if engine.leader(company) == engine.node:
                     companies[page : page + count] = company + 1
-        # These claims never became safe, so the pages are fresh.  Nodes may have copies, which need a home.
+        # Their first touches never became safe, so these pages are fresh.  Any copies need a home.
         pages = np.flatnonzero(unclaimed)
         homes.set_each(pages, homes.directories(pages))
         for page, count in runs_of(pages[homes.mine(pages)]).tolist():
