@@ -29,7 +29,7 @@ def pieces(view: memoryview) -> Iterator[memoryview]:
 def write_file(path: str | os.PathLike[str], tag: str, schema: bytes, sections: Iterable[memoryview]) -> None:
     """Write an object.  An existing file is replaced only once the new file is on disk."""
     start = _PREFIX.pack(_MAGIC, _VERSION, len(tag.encode()), len(schema)) + tag.encode() + schema
-    with contextlib.closing(Replacement(os.path.realpath(os.path.expanduser(path)))) as temporary:
+    with contextlib.closing(Replacement(os.path.expanduser(os.fsdecode(path)))) as temporary:
         with open(temporary.fd, "wb", closefd=False) as file:
             crc = 0
             for section in (memoryview(start), *sections):
