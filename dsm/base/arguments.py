@@ -64,15 +64,13 @@ def check_timeout(timeout: Duration | None) -> float | None:
     """Convert `timeout` to seconds; None means no limit."""
     if timeout is None:
         return None
-    try:
-        seconds = float(timeout)  # type: ignore[arg-type]  # numbers are on the hot path of locks
-    except (TypeError, ValueError, OverflowError):
-        seconds = seconds_of(timeout, "timeout")
+    # Numbers are on the hot path of locks.
+    seconds = timeout if isinstance(timeout, (float, int)) else seconds_of(timeout, "timeout")
     if not seconds >= 0:
         raise UsageError(
             f"timeout is {timeout!r}. Pass a non-negative number of seconds, text such as '250ms', or None"
         )
-    return None if seconds > _NO_LIMIT_S else seconds
+    return None if seconds > _NO_LIMIT_S else float(seconds)
 
 
 def check_count(value: SupportsIndex, name: str, lowest: int, highest: int) -> int:

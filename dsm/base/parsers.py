@@ -48,6 +48,11 @@ def lenient_switch(value: str, _what: str) -> bool:
     return _word(value) not in _OFF
 
 
+def is_on(argument: object) -> bool:
+    """Return the truth of a Python argument, which is false for text such as ``"off"``."""
+    return bool(argument) and not (isinstance(argument, str) and _word(argument) in _OFF)
+
+
 def resume_switch(value: str, what: str) -> bool | str:
     """Parse on, off or ``"force"``."""
     return "force" if _word(value) == "force" else switch(value, what)

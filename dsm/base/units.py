@@ -96,6 +96,8 @@ def seconds_of(duration: Any, what: str) -> float:
         `duration` is ambiguous text.  The message calls it `what`.
     """
     try:
+        if type(duration).__name__ == "timedelta64":  # float() would ignore its unit
+            return float(duration / type(duration)(1, "s"))
         return math.nan if isinstance(duration, bool) else float(duration)
     except OverflowError:
         return math.inf if duration > 0 else -math.inf

@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from dsm.base import arguments, dtypes, masks
 from dsm.base.heap_properties import heap_options
+from dsm.base.parsers import is_on
 from dsm.base.public import public
 from dsm.base.settings import settings
 from dsm.base.types import CONDITION_LOCK, MAX_UNITS, RegionOptions
@@ -504,7 +505,7 @@ class Node(StoreCalls):
             The array is not in an open region.
         """
         if isinstance(what, str):
-            self._regions.destroy_named(what, force)
+            self._regions.destroy_named(what, is_on(force))
         elif isinstance(what, Region):
             what.destroy(force=force)
         else:
@@ -539,9 +540,9 @@ class Node(StoreCalls):
         NotPermittedError
             `write` is true, but the array is read-only for this process.
         """
-        if write:
+        if write := is_on(write):
             paging.check_writable(array, self._regions, "prefetch", "Pass write=False")
-        paging.prefetch(array, self._regions, bool(write))
+        paging.prefetch(array, self._regions, write)
 
     def pin(self, array: np.ndarray[Any, Any] | Region, write: bool = True) -> paging.Pin:
         """Return a context manager that fetches the pages of an array and keeps them on this node.
@@ -568,9 +569,9 @@ class Node(StoreCalls):
         NotPermittedError
             `write` is true, but the array is read-only for this process.
         """
-        if write:
+        if write := is_on(write):
             paging.check_writable(array, self._regions, "pin", "Pass write=False")
-        return self._pins.pin(array, bool(write))
+        return self._pins.pin(array, write)
 
     def home_of(self, array: np.ndarray[Any, Any] | Region) -> np.ndarray[Any, Any]:
         """Return the home node of each page of an array.
@@ -814,7 +815,7 @@ class Node(StoreCalls):
         return Atomic(
             self.cluster,
             self._objects.get("atomic", name, arguments.check_int64(initial, "initial")),
-            bool(relaxed),
+            is_on(relaxed),
         )
 
     def rwlock(self, name: str) -> RWLock:
@@ -860,8 +861,8 @@ class Node(StoreCalls):
             The semaphore exists with a different `value` or `bounded`.
         """
         timeout = arguments.check_timeout(timeout)
-        units = arguments.check_count(value, "value", int(bool(bounded)), MAX_UNITS)
-        return Semaphore(self.cluster, self._objects.get("semaphore", name, units, bool(bounded)), timeout)
+        units = arguments.check_count(value, "value", int(is_on(bounded)), MAX_UNITS)
+        return Semaphore(self.cluster, self._objects.get("semaphore", name, units, is_on(bounded)), timeout)
 
     def event(self, name: str) -> Event:
         """Return the event with that name, creating it if it does not exist.

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from datetime import timedelta
 
+import numpy as np
 import pytest
 
 import dsm
@@ -18,6 +19,7 @@ from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
 from dsm.client.connection import checked_timeout
 from dsm.errors import UsageError
 from dsm.system.secret import checked_secret, create_secret_file, read_secret
+from dsm.testing import Cluster
 
 
 @pytest.mark.parametrize("name", [name for name, row in VARIABLES.items() if "switch" in row.parse.__name__])
@@ -122,3 +124,24 @@ def test_the_doctor_reports_unknown_and_malformed_variables(monkeypatch):
     monkeypatch.setenv("DSM_HINTS", "maybe")
     monkeypatch.setenv("DSM_MEMROY", "1G")
     assert [finding.fix for finding in variables()] == ["unset DSM_HINTS", "unset DSM_MEMROY"]
+
+
+@pytest.mark.parametrize("unit", ["ns", "ms", "m"])
+def test_a_numpy_duration_keeps_its_unit(unit):
+    assert check_timeout(np.timedelta64(2, "m").astype(f"m8[{unit}]")) == 120
+
+
+def use_switches_as_text(node):
+    node.array("a", 1, writer=0)
+    if node.rank == 1:
+        node.prefetch(node.open("a"), write="off")
+        for target in "a", node.open("a"):
+            with pytest.raises(dsm.NotPermittedError):
+                node.destroy(target, force="No")
+    node.semaphore("s", 1, bounded="false").release()
+    return [node.atomic("x", relaxed=word).relaxed for word in ("off", "on")]
+
+
+def test_arguments_accept_switches_as_text():
+    with Cluster(nodes=2) as cluster:
+        assert cluster.all(use_switches_as_text) == [[False, True]] * 2

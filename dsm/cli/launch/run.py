@@ -158,8 +158,8 @@ def _check(options: argparse.Namespace) -> None:
         )
     if options.ranks < options.nodes:
         raise UsageError(
-            f"{options.ranks} workers are not enough for {options.nodes} nodes: each node needs one. Use a "
-            "larger -n or fewer --nodes"
+            f"-n is {options.ranks}, which is too few workers for {options.nodes} nodes: each node needs "
+            "one. Use a larger -n or fewer --nodes"
         )
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
         raise UsageError(f"--timeout is {options.timeout}: pass a positive number of seconds")

@@ -14,6 +14,7 @@ import msgspec
 
 from dsm.base.arguments import check_timeout
 from dsm.base.limits import OBJECT_BATCH
+from dsm.base.parsers import is_on
 from dsm.base.units import Duration, bytes_of
 from dsm.errors import UsageError
 from dsm.protocol.store.cache import Steps
@@ -208,7 +209,7 @@ class CommonObjectCalls(TransferCalls[F]):
         body.uploaded_checksum = None
         body.memory.protect()
         number, proof = body.reference.record.number, self._object_session().proof
-        yield wire.PublishObject(name, number, bool(replace), bool(remote_writes), proof)
+        yield wire.PublishObject(name, number, is_on(replace), is_on(remote_writes), proof)
 
     @operation
     def need(self, name: str, timeout: Duration | None = None) -> Steps[DataObject]:

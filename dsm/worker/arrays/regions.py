@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from dsm import _native
 from dsm.base import dtypes, types
 from dsm.base.limits import EXPIRY_GUARD_PART
+from dsm.base.parsers import is_on
 from dsm.base.public import public
 from dsm.base.settings import settings
 from dsm.base.types import RegionOptions
@@ -231,7 +232,7 @@ class Region:
             The region is read-only for this process, and `force` is false.
         """
         self._check_open()
-        if not self._writable and not force:
+        if not self._writable and not is_on(force):
             raise region_labels.store_refused(self.number, "destroy", "Destroy it there, or pass force=True")
         self._table.destroy(self.number)
 
