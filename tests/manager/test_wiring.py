@@ -18,19 +18,8 @@ from dsm.protocol.wire.membership import Members, MetaKind
 from dsm.protocol.wire.monitoring.status import SilentNode
 
 PACKAGE = Path(dsm.__file__).parent
-#: Hooks of classes outside dsm.manager, which also run without a manager.
-LOWER_LAYERS = {
-    "self.engine.leader",
-    "self.engine.is_lost",
-    "self.engine.turns.detector.fault_ns",
-    "pages.engine.has_room",
-    "pages.engine.is_limited",
-    "pool.on_change",
-    "self.backup_batches.new_contents",
-    "self.dispatcher.on_late_answer",
-    "paths.control_block.take_back",
-    "paths.control_block.advise",
-}
+#: Hooks of the native control block, which also runs without a manager.
+LOWER_LAYERS = {"paths.control_block.take_back", "paths.control_block.advise"}
 
 
 def syntax(folder):

@@ -26,7 +26,7 @@ class TurnsNode(FastNode):
         turns, random = self.engine.turns, Random(f"turns {self.world.seed}")
         turns.check_ns = random.choice((50_000, 300_000, 2_000_000))
         turns.detector.repeats, turns.detector.sample_ns = random.choice((1, 1, 2)), 0
-        turns.detector.fault_ns = lambda worker: self.world.now
+        self.engine.fault_ns = lambda worker: self.world.now
         self._synchronization_chance = random.choice((0, 0, 0.02))
         self._phase, self._since = TurnPhase.OFF, 0
 

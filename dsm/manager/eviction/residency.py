@@ -78,8 +78,7 @@ class ResidencyDriver:
             self._observers[SendPages] = lambda effect: self._saw_range(effect.message)
         pages.events.on_added.subscribe(partial(self._region_changed, exists=True))
         pages.events.on_dropping.subscribe(partial(self._region_changed, exists=False))
-        pages.engine.has_room = self._has_room
-        pages.engine.is_limited = lambda region: region in self._gated
+        pages.engine.limit_memory(self._has_room, self._gated)
         pages.engine.fence.limit_diffs(self.memory_limit.limit // 8)
         pages.limit_backup_batches(self.memory_limit.limit)
         self.memory_limit.on_change.subscribe(self._resize)

@@ -46,6 +46,7 @@ from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.source_file import SourceReader
 from dsm.manager.storage.spill_maps import SpillDisk
 from dsm.manager.storage.twins import Twins
+from dsm.protocol.coherence.base import NodeQueries
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import (
     DIFF_KINDS,
@@ -131,18 +132,14 @@ class PageDriver:
 
     def __init__(self, core: Core, replicator: Replicator) -> None:
         control_block, links = core.control_block, core.members.links
-        self.engine = Engine(core.members.node, core.timeout_ticks)
+        queries = NodeQueries(replicator.leader, replicator.is_lost, self._time_in_faults)
+        self.engine = Engine(core.members.node, core.timeout_ticks, queries)
         self.engine.interval = control_block.interval
-        self.engine.leader = replicator.leader
-        self.engine.is_lost = replicator.is_lost
-        self.engine.turns.detector.fault_ns = self._time_in_faults
         self.replicator = replicator
         #: Number of worker events and coherence messages that no fast path has handled.
         self.python_events = 0
         #: The twins of `release` regions, which `ReleaseDriver` maintains.
         self.twins: dict[int, Twins] = {}
-        self.backup_batches = BackupBatchService(self.engine, replicator, self.run)
-        self._unreported = self.backup_batches.recovery.awaited
         #: Callbacks of `when_saved` that are due.
         self._saved: list[Callable[[], None]] = []
         self.access = WorkerAccess(control_block, self._lowered)
@@ -152,8 +149,9 @@ class PageDriver:
         self._disk = SpillDisk(self.spill) if self.spill else None
         self.backups = BackupPages(self.frames, self._disk)
         self._backup_batch_bytes = _MAX_BACKUP_BATCH_BYTES
-        if self._disk:
-            self.backup_batches.new_contents = self.backups.backup_store_contents
+        new_contents = self.backups.backup_store_contents if self._disk else lambda region, company: {}
+        self.backup_batches = BackupBatchService(self.engine, replicator, self.run, new_contents)
+        self._unreported = self.backup_batches.recovery.awaited
         #: Epoch of the cluster, which goes into every header.
         self.epoch = 0
         self.links = links

@@ -69,10 +69,9 @@ class StoreDriver:
     ) -> None:
         self._loop = loop
         self._log = log
-        self.dispatcher = Dispatcher()
+        self.dispatcher = Dispatcher(lambda: loop.call_later(0, self._send_late_answers))
         self.tables = TableService(self.dispatcher, table_bytes, secrets.randbits(48))
         self.objects = ObjectService(self.dispatcher, heaps, key)
-        self.dispatcher.on_late_answer = lambda: loop.call_later(0, self._send_late_answers)
         #: Takes the clients' requests, and has the frames for them.
         self._entrance: Dispatcher | StoreProxy = self.dispatcher
         #: Returns this node's number if the cluster has replicas; see `ServedBy`.

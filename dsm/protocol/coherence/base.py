@@ -10,7 +10,7 @@ from __future__ import annotations
 import abc
 from collections import deque
 from collections.abc import Callable
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -28,6 +28,17 @@ from dsm.protocol.coherence.prefetch.readahead import ReadAhead
 Handlers: TypeAlias = dict[int, Callable[[Message], None]]
 
 
+class NodeQueries(NamedTuple):
+    """The questions that an engine asks its driver.  The defaults suit a node without replicas or workers."""
+
+    #: Returns the node that serves a company.
+    leader: Callable[[int], int] = lambda company: company
+    #: Returns whether a company has lost all its copies.
+    is_lost: Callable[[int], bool] = lambda company: False
+    #: Returns the total time that a worker has spent in faults.
+    fault_ns: Callable[[int], int] = lambda worker: 0
+
+
 class EngineBase(abc.ABC):
     """The state of one node that all its regions share.
 
@@ -35,9 +46,11 @@ class EngineBase(abc.ABC):
     ----------
     node
         This node's number, below `MAX_NODES`.
+    queries
+        Provided by the driver.
     """
 
-    def __init__(self, node: int) -> None:
+    def __init__(self, node: int, queries: NodeQueries) -> None:
         self.node = node
         #: The driver's clock in nanoseconds, as of the last call.
         self.now = 0
@@ -50,10 +63,7 @@ class EngineBase(abc.ABC):
         self.nodes: tuple[int, ...] = ()
         #: Nodes that were declared dead.
         self.dead: set[int] = set()
-        #: Returns the node that serves a company.  The driver sets it to `Replicator.leader`.
-        self.leader: Callable[[int], int] = lambda company: company
-        #: Returns whether a company has lost all its copies.  The driver sets it to `Replicator.is_lost`.
-        self.is_lost: Callable[[int], bool] = lambda company: False
+        self.leader, self.is_lost, self.fault_ns = queries
         #: ``has_room(region, page, count, write)`` reserves memory for read-ahead, or returns False.
         self.has_room: Callable[[int, int, int, bool], bool] = lambda region, page, count, write: True
         #: Returns whether a region may exceed this node's memory limit.

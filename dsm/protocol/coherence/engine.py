@@ -15,13 +15,13 @@ An impossible state raises `InternalError` with the history of the page.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import TypeAlias
 
 from dsm.base.types import RegionInfo
 from dsm.errors import InternalError, Status, WireError
 from dsm.protocol.coherence.adaptive import AdaptiveRegion
-from dsm.protocol.coherence.base import EngineBase, RegionBase
+from dsm.protocol.coherence.base import EngineBase, NodeQueries, RegionBase
 from dsm.protocol.coherence.bounded import BoundedRegion
 from dsm.protocol.coherence.messages import (
     TURN_KINDS,
@@ -60,10 +60,12 @@ class Engine(EngineBase):
         This node's number, below `MAX_NODES`.
     timeout_ticks
         Number of calls to `age` after which a wait for a page times out; 0 disables the timeout.
+    queries
+        Provided by the driver.
     """
 
-    def __init__(self, node: int, timeout_ticks: int = 0) -> None:
-        super().__init__(node)
+    def __init__(self, node: int, timeout_ticks: int = 0, queries: NodeQueries | None = None) -> None:
+        super().__init__(node, queries or NodeQueries())
         self.timeout_ticks = timeout_ticks
         self.regions: dict[int, AnyRegion] = {}
         #: Orders the releases and acquires of all `release` regions together.
@@ -257,6 +259,10 @@ class Engine(EngineBase):
         self.hold.applied(waiter, now)
 
     # -- eviction ----------------------------------------------------------------------------------------
+
+    def limit_memory(self, has_room: Callable[[int, int, int, bool], bool], regions: Container[int]) -> None:
+        """Ask `has_room` before reading ahead.  The caller keeps the limited `regions` up to date."""
+        self.has_room, self.is_limited = has_room, regions.__contains__
 
     def evict(self, region: int, page: int, count: int, flush: bool, ticket: int, now: int) -> None:
         """Drop the copies in a range that other nodes also have, except pinned, held and in-flight ones.

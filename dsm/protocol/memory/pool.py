@@ -71,7 +71,7 @@ class Pool:
         #: Number of allocated objects.
         self._objects = 0
         #: Called with the start of each block or span that changes.
-        self.on_change: Callable[[int], None] | None = None
+        self.on_change: list[Callable[[int], None]] = []
 
     # -- extents -----------------------------------------------------------------------------------------
 
@@ -125,8 +125,8 @@ class Pool:
         address = self._allocator.allocate(nbytes, align)
         if address is not None:
             self._use(block_bytes(nbytes))
-            if self.on_change:
-                self.on_change(address)
+            for notify in self.on_change:
+                notify(address)
         return address
 
     def free(self, address: int) -> int:
@@ -141,8 +141,8 @@ class Pool:
         if self._span_at(address) is None:
             self._allocator.free(address)
             self._used -= size
-            if self.on_change:
-                self.on_change(address)
+            for notify in self.on_change:
+                notify(address)
         else:
             self.free_batch((address,))
         return size
@@ -164,8 +164,8 @@ class Pool:
         if self._span_at(address) is not None or not self._allocator.grow(address, nbytes):
             return False
         self._use(self._allocator.size_of(address) - before)
-        if self.on_change:
-            self.on_change(address)
+        for notify in self.on_change:
+            notify(address)
         return True
 
     def usable_size(self, address: int) -> int:
@@ -203,8 +203,8 @@ class Pool:
             if span is None:
                 break
             taken += span.take(count - len(taken))
-            if self.on_change:
-                self.on_change(span.start)
+            for notify in self.on_change:
+                notify(span.start)
             if span.live < span.count:
                 partial[span] = None
         size = SIZES[cls]
@@ -232,8 +232,8 @@ class Pool:
                     except UsageError:
                         refused.append(address)
                     continue
-                if self.on_change:
-                    self.on_change(span.start)
+                for notify in self.on_change:
+                    notify(span.start)
             if not span.free(address):
                 refused.append(address)
                 continue

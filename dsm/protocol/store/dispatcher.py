@@ -81,7 +81,7 @@ class ClientSession:
 class Dispatcher:
     """Passes requests to their handlers, and collects answers and notices."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_late_answer: Callable[[], None] = lambda: None) -> None:
         #: Monotonic seconds, as of the event that is being handled.
         self.now = 0.0
         #: Frames to send: connection, number, body.  A body of None closes the connection.
@@ -101,7 +101,7 @@ class Dispatcher:
         #: The requests that a new leader must start again: order and time of arrival, and the request.
         self.postponed: dict[StoreCall, tuple[int, float, Any]] = {}
         #: Tells the driver about output that none of its own calls has caused.
-        self.on_late_answer: Callable[[], None] = lambda: None
+        self.on_late_answer = on_late_answer
         #: The state of all services, as records for the backups.
         self.tracker = ChangeTracker()
         self.tracker.kinds["session"] = RecordKind(

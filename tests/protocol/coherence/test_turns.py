@@ -21,7 +21,7 @@ def make_engine(nodes=2, share_in_faults=0.9, consistency="sequential"):
     engine.nodes = tuple(range(nodes))
     options = RegionOptions(nbytes=4096 * 4096, home=0, consistency=consistency)
     engine.add_region(RegionInfo(1, options, ADDRESS_LOW, engine.nodes))
-    engine.turns.detector.fault_ns = lambda worker: int(engine.now * share_in_faults)
+    engine.fault_ns = lambda worker: int(engine.now * share_in_faults)
     return engine
 
 

@@ -12,7 +12,6 @@ docs/internals/turns.md explains the thresholds.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from typing import NamedTuple
 
 from dsm.protocol.coherence.base import EngineBase, RegionBase
@@ -60,8 +59,6 @@ class ThrashingDetector:
 
     def __init__(self, engine: EngineBase) -> None:
         self._engine = engine
-        #: Returns the total time that a worker has spent in faults.  The driver sets it.
-        self.fault_ns: Callable[[int], int] = lambda worker: 0
         self._interval = 0
         #: The faults of that interval, and the repeats among them, as ``2 * key_of(...) + write``.
         self._faults: set[int] = set()
@@ -87,12 +84,12 @@ class ThrashingDetector:
         repeated, sample = len(self._repeated), self._sample
         if sample is None:
             if repeated >= self.repeats:
-                self._sample = _Measurement(worker, now, self.fault_ns(worker), len(faults))
+                self._sample = _Measurement(worker, now, self._engine.fault_ns(worker), len(faults))
             return False
         elapsed = now - sample.time
         if repeated < 2 * self.repeats or elapsed < self.sample_ns:
             return False
-        running = elapsed - (self.fault_ns(sample.worker) - sample.fault_ns)
+        running = elapsed - (self._engine.fault_ns(sample.worker) - sample.fault_ns)
         are_frequent = len(faults) - sample.faults <= (repeated - self.repeats) * _FAULTS_PER_REPEAT
         if are_frequent and running * len(self._engine.nodes) <= elapsed:
             return True

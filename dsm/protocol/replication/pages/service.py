@@ -126,17 +126,22 @@ class BackupBatchService:
         The service registers itself with both.
     run
         Calls `Engine.run` with a step, and carries out the effects.
+    new_contents
+        Returns the storage for a new backup store of a region and a company.
     """
 
     def __init__(
-        self, engine: Engine, replicator: Replicator, run: Callable[[Callable[[], None]], None]
+        self,
+        engine: Engine,
+        replicator: Replicator,
+        run: Callable[[Callable[[], None]], None],
+        new_contents: Callable[[int, int], MutableMapping[int, bytes]],
     ) -> None:
         self._engine = engine
         self._run = run
         self.regions: dict[int, BackedUpRegion] = {}
         self.backup_stores = BackupStores(replicator)
-        #: Returns the storage for a new backup store of a region and a company.
-        self.new_contents: Callable[[int, int], MutableMapping[int, bytes]] = lambda region, company: {}
+        self._new_contents = new_contents
         self.batcher = Batcher(engine, self.backup_stores, self._supersede)
         self.recovery = Recovery(engine, replicator, self.regions, self._send)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
@@ -157,7 +162,7 @@ class BackupBatchService:
         self.regions[info.region] = region
         step = region.placement.chunk_pages
         self.backup_stores.regions[info.region] = StoredRegion(
-            info.pages, info.options.page_size, step, partial(self.new_contents, info.region)
+            info.pages, info.options.page_size, step, partial(self._new_contents, info.region)
         )
         self._engine.fence.backup_batch = self.batcher.save
         return region
