@@ -22,6 +22,7 @@ from dsm.system.processes import proc
 from dsm.system.processes.children import signal_name
 from dsm.system.processes.manager_process import manager_environment, wait_ready
 from dsm.testing.network import Network
+from helpers.processes import all_processes_marked
 
 #: Environment variable that marks all processes of a job, also those that its processes start.
 MARK = "DSM_TEST_CHAOS_MARK"
@@ -29,7 +30,7 @@ MARK = "DSM_TEST_CHAOS_MARK"
 
 def marked(mark: str) -> list[int]:
     """Return the running processes with a given mark."""
-    return proc.processes_marked(MARK, mark)
+    return all_processes_marked(MARK, mark)
 
 
 def command_line(pid: int) -> str:

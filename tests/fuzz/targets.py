@@ -29,6 +29,7 @@ from dsm.protocol.wire.memory import lease_service
 from dsm.server.loop_calls import now_ms
 from dsm.server.service import Service
 from fuzz.store import store_frames, store_requests, valid_frames
+from helpers.lease_servers import request_header
 from helpers.lease_tables import check_table
 from helpers.links import LinkRig
 
@@ -305,8 +306,7 @@ def seeds() -> Iterator[bytes]:
         (9, bytes(32), 0, 0, b""), (5, writer, 0, 0, b""),
     ):  # fmt: skip
         packed = (
-            lease_service.request(op, 7, payload=len(payload), offset=offset, count=count, token=token)
-            + payload
+            request_header(op, 7, payload=len(payload), offset=offset, count=count, token=token) + payload
         )
         stream += packed
         yield b"\7\x20" + packed

@@ -87,7 +87,7 @@ class ConnectedEngines:
         self.collect(node)
 
     def state(self, node, page):
-        return State(self.engines[node].state(1, page))
+        return State(self.engines[node].regions[1].table.state[page])
 
     def owner(self, page):
         table = self.engines[0].regions[1].table

@@ -15,6 +15,11 @@ from dsm.protocol.wire.handshake import LeaseHandshake
 from dsm.protocol.wire.memory import lease_service as wire
 
 
+def request_header(op, number, *, payload=0, offset=0, count=0, token=wire.NO_TOKEN):
+    """Return the header of a request.  `token` consists of the id and the key."""
+    return wire.REQUEST.pack(op, 0, 0, number & 0xFFFFFFFF, payload, offset, count, token)
+
+
 class RawLeaseClient:
     """A connection that sends any bytes and receives replies, without the checks of `dsm.client`."""
 
@@ -30,7 +35,7 @@ class RawLeaseClient:
         """Send a request.  A number as `payload` announces that many bytes without sending them."""
         size = payload if isinstance(payload, int) else len(payload)
         body = b"" if isinstance(payload, int) else payload
-        self.sock.sendall(wire.request(op, number, payload=size, **fields) + body)
+        self.sock.sendall(request_header(op, number, payload=size, **fields) + body)
 
     def exactly(self, count):
         data = bytearray(count)

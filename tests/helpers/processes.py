@@ -18,9 +18,19 @@ SESSION_MARK = "DSM_TEST_SESSION_MARK"
 END_S = 5.0
 
 
+def all_processes_marked(name: str, value: str) -> list[int]:
+    """Return the ids of all live processes that were started with ``name=value`` in their environment."""
+    wanted = f"{name}={value}".encode()
+    return [
+        pid
+        for pid in proc.processes()
+        if wanted in proc._read(pid, "environ").split(b"\0") and proc.is_alive(pid)
+    ]
+
+
 def processes_marked(name: str, value: str) -> list[int]:
     """Return the running processes that were started with `name` = `value`, except this one."""
-    return [pid for pid in proc.processes_marked(name, value) if pid != os.getpid()]
+    return [pid for pid in all_processes_marked(name, value) if pid != os.getpid()]
 
 
 def started_processes() -> list[int]:

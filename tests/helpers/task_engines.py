@@ -9,6 +9,7 @@ from pathlib import Path
 
 import dsm
 from dsm.system.processes import proc
+from helpers.processes import all_processes_marked
 from helpers.waiting import wait_until
 
 TIMEOUT_S = 100
@@ -16,7 +17,7 @@ TIMEOUT_S = 100
 
 def managers():
     """Return the process ids of the managers on all simulated hosts."""
-    pids = proc.processes_marked("HOME", str(Path.home()))
+    pids = all_processes_marked("HOME", str(Path.home()))
     return {pid for pid in pids if "dsm.manager" in proc.command_line(pid)}
 
 

@@ -20,6 +20,7 @@ from dsm.system.processes import proc
 from dsm.worker import elastic
 from helpers import engine_programs
 from helpers.documentation import ROOT
+from helpers.processes import all_processes_marked
 from helpers.task_engines import TIMEOUT_S, DaskEngine, RayEngine, managers
 from helpers.waiting import wait_until
 
@@ -83,7 +84,7 @@ def check_failing_tasks(engine):
 
 def check_secret_is_hidden():
     (secret,) = {proc.environment(pid)["DSM_SECRET"] for pid in managers()}
-    for pid in set(proc.processes_marked("HOME", str(Path.home()))):
+    for pid in set(all_processes_marked("HOME", str(Path.home()))):
         assert secret not in str(proc.command_line(pid))
         assert pid in managers() or secret not in str(proc.environment(pid))
     files = [path for path in Path.home().parent.rglob("*") if path.is_file()]

@@ -24,7 +24,7 @@ from dsm.server import service as server_service
 from dsm.server.connection import ClientConnection
 from dsm.server.loop_calls import now_ms
 from dsm.server.quota import BufferQuota
-from helpers.lease_servers import RawLeaseClient, is_idle
+from helpers.lease_servers import RawLeaseClient, is_idle, request_header
 from helpers.waiting import wait_until
 
 SECRET = b"a secret of sixteen bytes or more"
@@ -81,7 +81,7 @@ def test_a_malformed_request_gets_an_error_and_ends_the_connection(raw, client, 
 
 @pytest.mark.parametrize("position", [1, 2, 3])
 def test_unknown_flags_are_refused(raw, position):
-    header = bytearray(wire.request(LeaseOp.PING, 1))
+    header = bytearray(request_header(LeaseOp.PING, 1))
     header[position] = 1
     raw.sock.sendall(bytes(header))
     assert raw.reply()[0] == Status.WIRE
@@ -157,7 +157,7 @@ def test_get_can_return_all_bytes_behind_an_offset(raw, lease):
 
 
 def test_requests_may_arrive_byte_by_byte(raw, lease):
-    for byte in wire.request(LeaseOp.SET, 5, payload=3, count=3, token=_token(lease)) + b"abc":
+    for byte in request_header(LeaseOp.SET, 5, payload=3, count=3, token=_token(lease)) + b"abc":
         raw.sock.sendall(bytes([byte]))
     assert raw.reply()[:2] == (0, 5)
     assert lease.get(0, 3) == b"abc"
@@ -165,7 +165,7 @@ def test_requests_may_arrive_byte_by_byte(raw, lease):
 
 def test_a_client_that_vanishes_leaves_nothing_behind(server, client, lease):
     wait_until(lambda: _connections(client) == 1, what="nobody else is connected")
-    header = wire.request(LeaseOp.SET, 1, payload=1 << 20, count=1 << 20, token=_token(lease))
+    header = request_header(LeaseOp.SET, 1, payload=1 << 20, count=1 << 20, token=_token(lease))
     for data in (b"", header[:40], header, header + b"x" * 100_000):
         with RawLeaseClient(server.address) as raw:
             raw.sock.sendall(data)
@@ -187,7 +187,7 @@ def test_a_client_that_has_shut_down_sending_gets_long_replies(server, lease):
 def test_a_client_that_has_shut_down_sending_gets_short_replies(server, lease):
     with RawLeaseClient(server.address) as raw:
         requests = [
-            wire.request(LeaseOp.GET, number, token=_token(lease), count=4096) for number in range(1000)
+            request_header(LeaseOp.GET, number, token=_token(lease), count=4096) for number in range(1000)
         ]
         raw.sock.sendall(b"".join(requests))
         raw.sock.shutdown(socket.SHUT_WR)
@@ -219,7 +219,9 @@ def test_the_server_stops_reading_from_a_client_that_does_not_read(server, clien
     with RawLeaseClient(server.address) as raw:
         at = list(service.context.connections)[-1]
         raw.sock.setblocking(False)
-        batch = b"".join(wire.request(LeaseOp.GET, 1, token=_token(lease), count=count) for _ in range(1000))
+        batch = b"".join(
+            request_header(LeaseOp.GET, 1, token=_token(lease), count=count) for _ in range(1000)
+        )
         wait_until(stands_still)
         client.ping()
         assert lease.get(0, 10) == bytes(10) and stands_still()
@@ -257,7 +259,7 @@ def test_long_transfers_delay_short_ones_by_a_few_turns_only(server, client):
 def test_an_endless_stream_of_requests_does_not_starve_others(server, client, lease):
     stop = threading.Event()
     with RawLeaseClient(server.address) as greedy:
-        batch = b"".join(wire.request(LeaseOp.GET, 1, token=_token(lease), count=4096) for _ in range(500))
+        batch = b"".join(request_header(LeaseOp.GET, 1, token=_token(lease), count=4096) for _ in range(500))
 
         def write():
             with contextlib.suppress(OSError):
@@ -294,7 +296,7 @@ def test_a_turn_is_bounded_for_any_number_of_requests(server, client, lease, mon
     monkeypatch.setattr(ClientConnection, "turn", counted(ClientConnection.turn))
     with RawLeaseClient(server.address) as raw:
         for count in (256 << 10, 60_000, 100):
-            requests = [wire.request(LeaseOp.GET, i, token=_token(lease), count=count) for i in range(2000)]
+            requests = [request_header(LeaseOp.GET, i, token=_token(lease), count=count) for i in range(2000)]
             sender = threading.Thread(target=raw.sock.sendall, args=(b"".join(requests),))
             sender.start()
             for i in range(2000):

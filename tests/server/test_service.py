@@ -11,12 +11,11 @@ import pytest
 import dsm
 from dsm.base.limits import LEASE_COPY_BYTES, LEASE_TURN_BYTES
 from dsm.errors import Status
-from dsm.protocol.wire.memory import lease_service as wire
 from dsm.protocol.wire.memory.lease_service import LeaseOp
 from dsm.server.connection import ClientConnection
 from dsm.server.loop_calls import now_ms
 from dsm.server.service import Service
-from helpers.lease_servers import RawLeaseClient
+from helpers.lease_servers import RawLeaseClient, request_header
 from helpers.waiting import wait_until
 
 SIZE = 1 << 20
@@ -121,7 +120,7 @@ def test_a_bug_in_a_delayed_turn_closes_one_connection(running, monkeypatch, way
             real(self)
 
         monkeypatch.setattr(ClientConnection, "_handle_rest", fails)
-        connection._rest = wire.request(LeaseOp.PING, 5)
+        connection._rest = request_header(LeaseOp.PING, 5)
         way(running.service, connection)
         assert raw.is_closed()
         assert other.ask(LeaseOp.PING)[0] == 0 and running.error is None
@@ -164,8 +163,8 @@ def test_a_turn_has_one_budget_for_all_requests(running, monkeypatch, count):
         keys = raw.ask(LeaseOp.LEASE, offset=60_000, count=SIZE)[2]
         monkeypatch.setattr(ClientConnection, "turn", measured("turn"))
         asked = min(2000, (64 << 20) // count)
-        one = wire.request(LeaseOp.GET, 1, count=count, token=keys[:32])
-        small = wire.request(LeaseOp.GET, 1, count=10, token=keys[:32])
+        one = request_header(LeaseOp.GET, 1, count=count, token=keys[:32])
+        small = request_header(LeaseOp.GET, 1, count=10, token=keys[:32])
         left = asked * (count + 32 + 42)
         sender = threading.Thread(target=raw.sock.sendall, args=((one + small) * asked,))
         sender.start()
@@ -194,7 +193,7 @@ def test_requests_without_bytes_have_a_budget_too(running, monkeypatch):
     monkeypatch.setattr(ClientConnection, "_reply", counted)
     with RawLeaseClient(running.address) as raw:
         monkeypatch.setattr(ClientConnection, "_handle", turn)
-        raw.sock.sendall(b"".join(wire.request(LeaseOp.PING, number) for number in range(5000)))
+        raw.sock.sendall(b"".join(request_header(LeaseOp.PING, number) for number in range(5000)))
         assert [raw.reply()[1] for _ in range(5000)] == list(range(5000))
         running.service.calls.ask(lambda: None)  # wait for the end of the last turn
     assert sum(handled) == 5000 and max(handled) <= 256
@@ -203,9 +202,9 @@ def test_requests_without_bytes_have_a_budget_too(running, monkeypatch):
 def test_requests_before_a_malformed_one_are_counted(running):
     with RawLeaseClient(running.address) as raw:
         keys = raw.ask(LeaseOp.LEASE, offset=60_000, count=100)[2]
-        store = wire.request(LeaseOp.SET, 1, payload=1, count=1, token=keys[:32]) + b"x"
-        load = wire.request(LeaseOp.GET, 1, count=1, token=keys[:32])
-        raw.sock.sendall(store + load + load + wire.request(99, 1))
+        store = request_header(LeaseOp.SET, 1, payload=1, count=1, token=keys[:32]) + b"x"
+        load = request_header(LeaseOp.GET, 1, count=1, token=keys[:32])
+        raw.sock.sendall(store + load + load + request_header(99, 1))
         raw.exactly(32 + 33 + 33)
         assert raw.reply()[0] == Status.WIRE
     figures = running.service.calls.ask(running.service.context.figures)

@@ -286,7 +286,7 @@ class Script:
         first, count = range_of(words[0])
         for page in range(first, first + count):
             live = [engine for engine in self.living() if REGION in engine.regions]
-            states = " ".join(f"n{e.node} {State(e.state(REGION, page)).name}" for e in live)
+            states = " ".join(f"n{e.node} {State(e.regions[REGION].table.state[page]).name}" for e in live)
             directory = live[0].regions[REGION].placement.directory(page)
             if directory in self.gone:
                 self.output.append(f"p{page}: {states}; its directory n{directory} is gone")
@@ -417,7 +417,9 @@ class ReleaseScript(Script):
         first, count = range_of(words[0])
         for page in range(first, first + count):
             regions = [(engine, engine.fence.regions[REGION]) for engine in self.living()]
-            states = " ".join(f"n{e.node} {State(e.state(REGION, page)).name}" for e, _ in regions)
+            states = " ".join(
+                f"n{e.node} {State(e.regions[REGION].table.state[page]).name}" for e, _ in regions
+            )
             homes = [
                 (e.node, region.table.copysets.of(page))
                 for e, region in regions

@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from dsm.system.processes import proc
+from helpers.processes import all_processes_marked
 from helpers.waiting import wait_until
 
 NOBODY = 1 << 30
@@ -59,8 +60,8 @@ def test_a_process_that_does_not_exist():
 
 
 def test_environment_and_command_line(child):
-    assert proc.processes_marked("A_MARK", child.mark) == [child.pid]
-    assert proc.processes_marked("A_MARK", child.mark[:-1]) == []
+    assert all_processes_marked("A_MARK", child.mark) == [child.pid]
+    assert all_processes_marked("A_MARK", child.mark[:-1]) == []
     assert proc.command_line(child.pid)[-2:] == ["a word", ""]
 
 

@@ -282,15 +282,6 @@ class MetadataStore:
         if not cursor.rowcount:
             raise _unknown(number)
 
-    def is_ready(self, number: int) -> bool:
-        """Return whether the creator of a region has filled it."""
-        row = self._database.execute(
-            "SELECT ready FROM regions WHERE number = ?", (_fitting(number),)
-        ).fetchone()
-        if row is None:
-            raise _unknown(number)
-        return bool(row[0])
-
     def destroy_region(self, key: str | int) -> RegionInfo:
         """Delete a region and return it.  Its name can be reused, but its addresses cannot."""
         with self._transaction() as database:

@@ -408,10 +408,6 @@ class Engine(EngineBase):
         """The regions that have a directory and holders."""
         return {number: r for number, r in self.regions.items() if isinstance(r, SequentialRegion)}
 
-    def state(self, region: int, page: int) -> int:
-        """Return the `State` of a page on this node."""
-        return self.regions[region].table.state[page]
-
     def rows(self, region: int, page: int, count: int, now: int) -> Rows:
         """Return what this node knows about these pages, for the page table that users see."""
         self.now = now

@@ -147,12 +147,6 @@ def processes() -> Iterator[int]:
     return (int(entry) for entry in os.listdir("/proc") if entry.isdigit())
 
 
-def processes_marked(name: str, value: str) -> list[int]:
-    """Return the ids of all live processes that were started with ``name=value`` in their environment."""
-    wanted = f"{name}={value}".encode()
-    return [pid for pid in processes() if wanted in _read(pid, "environ").split(b"\0") and is_alive(pid)]
-
-
 def children(pid: int) -> list[Origin]:
     """Return the children of a process."""
     return [each for each in map(origin, processes()) if each and each.parent == pid]

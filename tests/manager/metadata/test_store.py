@@ -240,17 +240,16 @@ class TestRegions:
         with pytest.raises(UnknownNameError):
             store.destroy_region(key)
         if isinstance(key, int):
-            for method in (store.mark_ready, store.is_ready):
-                with pytest.raises(UnknownNameError):
-                    method(key)
+            with pytest.raises(UnknownNameError):
+                store.mark_ready(key)
 
     def test_a_region_is_ready_when_its_creator_says_so(self, store):
         region, _ = store.create_region(GRID, MEMBERS, ready=False)
-        assert not store.is_ready(region.region)
+        assert region not in store.list_regions()
         store.create_region(GRID, MEMBERS, ready=True)
-        assert not store.is_ready(region.region), "only the creator's word counts"
+        assert region not in store.list_regions(), "only the creator's word counts"
         store.mark_ready(region.region)
-        assert store.is_ready(region.region)
+        assert region in store.list_regions()
 
     def test_lists(self, store):
         grid, _ = store.create_region(GRID, MEMBERS)

@@ -9,12 +9,13 @@ from dsm.base.units import MAX_DURATION_MS
 from dsm.errors import DSMError, FullError, Status, UsageError, WireError
 from dsm.protocol.wire.memory import lease_service as wire
 from dsm.protocol.wire.memory.lease_service import LeaseEntry, LeaseOp
+from helpers.lease_servers import request_header
 
 U64 = st.integers(0, 2**64 - 1)
 
 
 def test_a_request_has_the_documented_layout():
-    header = wire.request(LeaseOp.SET, 0x01020304, payload=5, offset=6, count=5, token=bytes(range(32)))
+    header = request_header(LeaseOp.SET, 0x01020304, payload=5, offset=6, count=5, token=bytes(range(32)))
     assert header.hex() == (
         "03000000" "04030201" "0500000000000000" "0600000000000000" "0500000000000000"
         "000102030405060708090a0b0c0d0e0f" "101112131415161718191a1b1c1d1e1f"

@@ -6,6 +6,7 @@ import pytest
 
 from dsm.protocol.wire.handshake import LeaseHandshake
 from dsm.protocol.wire.memory import lease_service as wire
+from helpers.lease_servers import request_header
 
 VECTORS = Path(__file__).parents[2] / "vectors"
 
@@ -32,7 +33,7 @@ def _bytes(text):
 def test_requests_and_replies(case):
     op, number, offset, count = (int(case[name]) for name in ("op", "number", "offset", "count"))
     token, payload = _bytes(case["id"]) + _bytes(case["key"]), _bytes(case["payload"])
-    header = wire.request(op, number, payload=len(payload), offset=offset, count=count, token=token)
+    header = request_header(op, number, payload=len(payload), offset=offset, count=count, token=token)
     assert header + payload == _bytes(case["request"])
     wire.check_request(op, 0, 0, len(payload), offset, count)
 

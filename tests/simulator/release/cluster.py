@@ -234,13 +234,13 @@ def _check_page(cluster: ReleaseCluster, number: int, page: int, clean: bool) ->
     if not clean or home is None:
         return
     frame = home.regions[number].frames[page]
-    if home.engine.state(number, page) == State.INVALID:
+    if home.engine.regions[number].table.state[page] == State.INVALID:
         shelves = home.page_memory(number).shelves
         led = [shelf for company, shelf in shelves.items() if home.engine.leader(company) == home.number]
         frame = next((shelf[page] for shelf in led if page in shelf), [truth.fill] * truth.words)
     _check_bytes(cluster, truth, page, frame, f"{where}: its home, node {home.number}, has")
     for node in nodes:
-        state = node.engine.state(number, page)
+        state = node.engine.regions[number].table.state[page]
         if node is home or state == State.INVALID or not node.workers:
             continue
         here = node.regions[number]
@@ -260,7 +260,7 @@ def _check_bytes(cluster: ReleaseCluster, truth: ReleaseTruth, page: int, frame:
 
 
 def _check_copy(node: SimulatedNode, home: SimulatedNode | None, number: int, page: int, where: str) -> None:
-    state = State(node.engine.state(number, page))
+    state = State(node.engine.regions[number].table.state[page])
     frames = node.regions[number]
     wanted = frames.wanted[page] & 3
     if wanted != _WANTED.get(state, -1):

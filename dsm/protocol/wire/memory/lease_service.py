@@ -113,13 +113,6 @@ class LeaseEntry(NamedTuple):
 # -- requests ----------------------------------------------------------------------------------------------
 
 
-def request(
-    op: int, number: int, *, payload: int = 0, offset: int = 0, count: int = 0, token: bytes = NO_TOKEN
-) -> bytes:
-    """Return the header of a request.  `token` consists of the id and the key."""
-    return REQUEST.pack(op, 0, 0, number & 0xFFFFFFFF, payload, offset, count, token)
-
-
 def check_request(op: int, flags: int, zero: int, payload: int, offset: int, count: int) -> None:
     """Verify the header of a request.
 
