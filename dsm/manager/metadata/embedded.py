@@ -245,8 +245,8 @@ class MetadataStore:
         if options.name is not None:
             check_name("region", options.name)
         with self._transaction() as database:
-            existing = None if options.name is None else self._region("name = ?", options.name)
-            if existing is not None:  # accept the region's home even if that node has died
+            if options.name is not None and (found := self._regions("name = ?", options.name)):
+                existing = found[0]  # accept the region's home even if that node has died
                 check_same(existing.options, check_options(options, (*members, *existing.members)))
                 return existing, False
             options = check_options(options, members)
@@ -271,10 +271,10 @@ class MetadataStore:
 
     def find_region(self, key: str | int) -> RegionInfo:
         """Return a region by name or number; raise `UnknownNameError` if there is none."""
-        region = self._region("name = ?" if isinstance(key, str) else "number = ?", _fitting(key))
-        if region is None:
+        found = self._regions("name = ?" if isinstance(key, str) else "number = ?", _fitting(key))
+        if not found:
             raise _unknown(key)
-        return region
+        return found[0]
 
     def mark_ready(self, number: int) -> None:
         """Record that the creator of a region has filled it."""
@@ -294,11 +294,7 @@ class MetadataStore:
 
         With `named_only`, return only regions that a user can open: those that are named and ready.
         """
-        condition = "name IS NOT NULL AND ready" if named_only else "1"
-        rows = self._database.execute(
-            f"SELECT number, options, address, members FROM regions WHERE {condition} ORDER BY number"
-        )
-        return [_region_of(row) for row in rows]
+        return self._regions("name IS NOT NULL AND ready" if named_only else "1")
 
     # -- heaps -------------------------------------------------------------------------------------------
 
@@ -320,10 +316,9 @@ class MetadataStore:
         """
         check_heap(options)
         with self._transaction() as database:
-            existing = self._heap("name = ?", options.name)
-            if existing is not None:
-                check_same_heap(existing.options, options, given)
-                return existing, False
+            if found := self._heaps("name = ?", options.name):
+                check_same_heap(found[0].options, options, given)
+                return found[0], False
             cursor = database.execute(
                 "INSERT INTO heaps (name, options) VALUES (?, ?)", (options.name, _encode(options))
             )
@@ -331,35 +326,25 @@ class MetadataStore:
 
     def find_heap(self, key: str | int) -> HeapRecord:
         """Return a heap by name or number; raise `UnknownNameError` if there is none."""
-        heap = self._heap("name = ?" if isinstance(key, str) else "number = ?", _fitting(key))
-        if heap is None:
+        found = self._heaps("name = ?" if isinstance(key, str) else "number = ?", _fitting(key))
+        if not found:
             raise UnknownNameError(
                 f"no heap with the name or number {key!r}: it never existed, or was destroyed. Create one "
                 "with node.heap()."
             )
-        return heap
+        return found[0]
 
     def list_heaps(self) -> list[HeapRecord]:
         """Return the heaps in the order of their creation."""
-        rows = self._database.execute("SELECT number, options FROM heaps ORDER BY number")
-        return [HeapRecord(number, _decode_heap(options)) for number, options in rows]
+        return self._heaps("1")
 
     def destroy_heap(self, number: int) -> list[RegionInfo]:
         """Delete a heap and return its regions, which the caller must destroy.  The name can be reused."""
         with self._transaction() as database:
             self.find_heap(number)
-            rows = database.execute(
-                "SELECT number, options, address, members FROM regions WHERE heap = ? ORDER BY number",
-                (number,),
-            ).fetchall()
+            regions = self._regions("heap = ?", number)
             database.execute("DELETE FROM heaps WHERE number = ?", (number,))
-        return [_region_of(row) for row in rows]
-
-    def _heap(self, condition: str, value: str | int) -> HeapRecord | None:
-        row = self._database.execute(
-            f"SELECT number, options FROM heaps WHERE {condition}", (value,)
-        ).fetchone()
-        return None if row is None else HeapRecord(row[0], _decode_heap(row[1]))
+        return regions
 
     def _room(self, name: str, size: int) -> int:
         """Check that a heap may grow by `size` bytes, and return the heap's number."""
@@ -417,11 +402,8 @@ class MetadataStore:
             value = 0
         check_sync(kind, name, value, bounded)
         with self._transaction() as database:
-            row = database.execute(
-                "SELECT number, kind, name, home, value, bounded FROM sync WHERE kind = ? AND name = ?",
-                (kind, name),
-            ).fetchone()
-            if row is None:
+            found = self._objects("kind = ? AND name = ?", kind, name)
+            if not found:
                 if not members:
                     raise InternalError("a synchronization object needs a live node as its home")
                 home = self._home_of(kind, name, value, members)
@@ -430,7 +412,7 @@ class MetadataStore:
                     (kind, name, home, value, bounded),
                 )
                 return SyncObject(_inserted(cursor), kind, name, home, value, bounded)
-        existing = _object_of(row)
+        existing = found[0]
         if existing.home not in self._served(members):
             raise _lost(kind, name, existing.home)
         if kind == "condition" and existing.value != value:
@@ -444,14 +426,12 @@ class MetadataStore:
     def _home_of(self, kind: str, name: str, value: int, members: tuple[int, ...]) -> int:
         """Choose one of the members as the home of a new object."""
         if kind == "condition":
-            row = self._database.execute(
-                "SELECT home, name FROM sync WHERE number = ? AND kind = 'lock'", (value,)
-            ).fetchone()
-            if row is None:
+            locks = self._objects("number = ? AND kind = 'lock'", value)
+            if not locks:
                 raise UsageError(f'condition "{name}" cannot have object {value} as its lock; pass a lock')
-            if row[0] not in self._served(members):
-                raise _lost("lock", row[1], row[0])
-            return int(row[0])
+            if locks[0].home not in self._served(members):
+                raise _lost("lock", locks[0].name, locks[0].home)
+            return locks[0].home
         if name.startswith(JOB_BARRIER) or name == FENCE:  # all workers need these, so use the oldest home
             return min(self._served(members))
         return members[zlib.crc32(f"{kind}:{name}".encode()) % len(members)]
@@ -462,10 +442,7 @@ class MetadataStore:
 
     def list_sync(self) -> list[SyncObject]:
         """Return the synchronization objects in the order of their creation."""
-        rows = self._database.execute(
-            "SELECT number, kind, name, home, value, bounded FROM sync ORDER BY number"
-        )
-        return [_object_of(row) for row in rows]
+        return self._objects("1")
 
     def forget_ranks(self) -> None:
         """Restart rank numbering at 0 after the last worker has left."""
@@ -519,16 +496,26 @@ class MetadataStore:
         assert isinstance(value, int)
         return value
 
-    def _region(self, condition: str, value: str | int) -> RegionInfo | None:
-        row = self._database.execute(
-            f"SELECT number, options, address, members FROM regions WHERE {condition}", (value,)
-        ).fetchone()
-        return None if row is None else _region_of(row)
+    def _select(self, source: str, condition: str, values: tuple[str | int, ...]) -> sqlite3.Cursor:
+        return self._database.execute(f"SELECT {source} WHERE {condition} ORDER BY number", values)
 
+    def _regions(self, condition: str, *values: str | int) -> list[RegionInfo]:
+        rows = self._select("number, options, address, members FROM regions", condition, values)
+        return [
+            RegionInfo(number, _decode_options(options), address, _decode_members(members))
+            for number, options, address, members in rows
+        ]
 
-def _region_of(row: tuple[int, bytes, int, bytes]) -> RegionInfo:
-    number, options, address, members = row
-    return RegionInfo(number, _decode_options(options), address, _decode_members(members))
+    def _heaps(self, condition: str, *values: str | int) -> list[HeapRecord]:
+        rows = self._select("number, options FROM heaps", condition, values)
+        return [HeapRecord(number, _decode_heap(options)) for number, options in rows]
+
+    def _objects(self, condition: str, *values: str | int) -> list[SyncObject]:
+        rows = self._select("number, kind, name, home, value, bounded FROM sync", condition, values)
+        return [
+            SyncObject(number, kind, name, home, value, bool(bounded))
+            for number, kind, name, home, value, bounded in rows
+        ]
 
 
 def _fitting(key: str | int) -> str | int:
@@ -545,11 +532,6 @@ def _inserted(cursor: sqlite3.Cursor) -> int:
 def _lost(kind: str, name: str, home: int) -> BrokenBarrierError | PageLostError:
     lost = BrokenBarrierError if kind == "barrier" else PageLostError
     return lost(f'{kind} "{name}" was lost with node {home}, which was its home. Use another name.')
-
-
-def _object_of(row: tuple[int, str, str, int, int, int]) -> SyncObject:
-    number, kind, name, home, value, bounded = row
-    return SyncObject(number, kind, name, home, value, bool(bounded))
 
 
 def _unknown(key: str | int) -> UnknownNameError:

@@ -145,16 +145,14 @@ class LeaseTable:
         """
         self.check_new(identity, write_digest, read_digest, nbytes, duration_ms)
         record = LeaseRecord(identity, nbytes, place, now_ms, now_ms + duration_ms, write_digest, read_digest)
-        self._live[identity] = record
-        self._push(record)
+        self._store(record)
         return record
 
     def inherit(self, records: Iterable[LeaseRecord], endings: Mapping[bytes, tuple[int, str]]) -> None:
         """Add the live and the ended leases of a table that used the same clock."""
         self._ended.update(endings)
         for record in records:
-            self._live[record.id] = record
-            self._push(record)
+            self._store(record)
 
     def check_new(
         self, identity: bytes, write_digest: bytes, read_digest: bytes, nbytes: int, duration_ms: int
@@ -230,8 +228,7 @@ class LeaseTable:
         _check_duration(duration_ms)
         deadline_ms = (now_ms if begin_ms is None else begin_ms) + duration_ms
         record = replace(self.find(identity, key, now_ms, write=True), deadline_ms=deadline_ms)
-        self._live[identity] = record
-        self._push(record)
+        self._store(record)
         return record
 
     # -- ending ------------------------------------------------------------------------------------------
@@ -342,7 +339,8 @@ class LeaseTable:
             self._ended.popitem(last=False)
         return record
 
-    def _push(self, record: LeaseRecord) -> None:
+    def _store(self, record: LeaseRecord) -> None:
+        self._live[record.id] = record
         heapq.heappush(self._queue, (record.deadline_ms, record.id))
         if len(self._queue) > 2 * len(self._live) + _STALE:
             self._queue = [(each.deadline_ms, each.id) for each in self._live.values()]

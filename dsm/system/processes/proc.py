@@ -192,15 +192,10 @@ def descriptors(pid: int | str) -> set[str]:
     `pid` may also be ``self``.
     """
     found: set[str] = set()
-    try:
-        numbers = os.listdir(f"/proc/{pid}/fd")
-    except OSError:
-        return found
-    for number in numbers:
-        try:
-            found.add(os.readlink(f"/proc/{pid}/fd/{number}"))
-        except OSError:
-            continue  # the descriptor has been closed in the meantime
+    with contextlib.suppress(OSError):
+        for number in os.listdir(f"/proc/{pid}/fd"):
+            with contextlib.suppress(OSError):  # the descriptor has been closed in the meantime
+                found.add(os.readlink(f"/proc/{pid}/fd/{number}"))
     return found
 
 
