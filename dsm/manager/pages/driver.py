@@ -149,7 +149,7 @@ class PageDriver:
         self._disk = SpillDisk(self.spill) if self.spill else None
         self.backups = BackupPages(self.frames, self._disk)
         self._backup_batch_bytes = _MAX_BACKUP_BATCH_BYTES
-        new_contents = self.backups.backup_store_contents if self._disk else lambda region, company: {}
+        new_contents = self.backups.backup_store_contents if self._disk else None
         self.backup_batches = BackupBatchService(self.engine, replicator, self.run, new_contents)
         self._unreported = self.backup_batches.recovery.awaited
         #: Epoch of the cluster, which goes into every header.

@@ -127,7 +127,7 @@ class BackupBatchService:
     run
         Calls `Engine.run` with a step, and carries out the effects.
     new_contents
-        Returns the storage for a new backup store of a region and a company.
+        Returns the storage for a new backup store of a region and a company.  None uses a dict.
     """
 
     def __init__(
@@ -135,13 +135,13 @@ class BackupBatchService:
         engine: Engine,
         replicator: Replicator,
         run: Callable[[Callable[[], None]], None],
-        new_contents: Callable[[int, int], MutableMapping[int, bytes]],
+        new_contents: Callable[[int, int], MutableMapping[int, bytes]] | None = None,
     ) -> None:
         self._engine = engine
         self._run = run
         self.regions: dict[int, BackedUpRegion] = {}
         self.backup_stores = BackupStores(replicator)
-        self._new_contents = new_contents
+        self._new_contents = new_contents or (lambda region, company: {})
         self.batcher = Batcher(engine, self.backup_stores, self._supersede)
         self.recovery = Recovery(engine, replicator, self.regions, self._send)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
