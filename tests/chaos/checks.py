@@ -39,6 +39,8 @@ _PAGES = {StepKind.READ: 2, StepKind.LOOK: 2, StepKind.WRITE: 3, StepKind.PREFET
 #: Seconds for a step that depends on the progress of all other workers.
 _TOGETHER_S = 10.0
 _START_S = 30.0
+#: Linux waits at least this long before it retransmits (TCP_RTO_MIN).
+_FIRST_RETRANSMISSION_NS = 200_000_000
 
 
 @dataclass(frozen=True)
@@ -70,16 +72,30 @@ def stopped_s(plan: JobPlan, rank: int, all_: Iterable[Disturbance], begin_ns: i
     )
 
 
-def disturbed_s(all_: Iterable[Disturbance], begin_ns: int, end_ns: int) -> float:
-    """Return for how many seconds of an interval any process was stopped or any link was cut.
+def _with_back_off(all_: Iterable[Disturbance]) -> list[Disturbance]:
+    """Return the disturbances, with each cut extended until TCP must have retransmitted.
 
-    A cut counts twice, because the kernel doubles the time between its attempts to send again.
+    The kernel doubles the time between its attempts, so a cut counts twice.  If the link is cut again before
+    the next attempt, the doubling continues, and both count as one cut.
     """
-    total = 0.0
-    for each in all_:
-        back_off_ns = each.end_ns - each.begin_ns if each.is_cut else 0
-        total += max(0, min(each.end_ns + back_off_ns, end_ns) - max(each.begin_ns, begin_ns)) / 1e9
-    return total
+    found: list[Disturbance] = []
+    latest: dict[frozenset[int], Disturbance] = {}
+    for each in sorted(all_, key=lambda each: each.begin_ns):
+        if not each.is_cut:
+            found.append(each)
+            continue
+        link, begin_ns = frozenset(each.nodes), each.begin_ns
+        if link in latest and begin_ns <= latest[link].end_ns + _FIRST_RETRANSMISSION_NS:
+            found.remove(latest[link])
+            begin_ns = latest[link].begin_ns
+        latest[link] = Disturbance(begin_ns, 2 * each.end_ns - begin_ns, each.nodes)
+        found.append(latest[link])
+    return found
+
+
+def disturbed_s(all_: Iterable[Disturbance], begin_ns: int, end_ns: int) -> float:
+    """Return for how many seconds of an interval any process was stopped or any link was unusable."""
+    return sum(each.overlap_s(begin_ns, end_ns) for each in _with_back_off(all_))
 
 
 def limit_s(kind: int, words: tuple[int, int, int], others: float) -> float:
@@ -285,9 +301,8 @@ def check_causes(evidence: Evidence, steps: list[list[Step]]) -> Iterator[str]:
 
 def _kept_up(evidence: Evidence, begin_ns: int, end_ns: int) -> bool:
     return any(
-        each.begin_ns <= end_ns
-        and begin_ns <= each.end_ns + _LATE_NS + (each.end_ns - each.begin_ns if each.is_cut else 0)
-        for each in evidence.disturbances
+        each.begin_ns <= end_ns and begin_ns <= each.end_ns + _LATE_NS
+        for each in _with_back_off(evidence.disturbances)
     )
 
 

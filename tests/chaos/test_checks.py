@@ -178,6 +178,17 @@ def test_errors_with_their_causes():
     assert found(reader, lost, ended_workers={1: (4 * S, NODE_LOST_STATUS)}, **ends) == ""
 
 
+@pytest.mark.parametrize(
+    ("first_end_s", "second_link", "timeout_at_s", "is_explained"),
+    [(1.7, (1, 0), 5.1, True), (1.7, (1, 0), 8.1, False), (1.7, (0, 2), 5.1, False), (1, (0, 1), 5.1, False)],
+    ids=["during the back-off", "after the back-off", "another link", "recovered in between"],
+)
+def test_a_second_cut_prolongs_the_back_off(first_end_s, second_link, timeout_at_s, is_explained):
+    cuts = [Disturbance(0, int(first_end_s * S), (0, 1)), Disturbance(3 * S, int(3.5 * S), second_link)]
+    reader = JournalWriter(0, timeout_at_s).step(StepKind.LOOK, outcome=StepOutcome.PAGE_TIMEOUT, took_s=1)
+    assert (found(reader, JournalWriter(1), disturbances=cuts) == "") == is_explained
+
+
 def test_a_wait_that_is_too_long():
     slow = JournalWriter(0).step(StepKind.LOOK, CELL, took_s=10)
     assert "for 10.00 s" in found(slow, JournalWriter(1))
