@@ -139,15 +139,15 @@ class ControlBlock:
     """
 
     __slots__ = (
+        "_advise",
         "_c_complete",
         "_c_unapplied",
         "_c_wait",
         "_control_block",
         "_events",
         "_ready",
+        "_take_back",
         "_wait",
-        "advise",
-        "take_back",
     )
 
     def __init__(self, node_fd: int, doorbell_fd: int, max_events: int = 256, max_ready: int = 63) -> None:
@@ -157,10 +157,6 @@ class ControlBlock:
         self._events = ffi.new("uint64_t[]", EVENT_WORDS * max_events)
         self._ready = ffi.new("uint32_t[]", 2 * max_ready)
         self._wait = ffi.new("struct dsm_wait *", (self._events, self._ready, max_events, max_ready))
-        #: Called before `wait` returns, if a fast path has recorded work.
-        self.take_back: Callable[[], None]
-        #: Called when a fast path asks for advice.  The wait continues if this returns True.
-        self.advise: Callable[[], bool]
         # Looked up once, because a lookup in `lib` takes almost as long as a call.
         self._c_wait = lib.dsm_control_block_wait
         self._c_complete = lib.dsm_complete
@@ -171,6 +167,14 @@ class ControlBlock:
         if self._control_block:
             lib.dsm_control_block_free(self._control_block)
             self._control_block = ffi.NULL
+
+    def register_handover(self, take_back: Callable[[], None], advise: Callable[[], bool]) -> None:
+        """Register the Python side of the fast paths.
+
+        `wait` calls `take_back` before it returns, if a fast path has recorded work.  It calls `advise` when
+        a fast path asks for advice, and continues if the result is True.
+        """
+        self._take_back, self._advise = take_back, advise
 
     def set_replicated(self) -> None:
         """Tell all workers that the cluster has replicas."""
@@ -207,14 +211,14 @@ class ControlBlock:
         """
         wait = self._wait
         found = self._c_wait(self._control_block, wait, epoll_fd, spin_ns, timeout_ns)
-        while wait.wants_advice and self.advise():
+        while wait.wants_advice and self._advise():
             found = lib.dsm_control_block_continue(self._control_block, wait)
         if found < 0:
             check(found, "wait for workers")
         events: list[int] = _unpack(self._events, EVENT_WORDS * found) if found else _NOTHING
         count, pairs = wait.ready_count, self._ready
         if wait.has_records:
-            self.take_back()
+            self._take_back()
         if count <= 1:
             return events, [(pairs[0], pairs[1])] if count else _NOTHING
         numbers = iter(_unpack(pairs, 2 * count))

@@ -18,8 +18,6 @@ from dsm.protocol.wire.membership import Members, MetaKind
 from dsm.protocol.wire.monitoring.status import SilentNode
 
 PACKAGE = Path(dsm.__file__).parent
-#: Hooks of the native control block, which also runs without a manager.
-LOWER_LAYERS = {"paths.control_block.take_back", "paths.control_block.advise"}
 
 
 def syntax(folder):
@@ -48,7 +46,6 @@ def test_no_object_assigns_a_callback_to_another(nodes):
     definitions = [it for it in nodes + syntax("protocol/replication") if isinstance(it, ast.FunctionDef)]
     functions = {it.name for it in definitions if not it.decorator_list}
     fields = {it.attr for it in nodes if isinstance(it, ast.Attribute) and isinstance(it.ctx, ast.Store)}
-    fields -= {name.rpartition(".")[2] for name in LOWER_LAYERS}
 
     def is_callback(target, value):
         return (
@@ -64,7 +61,7 @@ def test_no_object_assigns_a_callback_to_another(nodes):
         and ast.unparse(target.value) != "self"
         and is_callback(target, value)
     }
-    assert assigned == LOWER_LAYERS
+    assert not assigned
 
 
 def test_no_attribute_defaults_to_a_callback_that_does_nothing(nodes):

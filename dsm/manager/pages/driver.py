@@ -133,8 +133,7 @@ class PageDriver:
     def __init__(self, core: Core, replicator: Replicator) -> None:
         control_block, links = core.control_block, core.members.links
         queries = NodeQueries(replicator.leader, replicator.is_lost, self._time_in_faults)
-        self.engine = Engine(core.members.node, core.timeout_ticks, queries)
-        self.engine.interval = control_block.interval
+        self.engine = Engine(core.members.node, core.timeout_ticks, queries, control_block.interval)
         self.replicator = replicator
         #: Number of worker events and coherence messages that no fast path has handled.
         self.python_events = 0

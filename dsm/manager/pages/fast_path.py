@@ -62,8 +62,7 @@ class FastPages(Handover):
                 raise MemoryError("cannot allocate the fast path for pages")
             self._hooks = ffi.gc(hooks, lib.dsm_fast_io_free)
             paths.add(self._hooks)
-            paths.control_block.take_back = self._after_wait
-            paths.control_block.advise = lambda: self.advise(time.monotonic_ns())
+            paths.control_block.register_handover(self._after_wait, lambda: self.advise(time.monotonic_ns()))
             loop.before_wait.append(self._before_wait)
 
     @property

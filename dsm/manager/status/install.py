@@ -14,10 +14,10 @@ from dsm.manager.status.statistics import StatisticsRequests
 
 def install_status(parts: Parts, memory: MemoryWatch) -> AdminRequests:
     """Answer the requests.  The search for false sharing uses the timer of `memory`."""
-    core = parts.core
+    core, pages = parts.core, parts.pages
     statistics = StatisticsRequests(parts)
     core.sessions.on_leaving.subscribe(lambda session: statistics.remove_worker(session.worker))
     ObservationRequests(parts, StatusRequests(parts), statistics)
-    PageTableRequests(core, parts.pages)
-    memory.on_sample.subscribe(SharingHints(core, parts.pages).check)
-    return AdminRequests(core, parts.pages, parts.sync.ordering.release_now)
+    PageTableRequests(core, pages.engine, pages.frames)
+    memory.on_sample.subscribe(SharingHints(core, pages.engine, pages.frames).check)
+    return AdminRequests(core, pages, parts.sync.ordering.release_now)

@@ -12,9 +12,10 @@ from dsm.base.limits import MAX_NODES, MAX_ROWS
 from dsm.base.types import RegionInfo
 from dsm.errors import ClosedError, UnknownNameError, UsageError, WireError
 from dsm.manager.core import Core
-from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.rpc import Fanout
+from dsm.manager.storage.frames import Frames
 from dsm.manager.workers.session import WorkerSession
+from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.page_table.rows import parse
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
@@ -25,10 +26,10 @@ from dsm.protocol.wire.monitoring.status import SilentNode
 class PageTableRequests:
     """Answers `GetPages` requests from workers and tools."""
 
-    def __init__(self, core: Core, pages: PageDriver) -> None:
+    def __init__(self, core: Core, engine: Engine, frames: dict[int, Frames]) -> None:
         self._members = core.members
-        self._engine = pages.engine
-        self._frames = pages.frames
+        self._engine = engine
+        self._frames = frames
         self._fanout: Fanout[meta.PageTablePart] = Fanout(
             core.members, core.loop.call_later, MetaKind.ASK_PAGES, MetaKind.PAGES, self._rows
         )

@@ -14,8 +14,9 @@ from collections import Counter
 from typing import NamedTuple
 
 from dsm.manager.core import Core
-from dsm.manager.pages.driver import PageDriver
 from dsm.manager.status.observation import SAMPLING_NS, program_line
+from dsm.manager.storage.frames import Frames
+from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.sequential.turns import TurnPhase
 from dsm.protocol.wire.membership import MetaKind, SharingHint
 from dsm.system.log import logger
@@ -42,12 +43,12 @@ class _SampledFault(NamedTuple):
 class SharingHints:
     """Finds the line of a program at which this node keeps taking pages from other nodes."""
 
-    def __init__(self, core: Core, pages: PageDriver) -> None:
+    def __init__(self, core: Core, engine: Engine, frames: dict[int, Frames]) -> None:
         self._workers = core.sessions.workers
         self._control_block = core.control_block
         self._members = core.members
-        self._engine = pages.engine
-        self._frames = pages.frames
+        self._engine = engine
+        self._frames = frames
         self._is_on = core.settings.hints
         #: At the last check: the time, each worker's time in faults, and the node's interval.
         self._checked = self._interval = 0

@@ -46,19 +46,18 @@ class EngineBase(abc.ABC):
     ----------
     node
         This node's number, below `MAX_NODES`.
-    queries
+    queries, interval
         Provided by the driver.
     """
 
-    def __init__(self, node: int, queries: NodeQueries) -> None:
+    def __init__(self, node: int, queries: NodeQueries, interval: memoryview) -> None:
         self.node = node
         #: The driver's clock in nanoseconds, as of the last call.
         self.now = 0
         #: Number of calls to `Engine.age`.
         self.ages = 0
-        #: One number, which increases whenever a worker of this node synchronizes.  The manager replaces it
-        #: with its control block's counter.
-        self.interval = memoryview(bytearray(4)).cast("I")
+        #: One number, which increases whenever a worker of this node synchronizes.
+        self.interval = interval
         #: The members of the current epoch, including this node.
         self.nodes: tuple[int, ...] = ()
         #: Nodes that were declared dead.
@@ -168,8 +167,9 @@ class RegionBase(abc.ABC):
         #: Position of page 0 in the order of all pages (see `hold`).
         self.base = key_of(info.region, 0)
         size = self.page_size = info.options.page_size
-        self.read_ahead = ReadAhead(size, self.has_one_writer, has_replicas=bool(info.options.replicas))
-        self.read_ahead.is_limited = lambda: engine.is_limited(info.region)
+        self.read_ahead = ReadAhead(
+            size, self.has_one_writer, lambda: engine.is_limited(info.region), bool(info.options.replicas)
+        )
         #: First pages of read-ahead windows.  A worker's first access to such a page opens the next window.
         self.marks: set[int] = set()
         #: Maximum number of pages that a prefetch or pin has in flight.

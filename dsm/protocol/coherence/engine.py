@@ -62,10 +62,18 @@ class Engine(EngineBase):
         Number of calls to `age` after which a wait for a page times out; 0 disables the timeout.
     queries
         Provided by the driver.
+    interval
+        The control block's count of synchronization calls.  By default, the engine keeps its own count.
     """
 
-    def __init__(self, node: int, timeout_ticks: int = 0, queries: NodeQueries | None = None) -> None:
-        super().__init__(node, queries or NodeQueries())
+    def __init__(
+        self,
+        node: int,
+        timeout_ticks: int = 0,
+        queries: NodeQueries | None = None,
+        interval: memoryview | None = None,
+    ) -> None:
+        super().__init__(node, queries or NodeQueries(), interval or memoryview(bytearray(4)).cast("I"))
         self.timeout_ticks = timeout_ticks
         self.regions: dict[int, AnyRegion] = {}
         #: Orders the releases and acquires of all `release` regions together.
@@ -73,13 +81,17 @@ class Engine(EngineBase):
         self.turns = Turns(self, self.regions)
         #: The unfinished switches from the single-writer protocol, by region.
         self.switches: dict[int, RegionSwitch] = {}
-        #: Set by `BackupBatchService`: creates a `sequential` or `bounded` region that has replicas.
-        self.make_backed_up: Callable[[RegionInfo], SequentialRegion]
-        #: Called with the number of each destroyed region.
-        self.on_dropped: Callable[[int], None] = lambda number: None
+        self._drop_backed_up: Callable[[int], None] | None = None
         self._recent: deque[Message] = deque(maxlen=_HISTORY_LENGTH)
 
     # -- regions -----------------------------------------------------------------------------------------
+
+    def use_backups(self, add: Callable[[RegionInfo], SequentialRegion], drop: Callable[[int], None]) -> None:
+        """Let `add` create the `sequential` and `bounded` regions that have replicas.
+
+        `drop` is called with the number of every destroyed region.
+        """
+        self._add_backed_up, self._drop_backed_up = add, drop
 
     def add_region(self, info: RegionInfo) -> None:
         """Start managing the pages of a region."""
@@ -89,7 +101,7 @@ class Engine(EngineBase):
         elif info.options.consistency == "release":
             self.regions[number] = self.fence.add_region(info)
         elif info.options.replicas:
-            self.regions[number] = self.make_backed_up(info)
+            self.regions[number] = self._add_backed_up(info)
         elif info.options.consistency == "bounded":
             self.regions[number] = BoundedRegion(self, info)
         else:
@@ -105,7 +117,8 @@ class Engine(EngineBase):
             self.effects.append(StepDone(number, switch.step))
         if region is not None:
             region.requester.end_all(Status.CLOSED)
-            self.on_dropped(number)
+            if self._drop_backed_up:
+                self._drop_backed_up(number)
             self._drain()
             self.fence.advance()
 

@@ -18,7 +18,9 @@ def restricted(runs, written=(), rewritable=()):
         written=lambda region, page, count: bytes(p in written for p in range(page, page + count)),
         rewritable=count_rewritable,
     )
-    region = SimpleNamespace(number=1, read_ahead=ReadAhead(4096, has_one_writer=True))
+    region = SimpleNamespace(
+        number=1, read_ahead=ReadAhead(4096, has_one_writer=True, is_limited=lambda: False)
+    )
     kept = restrict(history, region, PAGE, 0, runs)
     return {page for start, count, _ in kept for page in range(start, start + count)}
 

@@ -63,23 +63,27 @@ class ReadAhead:
     has_one_writer
         True if write access takes a page away from other nodes.  Writes then get smaller windows, and neither
         dense blocks nor the pages between their steps, unless some steps are one page long.
+    is_limited
+        Returns whether the region may exceed this node's memory limit.
     has_replicas
         True if speculative grants are read-only, because backup batches must learn of every written page.
     """
 
     __slots__ = (
         "_densities",
+        "_is_limited",
         "_largest",
         "_largest_fresh",
         "_latest",
         "_scan_step",
         "_smallest",
         "_trails",
-        "is_limited",
         "moving_run",
     )
 
-    def __init__(self, page_size: int, has_one_writer: bool, has_replicas: bool = False) -> None:
+    def __init__(
+        self, page_size: int, has_one_writer: bool, is_limited: Callable[[], bool], has_replicas: bool = False
+    ) -> None:
         self._smallest, read, write, step = (
             max(1, size // page_size)
             for size in (
@@ -89,8 +93,7 @@ class ReadAhead:
                 SCAN_STEP_MAX_BYTES,
             )
         )
-        #: Returns whether the region may exceed this node's memory limit.
-        self.is_limited: Callable[[], bool] = lambda: False
+        self._is_limited = is_limited
         #: The fast path passes read faults to this before the walks see them.
         self.moving_run = MovingRun()
         self._largest_fresh = 0 if has_replicas else read
@@ -242,12 +245,12 @@ class ReadAhead:
         if write and self._follows_long_read(page, worker):
             largest = self._largest[False]
         scan = Scan(page, step, self._smallest, largest, write, self._largest_fresh)
-        scan.is_frugal = self.is_limited()
+        scan.is_frugal = self._is_limited()
         return scan
 
     def _follows_long_read(self, page: int, worker: int) -> bool:
         """Return whether a long read scan has fetched `page`, and the worker has read in this step."""
         calls = self._trails[True][worker].calls  # 0 before the first synchronization, or without plans
-        if not calls or self.is_limited():  # under a memory limit, `calls` stops counting
+        if not calls or self._is_limited():  # under a memory limit, `calls` stops counting
             return False
         return any(it.has_swept(page) for it in self._read_scans(worker, calls))

@@ -149,8 +149,7 @@ class BackupBatchService:
             wire.HoldingsEnd: self.recovery.end_holdings,
             wire.Superseded: self._free,
         }
-        engine.make_backed_up = self._add_region
-        engine.on_dropped = self._drop_region
+        engine.use_backups(self._add_region, self._drop_region)
         replicator.register(Topic.SEQUENTIAL_PAGES, self.backup_stores)
         replicator.on_enabled.append(lambda: run(self.recovery.join))
         replicator.on_new_leader.insert(0, lambda company: run(self.recovery.begin))
