@@ -45,12 +45,20 @@ def rounds(label, progress, count=None):
         yield number
     wait_for_turn()
 
-def report(name, unit, values, *baselines, **options):
-    label = f"{name}, {options.get('placement', 'unpinned')} ({unit})"
+def report(row, values):
+    name = row.row.partition(" against ")[0].rstrip(",")  # a row may choose another baseline in each run
+    label = f"{name}, {row.placement} ({row.unit})"
     channel.sendall(json.dumps([label, list(values)]).encode() + b"\\n")
-    return combine(name, unit, values, *baselines, **options)
+    return row
 
-rows.rounds, rows.combine = rounds, report
+def report_rounds(name, unit, values, *baselines, **options):
+    return report(combine(name, unit, values, *baselines, **options), values)
+
+def report_table(table):
+    for row in table:
+        report(row, [row.value])
+
+rows.rounds, rows.combine, rows.format_table = rounds, report_rounds, report_table
 wait_for_turn()
 sys.exit(bench.run(argparse.Namespace(rows=[sys.argv[3]], write=False, json=None)))
 """
@@ -87,7 +95,7 @@ def take_turns(pythons: list[Path], row: str, rounds: int) -> list[dict[str, lis
             channel, lines, result = side = running.pop(0)
             channel.sendall(b"x")
             while (line := lines.readline()).strip():
-                result.update([json.loads(line)])
+                result.setdefault(*json.loads(line))  # the final table adds the rows without rounds
             if line:
                 running.append(side)
     if any(process.returncode for process in processes):
@@ -111,14 +119,18 @@ def summary(starts: list[list[float]]) -> tuple[float, float, float]:
 def compare(old: Path, row: str, starts: int, rounds: int) -> None:
     """Print the ratios of this checkout to the old version."""
     ratios = defaultdict(list)
+    labels: set[str] = set()
     for start in range(starts):
         order = 1 if start % 2 else -1
         before, after = take_turns([old, Path(sys.executable)][::order], row, rounds)[::order]
+        labels.update(before, after)
         for label in (it for it in before if it in after and all(before[it])):
             ratios[label].append([b / a for a, b in zip(before[label], after[label], strict=True)])
     for label, values in ratios.items():
         median, low, high = summary(values)
         print(f"{label:76}{median:5.2f}  {low:.2f} to {high:.2f}{'  higher' * (low > 1)}", flush=True)
+    for label in sorted(labels - ratios.keys()):
+        print(f"{label:76}no ratio: missing or zero in one version", flush=True)
 
 
 def main() -> None:
