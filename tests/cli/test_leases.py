@@ -96,6 +96,8 @@ def test_lease_prints_a_token_or_json(dsm):
     assert set(about) == {"token", "read_token", "id", "nbytes", "expires_in"}
     assert about["nbytes"] == 100 and 0 <= about["expires_in"] <= 0.25
     dsm("release", out.decode().strip())
+    # Other tests list the leases of this server.
+    wait_until(lambda: not json.loads(dsm("leases", "--json"))["leases"])
 
 
 def test_get_does_not_change_bytes(dsm, token, tmp_path):
