@@ -81,6 +81,8 @@ class Engine(EngineBase):
         self.turns = Turns(self, self.regions)
         #: The unfinished switches from the single-writer protocol, by region.
         self.switches: dict[int, RegionSwitch] = {}
+        #: Set by `use_backups`.
+        self._add_backed_up: Callable[[RegionInfo], SequentialRegion]
         self._drop_backed_up: Callable[[int], None] | None = None
         self._recent: deque[Message] = deque(maxlen=_HISTORY_LENGTH)
 
@@ -89,7 +91,7 @@ class Engine(EngineBase):
     def use_backups(self, add: Callable[[RegionInfo], SequentialRegion], drop: Callable[[int], None]) -> None:
         """Let `add` create the `sequential` and `bounded` regions that have replicas.
 
-        `drop` is called with the number of every destroyed region.
+        Call this before adding such a region.  `drop` is called with the number of every destroyed region.
         """
         self._add_backed_up, self._drop_backed_up = add, drop
 
