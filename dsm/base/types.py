@@ -32,6 +32,8 @@ class ArrayLayout(msgspec.Struct, frozen=True):
     dtype: str
     #: ``"C"`` or ``"F"``.
     order: str = "C"
+    #: With ``"rows"``, each index of the first axis has an equal number of the region's pages.
+    align: Literal["rows"] | None = None
 
 
 #: A position in a file or region.

@@ -234,7 +234,7 @@ class Node(StoreCalls):
         self, name: str | None, shape: dtypes.ShapeLike, dtype: npt.DTypeLike = "f8", *,
         consistency: str | None = None, page_size: int | str = 4096, home: str | int = "first-touch",
         fill: Any = 0, order: str = "C", max_staleness: Duration | None = None, replicas: int | None = None,
-        writer: int | None = None,
+        writer: int | None = None, align: str | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared array, or open it if an array with that name exists.
 
@@ -279,6 +279,10 @@ class Node(StoreCalls):
         writer
             The only rank that may write to the array, such as 0 or ``node.rank``.  In all other processes,
             including that rank's children, a store raises `NotPermittedError`.  None lets all workers write.
+        align
+            ``"rows"`` starts each of ``a[0]``, ``a[1]``, … on a new page, so that no two rows share a page.
+            Each row is contiguous, but the array is strided, so ``ravel`` and ``reshape`` may return copies.
+            This requires order ``"C"`` and at least one dimension.
 
         Returns
         -------
@@ -304,14 +308,23 @@ class Node(StoreCalls):
             )
         options = layouts.array_options(
             name, shape, dtype, consistency=consistency, page_size=page_size, home=home, fill=fill,
-            order=order, max_staleness=max_staleness, replicas=replicas, writer=writer,
+            order=order, max_staleness=max_staleness, replicas=replicas, writer=writer, align=align,
         )  # fmt: skip
-        return self._regions.create(options)[0].whole_array()
+        stride = layouts.row_stride(options)
+        if not options.fill or not stride % len(options.fill):
+            return self._regions.create(options)[0].whole_array()
+
+        def repeat_first_row(region: Region) -> None:
+            """Managers repeat the fill through the padding, which shifts it against the other rows."""
+            rows = np.asarray(region).reshape(-1, stride)
+            rows[1:] = rows[0]
+
+        return self._create_filled(options, repeat_first_row).whole_array()
 
     def from_array(
         self, name: str | None, array: npt.ArrayLike, *, consistency: str | None = None,
         page_size: int | str = 4096, home: str | int = "first-touch", max_staleness: Duration | None = None,
-        replicas: int | None = None, writer: int | None = None,
+        replicas: int | None = None, writer: int | None = None, align: str | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared copy of an array, or open the shared array with that name if it exists.
 
@@ -321,10 +334,11 @@ class Node(StoreCalls):
 
         Parameters
         ----------
-        name, consistency, page_size, home, max_staleness, replicas, writer
+        name, consistency, page_size, home, max_staleness, replicas, writer, align
             The same as in `array`.
         array
-            Anything that `numpy.asarray` accepts.  The shared array has the same shape, dtype and order.
+            Anything that `numpy.asarray` accepts.  The shared array has the same shape and dtype and,
+            without `align`, the same order.
 
         Returns
         -------
@@ -340,24 +354,31 @@ class Node(StoreCalls):
             source = masks.unmasked_array(array, "share the array")
         options = layouts.array_options(
             name, source.shape, source.dtype, consistency=consistency, page_size=page_size, home=home, fill=0,
-            order="F" if source.flags.fnc else "C", max_staleness=max_staleness, replicas=replicas,
-            writer=writer,
+            order="F" if source.flags.fnc and align is None else "C", max_staleness=max_staleness,
+            replicas=replicas, writer=writer, align=align,
         )  # fmt: skip
+
+        def copy(region: Region) -> None:
+            region.whole_array()[...] = source
+
+        return self._create_filled(options, copy).whole_array()
+
+    def _create_filled(self, options: RegionOptions, fill: Callable[[Region], None]) -> Region:
+        """Create a region and call `fill` before other workers can open it, or open the existing region."""
         region, created = self._regions.create(options, ready=False)
         if created:
             try:
                 with region._filling():
-                    target = region.whole_array()
-                    if target.nbytes > region.page_size:
-                        self.prefetch(target, write=True)
-                    target[...] = source
-                if region._info.options.replicas and options.consistency == "release":
+                    if region.size > region.page_size:
+                        self.prefetch(region, write=True)
+                    fill(region)
+                if region.options.replicas and options.consistency == "release":
                     self.release()  # the contents must survive this node
                 self._regions.mark_ready(region)
             except BaseException:
                 region.destroy(force=True)
                 raise
-        return region.whole_array()
+        return region
 
     def load(
         self, path: str | os.PathLike[str], name: str | None = None, *, consistency: str | None = None,

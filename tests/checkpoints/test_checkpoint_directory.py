@@ -83,7 +83,7 @@ def test_a_new_job_does_not_replace_a_checkpoint(directory):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        (b'"version":1,"crc32"', b'"version":2,"other"', "Upgrade dsm"),
+        (b'"version":1,"crc32"', b'"version":3,"other"', "Upgrade dsm"),
         (b'"step": 4', b'"step": 5', "does not match its checksum"),
         (b"dsm checkpoint", b"other", "is not a dsm manifest"),
         (b"}", b"\xff", "is not a dsm manifest"),

@@ -149,7 +149,7 @@ def differences(existing: RegionOptions, asked: RegionOptions) -> list[str]:
     pairs: list[tuple[str, object, object]] = []
     old, new = existing.layout, asked.layout
     if old is not None and new is not None:
-        pairs += [(field, getattr(old, field), getattr(new, field)) for field in ("shape", "dtype", "order")]
+        pairs += [(field, getattr(old, field), getattr(new, field)) for field in old.__struct_fields__]
     elif old is not new:
         kinds = ("raw bytes", "an array")
         found.append(f"it is {kinds[old is not None]}, not {kinds[new is not None]}")

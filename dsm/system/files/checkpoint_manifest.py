@@ -12,16 +12,18 @@ import msgspec
 
 from dsm.errors import UsageError
 
-VERSION = 1
+#: The highest version that this release reads.  It writes the lowest one that can describe the contents.
+VERSION = 2
 FILE_NAME = "manifest.json"
 
 
-class SavedLayout(msgspec.Struct):
+class SavedLayout(msgspec.Struct, omit_defaults=True):
     """See `ArrayLayout`."""
 
     shape: tuple[int, ...]
     dtype: str
     order: str
+    align: Literal["rows"] | None = None
 
 
 class SavedBlocks(msgspec.Struct, omit_defaults=True):
@@ -59,6 +61,11 @@ class SavedRegion(msgspec.Struct):
     #: True if its pages came from a file on demand, so that it may not fit into memory.
     on_demand: bool = False
     writer: int | None = None
+
+    @property
+    def version(self) -> int:
+        """The lowest version of the format that can describe the region."""
+        return 2 if self.layout and self.layout.align else 1
 
 
 class SavedHeap(msgspec.Struct):
@@ -101,7 +108,8 @@ class _SealedManifest(_Signature):
 def encode_manifest(manifest: Manifest) -> bytes:
     """Return the bytes of a manifest file."""
     contents = msgspec.json.format(msgspec.json.encode(manifest), indent=1)
-    sealed = _SealedManifest("dsm checkpoint", VERSION, zlib.crc32(contents), msgspec.Raw(contents))
+    version = max((region.version for region in manifest.regions), default=1)
+    sealed = _SealedManifest("dsm checkpoint", version, zlib.crc32(contents), msgspec.Raw(contents))
     return msgspec.json.encode(sealed) + b"\n"
 
 

@@ -22,8 +22,8 @@ class ArrayInfo:
     shape, dtype, order
         The same as in numpy; `order` is ``"C"`` or ``"F"``.
     nbytes
-        Size in bytes.
-    consistency, page_size, home
+        Size in bytes, including the padding of aligned rows.
+    consistency, page_size, home, align
         As in `Node.array`.
     region
         Number of the array's region.
@@ -40,6 +40,7 @@ class ArrayInfo:
     home: str | int
     region: int
     writer: int | None = None
+    align: str | None = None
 
 
 def describe(region: RegionInfo) -> ArrayInfo:
@@ -56,4 +57,5 @@ def describe(region: RegionInfo) -> ArrayInfo:
         options.home,
         region.region,
         options.writer,
+        layout.align,
     )

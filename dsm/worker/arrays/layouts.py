@@ -148,12 +148,15 @@ def encode_fill(fill: Any, dtype: np.dtype[Any], order: str) -> bytes:
 
 
 def array_options(
-    name: str | None, shape: ShapeLike, dtype: npt.DTypeLike, *, fill: Any, order: str, **options: Any
-) -> RegionOptions:
+    name: str | None, shape: ShapeLike, dtype: npt.DTypeLike, *, fill: Any, order: str,
+    align: str | None = None, **options: Any,
+) -> RegionOptions:  # fmt: skip
     """Check the arguments of `Node.array`.  `options` are those that it shares with `region_options`."""
     sizes, found = check_shape(shape), check_dtype(dtype)
     if not isinstance(order, str) or order not in ("C", "F"):
         raise UsageError(f"order is {short_repr(order)}. It must be 'C' (row-major) or 'F' (column-major)")
+    if align is not None:
+        _check_align(align, sizes, order)
     fill_bytes = encode_fill(fill, found, order)
     while found.subdtype is not None:  # numpy appends the shape of a subarray dtype to the array's shape
         found, inner = found.subdtype
@@ -169,8 +172,29 @@ def array_options(
             f"numpy does not accept shape {short_repr(sizes)}, even for an array of {nbytes} bytes: its "
             f"nonzero dimensions alone would need more than {_NUMPY_MAX_BYTES} bytes. Use smaller sizes"
         )
-    layout = ArrayLayout(sizes, encode_dtype(found), order)
-    return msgspec.structs.replace(region, fill=fill_bytes, layout=layout)
+    if align and nbytes:
+        nbytes += sizes[0] * (-(nbytes // sizes[0]) % region.page_size)
+        check_options(region.consistency, region.home, nbytes)
+    layout = ArrayLayout(sizes, encode_dtype(found), order, "rows" if align else None)
+    return msgspec.structs.replace(region, nbytes=nbytes, fill=fill_bytes, layout=layout)
+
+
+def _check_align(align: object, shape: tuple[int, ...], order: str) -> None:
+    if not isinstance(align, str) or align != "rows":
+        raise UsageError(f"align is {short_repr(align)}. It must be 'rows' or None")
+    if not shape:
+        raise UsageError("cannot use align='rows' with shape (): the array has no rows. Omit align")
+    if order == "F":
+        raise UsageError(
+            "cannot use align='rows' with order='F', which interleaves the rows. To align columns, create "
+            "the array with the reversed shape and use its .T"
+        )
+
+
+def row_stride(options: RegionOptions) -> int:
+    """Return the distance in bytes between aligned rows; 0 if the region has none, or they are empty."""
+    layout = options.layout
+    return options.nbytes // layout.shape[0] if layout and layout.align and options.nbytes else 0
 
 
 def region_options(
@@ -263,6 +287,7 @@ def describe_options(options: RegionOptions) -> dict[str, str]:
         "shape": str(tuple(options.layout.shape)),
         "dtype": str(dtype),
         "order": repr(options.layout.order),
+        "align": repr(options.layout.align),
         "fill": fill if options.fill else "0",
         **words,
     }

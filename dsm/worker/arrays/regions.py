@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -200,18 +201,16 @@ class Region:
                 f"an array of {options.nbytes} bytes at offset {offset!r} does not fit into {self!r}. Use a "
                 "smaller shape or offset"
             )
-        assert options.layout is not None
-        return self._guard(_view(memory, options.layout, offset))
+        return self._guard(_view(memory, options, offset))
 
     def whole_array(self) -> np.ndarray[Any, Any]:
         """Return the array that this region was created for."""
-        layout = self.options.layout
-        if layout is None:
+        if self.options.layout is None:
             raise UsageError(
                 f"region {self.name!r} has no shape or dtype, because node.region() created it. "
                 f"Use node.region({self.name!r}).array(shape, dtype)"
             )
-        return self._guard(_view(np.asarray(self), layout, 0))
+        return self._guard(_view(np.asarray(self), self.options, 0))
 
     def _check_open(self) -> None:
         if self.closed:
@@ -262,10 +261,13 @@ def array_in(
     return _ArrayBase(shape, dtype, buffer, offset, **layout).view(np.ndarray)
 
 
-def _view(memory: np.ndarray[Any, Any], layout: types.ArrayLayout, offset: int) -> np.ndarray[Any, Any]:
-    return array_in(
-        memory, tuple(layout.shape), dtypes.decode_dtype(layout.dtype), offset, order=layout.order
-    )
+def _view(memory: np.ndarray[Any, Any], options: RegionOptions, offset: int) -> np.ndarray[Any, Any]:
+    assert options.layout is not None
+    shape, dtype = tuple(options.layout.shape), dtypes.decode_dtype(options.layout.dtype)
+    if stride := layouts.row_stride(options):
+        inner = (math.prod(shape[axis + 1 :]) * dtype.itemsize for axis in range(1, len(shape)))
+        return array_in(memory, shape, dtype, offset, strides=(stride, *inner))
+    return array_in(memory, shape, dtype, offset, order=options.layout.order)
 
 
 def _open_region(cluster: str, number: int) -> Region:

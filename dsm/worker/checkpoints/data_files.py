@@ -6,6 +6,7 @@ shifts the pieces against the file blocks.  If a block spans two shares, the hig
 
 from __future__ import annotations
 
+import contextlib
 import os
 import zlib
 from collections import defaultdict
@@ -53,10 +54,11 @@ def combine_checksums(shares: Iterable[list[int]]) -> list[int]:
 
 
 def _header(region: Region) -> bytes:
-    try:
-        return npy.encode_header(region.whole_array())
-    except UsageError:  # raw memory, or a dtype that only the manifest can describe
-        return npy.encode_header(np.asarray(region))
+    layout = region.options.layout
+    if layout and not layout.align:
+        with contextlib.suppress(UsageError):  # only the manifest can describe some dtypes
+            return npy.encode_header(region.whole_array())
+    return npy.encode_header(np.asarray(region))
 
 
 def create_file(path: Path, region: Region) -> int:

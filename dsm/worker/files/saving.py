@@ -27,7 +27,7 @@ from dsm.protocol.wire.files import FILE_BLOCK_BYTES, Stripe
 from dsm.system.files.replacement import Replacement
 from dsm.system.files.spill import write_all
 from dsm.system.processes import proc
-from dsm.worker.arrays import paging
+from dsm.worker.arrays import layouts, paging
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.files import npy
@@ -68,7 +68,11 @@ def save(regions: RegionTable, path: str | os.PathLike[str], data: Any, release:
     with numpy_allocator.private():
         array = masks.unmasked_array(data, "save the array")
         dtypes.check_dtype(array.dtype)
-        found = paging.region_of(array, regions) if array.flags.forc and array.nbytes else None
+        found = paging.region_of(array, regions) if array.nbytes else None
+        if found and not array.flags.forc:
+            if found[0].options.consistency == "bounded" and layouts.row_stride(found[0].options):
+                paging.prefetch(array, regions, True)  # only the owner's copy is never stale
+            found = None
         if found and found[0].options.consistency == "release":
             release()  # the homes need this node's writes
         try:
