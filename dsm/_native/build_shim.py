@@ -28,6 +28,7 @@ HEADERS = (
     "prefetch/plans.h",
     "release/exchange.h",
     "manager/tls.h",
+    "sync/values.h",
 )
 
 

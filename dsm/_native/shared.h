@@ -46,6 +46,7 @@
 #include "prefetch/forecast.h"
 #include "shim.h"
 #include "sync/calls.h"
+#include "sync/values.h"
 #include "system/os.h"
 
 #include <stdatomic.h>
@@ -175,6 +176,7 @@ struct dsm_page_run {
 struct dsm_local_barrier {
   _Alignas(64) _Atomic uint64_t state; /* whether it is open, how many have arrived, the latest waiter, the round */
   _Atomic uint32_t sleepers;
+  _Atomic uint64_t offered, collected; /* 1 + the latest round in which a value arrived, or reached the board */
   /* The manager changes the rest only while the local barrier is closed. */
   _Atomic uint32_t object, quota, is_local;
   _Atomic uint8_t kinds[DSM_WORKERS]; /* 1 + operand b of the calls that a worker may make here; 0: none */
@@ -185,11 +187,14 @@ struct dsm_seat {
   uint32_t object, round;
   uint16_t position, previous; /* how many threads arrived before this one, and the last of them */
   _Atomic uint32_t is_local;   /* the thread waits for the end of the round, not for an answer */
+  bool has_value;
 };
 
 struct dsm_local_barriers {
   struct dsm_local_barrier local_barriers[DSM_LOCAL_BARRIERS];
   struct dsm_seat seats[DSM_SLOTS][DSM_WORKERS]; /* low slots are used first, so few pages are ever touched */
+  struct dsm_value values[DSM_WORKERS];
+  struct dsm_board board;
 };
 
 /* ---- samples: faults with their source lines (samples.c) ---- */

@@ -261,6 +261,7 @@ struct dsm_barriers; /* the fast path */
 struct dsm_seated {
   uint64_t token, since;
   uint16_t waiter; /* worker * DSM_SLOTS + slot */
+  _Bool has_value;
 };
 
 /* The stages of a round on one node.  DSM_RELEASED waits for the children, and DSM_REPORTED for the parent. */
@@ -279,22 +280,26 @@ struct dsm_tree {
   uint32_t arrived;          /* one bit for each child */
   struct dsm_seated *seated; /* for this node's own parties */
   uint64_t *times, *indices; /* for all parties of the subtree */
+  uint8_t *values;           /* see values.h; there is room for `times` before them */
+  uint32_t values_room;
+  uint32_t gathered_bytes, completed_bytes; /* of the subtree's values in this round, and of all in the last one */
 };
 
 /* Returns 1 if the thread must post DSM_OP_GATHERED, and -ENOENT if it must make an ordinary call instead. */
 int dsm_local_barrier_arrive(struct dsm_local_barriers *all, uint16_t waiter, uint32_t object, uint64_t token,
-                             uint64_t kind, uint64_t now);
-/* The arrival index of a thread whose local round is complete; otherwise -EAGAIN. */
-int dsm_seat_index(struct dsm_local_barriers *all, uint16_t waiter);
+                             uint64_t kind, uint64_t now, _Bool has_value);
+/* The result of a thread whose local round is complete; otherwise -EAGAIN. */
+int64_t dsm_seat_index(struct dsm_local_barriers *all, uint16_t waiter);
 
 /* The operands with which one thread keeps calling BARRIER_WAIT (slots.c). */
 struct dsm_party {
   uint64_t token;
   uint32_t object, kind, generation;
   int unfinished; /* a call that Python has yet to take; otherwise -1 */
+  _Bool has_value;
 };
 
-void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind);
+void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind, _Bool has_value);
 /* Arrive and wait briefly.  Returns the arrival index, -EAGAIN if the call has not begun, or -EINPROGRESS. */
 int dsm_party_meet(struct dsm_party *party);
 /* Return and forget the unfinished call. */
@@ -306,10 +311,12 @@ uint32_t dsm_local_barrier_list(struct dsm_local_barriers *all, uint32_t object,
 uint32_t dsm_local_barrier_close(struct dsm_local_barriers *all, uint32_t object, struct dsm_seated *out,
                                  uint32_t room);
 int dsm_tree_gather(struct dsm_tree *tree);
+/* In this and dsm_tree_proceed, `value_bytes` bytes of values follow the `count` words. */
 int dsm_tree_arrive(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *ages,
-                    uint64_t now);
+                    uint32_t value_bytes, uint64_t now);
 int dsm_tree_combine(struct dsm_tree *tree, uint64_t now);
-int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices);
+int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices,
+                     uint32_t value_bytes);
 void dsm_tree_restart(struct dsm_tree *tree);
 struct dsm_barriers *dsm_barriers_new(int node_fd); /* NULL with errno on failure */
 void dsm_barriers_free(struct dsm_barriers *barriers);

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import uuid
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
@@ -52,6 +52,8 @@ if TYPE_CHECKING:
     from dsm.worker import statistics as statistics_module
     from dsm.worker.arrays import info as array_info
     from dsm.worker.arrays import page_table
+    from dsm.worker.collectives import operations, parts
+    from dsm.worker.collectives import tasks as tasks_module
     from dsm.worker.features import StoreCalls
     from dsm.worker.files import loading, npy, saving
     from dsm.worker.heaps import heap as heap_module
@@ -66,9 +68,12 @@ else:
     loading = DeferredModule("dsm.worker.files.loading")
     npy = DeferredModule("dsm.worker.files.npy")
     numpy_heap = DeferredModule("dsm.worker.heaps.numpy_memory")
+    operations = DeferredModule("dsm.worker.collectives.operations")
+    parts = DeferredModule("dsm.worker.collectives.parts")
     page_table = DeferredModule("dsm.worker.arrays.page_table")
     saving = DeferredModule("dsm.worker.files.saving")
     statistics_module = DeferredModule("dsm.worker.statistics")
+    tasks_module = DeferredModule("dsm.worker.collectives.tasks")
     StoreCalls = type(
         "StoreCalls", (), {name: DeferredMethod(features, "StoreCalls") for name in _STORE_METHODS}
     )
@@ -95,8 +100,15 @@ class Node(StoreCalls):
         self._step = 0
         #: `dsm.attach` sets this if the job has checkpoints.
         self._on_step: Callable[[int], None] | None = None
-        #: Gets one entry on first use.  `setdefault` picks one if threads or signal handlers race.
+        #: Each gets one entry on first use.  `setdefault` picks one if threads or signal handlers race.
         self._created: dict[str, features.NodeFeatures] = {}
+        self._joined: dict[str, operations.Collectives] = {}
+
+    @property
+    def _collectives(self) -> operations.Collectives:
+        return self._joined.get("job") or self._joined.setdefault(
+            "job", operations.Collectives(self._attachment, self._objects)
+        )
 
     @property
     def _features(self) -> features.NodeFeatures:
@@ -737,6 +749,133 @@ class Node(StoreCalls):
         answer, received = self._attachment.session.call(question, control.PageTableRows)
         return answer, received.take(1)[0]
 
+    # -- dividing work and combining values --------------------------------------------------------------
+
+    def part(self, n_or_array: Any, axis: SupportsIndex = 0, *, rank: SupportsIndex | None = None) -> slice:
+        """Return this rank's slice of a range, or of an array's axis.
+
+        The slices of all ranks follow each other and cover everything.  For a shared array, each border moves
+        to a page border if that is at most 1 % of a part away.
+
+        Parameters
+        ----------
+        n_or_array
+            A length, or anything that has a shape or a length.
+        axis
+            The axis to divide.
+        rank
+            The rank whose slice to return; None for this one.
+
+        Raises
+        ------
+        UsageError
+            An argument is invalid, or the `size` of the job is unknown.
+
+        Examples
+        --------
+        >>> a[node.part(a)] += 1  # doctest: +SKIP
+        """
+        return parts.part(self._regions, n_or_array, axis, self.rank if rank is None else rank, self.size)
+
+    def tasks(self, n: SupportsIndex, *, timeout: Duration | None = None) -> Iterator[int]:
+        """Iterate over this rank's share of ``range(n)``; a rank that is faster gets more indices.
+
+        All ranks must run the loop to its end.  It begins and ends like a barrier.
+
+        Parameters
+        ----------
+        n
+            The number of tasks.  All ranks must pass the same one.
+        timeout
+            How many seconds to wait for other ranks at the beginning, and at the end; None: no limit.
+
+        Raises
+        ------
+        UsageError, WaitTimeoutError, BrokenBarrierError
+            As in `allreduce`.  The last is also raised if a rank that had tasks has died with its node.
+
+        Examples
+        --------
+        >>> for i in node.tasks(len(results)):  # doctest: +SKIP
+        ...     results[i] = simulate(i)
+        """
+        return tasks_module.tasks(self._collectives, self.atomic, n, timeout)
+
+    def allreduce(self, value: Any, op: str | np.ufunc = "sum", *, timeout: Duration | None = None) -> Any:
+        """Combine the values of all ranks, item by item, and return the same bits on every rank.
+
+        All ranks must call this method.  It orders memory accesses like `barrier`.  With replicas, the result
+        has the values of the `survivors`.
+
+        Parameters
+        ----------
+        value
+            A number, or anything that `numpy.asarray` accepts.  All ranks must pass the same shape.
+        op
+            ``"sum"``, ``"min"``, ``"max"``, ``"prod"`` or a binary ufunc.
+        timeout
+            How many seconds the whole call may wait; None: no limit.
+
+        Returns
+        -------
+        number or numpy.ndarray
+            A number for numbers, and otherwise a new array.
+
+        Raises
+        ------
+        UsageError
+            The ranks made different calls, one passed an invalid argument, or the job's `size` is unknown.
+        WaitTimeoutError, BrokenBarrierError
+            As in `barrier`.
+
+        Examples
+        --------
+        >>> total = node.allreduce(a[node.part(a)].sum())  # doctest: +SKIP
+        """
+        return self._collectives.allreduce(value, op, timeout)
+
+    def broadcast(self, obj: Any = None, root: SupportsIndex = 0, *, timeout: Duration | None = None) -> Any:
+        """Return the object that rank `root` passes.  All ranks must call this method.
+
+        Parameters
+        ----------
+        obj
+            Any picklable object; ignored on other ranks than `root`.  The root gets the object itself, and
+            the others get copies.  Shared arrays in it stay shared.
+        root
+            The rank that sends.
+        timeout
+            The same as in `allreduce`.
+
+        Raises
+        ------
+        UsageError, WaitTimeoutError, BrokenBarrierError
+            As in `allreduce`.  The last is also raised if the root has died with its node.
+        """
+        return self._collectives.broadcast(obj, root, timeout)
+
+    def allgather(self, obj: Any, *, timeout: Duration | None = None) -> list[Any]:
+        """Return the objects of all ranks, by rank.  All ranks must call this method.
+
+        Parameters
+        ----------
+        obj
+            Any picklable object, which travels as in `broadcast`.
+        timeout
+            The same as in `allreduce`.
+
+        Returns
+        -------
+        list
+            One object for each rank; None for a rank that is not among the `survivors`.
+
+        Raises
+        ------
+        UsageError, WaitTimeoutError, BrokenBarrierError
+            As in `allreduce`.
+        """
+        return self._collectives.allgather(obj, timeout)
+
     # -- synchronization ---------------------------------------------------------------------------------
 
     def lock(self, name: str, timeout: Duration | None = None) -> Lock:
@@ -1152,6 +1291,8 @@ class Node(StoreCalls):
             used.close()
         else:
             self._attachment.close(failed)
+        if collectives := self._joined.get("job"):
+            collectives.close()
         self._regions.clear()
         self._pins.clear()
         self._held.clear()
@@ -1176,6 +1317,8 @@ class Node(StoreCalls):
         self._pins.clear()
         self._held.clear()
         self._objects.clear()
+        if collectives := self._joined.pop("job", None):
+            collectives.abandon()
         self._attachment.renew()
         try:
             self._regions.remap()

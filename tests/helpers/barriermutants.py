@@ -76,3 +76,9 @@ def waiting_time_ignored(wait, state, caller, a, b):
     """A resubmitted thread counts as having just arrived."""
     kind, _, round, position = arrival_of(b)
     return wait(state, caller, a, arrival_word(kind, 0, round, position) if b > kind else b)
+
+
+@mutant(60, breaks=BarrierState.end_loan)
+def values_of_last_round_lost(end_loan, state, rounds, indices, values, keeps_streak):
+    """A resubmitted thread whose round is complete gets no values."""
+    end_loan(state, rounds, indices, b"", keeps_streak)

@@ -4,6 +4,7 @@ A run is a series of episodes on one barrier.  In each, the parties pass some ro
 unusual happens while messages are still in flight.  Links and memory releases have very different speeds.
 
 * No party leaves a round before all have arrived, and it then sees their writes and has their notices.
+* Each party gets exactly the values that were brought to its round.
 * A round succeeds for all living parties or for none, and their indices are distinct.
 * Parties that arrive long after each other get their indices in that order, and status lists them.
 * Resets, timeouts and deaths end the waits of the other parties, and no thread waits forever.
@@ -29,7 +30,7 @@ from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
 from dsm.protocol.coherence.release.intervals import Interval, Log
 from dsm.protocol.vector_time import at, join
-from dsm.protocol.wire.calls import Op
+from dsm.protocol.wire.calls import HAS_VALUES, WITH_VALUE, Op
 from dsm.protocol.wire.header import unpack
 from simulator.world import Violation
 
@@ -59,7 +60,8 @@ class BarrierNode:
         self.sync = Sync(number, self.links, self._wake, cluster.set_timer, Ordering(self, self))
         fd = os.memfd_create("control_block")
         os.ftruncate(fd, node_control_block_bytes())
-        self.local_barriers = self.sync.barriers.local_barriers = LocalBarriers(fd)
+        self.local_barriers = LocalBarriers(fd)
+        self.sync.start(self.local_barriers)
         os.close(fd)
 
     def later(self, queue, action, *arguments):
@@ -115,8 +117,13 @@ class BarrierThread:
         #: In this episode: the rounds still to enter, the write before each arrival, and each outcome.
         self.rounds, self.writes, self.outcomes = 0, [], []
 
-    def post(self, handler, op):
-        self.node.later("control_block", handler, op, BARRIER, self.slot, 0, 0, self.waiter, self.worker)
+    def post(self, handler, op, c=0):
+        self.node.later("control_block", handler, op, BARRIER, self.slot, 0, c, self.waiter, self.worker)
+
+    def value_for(self, round):
+        """Only one thread of a worker brings values, and some rounds have none."""
+        stamp = self.node.cluster.episode + round
+        return b"" if self.slot or stamp % 3 == 0 else b"%d.%d.%d " % (self.node.number, self.worker, stamp)
 
     def step(self):
         node, cluster = self.node, self.node.cluster
@@ -127,17 +134,19 @@ class BarrierThread:
             if writes:
                 node.written = at(node.time, node.number) + 1
             self.writes.append(node.written if writes else 0)
+            if value := self.value_for(len(self.outcomes)):
+                lib.dsm_value_of(node.local_barriers.shared, self.worker)[0] = len(value), value
             seated = lib.dsm_local_barrier_arrive(
-                node.local_barriers.shared, self.seat, BARRIER, self.slot, 0, cluster.now
+                node.local_barriers.shared, self.seat, BARRIER, self.slot, 0, cluster.now, bool(value)
             )
             if seated < 0:
-                self.post(node.sync.call, Op.BARRIER_WAIT)
+                self.post(node.sync.call, Op.BARRIER_WAIT, WITH_VALUE * bool(value))
             elif seated:
                 self.post(node.sync.barriers.gathered, OP_GATHERED)
             return
         status, result = self.answer or (Status.OK, self._local_index())
         round = len(self.outcomes)
-        self.outcomes.append((status, result))
+        self.outcomes.append((status, result & ~HAS_VALUES))
         self.is_waiting, self.answer = False, None
         if status != Status.OK:
             self.rounds = 0
@@ -146,6 +155,9 @@ class BarrierThread:
             require(len(other.writes) > round, "a party left before all had arrived")
             is_visible = other.node is node or at(node.time, other.node.number) >= other.writes[round]
             require(is_visible, "a party does not see a write from before the barrier")
+        found = node.local_barriers.read_board() if result & HAS_VALUES else b""
+        brought = b"".join(other.value_for(round) for other in cluster.parties)
+        require(sorted(found.split()) == sorted(brought.split()), f"a party got {found}, not {brought}")
 
     def _local_index(self):
         return lib.dsm_seat_index(self.node.local_barriers.shared, self.seat)
@@ -166,7 +178,7 @@ class BarrierCluster:
         self.queues, self.sent, self.dead = defaultdict(deque), Counter(), None
         #: A round without writes passes on no vector time.
         self.write_chance = 0.15 if seed % 2 else 1
-        self.stopped, self.timers = None, []
+        self.stopped, self.timers, self.episode = None, [], 0
         self.speeds = defaultdict(lambda: rng.choice((1, 20, 400)))
         count = rng.choice((1, 2, 3, 5, 8))
         self.nodes = [BarrierNode(self, number, count) for number in range(count)]
@@ -196,6 +208,7 @@ class BarrierCluster:
 
     def start(self, rounds):
         self.speeds.clear()
+        self.episode += 10
         for thread in self.parties:
             thread.rounds, thread.writes, thread.outcomes = rounds, [], []
 

@@ -98,7 +98,9 @@ class BarrierNode(TimedNode):
             self.clocks.arrives(self._round, what[0].clock)
         barriers = self.sync.barriers
         if (
-            lib.dsm_local_barrier_arrive(barriers.local_barriers.shared, 0, _BARRIER, 0, 0, self.world.now)
+            lib.dsm_local_barrier_arrive(
+                barriers.local_barriers.shared, 0, _BARRIER, 0, 0, self.world.now, False
+            )
             < 0
         ):
             self.sync.call(Op.BARRIER_WAIT, _BARRIER, 0, 0, 0, 0, 0)

@@ -109,7 +109,8 @@ static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], s
   fill_slot(number, DSM_OP_BARRIER_WAIT, object, abc, 0);
   uint16_t waiter;
   if (!find_seat(&dsm_worker.control_block->slots[number], &waiter)) return false;
-  int arrival = dsm_local_barrier_arrive(&dsm_worker.node->local_barriers, waiter, object, abc[0], abc[1], dsm_now());
+  int arrival = dsm_local_barrier_arrive(&dsm_worker.node->local_barriers, waiter, object, abc[0], abc[1], dsm_now(),
+                                         abc[2] == DSM_WITH_VALUE);
   if (arrival <= 0) return arrival == 0;
   /* The report needs its own slot, because the manager may answer the call before it collects the report. */
   int report = take_free_slot();
@@ -122,8 +123,8 @@ static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], s
   return true;
 }
 
-/* The arrival index, if this is a call whose local round is complete; otherwise negative. */
-SIGNAL_SAFE static int local_index(const struct dsm_slot *slot) {
+/* The result, if this is a call whose local round is complete; otherwise negative. */
+SIGNAL_SAFE static int64_t local_index(const struct dsm_slot *slot) {
   uint16_t waiter;
   return find_seat(slot, &waiter) ? dsm_seat_index(&dsm_worker.node->local_barriers, waiter) : -ENOENT;
 }
@@ -175,7 +176,7 @@ SIGNAL_SAFE static bool is_over(struct dsm_slot *slot, uint32_t generation, uint
     return true;
   }
   if (is_hopeless(status)) return true;
-  int index = local_index(slot);
+  int64_t index = local_index(slot);
   if (index < 0) return false;
   *status = 0;
   *result = (uint64_t)index;
@@ -369,8 +370,8 @@ uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64
   return result;
 }
 
-void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind) {
-  *party = (struct dsm_party){token, object, kind, load_ordered(&dsm_worker.generation), -1};
+void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind, bool has_value) {
+  *party = (struct dsm_party){token, object, kind, load_ordered(&dsm_worker.generation), -1, has_value};
 }
 
 int dsm_party_meet(struct dsm_party *party) {
@@ -379,9 +380,10 @@ int dsm_party_meet(struct dsm_party *party) {
   if (load_relaxed(&dsm_worker.node->replicated) || load_relaxed(&dsm_worker.control_block->used[1])) return -EAGAIN;
   if (party->unfinished >= 0) return -EAGAIN; /* this is a signal handler */
   uint64_t result = UINT64_MAX;
-  int call =
-      call_briefly(DSM_OP_BARRIER_WAIT, party->object, (const uint64_t[]){party->token, party->kind, 0}, &result);
+  const uint64_t abc[3] = {party->token, party->kind, party->has_value ? DSM_WITH_VALUE : 0};
+  int call = call_briefly(DSM_OP_BARRIER_WAIT, party->object, abc, &result);
   if (call < 0) return -EAGAIN;
+  if (party->has_value) result ^= DSM_HAS_VALUES; /* Python reports unexpected values */
   if (result > INT32_MAX) {
     party->unfinished = call;
     return -EINPROGRESS;
@@ -394,4 +396,21 @@ int dsm_party_take(struct dsm_party *party) {
   int call = party->unfinished;
   party->unfinished = -1;
   return call;
+}
+
+void dsm_value_write(const char *value, uint32_t length) {
+  uint32_t identity = dsm_worker_runs() ? load_relaxed(&dsm_worker.control_block->identity) : 0;
+  if (!identity) return;
+  struct dsm_value *own = dsm_value_of(&dsm_worker.node->local_barriers, identity - 1);
+  own->length = length = length <= DSM_VALUE_BYTES ? length : 0;
+  memcpy(own->bytes, value, length);
+}
+
+uint32_t dsm_board_read(char *to, uint32_t room) {
+  if (!dsm_worker_runs()) return 0;
+  const struct dsm_board *board = &dsm_worker.node->local_barriers.board;
+  uint32_t length = *(const volatile uint32_t *)&board->length;
+  if (length > room) return 0;
+  memcpy(to, board->bytes, length);
+  return length;
 }

@@ -2,7 +2,8 @@
  *
  * When a node's own threads and all its children have arrived, it sends ARRIVE to its parent.  The message reports how
  * long each party of the subtree has waited.  The root sorts the parties by time of arrival, and PROCEED carries their
- * indices back down.  Both list a node's own parties first, then those of each child.
+ * indices back down.  Both list a node's own parties first, then those of each child.  The subtree's values
+ * travel up with ARRIVE, and those of all parties travel down with PROCEED (values.h).
  *
  * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them if rounds need no acquire, and
  * at most a steady memory release (exchange.c).  Python calls them on the same state, so there is nothing to log.
@@ -30,17 +31,25 @@ int dsm_tree_gather(struct dsm_tree *tree) {
   uint32_t own = tree->first[0];
   if (!own || tree->stage != DSM_GATHERING) return 0;
   if (dsm_local_barrier_list(tree->local_barriers, tree->object, tree->seated, own) < own) return 0;
-  for (uint32_t i = 0; i < own; i++) tree->times[i] = tree->seated[i].since;
+  for (uint32_t i = 0; i < own; i++) {
+    tree->times[i] = tree->seated[i].since;
+    if (!tree->seated[i].has_value) continue;
+    tree->gathered_bytes = dsm_value_append(tree->local_barriers, tree->seated[i].waiter / DSM_SLOTS, tree->values,
+                                            tree->gathered_bytes, tree->values_room);
+  }
   tree->stage = DSM_RELEASING;
   return 1;
 }
 
 int dsm_tree_arrive(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *ages,
-                    uint64_t now) {
+                    uint32_t value_bytes, uint64_t now) {
   uint32_t child = 0;
   while (child < tree->children && tree->child[child] != sender) child++;
   if (child == tree->children || round != tree->round || tree->arrived >> child & 1) return -EPROTO;
   if (count != tree->first[child + 1] - tree->first[child]) return -EPROTO;
+  if (value_bytes > tree->values_room - tree->gathered_bytes) return -EPROTO;
+  memcpy(tree->values + tree->gathered_bytes, (const uint8_t *)ages + count * sizeof(uint64_t), value_bytes);
+  tree->gathered_bytes += value_bytes;
   uint64_t *times = tree->times + tree->first[child];
   memcpy(times, ages, count * sizeof *times);
   for (uint32_t i = 0; i < count; i++) times[i] = times[i] < now ? now - times[i] : 0;
@@ -60,7 +69,10 @@ static void number_parties(struct dsm_tree *tree, uint32_t total) {
   memcpy(tree->indices, tree->times, total * sizeof *tree->indices);
 }
 
-static void complete_round(struct dsm_tree *tree) {
+static void complete_round(struct dsm_tree *tree, uint32_t value_bytes) {
+  if (value_bytes) dsm_board_write(tree->local_barriers, tree->values, value_bytes);
+  tree->completed_bytes = value_bytes;
+  tree->gathered_bytes = 0;
   tree->round++;
   tree->arrived = 0;
   tree->stage = DSM_ACQUIRING;
@@ -71,7 +83,7 @@ int dsm_tree_combine(struct dsm_tree *tree, uint64_t now) {
   uint32_t total = tree->first[tree->children];
   if (tree->parent < 0) {
     number_parties(tree, total);
-    complete_round(tree);
+    complete_round(tree, tree->gathered_bytes);
   } else {
     for (uint32_t i = 0; i < total; i++) tree->times[i] = tree->times[i] < now ? now - tree->times[i] : 0;
     tree->stage = DSM_REPORTED;
@@ -79,14 +91,16 @@ int dsm_tree_combine(struct dsm_tree *tree, uint64_t now) {
   return 1;
 }
 
-int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices) {
+int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices,
+                     uint32_t value_bytes) {
   if (tree->stage != DSM_REPORTED || sender != (uint32_t)tree->parent || round != tree->round) return -EPROTO;
-  if (count != tree->first[tree->children]) return -EPROTO;
+  if (count != tree->first[tree->children] || value_bytes > tree->values_room) return -EPROTO;
   memcpy(tree->indices, indices, count * sizeof *tree->indices);
   for (uint32_t i = 0; i < count; i++) {
     if (tree->indices[i] >= tree->parties) return -EPROTO;
   }
-  complete_round(tree);
+  memcpy(tree->values, (const uint8_t *)indices + count * sizeof(uint64_t), value_bytes);
+  complete_round(tree, value_bytes);
   return 0;
 }
 
@@ -99,15 +113,18 @@ void dsm_tree_restart(struct dsm_tree *tree) {
 
 static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint32_t node, uint8_t kind,
                        const uint64_t *words, uint32_t count) {
+  uint32_t value_bytes = kind == PROCEED ? tree->completed_bytes : tree->gathered_bytes;
+  uint8_t *payload = memcpy(tree->values - count * sizeof *words, words, count * sizeof *words);
   const struct dsm_header header = {.family = DSM_FAMILY_SYNC,
                                     .kind = kind,
                                     .node = tree->node,
-                                    .length = count * sizeof *words,
+                                    .length = count * sizeof *words + value_bytes,
                                     .region = tree->object,
                                     .count = count,
+                                    .request = value_bytes,
                                     .page = tree->loan,
                                     .value = tree->round - (kind == PROCEED)};
-  dsm_path_send(path, node, &header, words, false);
+  dsm_path_send(path, node, &header, payload, false);
 }
 
 static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {
@@ -116,9 +133,10 @@ static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {
     send_words(path, tree, tree->child[i], PROCEED, tree->indices + first, tree->first[i + 1] - first);
   }
   dsm_tree_restart(tree);
+  uint32_t flags = tree->completed_bytes ? DSM_HAS_VALUES : 0;
   for (uint32_t i = 0; i < tree->first[0]; i++) {
     uint16_t waiter = tree->seated[i].waiter;
-    dsm_complete(path->control_block, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, tree->indices[i]);
+    dsm_complete(path->control_block, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, tree->indices[i] | flags);
   }
 }
 
@@ -182,12 +200,14 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
     return dsm_exchange_receive(exchanges_of(path), path, sender, header, payload);
   if (header->family != DSM_FAMILY_SYNC || (header->kind != ARRIVE && header->kind != PROCEED)) return false;
   struct dsm_tree *tree = find_tree(path, header->region);
-  if (!tree || header->page != tree->loan || header->length != header->count * sizeof(uint64_t)) return false;
+  if (!tree || header->page != tree->loan) return false;
+  uint32_t value_bytes = header->request;
+  if (header->length != header->count * sizeof(uint64_t) + value_bytes) return false;
   if (header->kind == ARRIVE) {
-    if (dsm_tree_arrive(tree, sender, header->value, header->count, payload, dsm_now()) < 0) return false;
+    if (dsm_tree_arrive(tree, sender, header->value, header->count, payload, value_bytes, dsm_now()) < 0) return false;
     advance(path, tree);
   } else {
-    if (dsm_tree_proceed(tree, sender, header->value, header->count, payload) < 0) return false;
+    if (dsm_tree_proceed(tree, sender, header->value, header->count, payload, value_bytes) < 0) return false;
     let_proceed(path, tree);
   }
   return true;

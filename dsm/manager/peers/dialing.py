@@ -106,16 +106,21 @@ class Dialer:
             self._loop, self._tls, address, lambda sock: self._shake_hands(sock, name, node, claim), done
         ).cancel
 
-    def start_store(
-        self, address: str, key: bytes, done: Callable[[Dialed | DSMError], None]
+    def start_service(
+        self,
+        address: str,
+        node: int,
+        handshake: type[StoreHandshake],
+        key: bytes,
+        done: Callable[[Dialed | DSMError], None],
     ) -> Callable[[], None]:
-        """Like `start`, but connect to the store on node 0."""
+        """Like `start`, but connect to one of the node's `PeerAcceptor.services`."""
 
         def shake_hands(sock: socket.socket) -> _Steps:
             secret = yield from self._secure(sock, key)
-            client = StoreHandshake(secret, secrets.token_bytes(NONCE_BYTES))
+            client = handshake(secret, secrets.token_bytes(NONCE_BYTES))
             yield from _authenticate(sock, client)
-            return Dialed(0, sock, client.leftover)
+            return Dialed(node, sock, client.leftover)
 
         return _Dial(self._loop, self._tls, address, shake_hands, done).cancel
 

@@ -76,5 +76,5 @@ def _bridge(loop: Loop, dialer: Dialer, session: WorkerSession, number: int, rou
             cancel()
             done(DSMError(f"node 0 did not answer within {STORE_TIMEOUT_S:g} s. Check that it is running"))
 
-    cancel = dialer.start_store(route.address, route.key, done)
+    cancel = dialer.start_service(route.address, 0, StoreHandshake, route.key, done)
     loop.call_later(STORE_TIMEOUT_S, expire)

@@ -51,6 +51,8 @@ class SlotCall(msgspec.Struct, gc=False):
     cancelled: bool = False
     #: True if the thread has already arrived at a tree barrier, so the home must learn of the call.
     resubmitted: bool = False
+    #: The value that a BARRIER_WAIT brings.
+    value: bytes = b""
 
     def must_follow(self, other: SlotCall) -> bool:
         """Whether `other` must finish first, because both calls are from one thread and for one lock."""

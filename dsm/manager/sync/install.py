@@ -12,6 +12,7 @@ from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.waiters import SLOT_BITS
+from dsm.manager.sync.channels import install_channels
 from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
@@ -42,6 +43,7 @@ def install_sync(
         members.reach,
     )
     _add_fast_paths(core, pages, sync)
+    install_channels(core)
 
     def open_object(session: WorkerSession, number: int, body: control.OpenSync) -> None:
         def opened(reply: meta.FoundSync) -> None:
@@ -92,7 +94,7 @@ def install_sync(
 
 def _add_fast_paths(core: Core, pages: PageDriver, sync: Sync) -> None:
     local_barriers = LocalBarriers(core.node_fd)
-    sync.barriers.start(local_barriers)
+    sync.start(local_barriers)
     if core.paths.enabled:
         core.paths.add(sync.delegation.start(core.node_fd))
         steady = SteadyRounds(pages, sync.barriers, local_barriers)

@@ -6,16 +6,19 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from dsm._native import SLOTS, check, ffi, lib
-from dsm.base.limits import MAX_WORKERS_PER_NODE
+from dsm.base.limits import MAX_BOARD_BYTES, MAX_VALUE_BYTES, MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
 from dsm.protocol.sync.barrier_tree import BarrierPlan
 from dsm.protocol.vector_time import Time
+from dsm.protocol.wire.calls import HAS_VALUES
 
 #: What a thread posts when it has filled a local barrier, and the number of local barriers on a node control
 #: block (shared.h).
 OP_GATHERED, LOCAL_BARRIERS = 4, 256
 #: Bytes for each party in ARRIVE and PROCEED.
 PARTY_BYTES = 8
+
+_new_untouched = ffi.new_allocator(should_clear_after_alloc=False)
 
 
 class SeatedThread(NamedTuple):
@@ -25,6 +28,7 @@ class SeatedThread(NamedTuple):
     slot: int
     token: int
     since: int
+    value: bytes
 
 
 class LocalBarriers:
@@ -37,6 +41,20 @@ class LocalBarriers:
         #: The state of the fast path.
         self.path = ffi.gc(path, lib.dsm_barriers_free)
         self.shared = lib.dsm_barriers_local_barriers(path)
+
+    def value_of(self, worker: int) -> bytes:
+        """Return the value that a worker is bringing to a barrier (values.h)."""
+        value = lib.dsm_value_of(self.shared, worker)
+        return bytes(ffi.buffer(value.bytes)[: value.length])
+
+    def read_board(self) -> bytes:
+        """Return the values of the last round that had any."""
+        board = lib.dsm_board_of(self.shared)
+        return bytes(ffi.buffer(board.bytes)[: board.length])
+
+    def write_board(self, values: bytes) -> None:
+        """Show the values of a round to this node's workers."""
+        lib.dsm_board_write(self.shared, values, len(values))
 
 
 class LocalBarrier:
@@ -64,6 +82,9 @@ class LocalBarrier:
         tree.seated = self._seated = ffi.new("struct dsm_seated[]", plan.quota)
         tree.times = self._times = ffi.new("uint64_t[]", plan.total)
         tree.indices = self._indices = ffi.new("uint64_t[]", plan.total)
+        tree.values_room = min(MAX_BOARD_BYTES, info.value * MAX_VALUE_BYTES)
+        self._payload = _new_untouched("uint8_t[]", plan.total * PARTY_BYTES + tree.values_room)
+        tree.values = self._payload + plan.total * PARTY_BYTES
         tree.stage = lib.DSM_GATHERING if plan.quota else lib.DSM_RELEASED
         kinds = bytes(plan.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
         lib.dsm_local_barrier_open(local_barriers.shared, info.object, plan.quota, kinds, plan.is_local)
@@ -100,9 +121,10 @@ class LocalBarrier:
         """Record that the memory release after `gather` is complete."""
         self._tree.stage = lib.DSM_RELEASED
 
-    def arrive(self, child: int, round: int, ages: bytes, now: int) -> bool:
+    def arrive(self, child: int, round: int, ages: bytes, values: bytes, now: int) -> bool:
         """Record an ARRIVE; return False if it is invalid."""
-        return not lib.dsm_tree_arrive(self._tree, child, round, len(ages) // PARTY_BYTES, ages, now)
+        count = len(ages) // PARTY_BYTES
+        return not lib.dsm_tree_arrive(self._tree, child, round, count, ages + values, len(values), now)
 
     def combine(self, now: int) -> bool:
         """Return True if the subtree has arrived, once in each round.  At the root, this completes it."""
@@ -112,9 +134,18 @@ class LocalBarrier:
         """Return the contents of ARRIVE, after `combine`."""
         return bytes(ffi.buffer(self._times))
 
-    def proceed(self, parent: int, round: int, indices: bytes) -> bool:
+    def gathered_values(self) -> bytes:
+        """Return the values for ARRIVE."""
+        return bytes(ffi.buffer(self._tree.values, self._tree.gathered_bytes))
+
+    def completed_values(self) -> bytes:
+        """Return the values of the last completed round."""
+        return self._local_barriers.read_board() if self._tree.completed_bytes else b""
+
+    def proceed(self, parent: int, round: int, indices: bytes, values: bytes) -> bool:
         """Record a PROCEED; return False if it is invalid."""
-        return not lib.dsm_tree_proceed(self._tree, parent, round, len(indices) // PARTY_BYTES, indices)
+        count = len(indices) // PARTY_BYTES
+        return not lib.dsm_tree_proceed(self._tree, parent, round, count, indices + values, len(values))
 
     def indices(self) -> list[int]:
         """Return the arrival indices of the subtree's parties in the last completed round."""
@@ -125,9 +156,12 @@ class LocalBarrier:
         return bytes(ffi.buffer(self._indices[self._first[position] : self._first[position + 1]]))
 
     def restart(self) -> list[tuple[int, int, int]]:
-        """Start the next round; return the worker, slot and arrival index of each thread to wake."""
+        """Start the next round; return the worker, slot and result of each thread to wake."""
         lib.dsm_tree_restart(self._tree)
-        return [(*divmod(seat.waiter, SLOTS), self._indices[i]) for i, seat in enumerate(self._seated)]
+        flags = HAS_VALUES if self._tree.completed_bytes else 0
+        return [
+            (*divmod(seat.waiter, SLOTS), self._indices[i] | flags) for i, seat in enumerate(self._seated)
+        ]
 
     def seated(self) -> list[SeatedThread]:
         """Return the waiting threads in order of arrival."""
@@ -141,7 +175,9 @@ class LocalBarrier:
         return self._threads(lib.dsm_local_barrier_close(shared, number, self._seated, self.plan.quota))
 
     def _threads(self, count: int) -> list[SeatedThread]:
-        return [
-            SeatedThread(it.waiter // SLOTS, it.waiter % SLOTS, it.token, it.since)
-            for it in self._seated[0:count]
-        ]
+        threads = []
+        for seat in self._seated[0:count]:
+            worker, slot = divmod(seat.waiter, SLOTS)
+            value = self._local_barriers.value_of(worker) if seat.has_value else b""
+            threads.append(SeatedThread(worker, slot, seat.token, seat.since, value))
+        return threads

@@ -28,7 +28,7 @@ from dsm.protocol.sync.replicated import ReplicatedHomes
 from dsm.protocol.sync.sequencing import CallStream
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.vector_time import Time
-from dsm.protocol.wire.calls import SyncKind
+from dsm.protocol.wire.calls import SyncKind, append_values, split_values
 from dsm.protocol.wire.companies import NO_LEADER
 from dsm.protocol.wire.header import Fields
 
@@ -127,14 +127,14 @@ class SyncReplicas:
             payload += msgspec.msgpack.encode(call.created)
         elif call.time:
             payload += self._ordering.call_payload(leader)
-        self._send(
-            leader, call.kind, call.object, call.worker, call.ticket, call.a, call.b, payload, NUMBERED
-        )
+        payload, flags = append_values(payload, NUMBERED, call.value)
+        self._send(leader, call.kind, call.object, call.worker, call.ticket, call.a, call.b, payload, flags)
 
     def receive_call(self, node: int, fields: Fields, payload: memoryview) -> None:
         """Handle another node's call; raise `WireError` if it is invalid."""
         _, _, _, kind, flags, _, _, _, number, worker, ticket, a, b = fields
         company, call = self._node, HomeCall(node, kind, number, worker, ticket, a, b)
+        payload, call.value = split_values(payload, flags)
         if flags & NUMBERED:
             company, call.serial, call.received, payload = _split(payload)
         if kind != SyncKind.CREATE:
@@ -162,20 +162,23 @@ class SyncReplicas:
         if reply.node != self._node:
             payload = _NUMBERS.pack(company, numbered.serial, numbered.executed)
             payload += self._ordering.reply_payload(reply.node, object_time)
-            kind = SyncKind.REPLY
-            self._send(reply.node, kind, 0, reply.status, reply.ticket, 0, reply.result, payload, NUMBERED)
+            payload, flags = append_values(payload, NUMBERED, reply.values)
+            self._send(
+                reply.node, SyncKind.REPLY, 0, reply.status, reply.ticket, 0, reply.result, payload, flags
+            )
         elif self._stream(company).accept(numbered.serial, numbered.executed):
             self._replied(reply, object_time)
 
     def receive_reply(self, node: int, fields: Fields, payload: memoryview) -> None:
         """Handle a numbered reply; raise `WireError` if it is invalid."""
-        _, _, _, _, _, _, _, _, _, status, ticket, _, result = fields
+        _, _, _, _, flags, _, _, _, _, status, ticket, _, result = fields
+        payload, values = split_values(payload, flags)
         company, serial, executed, payload = _split(payload)
         if not self.homes.led or self._replicator.leader(company) != node:
             raise WireError(f"node {node} replied for company {company}, which it does not lead")
         object_time = self._ordering.read_reply(node, payload)
         if self._stream(company).accept(serial, executed):
-            self._replied(Reply(self._node, ticket, status, result), object_time)
+            self._replied(Reply(self._node, ticket, status, result, values=values), object_time)
 
     # -- deaths ------------------------------------------------------------------------------------------
 

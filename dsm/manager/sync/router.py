@@ -29,6 +29,7 @@ from dsm.manager.peers.link import Link
 from dsm.manager.sync.cached_locks import Lending
 from dsm.manager.sync.calls import NO_TICKET, PendingCalls, SlotCall, Stage
 from dsm.manager.sync.delegation import Delegation
+from dsm.manager.sync.local_barriers import LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.replicas import NUMBERED, SyncReplicas, check_object
 from dsm.manager.sync.tree_barriers import TreeBarriers
@@ -42,10 +43,13 @@ from dsm.protocol.wire.calls import (
     NO_RANK,
     RELEASING,
     UNLOCKING,
+    WITH_VALUE,
     Cause,
     Op,
     SyncKind,
+    append_values,
     cause_word,
+    split_values,
     undo_steps,
 )
 from dsm.protocol.wire.header import Family, Fields, pack
@@ -124,11 +128,12 @@ class Sync:
         replicator = replicator or Replicator(node, lambda *_: None, lambda *_: None)
         replicator.on_enabled.append(self._start_replication)
         self._is_replicated = False
+        self._local_barriers: LocalBarriers | None = None
         self.replicas = SyncReplicas(
             replicator,
             ordering,
             self._send,
-            lambda reply, object_time: self._reply(reply.ticket, reply.status, reply.result, object_time),
+            lambda it, object_time: self._reply(it.ticket, it.status, it.result, object_time, it.values),
             partial(call_later, grace_s),
         )
         self.barriers = TreeBarriers(
@@ -149,6 +154,11 @@ class Sync:
             _REMOVE_WORKER: self._receive_remove_worker,
             _RECALL: self._receive_recall,
         }
+
+    def start(self, local_barriers: LocalBarriers) -> None:
+        """Start using the node control block for barriers and their values."""
+        self._local_barriers = local_barriers
+        self.barriers.start(local_barriers)
 
     def set_epoch(self, epoch: int) -> None:
         """Put a new epoch into all later messages."""
@@ -212,6 +222,8 @@ class Sync:
             return
         self.delegation.reclaim(number)
         call = SlotCall(waiter, number, worker, op, a, b, self.calls.age, c == 1)
+        if c == WITH_VALUE and self._local_barriers:
+            call.value = self._local_barriers.value_of(worker)
         ticket = self.calls.add(call)
         if not self.calls.must_wait(call):
             self._begin(ticket, call)
@@ -223,7 +235,9 @@ class Sync:
             # The call may have ended in the meantime.  A thread cannot repeat an unlock that has timed out.
             if self.calls.waiting.get(ticket) is call or call.op in UNLOCKING:
                 call.stage = Stage.SENT
-                self._request(call.op, call.number, ticket, call.worker, call.a, call.b, call.relaxed)
+                self._request(
+                    call.op, call.number, ticket, call.worker, call.a, call.b, call.relaxed, call.value
+                )
 
         if call.op in RELEASING and not call.relaxed:
             is_deferred = partial(self.lending.defers_release, call.op, call.number)
@@ -238,7 +252,7 @@ class Sync:
 
         def send() -> None:
             call.stage = Stage.SENT
-            self._request(call.op, call.number, ticket, call.worker, call.a, call.b)
+            self._request(call.op, call.number, ticket, call.worker, call.a, call.b, value=call.value)
             if call.cancelled:
                 self._request(_CANCEL, call.number, ticket, call.worker, ticket, 0)
 
@@ -312,37 +326,38 @@ class Sync:
     # -- requests and replies ------------------------------------------------------------------------------
 
     def _request(
-        self, op: int, number: int, ticket: int, worker: int, a: int, b: int, relaxed: bool = False
-    ) -> None:
+        self, op: int, number: int, ticket: int, worker: int, a: int, b: int, relaxed: bool = False,
+        value: bytes = b"",
+    ) -> None:  # fmt: skip
         """Perform an operation at the object's home, or locally if the object is a lock lent to this node."""
         self.delegation.reclaim(number)
         if number in self.lending and self.lending.serve(op, number, ticket, worker, a, b):
             return
         home = self.objects[number].home
+        time_here = () if relaxed else self.ordering.time
         if self._is_replicated:
-            call = HomeCall(
-                self.node, op, number, worker, ticket, a, b, () if relaxed else self.ordering.time
-            )
+            call = HomeCall(self.node, op, number, worker, ticket, a, b, time_here, value=value)
             if not self.replicas.send(home, call):
                 self._finish_lost(ticket, home)
         elif home == self.node:
-            self._serve(op, number, home, ticket, worker, a, b, () if relaxed else self.ordering.time)
+            self._serve(op, number, home, ticket, worker, a, b, time_here, value)
         elif self.reach(home) is not None:
             payload = b"" if relaxed else self.ordering.call_payload(home)
-            self._send(home, op, number, worker, ticket, a, b, payload)
+            self._send(home, op, number, worker, ticket, a, b, *append_values(payload, 0, value))
         else:
             self._finish_lost(ticket, home)
 
     def _serve(
-        self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int, time_there: Time
-    ) -> None:
+        self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int, time_there: Time,
+        value: bytes,
+    ) -> None:  # fmt: skip
         """Perform an operation as the object's home; `time_there` is the caller's vector time."""
         self.delegation.reclaim(number)
         if time_there and (op in RELEASING or op == _RETURN):
             self.ordering.times.join(number, time_there)
         if op in _BARRIER_OPS:
             self.barriers.admit(
-                op, number, b, partial(self._serve_barrier, op, number, node, ticket, worker, a, b)
+                op, number, b, partial(self._serve_barrier, op, number, node, ticket, worker, a, b, value)
             )
         elif op == _CANCEL:
             self.barriers.admit_cancel(number, partial(self._execute, op, number, node, ticket, worker, a, b))
@@ -353,9 +368,9 @@ class Sync:
         self._deliver(self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns()))
 
     def _serve_barrier(
-        self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int
+        self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int, value: bytes
     ) -> None:
-        replies = self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns())
+        replies = self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns(), value)
         self.barriers.offer(number)
         self._deliver(replies)
 
@@ -372,16 +387,19 @@ class Sync:
                 object_time = self.ordering.times.of(reply.object)
                 if reply.lent:
                     self.lending.receive(reply.object, reply.ticket)
-                self._reply(reply.ticket, reply.status, reply.result, object_time)
+                self._reply(reply.ticket, reply.status, reply.result, object_time, reply.values)
             elif reply.ticket != NO_TICKET:
                 payload = self.ordering.reply_payload(reply.node, self.ordering.times.of(reply.object))
+                payload, flags = append_values(payload, 0, reply.values)
                 lent, number = _LENT if reply.lent else 0, reply.object
                 self._send(
-                    reply.node, _REPLY, number, reply.status, reply.ticket, lent, reply.result, payload
+                    reply.node, _REPLY, number, reply.status, reply.ticket, lent, reply.result, payload, flags
                 )
 
-    def _reply(self, ticket: int, status: int, result: int, object_time: Time) -> None:
+    def _reply(self, ticket: int, status: int, result: int, object_time: Time, values: bytes) -> None:
         """Handle the home's reply: perform a memory acquire if one is needed, then finish the call."""
+        if values and self._local_barriers:  # even if this call has ended, because the next replies omit them
+            self._local_barriers.write_board(values)
         call = self.calls.waiting.get(ticket)
         known = call or self.calls.withdrawn.get(ticket)
         if known is not None and known.stage is Stage.ACQUIRING:
@@ -483,10 +501,11 @@ class Sync:
         handler(link.node, fields, payload)
 
     def _receive_call(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _, _, _, kind, _, _, _, _, number, worker, ticket, a, b = fields
+        _, _, _, kind, flags, _, _, _, number, worker, ticket, a, b = fields
         _check_worker(worker)
+        payload, value = split_values(payload, flags)
         time_there = self.ordering.read_call(node, payload)
-        self._serve(kind, number, node, ticket, worker, a, b, time_there)
+        self._serve(kind, number, node, ticket, worker, a, b, time_there, value)
 
     def _receive_replicated_call(self, node: int, fields: Fields, payload: memoryview) -> None:
         _check_worker(fields[9])
@@ -501,6 +520,7 @@ class Sync:
         call = self.calls.waiting.get(ticket)
         if call is not None and self.objects[call.number].home != node:
             raise WireError(f"node {node} replied to a call that was sent to another node")
+        payload, values = split_values(payload, flags)
         object_time = self.ordering.read_reply(node, payload)
         if lent == _LENT:
             if not self._is_home(node, number) or number in self.lending:
@@ -509,7 +529,7 @@ class Sync:
                     "it"
                 )
             self.lending.receive(number, ticket)
-        self._reply(ticket, status, result, object_time)
+        self._reply(ticket, status, result, object_time, values)
         if self._is_replicated:  # the home may have lent a lock just before replication started
             self.lending.return_all()
 

@@ -53,6 +53,7 @@ class _TreeMessage(msgspec.Struct, gc=False):
     loan: int
     round: int
     parties: bytes
+    values: bytes
     time: Time
 
 
@@ -179,7 +180,8 @@ class TreeBarriers:
         indices = iter(root.indices() if root else ())
         last = {node: tuple(islice(indices, plan.quota)) for node, plan in plans.items()}
         is_outdated = any(plan.is_fenced != self._needs_fence for plan in plans.values())
-        self._states[number].end_loan(root.rounds if root else 0, last, keeps_streak=is_outdated)
+        rounds, values = (root.rounds, root.completed_values()) if root else (0, b"")
+        self._states[number].end_loan(rounds, last, values, keeps_streak=is_outdated)
         self._unconfirmed[number] = set(plans)
         for node in plans.keys() - {self._node}:
             self._send(node, SyncKind.PLAN, number, 0, 0, self._loans[number], 0, b"")
@@ -242,10 +244,12 @@ class TreeBarriers:
         if local_barrier is None:
             return
         threads, round = local_barrier.close(), local_barrier.released_round
-        for position, (worker, slot, token, since) in enumerate(threads):
+        for position, (worker, slot, token, since, value) in enumerate(threads):
             kind = local_barrier.plan.workers.get(worker, 0)
             b = arrival_word(kind, time.monotonic_ns() - since, round, position)
-            call = SlotCall(worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0)
+            call = SlotCall(
+                worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0, value=value
+            )
             self._resubmit(call, round is not None)
 
     def close_all(self) -> None:
@@ -302,13 +306,15 @@ class TreeBarriers:
             self._advance(local_barrier, self._ordering.time)
 
     def _receive_round(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _, _, _, kind, _, _, _, _, number, count, _, loan, round = fields
-        end = count * PARTY_BYTES
+        _, _, _, kind, _, _, _, _, number, count, value_bytes, loan, round = fields
+        middle = count * PARTY_BYTES
+        end = middle + value_bytes
         if end > len(payload) or not (number in self._objects or number in self._states):
             raise WireError(f"malformed message for barrier {number}: {count} parties, {len(payload)} bytes")
         # Even the notices in a stale message count, because the sender will not repeat them.
         time_there = self._ordering.read_reply(node, payload[end:])
-        if not self._take(number, _TreeMessage(node, kind, loan, round, bytes(payload[:end]), time_there)):
+        parties, values = bytes(payload[:middle]), bytes(payload[middle:end])
+        if not self._take(number, _TreeMessage(node, kind, loan, round, parties, values, time_there)):
             raise WireError(f"unexpected {SyncKind(kind).name} for round {round} of barrier {number}")
 
     def _take(self, number: int, message: _TreeMessage) -> bool:
@@ -320,12 +326,13 @@ class TreeBarriers:
         local_barrier = self._open.get(number)
         if local_barrier is None or local_barrier.loan != message.loan:
             return True
+        contents = message.sender, message.round, message.parties, message.values
         if message.kind == _ARRIVE:
-            if not local_barrier.arrive(message.sender, message.round, message.parties, time.monotonic_ns()):
+            if not local_barrier.arrive(*contents, time.monotonic_ns()):
                 return False
             self._advance(local_barrier, message.time)
         else:
-            if not local_barrier.proceed(message.sender, message.round, message.parties):
+            if not local_barrier.proceed(*contents):
                 return False
             self._proceed(local_barrier, message.time)
         return True
@@ -358,11 +365,11 @@ class TreeBarriers:
 
     def _pass_on(self, local_barrier: LocalBarrier, node: int, kind: int, parties: bytes, upto: Time) -> None:
         has_news = local_barrier.plan.is_fenced and not covers(local_barrier.common_time, upto)
-        notices = self._ordering.payload(node, upto, len(parties)) if has_news else b""
+        values = local_barrier.completed_values() if kind == _PROCEED else local_barrier.gathered_values()
+        notices = self._ordering.payload(node, upto, len(parties) + len(values)) if has_news else b""
         count, round = len(parties) // PARTY_BYTES, local_barrier.rounds - (kind == _PROCEED)
-        self._send(
-            node, kind, local_barrier.info.object, count, 0, local_barrier.loan, round, parties + notices
-        )
+        number, payload = local_barrier.info.object, parties + values + notices
+        self._send(node, kind, number, count, len(values), local_barrier.loan, round, payload)
 
     # -- status --------------------------------------------------------------------------------------------
 

@@ -25,6 +25,8 @@ this rule replaces the one about members that die between rounds.
 progress.  After a recall, the threads that were waiting on their nodes arrive here late, and report how long
 they have waited.
 
+*Values.* A party can bring a value.  A round's first reply to each node carries all its values.
+
 *Replicas.* With replicas, a barrier whose parties are all ranks continues without the ranks of dead nodes.
 All parties of a round get the same list of absent ranks.  A departed worker breaks such a barrier only once
 its node has outlived it, because the whole host may be failing.
@@ -42,10 +44,16 @@ from dsm.base.types import JOB_BARRIER, SyncObject
 from dsm.errors import InternalError, Status
 from dsm.protocol.sync.queue import Departure, Owner, Waiter, WaitQueue
 from dsm.protocol.sync.state import Description, Reply, SyncState
-from dsm.protocol.wire.calls import ABSENCES_SHIFT, Cause, Op, Parties, arrival_of, cause_word
+from dsm.protocol.wire.calls import ABSENCES_SHIFT, HAS_VALUES, Cause, Op, Parties, arrival_of, cause_word
 
 _BROKEN = int(Status.BROKEN)
 _THREADS, _RANKS = int(Parties.THREADS), int(Parties.RANKS)
+
+
+class ValueWaiter(Waiter, frozen=True):
+    """A party that has brought a value."""
+
+    value: bytes
 
 
 class BarrierState(SyncState):
@@ -70,7 +78,9 @@ class BarrierState(SyncState):
         "_absences": list[tuple[int, ...]],
         "_lent_rounds": int,
         "_lent_indices": dict[int, tuple[int, ...]],
+        "_lent_values": bytes,
     }
+    WAITER = Waiter | ValueWaiter
 
     def __init__(self, info: SyncObject, missing: Mapping[int, int]) -> None:
         if info.value < 1:
@@ -108,6 +118,7 @@ class BarrierState(SyncState):
         #: How many rounds the last loan completed, and the arrival indices on each node in the last of them.
         self._lent_rounds = 0
         self._lent_indices: dict[int, tuple[int, ...]] = {}
+        self._lent_values = b""
         # The rest matters only without replicas, so it is not saved.
         #: (node, worker) -> the `Parties` of its latest call.
         self._kinds: dict[tuple[int, int], int] = {}
@@ -136,7 +147,7 @@ class BarrierState(SyncState):
         if b > max(Parties):
             return [self.reply(caller, int(Status.USAGE))]
         if (index := self._lent_index(caller.node, round, position)) is not None:
-            return [self.reply(caller, 0, index)]
+            return _with_values([self.reply(caller, 0, index)], self._lent_values)
         if self._lost is None:
             self._kinds[caller.node, caller.owner[0]] = b
             caller = replace(caller, since=caller.since - waited)
@@ -174,7 +185,8 @@ class BarrierState(SyncState):
             if self.info.name == JOB_BARRIER and not self._regulars:  # its parties never change
                 self._streak = BARRIER_STREAK
             self._regulars = workers
-        return [self.reply(waiter, 0, result) for result, waiter in enumerate(waiting, first)]
+        replies = [self.reply(waiter, 0, result) for result, waiter in enumerate(waiting, first)]
+        return _with_values(replies, b"".join([it.value for it in waiting if isinstance(it, ValueWaiter)]))
 
     def _absent(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Reply with one bit for each of the ranks `b` to ``b + 63`` that is on list `a`."""
@@ -204,12 +216,14 @@ class BarrierState(SyncState):
             return []
         return [(*member, Parties(self._kinds[member])) for member in self._regulars]
 
-    def end_loan(self, rounds: int, indices: dict[int, tuple[int, ...]], keeps_streak: bool) -> None:
-        """Record how many rounds a loan completed, and the arrival indices on each node in the last one.
+    def end_loan(
+        self, rounds: int, indices: dict[int, tuple[int, ...]], values: bytes, keeps_streak: bool
+    ) -> None:
+        """Record how many rounds a loan completed, and the last one's values and indices on each node.
 
         `keeps_streak` is True if the parties did not cause the end, so their next round earns a new loan.
         """
-        self._lent_rounds, self._lent_indices = rounds, indices
+        self._lent_rounds, self._lent_indices, self._lent_values = rounds, indices, values
         if not keeps_streak:
             self._streak = 0
 
@@ -309,3 +323,10 @@ class BarrierState(SyncState):
         missing = tuple(sorted(self._missing)) if self._is_of_ranks else ()
         damaged = self._is_broken or bool(missing)
         return self._describe(value=self._parties - len(self._excused), damaged=damaged, missing=missing)
+
+
+def _with_values(replies: list[Reply], values: bytes) -> list[Reply]:
+    if not values:
+        return replies
+    unsent = {reply.node: values for reply in replies}
+    return [replace(it, result=it.result | HAS_VALUES, values=unsent.pop(it.node, b"")) for it in replies]

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dsm.base.types import SyncObject
 from dsm.errors import InternalError, Status
 from dsm.protocol.sync.atomic import AtomicState
-from dsm.protocol.sync.barrier import BarrierState
+from dsm.protocol.sync.barrier import BarrierState, ValueWaiter
 from dsm.protocol.sync.event import EventState
 from dsm.protocol.sync.lock import ConditionState, LockState
 from dsm.protocol.sync.queue import Departure, Owner, Waiter
@@ -125,8 +125,9 @@ class SyncHome:
         return [] if state is None else state.close()
 
     def request(
-        self, op: int, object: int, node: int, ticket: int, owner: Owner, a: int = 0, b: int = 0, now: int = 0
-    ) -> list[Reply]:
+        self, op: int, object: int, node: int, ticket: int, owner: Owner, a: int = 0, b: int = 0,
+        now: int = 0, value: bytes = b"",
+    ) -> list[Reply]:  # fmt: skip
         """Execute one operation on behalf of a thread.
 
         Parameters
@@ -144,6 +145,8 @@ class SyncHome:
             Operands of the operation, as unsigned 64-bit integers.
         now
             Time in nanoseconds.
+        value
+            The value that a BARRIER_WAIT brings.
 
         Returns
         -------
@@ -159,6 +162,8 @@ class SyncHome:
             return [Reply(node, ticket, status, object=object)]
         handler = state.operations.get(op)
         if handler is not None:
+            if value and op == Op.BARRIER_WAIT:
+                return handler(ValueWaiter(node, ticket, owner, now, value), a, b)
             return handler(Waiter(node, ticket, owner, now), a, b)
         if op != _CANCEL:
             return [Reply(node, ticket, _USAGE, object=object)]

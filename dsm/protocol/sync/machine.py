@@ -42,6 +42,8 @@ class HomeCall(msgspec.Struct, array_like=True, tag=0, gc=False):
     received: int = 0
     #: The object that CREATE creates.
     created: SyncObject | None = None
+    #: The value that a BARRIER_WAIT brings.
+    value: bytes = b""
 
 
 class Casualties(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -154,7 +156,9 @@ class SyncMachine:
             if call.time and (kind in RELEASING or kind == SyncKind.RETURN):
                 self.times.join(call.object, call.time)
             owner = call.worker, call.a
-            replies = self.home.request(kind, call.object, node, call.ticket, owner, call.a, call.b, now)
+            replies = self.home.request(
+                kind, call.object, node, call.ticket, owner, call.a, call.b, now, call.value
+            )
         if call.serial:
             caller = self._caller(node)
             caller.executed = call.serial

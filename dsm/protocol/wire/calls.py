@@ -14,7 +14,8 @@ LOCK_ACQUIRE                  lock                    a = token; b = 1: tight lo
 LOCK_RELEASE                  lock                    a = token; b = 1: inconsistent   0
 RW_READ, RW_WRITE             rwlock                  a = token of the thread          0
 RW_RELEASE                    rwlock                  a = token; b = 1: inconsistent   0
-BARRIER_WAIT                  barrier                 a = token; b = `Parties`         index of arrival, list
+BARRIER_WAIT                  barrier                 a = token; b = `Parties`;        index of arrival, list
+                                                      c = `WITH_VALUE` or 0
 BARRIER_ABSENT                barrier                 a = list; b = first rank         a bit for 64 ranks
 BARRIER_RESET, BARRIER_ABORT  barrier                 —                                0
 SEMAPHORE_ACQUIRE, _RELEASE   semaphore               a = token; b = units             0
@@ -74,6 +75,9 @@ home's reply.
 from __future__ import annotations
 
 from enum import IntEnum, IntFlag
+
+from dsm.base.limits import MAX_BOARD_BYTES
+from dsm.errors import WireError
 
 #: Signed 64-bit values are sent as ``value & WORD_MASK``.
 WORD_MASK = 0xFFFF_FFFF_FFFF_FFFF
@@ -154,6 +158,10 @@ class Parties(IntEnum):
 
 #: The high bits of BARRIER_WAIT's result identify the round's list of absent ranks.  List 0 is empty.
 ABSENCES_SHIFT = 32
+#: Operand c of a BARRIER_WAIT that brings a value, and the bit in the result of a round with values.
+WITH_VALUE, HAS_VALUES = 2, 1 << 31
+#: Flag of a BARRIER_WAIT or REPLY whose payload ends with values and their length (u32).
+CARRIES_VALUES = 2
 
 #: Results that accompany PAGE_TIMEOUT.  RELEASE_TIMEOUT: the node's memory release did not finish, so the
 #: call was never sent to the home.  ACQUIRE_TIMEOUT: the home has replied, but the node's memory acquire did
@@ -185,6 +193,23 @@ def arrival_word(kind: int, waited_ns: int, round: int | None, position: int) ->
 def arrival_of(word: int) -> tuple[int, int, int | None, int]:
     """Decode operand b of BARRIER_WAIT into the arguments of `arrival_word`; the round is modulo 2."""
     return word & 3, (word >> 20) * 1000, word >> 2 & 1 if word & 8 else None, word >> 4 & 0xFFFF
+
+
+def append_values(payload: bytes, flags: int, values: bytes) -> tuple[bytes, int]:
+    """Return the payload and the flags of a message that also carries a barrier's values, if any."""
+    if not values:
+        return payload, flags
+    return payload + values + len(values).to_bytes(4, "little"), flags | CARRIES_VALUES
+
+
+def split_values(payload: memoryview, flags: int) -> tuple[memoryview, bytes]:
+    """Return the rest of a payload, and its values; raise `WireError` if it is malformed."""
+    if not flags & CARRIES_VALUES:
+        return payload, b""
+    length = int.from_bytes(payload[-4:], "little")
+    if length > min(len(payload) - 4, MAX_BOARD_BYTES):
+        raise WireError(f"malformed values of a barrier: {length} bytes in a payload of {len(payload)}")
+    return payload[: -4 - length], bytes(payload[-4 - length : -4])
 
 
 def undo_steps(op: int, a: int, b: int, owner_died: bool) -> list[tuple[int, int, int]]:
@@ -229,6 +254,7 @@ class SyncKind(IntEnum):
     PLAN = 12
     #: Child to parent, and parent to child: page = loan, value = round, count = parties of the child's
     #: subtree.  The payload starts with a u64 for each: how many ns it has waited, or its arrival index.
+    #: Values follow; request = their length.
     ARRIVE = 13
     PROCEED = 14
     #: Node to home, after a recall: the node has resubmitted its waiting threads.

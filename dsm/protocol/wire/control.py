@@ -214,6 +214,25 @@ class NodeAddress(msgspec.Struct, frozen=True, tag=True):
     address: str
 
 
+#: The length of the random token that identifies a channel.
+CHANNEL_TOKEN_BYTES = 16
+
+
+class OpenChannel(msgspec.Struct, frozen=True, tag=True):
+    """Connect to this node or one with a lower number.  Answer: `Done` with [socket].
+
+    The worker sends a token through the socket, and gets one byte once `ClaimChannel` can succeed there.
+    """
+
+    node: int
+
+
+class ClaimChannel(msgspec.Struct, frozen=True, tag=True):
+    """Take the other end of a channel.  Answer: `Done` with [socket]."""
+
+    token: bytes
+
+
 class CountWorkers(msgspec.Struct, frozen=True, tag=True):
     """Answer: `WorkerCount`."""
 
@@ -313,7 +332,7 @@ Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenStore
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
-    | Observe | Administer | AskAboutFile | Linger
+    | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply

@@ -409,6 +409,16 @@ class StreamHandshake(StoreHandshake):
     server_name = "the object's node"
 
 
+class ChannelHandshake(StoreHandshake):
+    """One end of a connection that two managers open for their workers' collective operations."""
+
+    magic = b"DSMC"
+    client_label = b"dsm channel: client\0"
+    server_label = b"dsm channel: server\0"
+    protocol = "dsm's protocol for channels"
+    server_name = "the other rank's node"
+
+
 class Peer(NamedTuple):
     """Identity of the node at the other end."""
 

@@ -1,10 +1,11 @@
-"""A progress bar for long transfers, shown only if standard error is a terminal."""
+"""A progress bar for long work, shown only if standard error is a terminal."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import time
+from collections.abc import Callable
 
 from dsm.base.settings import settings
 from dsm.base.units import show_bytes
@@ -15,23 +16,24 @@ _WIDTH = 20
 
 
 class ProgressBar:
-    """Shows how many of `total` bytes are done."""
+    """Shows how many of `total` units are done.  `show` formats a number of units; by default, bytes."""
 
-    def __init__(self, verb: str, path: str, total: int) -> None:
+    def __init__(self, verb: str, path: str, total: int, show: Callable[[int], str] = show_bytes) -> None:
         self._title = f"{verb} {os.path.basename(path)[-24:]}"
         self._total = total
+        self._show = show
         self._done = 0
         self._due = time.monotonic() + _DELAY_S
         self._is_visible = False
         self._is_enabled = settings.shows_progress
 
-    def advance(self, nbytes: int) -> None:
-        """Count more bytes as done."""
-        self._done += nbytes
+    def advance(self, units: int) -> None:
+        """Count more units as done."""
+        self._done += units
         if self._is_enabled and self._total and time.monotonic() >= self._due:
             self._due, self._is_visible = time.monotonic() + _INTERVAL_S, True
             bar = "#" * (_WIDTH * self._done // self._total)
-            _draw(f"{self._title} [{bar:{_WIDTH}}] {show_bytes(self._done)} of {show_bytes(self._total)}")
+            _draw(f"{self._title} [{bar:{_WIDTH}}] {self._show(self._done)} of {self._show(self._total)}")
 
     def close(self) -> None:
         """Erase the bar."""

@@ -57,7 +57,7 @@ class _ThreadHandles(threading.local):
     def __init__(self) -> None:
         #: For each barrier that this thread has passed: its argument `parties`, its handle, its C state,
         #: and the thread's `calls.pins.held`, which saves a second thread-local lookup.
-        self.barriers: dict[str | None, tuple[int | None, Any, Any, set[object]]] = {}
+        self.barriers: dict[object, tuple[int | None, Any, Any, set[object]]] = {}
 
 
 class ObjectTable:

@@ -8,7 +8,7 @@ import functools
 import threading
 from collections.abc import Callable
 from itertools import starmap
-from typing import Any, SupportsIndex
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from dsm import _native
 from dsm.base import arguments
@@ -16,12 +16,21 @@ from dsm.base.public import public
 from dsm.base.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
 from dsm.base.units import Duration
 from dsm.errors import DSMError, UsageError, WaitTimeoutError
-from dsm.protocol.wire.calls import ABSENCES_SHIFT, WORD_MASK, Op, Parties, to_signed
+from dsm.protocol.wire.calls import ABSENCES_SHIFT, HAS_VALUES, WITH_VALUE, WORD_MASK, Op, Parties, to_signed
 from dsm.worker.discovery.process_tree import multiprocessing_parent
 from dsm.worker.runtime import calls
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
+from dsm.worker.runtime.deferred import DeferredModule
 from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
+
+if TYPE_CHECKING:
+    from dsm.worker.synchronization import contributions
+else:
+    contributions = DeferredModule("dsm.worker.synchronization.contributions")
+
+#: As a barrier's name: the job's barrier, to which this thread brings a value (dsm/_native/sync/values.h).
+COLLECTIVE: Any = object()
 
 # Looked up once, because these lookups take about as long as the calls.
 _party_meet, _call_try = _native.lib.dsm_party_meet, _native.lib.dsm_call_try
@@ -374,12 +383,17 @@ class Barrier(SyncHandle):
         What the calling thread stands for.
     objects
         Records which ranks took part in the last round.
+    has_value
+        Whether the calling thread brings a value.
     """
 
-    def __init__(self, cluster: str, info: SyncObject, parties: Parties, objects: ObjectTable) -> None:
+    def __init__(
+        self, cluster: str, info: SyncObject, parties: Parties, objects: ObjectTable, has_value: bool
+    ) -> None:
         super().__init__(cluster, info)
         self._parties = parties
         self._objects = objects
+        self._has_value = has_value
 
     @classmethod
     def open(cls, objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any) -> Barrier:
@@ -392,7 +406,8 @@ class Barrier(SyncHandle):
         if parties is None:
             parties = _lone_worker(attachment) if size is None else size
         count = arguments.check_count(parties, "parties", 1, MAX_PARTIES)
-        if name is None:
+        has_value = name is COLLECTIVE
+        if name is None or has_value:
             # A manually started node may serve jobs of different sizes, so each size gets its own barrier.
             name = JOB_BARRIER if launched else f"{JOB_BARRIER}.{count}"
         info = objects.get("barrier", name, count)
@@ -407,7 +422,7 @@ class Barrier(SyncHandle):
                 kind = Parties.RANKS
             elif is_default or _stands_for_rank(attachment):
                 kind = Parties.PRESUMED_RANKS
-        return cls(attachment.cluster, info, kind, objects)
+        return cls(attachment.cluster, info, kind, objects, has_value)
 
     def wait(self, timeout: float | None, watchdog: calls.Watchdog | None = None) -> int:
         """Wait until all parties have arrived; return the index of this arrival."""
@@ -426,7 +441,7 @@ class Barrier(SyncHandle):
     def new_party(self) -> Any:
         """Return a `struct dsm_party` for the calling thread."""
         party = _native.ffi.new("struct dsm_party *")
-        _native.lib.dsm_party_init(party, self._number, thread_token(), self._parties)
+        _native.lib.dsm_party_init(party, self._number, thread_token(), self._parties, self._has_value)
         return party
 
     @staticmethod
@@ -448,8 +463,8 @@ class Barrier(SyncHandle):
     ) -> int:
         what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
         result = calls.ask(
-            Op.BARRIER_WAIT, self._number, token, self._parties, what=what, timeout=timeout,
-            meaning=self._explain, stop=stop, begun=begun, watchdog=watchdog,
+            Op.BARRIER_WAIT, self._number, token, self._parties, WITH_VALUE * self._has_value, what=what,
+            timeout=timeout, meaning=self._explain, stop=stop, begun=begun, watchdog=watchdog,
         )  # fmt: skip
         absences, index = divmod(result, 1 << ABSENCES_SHIFT)
         if self._parties:
@@ -457,7 +472,10 @@ class Barrier(SyncHandle):
             if absences and key not in self._objects.survivors:
                 self._objects.survivors[key] = self._fetch_survivors(absences, what)
             self._objects.last_survivors = self._objects.survivors[key] if absences else None
-        return index
+        if index & HAS_VALUES and not self._has_value:
+            ranks = self._objects.last_survivors or range(self._info.value)
+            raise contributions.mismatch(contributions.Board(self._info.value).read(len(ranks)), ranks)
+        return index & ~HAS_VALUES
 
     def _fetch_survivors(self, absences: int, what: str) -> tuple[int, ...]:
         ask = functools.partial(calls.ask, what=what, brief=True, meaning=self._explain)

@@ -1,0 +1,57 @@
+"""Turns objects into the values of contributions, and back."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from typing import Any
+
+import numpy as np
+
+from dsm._native import region_find
+from dsm.worker.runtime.deferred import DeferredModule
+from dsm.worker.synchronization.contributions import LargeObject, SmallArray, SmallObject, Value
+
+_reference = DeferredModule("dsm.worker.arrays.reference")
+
+#: The most bytes that MessagePack needs for a length.
+_LENGTH_BYTES = 9
+#: The dtypes that `SmallArray` can name.
+_CODES = {np.dtype(code): code for code in "?qQbhilBHILefdgFDG"}
+
+
+class _Pickler(pickle.Pickler):
+    def reducer_override(self, what: Any) -> Any:
+        return _reference.reduce(what)
+
+
+def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
+    """Return a value of at most `room` bytes and, if that is a `LargeObject`, its buffers."""
+    kind = type(obj)
+    if obj is None or kind is float or (kind is int and obj.bit_length() < 64):
+        return obj, []
+    if kind is np.ndarray and obj.nbytes + obj.ndim * _LENGTH_BYTES <= room and not is_shared(obj):
+        code = _CODES.get(obj.dtype)
+        if code and not obj.flags.fnc and obj.dtype.metadata is None:
+            return SmallArray(code, obj.shape, obj.tobytes()), []
+    file = io.BytesIO()
+    buffers: list[pickle.PickleBuffer] = []
+    _Pickler(file, 5, buffer_callback=buffers.append).dump(obj)
+    parts: list[Any] = [file.getvalue(), *(buffer.raw() for buffer in buffers)]
+    if sum(map(len, parts)) + len(parts) * _LENGTH_BYTES <= room:
+        return SmallObject(parts), []
+    return LargeObject(len(parts)), parts
+
+
+def decode(value: Value) -> Any:
+    """Return the object in a small value."""
+    if type(value) is SmallArray:
+        return np.ndarray(value.shape, value.dtype, value.data)
+    if type(value) is SmallObject:
+        return pickle.loads(value.parts[0], buffers=value.parts[1:])
+    return value
+
+
+def is_shared(array: np.ndarray[Any, Any]) -> bool:
+    """Return whether an array's memory is in a region."""
+    return region_find(array.__array_interface__["data"][0]) is not None

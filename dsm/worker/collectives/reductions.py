@@ -1,0 +1,123 @@
+"""The arithmetic of `Node.allreduce`."""
+
+from __future__ import annotations
+
+import functools
+import operator
+import zlib
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dsm.base import arguments, masks
+from dsm.errors import UsageError
+from dsm.worker.collectives.encoding import is_shared
+from dsm.worker.compat import numpy_allocator
+
+#: Longer descriptions of calls and dtypes end with a checksum instead.
+_TEXT_BYTES = 80
+
+
+def _least(left: Any, right: Any) -> Any:
+    return right if right < left or right != right else left  # a NaN wins, as in numpy
+
+
+def _greatest(left: Any, right: Any) -> Any:
+    return right if right > left or right != right else left
+
+
+class Reduction(NamedTuple):
+    """An `op` of `Node.allreduce`."""
+
+    name: str
+    ufunc: np.ufunc
+    #: The same for Python's ints and floats.  It is faster, and does not overflow.
+    for_numbers: Callable[[Any, Any], Any] | None = None
+
+
+NAMED = {
+    each.name: each
+    for each in (
+        Reduction("sum", np.add, operator.add),
+        Reduction("prod", np.multiply, operator.mul),
+        Reduction("min", np.minimum, _least),
+        Reduction("max", np.maximum, _greatest),
+    )
+}
+_BY_UFUNC = {each.ufunc: each for each in NAMED.values()}
+
+
+def reduction_for(op: object) -> Reduction:
+    """Check the argument `op`."""
+    if isinstance(op, str) and op in NAMED:
+        return NAMED[op]
+    if isinstance(op, np.ufunc) and (op.nin, op.nout, op.signature) == (2, 1, None):
+        return _BY_UFUNC.get(op) or Reduction(op.__name__, op)
+    raise UsageError(
+        f'op is {arguments.short_repr(op)}. Pass "sum", "min", "max", "prod" or a binary ufunc such as '
+        "np.logical_or"
+    )
+
+
+def operand_of(value: Any, reduction: Reduction) -> Any:
+    """Return `value` as a private, C-contiguous array."""
+    array = value
+    if type(value) is not np.ndarray or not value.flags.c_contiguous or is_shared(value):
+        with numpy_allocator.private():
+            array = np.array(masks.unmasked_array(value, "reduce the value"), order="C")
+    dtype = _operand_dtype(reduction, array.dtype)
+    if dtype != array.dtype:
+        with numpy_allocator.private():
+            array = array.astype(dtype)
+    return array
+
+
+@functools.lru_cache
+def _operand_dtype(reduction: Reduction, dtype: np.dtype[Any]) -> np.dtype[Any]:
+    if dtype.kind == "b" and reduction.ufunc in (np.add, np.multiply):
+        return np.dtype(int)  # they count, as in `numpy.sum`
+    try:
+        if dtype.kind not in "SUT":  # "sum" would concatenate them
+            reduction.ufunc(np.empty(0, dtype), np.empty(0, dtype))
+            return dtype if dtype.isnative else dtype.newbyteorder("=")
+    except TypeError:
+        pass
+    raise UsageError(
+        f"cannot compute the {reduction.name} of values of dtype {dtype}. Convert them, or use allgather()"
+    )
+
+
+@functools.lru_cache
+def tree_dtype(ufunc: np.ufunc, dtype: np.dtype[Any]) -> str | None:
+    """Return the name of `dtype` if a schedule may reduce such arrays in its own order; otherwise None."""
+    empty = np.empty((0, 2, 2), dtype)
+    try:
+        ufunc.reduce(empty, axis=(1, 2))  # numpy refuses this unless the ufunc is reorderable
+    except (TypeError, ValueError):
+        return None
+    return _shortened(str(dtype)) if ufunc(empty, empty).dtype == dtype and not dtype.hasobject else None
+
+
+@functools.lru_cache
+def describe(name: str, shape: tuple[int, ...]) -> str:
+    """Return the `Contribution.call` of a reduction."""
+    return _shortened(f"allreduce({f'an array of shape {shape}' if shape else 'a number'}, {name!a})")
+
+
+def _shortened(text: str) -> str:
+    data = text.encode()
+    if len(data) <= _TEXT_BYTES:
+        return text
+    return f"{data[: _TEXT_BYTES - 12].decode(errors='ignore')}... {zlib.crc32(data):08x}"
+
+
+def fold(reduction: Reduction, operands: list[Any]) -> Any:
+    """Combine the operands from left to right."""
+    if reduction.for_numbers and {int, float}.issuperset(map(type, operands)):
+        return functools.reduce(reduction.for_numbers, operands)
+    if len(operands) > 1:
+        return functools.reduce(reduction.ufunc, operands)
+    only = np.asarray(operands[0])
+    empty = np.empty(0, only.dtype)
+    return only.astype(reduction.ufunc(empty, empty).dtype)[()]

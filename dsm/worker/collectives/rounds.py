@@ -1,0 +1,156 @@
+"""The rounds of the job's barrier that make up a collective operation.
+
+The first round compares the ranks' calls and carries small values.  A transfer through channels ends with
+another round, so it succeeds on all ranks or on none.  A rank that fails closes its channels, which sends its
+neighbours to that round too.  The barrier therefore decides about all timeouts and deaths.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+
+from dsm._native import lib
+from dsm.errors import BrokenBarrierError, DSMError, UsageError
+from dsm.worker.collectives.channels import NONCE_BYTES, Channels
+from dsm.worker.compat import numpy_allocator
+from dsm.worker.runtime.attachment import Attachment
+from dsm.worker.synchronization.contributions import Board, Contribution, Failure, Value, mismatch
+from dsm.worker.synchronization.handle import ObjectTable
+from dsm.worker.synchronization.objects import COLLECTIVE, wait_at_barrier
+
+T = TypeVar("T")
+
+_TRANSFER = "an operation with large values"
+_encode, _write_value = msgspec.msgpack.Encoder().encode, lib.dsm_value_write
+
+
+class RanksLostError(Exception):
+    """With replicas, ranks have died during a transfer.  All others get this, and start again."""
+
+
+class Rounds:
+    """One rank's rounds in a job of `size` ranks.  The reason for a failure is cut to `reason_bytes`."""
+
+    def __init__(self, attachment: Attachment, objects: ObjectTable, size: int, reason_bytes: int) -> None:
+        self._attachment = attachment
+        self._objects = objects
+        self._reason_bytes = reason_bytes
+        self._all_ranks = tuple(range(size))
+        self._rank, self._node = attachment.rank if size > 1 else 0, attachment.node_id
+        self._board = Board(size)
+        self._channels: Channels | None = None
+        #: See `Contribution.serial`.
+        self.serial = 0
+
+    def meet(self, call: str, value: Value, deadline: float) -> list[Contribution]:
+        """Pass one round, and return its contributions by rank.
+
+        Raises
+        ------
+        UsageError
+            The calls differ, or a rank has brought a `Failure` that is not secondary.
+        """
+        serial = self.serial
+        if len(self._all_ranks) == 1:  # several such jobs can share a node, and so its board
+            wait_at_barrier(self._objects, self._attachment, None, 1, None)
+            return [Contribution(0, self._node, serial, False, call, value)]
+        data = _encode((self._rank, self._node, serial, self._channels is not None, call, value))
+        timeout = None if deadline == math.inf else max(0, round(deadline - time.monotonic(), 3))
+        try:
+            _write_value(data, len(data))
+            wait_at_barrier(self._objects, self._attachment, COLLECTIVE, None, timeout)
+            ranks = self._objects.last_survivors or self._all_ranks
+            found = self._board.read(len(ranks))
+        except BaseException as error:
+            if not isinstance(error, BrokenBarrierError):  # the round may be complete for the others
+                self.serial = serial or 1
+            self.disconnect()
+            raise
+        is_regular = serial and len(found) == len(ranks)
+        for rank, each in zip(ranks, found):  # noqa: B905
+            if each.rank != rank or each.call != call or each.serial != serial or type(each.value) is Failure:
+                is_regular = False
+        self.serial = (serial if is_regular else self._check(found, ranks)) + 1
+        return found
+
+    def _check(self, found: list[Contribution], ranks: tuple[int, ...]) -> int:
+        """Return the serial number of a round, or raise its error."""
+        self.serial = 0
+        if not found:
+            self._attachment.nodes()  # explains that the node is closed or lost
+        for each in found:
+            if isinstance(each.value, Failure) and not each.value.is_secondary:
+                raise UsageError(f"rank {each.rank} failed in {each.call}: {each.value.reason}")
+        serials, calls = {each.serial for each in found} - {0}, {each.call for each in found}
+        if tuple(each.rank for each in found) != ranks or len(calls) > 1 or len(serials) > 1:
+            raise mismatch(found, ranks)
+        return max(serials, default=1)
+
+    def report(self, call: str, error: BaseException, deadline: float) -> None:
+        """Make the other ranks' next round fail, because this rank is about to raise `error`."""
+        has_stopped_waiting = isinstance(error, TimeoutError) or not isinstance(error, Exception)
+        with contextlib.suppress(DSMError):
+            self.meet(call, self._failure(error), 0 if has_stopped_waiting else deadline)
+
+    def _failure(self, error: BaseException) -> Failure:
+        reason = f"{type(error).__name__}: {error}".encode(errors="replace")[: self._reason_bytes]
+        return Failure(reason.decode(errors="ignore"), isinstance(error, ConnectionError))
+
+    def transfer(self, first: list[Contribution], work: Callable[[Channels], T], deadline: float) -> T:
+        """Run `work` on all ranks of the round `first`, and return its result once all have succeeded."""
+        nodes = {each.rank: each.node for each in first}
+        channels, nonces = self._channels, {}
+        if channels is None or channels.nodes != nodes or not all(each.is_connected for each in first):
+            self.disconnect()
+            channels = self._channels = Channels(self._attachment, nodes, deadline)
+            nonce = os.urandom(NONCE_BYTES)
+            _, dialed = self._together(channels, lambda it: it.dial(nonce), nonce)
+            nonces = {each.rank: each.value for each in dialed}
+
+        def connect_and_work(channels: Channels) -> T:
+            channels.claim(nonces)
+            with numpy_allocator.private():
+                return work(channels)
+
+        channels.deadline = deadline
+        return self._together(channels, connect_and_work, None)[0]
+
+    def _together(
+        self, channels: Channels, work: Callable[[Channels], T], value: Value
+    ) -> tuple[T, list[Contribution]]:
+        """Run `work`, then pass a round with `value`; return the results of both."""
+        try:
+            result = work(channels)
+        except BaseException as error:
+            self.disconnect()
+            if not isinstance(error, ConnectionError):
+                self.report(_TRANSFER, error, channels.deadline)
+                raise
+            value = self._failure(error)
+        found = self.meet(_TRANSFER, value, channels.deadline)
+        failures = [(each.rank, each.value.reason) for each in found if isinstance(each.value, Failure)]
+        if failures:  # a rank may have died after its arrival, with data in flight
+            found = self.meet(_TRANSFER, None, channels.deadline)
+        if len(found) != len(channels.nodes):
+            raise RanksLostError
+        for rank, reason in failures:
+            raise BrokenBarrierError(f"rank {rank} could not exchange its values: {reason}")
+        return result, found
+
+    def disconnect(self) -> None:
+        """Close the channels.  The next transfer opens new ones."""
+        channels, self._channels = self._channels, None
+        if channels is not None:
+            channels.close()
+
+    def abandon(self) -> None:
+        """See `Channels.abandon`."""
+        if self._channels is not None:
+            self._channels.abandon()
