@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from dsm._native import region_find
+from dsm.worker.compat.numpy_allocator import shared_handler
 from dsm.worker.runtime.deferred import DeferredModule
 from dsm.worker.synchronization.contributions import LargeObject, SmallArray, SmallObject, Value
 
@@ -54,4 +55,7 @@ def decode(value: Value) -> Any:
 
 def is_shared(array: np.ndarray[Any, Any]) -> bool:
     """Return whether an array's memory is in a region."""
+    owner = array if array.base is None else array.base
+    if type(owner) is np.ndarray and owner.flags.owndata and not shared_handler.cache_info().currsize:
+        return False  # this test is much faster
     return region_find(array.__array_interface__["data"][0]) is not None

@@ -133,9 +133,13 @@ class Collectives:
             self._rounds.report(call, error, deadline)
             raise
         first = self._rounds.meet(call, value, deadline)
-        if any(type(each.value) is LargeObject for each in first) and len(first) > 1:
-            self._receive_large(first, parts, deadline)
-        return {each.rank: obj if each.rank == self.rank else decode(each.value) for each in first}
+        for each in first:
+            if type(each.value) is LargeObject and len(first) > 1:
+                self._receive_large(first, parts, deadline)
+        objects = {}
+        for each in first:  # a comprehension would cost one more call
+            objects[each.rank] = obj if each.rank == self.rank else decode(each.value)
+        return objects
 
     def _receive_large(self, first: list[Contribution], own: list[Any], deadline: float) -> None:
         """Replace each `LargeObject` in the round `first` with its contents."""

@@ -2,8 +2,9 @@
 
 ===========  ==========================================================================================
 `trial`      one run of a program in one process: its size, its steps and its clock
-`programs`   the dsm version, the MPI version and the expected result of each pattern
-`running`    runs either version in one rank
+`programs`   the plain dsm version, the MPI version and the expected result of each pattern
+`rewritten`  the dsm versions with collective operations
+`running`    runs any version in one rank
 `rows`       starts the runs, checks their results and compares their times
 ===========  ==========================================================================================
 """

@@ -14,7 +14,7 @@ import numpy as np
 from dsm.cli.bench.kernels.trial import Shared, Trial
 
 
-def _noise(seed: int, *shape: int) -> Any:
+def noise(seed: int, *shape: int) -> Any:
     return np.random.default_rng(seed).random(shape)
 
 
@@ -91,25 +91,25 @@ def _stencil_numpy(trial: Trial) -> Any:
 
 # -- cg: conjugate gradients with `size` unknowns; a step has a border exchange and two global sums --------
 
-_BANDWIDTH = 500
+BANDWIDTH = 500
 
 
-def _conjugate_gradients(
+def conjugate_gradients(
     trial: Trial, rows: slice, padded: Any, exchange: Callable[[], object], add_up: Callable[[float], float]
 ) -> float:
     """Return the solution's squared length.  `padded` has the search direction and a border on each side."""
 
     def shifted(by: int) -> Any:
-        return padded[_BANDWIDTH + by : len(padded) - _BANDWIDTH + by]
+        return padded[BANDWIDTH + by : len(padded) - BANDWIDTH + by]
 
-    residual = _noise(1, trial.size)[rows].copy()
+    residual = noise(1, trial.size)[rows].copy()
     solution, direction = np.zeros(len(residual)), shifted(0)
     direction[:] = residual
     with trial.timed():
         error = add_up(residual @ residual)
         for _ in trial.each_step():
             exchange()
-            image = 4.01 * direction - shifted(-1) - shifted(1) - shifted(-_BANDWIDTH) - shifted(_BANDWIDTH)
+            image = 4.01 * direction - shifted(-1) - shifted(1) - shifted(-BANDWIDTH) - shifted(BANDWIDTH)
             length = error / add_up(direction @ image)
             solution += length * direction
             residual -= length * image
@@ -120,7 +120,7 @@ def _conjugate_gradients(
 
 def _cg(trial: Trial, shared: Shared) -> Any:
     direction, terms = (
-        shared.array("direction", trial.size + 2 * _BANDWIDTH),
+        shared.array("direction", trial.size + 2 * BANDWIDTH),
         shared.array("terms", trial.ranks),
     )
 
@@ -132,38 +132,36 @@ def _cg(trial: Trial, shared: Shared) -> Any:
         return total
 
     rows = trial.part(trial.size)
-    padded = direction[rows.start : rows.stop + 2 * _BANDWIDTH]
-    return _conjugate_gradients(trial, rows, padded, trial.barrier, add_up)
+    padded = direction[rows.start : rows.stop + 2 * BANDWIDTH]
+    return conjugate_gradients(trial, rows, padded, trial.barrier, add_up)
 
 
 def _cg_mpi(trial: Trial, world: Any) -> Any:
     rows = trial.part(trial.size)
-    padded = np.zeros(rows.stop - rows.start + 2 * _BANDWIDTH)
-    return _conjugate_gradients(
-        trial, rows, padded, lambda: _swap_borders(world, padded, _BANDWIDTH), world.allreduce
+    padded = np.zeros(rows.stop - rows.start + 2 * BANDWIDTH)
+    return conjugate_gradients(
+        trial, rows, padded, lambda: _swap_borders(world, padded, BANDWIDTH), world.allreduce
     )
 
 
 def _cg_numpy(trial: Trial) -> Any:
-    return _conjugate_gradients(
-        trial, slice(None), np.zeros(trial.size + 2 * _BANDWIDTH), lambda: None, float
-    )
+    return conjugate_gradients(trial, slice(None), np.zeros(trial.size + 2 * BANDWIDTH), lambda: None, float)
 
 
 # -- pagerank: a rank reads `size` scores at random, and rewrites its block of them ------------------------
 
 
-def _vertices(size: int, block: slice) -> Callable[[Any], Any]:
+def vertices(size: int, block: slice) -> Callable[[Any], Any]:
     """Return the function that computes the next scores of a block of vertices from all current scores."""
     sources = np.random.default_rng(2).integers(size, size=(8, size))[:, block].copy()
-    bias = _noise(3, size)[block]
+    bias = noise(3, size)[block]
     return lambda scores: bias + 0.85 * scores[sources].mean(axis=0)
 
 
 def _pagerank(trial: Trial, shared: Shared) -> Any:
     old, new = shared.array("even", trial.size), shared.array("odd", trial.size)
     block = trial.part(trial.size)
-    rescore = _vertices(trial.size, block)
+    rescore = vertices(trial.size, block)
     old[block] = new[block] = 1.0
     with trial.timed():
         for _ in trial.each_step():
@@ -174,7 +172,7 @@ def _pagerank(trial: Trial, shared: Shared) -> Any:
 
 
 def _pagerank_mpi(trial: Trial, world: Any) -> Any:
-    rescore, scores = _vertices(trial.size, trial.part(trial.size)), np.ones(trial.size)
+    rescore, scores = vertices(trial.size, trial.part(trial.size)), np.ones(trial.size)
     with trial.timed():
         for _ in trial.each_step():
             world.Allgather(rescore(scores), scores)
@@ -182,7 +180,7 @@ def _pagerank_mpi(trial: Trial, world: Any) -> Any:
 
 
 def _pagerank_numpy(trial: Trial) -> Any:
-    rescore, scores = _vertices(trial.size, slice(None)), np.ones(trial.size)
+    rescore, scores = vertices(trial.size, slice(None)), np.ones(trial.size)
     for _ in trial.each_step():
         scores = rescore(scores)
     return scores
@@ -190,18 +188,18 @@ def _pagerank_numpy(trial: Trial) -> Any:
 
 # -- gradient: every rank reads a model with `size` inputs, then updates it under a lock -------------------
 
-_OUTPUTS, _SAMPLES = 100, 200
+OUTPUTS, _SAMPLES = 100, 200
 
 
-def _learner(size: int, rank: int) -> Callable[[Any], Any]:
+def learner(size: int, rank: int) -> Callable[[Any], Any]:
     """Return the function that computes a rank's update of the model."""
-    inputs, targets = _noise(10 + rank, _SAMPLES, size) - 0.5, _noise(1000 + rank, _SAMPLES, _OUTPUTS)
+    inputs, targets = noise(10 + rank, _SAMPLES, size) - 0.5, noise(1000 + rank, _SAMPLES, OUTPUTS)
     return lambda model: inputs.T @ (targets - inputs @ model) * 1e-4
 
 
 def _gradient(trial: Trial, shared: Shared) -> Any:
-    model, lock = shared.array("model", (trial.size, _OUTPUTS)), shared.open("lock", "model")
-    learn = _learner(trial.size, trial.rank)
+    model, lock = shared.array("model", (trial.size, OUTPUTS)), shared.open("lock", "model")
+    learn = learner(trial.size, trial.rank)
     with trial.timed():
         for _ in trial.each_step():
             update = learn(model)
@@ -213,8 +211,8 @@ def _gradient(trial: Trial, shared: Shared) -> Any:
 
 
 def _gradient_mpi(trial: Trial, world: Any) -> Any:
-    model, updates = np.zeros((2, trial.size, _OUTPUTS))
-    learn = _learner(trial.size, trial.rank)
+    model, updates = np.zeros((2, trial.size, OUTPUTS))
+    learn = learner(trial.size, trial.rank)
     with trial.timed():
         for _ in trial.each_step():
             world.Allreduce(learn(model), updates)
@@ -223,8 +221,8 @@ def _gradient_mpi(trial: Trial, world: Any) -> Any:
 
 
 def _gradient_numpy(trial: Trial) -> Any:
-    model = np.zeros((trial.size, _OUTPUTS))
-    learners = [_learner(trial.size, rank) for rank in range(trial.ranks)]
+    model = np.zeros((trial.size, OUTPUTS))
+    learners = [learner(trial.size, rank) for rank in range(trial.ranks)]
     for _ in trial.each_step():
         model += sum(learn(model) for learn in learners)
     return model
@@ -235,45 +233,45 @@ def _gradient_numpy(trial: Trial) -> Any:
 _BUFFERS = 4
 
 
-def _produce(scene: Any, step: int) -> Any:
+def produce(scene: Any, step: int) -> Any:
     return np.sin(scene + step)
 
 
-def _consume(frame: Any) -> float:
+def consume(frame: Any) -> float:
     return float(np.cos(frame).sum())
 
 
 def _pipeline(trial: Trial, shared: Shared) -> Any:
-    ring, scene, results = shared.array("ring", (_BUFFERS, trial.size)), _noise(4, trial.size), []
+    ring, scene, results = shared.array("ring", (_BUFFERS, trial.size)), noise(4, trial.size), []
     empty, filled = shared.open("semaphore", "empty", _BUFFERS), shared.open("semaphore", "filled", 0)
     with trial.timed():
         for step in trial.each_step():
             if trial.rank == trial.ranks - 1:
                 empty.acquire()
-                ring[step % _BUFFERS] = _produce(scene, step)
+                ring[step % _BUFFERS] = produce(scene, step)
                 filled.release()
             if trial.rank == 0:
                 filled.acquire()
-                results.append(_consume(ring[step % _BUFFERS]))
+                results.append(consume(ring[step % _BUFFERS]))
                 empty.release()
     return results
 
 
 def _pipeline_mpi(trial: Trial, world: Any) -> Any:
-    frame, scene, results = np.empty(trial.size), _noise(4, trial.size), []
+    frame, scene, results = np.empty(trial.size), noise(4, trial.size), []
     with trial.timed():
         for step in trial.each_step():
             if trial.rank == trial.ranks - 1:
-                world.Send(_produce(scene, step), 0)
+                world.Send(produce(scene, step), 0)
             elif trial.rank == 0:
                 world.Recv(frame, trial.ranks - 1)
-                results.append(_consume(frame))
+                results.append(consume(frame))
     return results
 
 
 def _pipeline_numpy(trial: Trial) -> Any:
-    scene = _noise(4, trial.size)
-    return [_consume(_produce(scene, step)) for step in trial.each_step()]
+    scene = noise(4, trial.size)
+    return [consume(produce(scene, step)) for step in trial.each_step()]
 
 
 # -- transpose: a rank rewrites its rows of a `size` x `size` matrix, and reads its columns ----------------
@@ -282,7 +280,7 @@ def _pipeline_numpy(trial: Trial) -> Any:
 def _transpose(trial: Trial, shared: Shared) -> Any:
     shape, block = (trial.size, trial.size), trial.part(trial.size)
     source, sums = shared.array("source", shape), shared.array("sums", shape)
-    source[block], sums[block] = _noise(5, *shape)[block], 0.0
+    source[block], sums[block] = noise(5, *shape)[block], 0.0
     with trial.timed():
         for _ in trial.each_step():
             sums[block] += source[:, block].T
@@ -293,7 +291,7 @@ def _transpose(trial: Trial, shared: Shared) -> Any:
 
 
 def _transpose_mpi(trial: Trial, world: Any) -> Any:
-    rows = _noise(5, trial.size, trial.size)[trial.part(trial.size)].copy()
+    rows = noise(5, trial.size, trial.size)[trial.part(trial.size)].copy()
     sums, columns = np.full(rows.shape, 0.0), np.full(rows.shape[::-1], 0.0)
     with trial.timed():
         for _ in trial.each_step():
@@ -304,25 +302,25 @@ def _transpose_mpi(trial: Trial, world: Any) -> Any:
 
 
 def _transpose_numpy(trial: Trial) -> Any:
-    return trial.steps * (_noise(5, trial.size, trial.size).T + (trial.steps - 1) / 2)
+    return trial.steps * (noise(5, trial.size, trial.size).T + (trial.steps - 1) / 2)
 
 
 # -- buckets: a bucket sort of `size` keys from each rank; each step sorts them into new memory ------------
 
 
-def _sort_into_buckets(keys: Any, ranks: int) -> Any:
+def sort_into_buckets(keys: Any, ranks: int) -> Any:
     """Sort the keys in place; return how many belong to each rank."""
     keys.sort()
     return np.diff(keys.searchsorted(np.linspace(0, 1, ranks + 1)))
 
 
 def _buckets(trial: Trial, shared: Shared) -> Any:
-    rank, ranks, keys = trial.rank, trial.ranks, _noise(20 + trial.rank, trial.size)
+    rank, ranks, keys = trial.rank, trial.ranks, noise(20 + trial.rank, trial.size)
     outputs = [shared.array(f"sorted {step}", trial.size * ranks) for step in range(trial.steps)]
     counts = shared.array("counts", (ranks, ranks), "i8")  # by bucket, then by sender
     with trial.timed():
         for step in trial.each_step():
-            counts[:, rank] = own = _sort_into_buckets(keys, ranks)
+            counts[:, rank] = own = sort_into_buckets(keys, ranks)
             trial.barrier()
             starts = np.concatenate(([0], counts.cumsum()))
             for bucket, piece in enumerate(np.split(keys, own.cumsum()[:-1])):
@@ -334,10 +332,10 @@ def _buckets(trial: Trial, shared: Shared) -> Any:
 
 
 def _buckets_mpi(trial: Trial, world: Any) -> Any:
-    keys = _noise(20 + trial.rank, trial.size)
+    keys = noise(20 + trial.rank, trial.size)
     with trial.timed():
         for _ in trial.each_step():
-            sent = _sort_into_buckets(keys, trial.ranks)
+            sent = sort_into_buckets(keys, trial.ranks)
             received = np.empty_like(sent)
             world.Alltoall(sent, received)
             bucket = np.empty(received.sum())
@@ -347,13 +345,13 @@ def _buckets_mpi(trial: Trial, world: Any) -> Any:
 
 
 def _buckets_numpy(trial: Trial) -> Any:
-    return np.sort([_noise(20 + rank, trial.size) for rank in range(trial.ranks)], axis=None)
+    return np.sort([noise(20 + rank, trial.size) for rank in range(trial.ranks)], axis=None)
 
 
 # -- tasks: a shared counter hands out the steps, and each writes a row of `size` values -------------------
 
 
-def _solver(size: int) -> Callable[[int], Any]:
+def solver(size: int) -> Callable[[int], Any]:
     """Return the function that computes the row of a task."""
     angles = np.linspace(0, 1, 200 * size).reshape(200, size)
     return lambda task: np.sin(task * angles).sum(axis=0)
@@ -361,7 +359,7 @@ def _solver(size: int) -> Callable[[int], Any]:
 
 def _tasks(trial: Trial, shared: Shared) -> Any:
     table, tickets = shared.array("table", (trial.steps, trial.size)), shared.open("atomic", "tickets")
-    solve = _solver(trial.size)
+    solve = solver(trial.size)
     with trial.timed():
         while (task := tickets.fetch_add(1)) < trial.steps:
             if trial.on_step is not None:
@@ -372,7 +370,7 @@ def _tasks(trial: Trial, shared: Shared) -> Any:
 
 def _tasks_mpi(trial: Trial, world: Any) -> Any:
     """The tasks have a fixed schedule, so this version is a lower bound for any dynamic one."""
-    table, solve = np.empty((trial.steps, trial.size)), _solver(trial.size)
+    table, solve = np.empty((trial.steps, trial.size)), solver(trial.size)
     with trial.timed():
         parts = world.gather(np.array([solve(task) for task in range(trial.rank, trial.steps, trial.ranks)]))
     for rank, part in enumerate(parts or ()):
@@ -381,71 +379,71 @@ def _tasks_mpi(trial: Trial, world: Any) -> Any:
 
 
 def _tasks_numpy(trial: Trial) -> Any:
-    return list(map(_solver(trial.size), trial.each_step()))
+    return list(map(solver(trial.size), trial.each_step()))
 
 
 # -- embedding: in each step, every rank updates its own random rows of a table with `size` rows -----------
 
-_WIDTH = 64
+WIDTH = 64
 
 
-def _draw_batches(trial: Trial) -> Any:
+def draw_batches(trial: Trial) -> Any:
     """Return the ascending rows of each step and rank."""
     random, shape = np.random.default_rng(30), (trial.ranks, trial.size // 250)
     return np.sort([random.choice(trial.size, shape, replace=False) for _ in range(trial.steps)])
 
 
-def _through_layers(rows: Any, layers: Any) -> Any:
+def through_layers(rows: Any, layers: Any) -> Any:
     for weights in layers:
         rows = np.tanh(rows @ weights + 1)
     return rows
 
 
-def _draw_layers() -> Any:
-    return (_noise(31, 4, _WIDTH, _WIDTH) - 0.5) / 8
+def draw_layers() -> Any:
+    return (noise(31, 4, WIDTH, WIDTH) - 0.5) / 8
 
 
 def _embedding(trial: Trial, shared: Shared) -> Any:
-    table, batches, layers = shared.array("table", (trial.size, _WIDTH)), _draw_batches(trial), _draw_layers()
+    table, batches, layers = shared.array("table", (trial.size, WIDTH)), draw_batches(trial), draw_layers()
     table[trial.part(trial.size)] = 1
     with trial.timed():
         for step in trial.each_step():
             rows = batches[step, trial.rank]
-            table[rows] += _through_layers(table[rows], layers)
+            table[rows] += through_layers(table[rows], layers)
             trial.barrier()
     return table[:, -1]
 
 
 def _embedding_mpi(trial: Trial, world: Any) -> Any:
-    part, batches, layers = trial.part(trial.size), _draw_batches(trial), _draw_layers()
-    table, borders = np.ones((part.stop - part.start, _WIDTH)), world.allgather(part.start)[1:]
+    part, batches, layers = trial.part(trial.size), draw_batches(trial), draw_layers()
+    table, borders = np.ones((part.stop - part.start, WIDTH)), world.allgather(part.start)[1:]
     with trial.timed():
         for step in trial.each_step():
             rows = batches[step, trial.rank]
             cuts = rows.searchsorted(borders)
             wanted = [each - part.start for each in world.alltoall(np.split(rows, cuts))]
             values = np.concatenate(world.alltoall([table[each] for each in wanted]))
-            changes = world.alltoall(np.split(_through_layers(values, layers), cuts))
+            changes = world.alltoall(np.split(through_layers(values, layers), cuts))
             for each, change in zip(wanted, changes, strict=True):
                 table[each] += change
     return _gather(world, table[:, -1])
 
 
 def _embedding_numpy(trial: Trial) -> Any:
-    table, layers = np.ones((trial.size, _WIDTH)), _draw_layers()
-    for rows in _draw_batches(trial):
-        table[rows] += _through_layers(table[rows], layers)
+    table, layers = np.ones((trial.size, WIDTH)), draw_layers()
+    for rows in draw_batches(trial):
+        table[rows] += through_layers(table[rows], layers)
     return table[:, -1]
 
 
 # -- lu: Gaussian elimination of a `size` x `size` matrix whose rows are assigned round-robin --------------
 
 
-def _dominant_matrix(size: int) -> Any:
-    return _noise(0, size, size) + size * np.eye(size)
+def dominant_matrix(size: int) -> Any:
+    return noise(0, size, size) + size * np.eye(size)
 
 
-def _eliminate(own: Any, pivot: Any, step: int, rank: int, ranks: int) -> None:
+def eliminate(own: Any, pivot: Any, step: int, rank: int, ranks: int) -> None:
     """Subtract the pivot row from those of a rank's rows that lie below it."""
     rows = own[(step - rank) // ranks + 1 :, step:]
     rows -= np.outer(rows[:, 0] / pivot[0], pivot)
@@ -454,32 +452,32 @@ def _eliminate(own: Any, pivot: Any, step: int, rank: int, ranks: int) -> None:
 def _lu(trial: Trial, shared: Shared) -> Any:
     matrix = shared.array("matrix", (trial.size, trial.size))
     own = matrix[trial.rank :: trial.ranks]
-    own[:] = _dominant_matrix(trial.size)[trial.rank :: trial.ranks]
+    own[:] = dominant_matrix(trial.size)[trial.rank :: trial.ranks]
     with trial.timed():
         for step in trial.each_step():
-            _eliminate(own, matrix[step, step:], step, trial.rank, trial.ranks)
+            eliminate(own, matrix[step, step:], step, trial.rank, trial.ranks)
             trial.barrier()
     return matrix
 
 
 def _lu_mpi(trial: Trial, world: Any) -> Any:
-    matrix = _dominant_matrix(trial.size)
+    matrix = dominant_matrix(trial.size)
     own = matrix[trial.rank :: trial.ranks].copy()
     with trial.timed():
         for step in trial.each_step():
             row, owner = divmod(step, trial.ranks)
             pivot = own[row, step:].copy() if owner == trial.rank else np.empty(trial.size - step)
             world.Bcast(pivot, owner)
-            _eliminate(own, pivot, step, trial.rank, trial.ranks)
+            eliminate(own, pivot, step, trial.rank, trial.ranks)
     for rank, rows in enumerate(world.gather(own) or ()):
         matrix[rank :: trial.ranks] = rows
     return matrix
 
 
 def _lu_numpy(trial: Trial) -> Any:
-    matrix = _dominant_matrix(trial.size)
+    matrix = dominant_matrix(trial.size)
     for step in trial.each_step():
-        _eliminate(matrix, matrix[step, step:], step, 0, 1)
+        eliminate(matrix, matrix[step, step:], step, 0, 1)
     return matrix
 
 

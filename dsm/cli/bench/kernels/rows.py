@@ -12,7 +12,9 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from functools import partial
+from itertools import product
 from pathlib import Path
+from statistics import geometric_mean
 from unittest import mock
 
 import msgspec
@@ -20,6 +22,7 @@ import msgspec
 from dsm.cli.bench.harness.processes import output_of
 from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
 from dsm.cli.bench.kernels.programs import KERNELS
+from dsm.cli.bench.kernels.rewritten import GOAL, MEAN_GOAL
 from dsm.cli.bench.kernels.running import KernelRun, run_shared
 from dsm.system.processes import cpu_binding
 from dsm.system.processes.interpreter import module_command, search_path
@@ -41,16 +44,31 @@ _ENVIRONMENT = {
 
 def _compare(name: str, progress: Progress) -> Iterator[BenchRow]:
     mpirun, missing = find_mpi()
-    times: dict[str, list[float]] = {model: [] for model in _MODELS}
+    times: dict[tuple[bool, str], list[float]] = {it: [] for it in product((False, True), _MODELS)}
     baselines = []
     with mock.patch.dict(os.environ, _ENVIRONMENT):
         for _ in rounds(name, progress):
             if mpirun is not None:
                 baselines.append(_checked_ms(_run_with_mpi(mpirun, name)))
-            for model, values in times.items():
-                values.append(_checked_ms(_run_with_dsm(name, model)))
+            for (is_rewritten, model), values in times.items():
+                values.append(_checked_ms(_run_with_dsm(name, model, is_rewritten)))
     for model, goal in zip(_MODELS, KERNELS[name].goals, strict=True):
-        yield combine(f"{name}, {model}", "ms", times[model], baselines, target=goal, missing=missing)
+        yield combine(f"{name}, {model}", "ms", times[False, model], baselines, target=goal, missing=missing)
+    for model in _MODELS:
+        yield combine(
+            f"{name} rewritten, {model}", "ms", times[True, model], baselines, target=GOAL, missing=missing
+        )
+
+
+def geometric_means(measured: list[BenchRow]) -> Iterator[BenchRow]:
+    """Summarize the rewritten kernels under each model, if all of them have a ratio."""
+    by_name = {row.row: row.ratio for row in measured}
+    for model in _MODELS:
+        ratios = [ratio for name in KERNELS if (ratio := by_name.get(f"{name} rewritten, {model}"))]
+        if len(ratios) == len(KERNELS):
+            yield BenchRow(
+                f"geometric mean, rewritten, {model}", geometric_mean(ratios), "ratio", target=MEAN_GOAL
+            )
 
 
 def _checked_ms(run: KernelRun) -> float:
@@ -58,7 +76,7 @@ def _checked_ms(run: KernelRun) -> float:
     return run.seconds * 1000
 
 
-def _run_with_dsm(name: str, model: str) -> KernelRun:
+def _run_with_dsm(name: str, model: str, is_rewritten: bool) -> KernelRun:
     """Use a new cluster, so that a run gains nothing from what the managers learned in the previous one."""
     kernel = KERNELS[name]
     with Cluster(nodes=_RANKS, direct_copy=False) as cluster:
@@ -68,7 +86,7 @@ def _run_with_dsm(name: str, model: str) -> KernelRun:
             cpu_binding.bind(cluster.managers[node].pid, processors)
             cpu_binding.bind(cluster.workers[node].pid, processors)
         runs: list[KernelRun] = cluster.all(
-            run_shared, name, model, kernel.size, kernel.steps, timeout=_TIMEOUT_S
+            run_shared, name, model, kernel.size, kernel.steps, None, "", is_rewritten, timeout=_TIMEOUT_S
         )
     return runs[0]
 

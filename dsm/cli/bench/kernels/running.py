@@ -17,6 +17,7 @@ import msgspec
 import numpy as np
 
 from dsm.cli.bench.kernels.programs import KERNELS
+from dsm.cli.bench.kernels.rewritten import REWRITTEN
 from dsm.cli.bench.kernels.trial import Shared, Trial
 from dsm.errors import DSMError
 
@@ -52,6 +53,7 @@ def run_shared(
     steps: int | None = None,
     on_step: Callable[[int], object] | None = None,
     label: str = "",
+    is_rewritten: bool = False,
 ) -> KernelRun:
     """Run the dsm version of a kernel.  Every rank of the job must call this.
 
@@ -69,14 +71,16 @@ def run_shared(
         Called with the number of each step before this rank begins it.
     label
         Distinguishes the objects of several runs of one kernel in one cluster.
+    is_rewritten
+        True for the version in `rewritten`, False for the plain one.
     """
     kernel = KERNELS[name]
     trial = Trial(size or kernel.size, steps or kernel.steps, node.rank, node.size, node.barrier, on_step)
     shared = Shared(node, f"{name} {consistency} {label}: ", consistency)
-    report = _report(name, trial, kernel.with_dsm(trial, shared))
+    result = REWRITTEN[name](trial, shared, node) if is_rewritten else kernel.with_dsm(trial, shared)
+    report = _report(name, trial, result)
     node.barrier()
-    if node.rank == 0:
-        shared.destroy_arrays()
+    shared.destroy_arrays()
     return report
 
 

@@ -63,17 +63,23 @@ class Shared:
         self._prefix = prefix
         self._consistency = consistency
         self._arrays: list[str] = []
+        self._copies: list[Any] = []
 
-    def array(self, name: str, shape: int | tuple[int, ...], dtype: str = "f8") -> Any:
+    def array(self, name: str, shape: int | tuple[int, ...], dtype: str = "f8", **options: Any) -> Any:
         """Return a shared array."""
         self._arrays.append(self._prefix + name)
-        return self._node.array(self._prefix + name, shape, dtype, consistency=self._consistency)
+        return self._node.array(self._prefix + name, shape, dtype, consistency=self._consistency, **options)
+
+    def copy(self, values: Any, **options: Any) -> Any:
+        """Return an anonymous shared copy of this rank's `values`."""
+        self._copies.append(self._node.from_array(None, values, consistency=self._consistency, **options))
+        return self._copies[-1]
 
     def open(self, kind: str, name: str, *arguments: int) -> Any:
         """Return a lock, a semaphore or an atomic."""
         return getattr(self._node, kind)(self._prefix + name, *arguments)
 
     def destroy_arrays(self) -> None:
-        """Destroy the arrays, which no rank may use any more."""
-        for name in self._arrays:
-            self._node.destroy(name)
+        """Destroy the arrays, which no rank may use any more.  Every rank must call this."""
+        for each in self._copies + (self._arrays if self._node.rank == 0 else []):
+            self._node.destroy(each)
