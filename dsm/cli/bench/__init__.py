@@ -35,6 +35,7 @@ ROWS = {
     **dict.fromkeys(("lock", "local"), "synchronization"),
     **dict.fromkeys(("fault", "fault --write", "busy"), "faults.latency"),
     "local-barrier": "synchronization",
+    "allreduce": "collectives",
     "steps": "faults.steps",
     "topology": "faults.topology",
     **dict.fromkeys(("strides", "random"), "arrays.access"),
@@ -131,6 +132,7 @@ def run(options: argparse.Namespace) -> int:
 
     from dsm.cli.bench.harness.noise import notice, other_load
     from dsm.cli.bench.harness.rows import BenchRow, format_table
+    from dsm.cli.bench.kernels.rows import geometric_means
     from dsm.errors import DSMError
 
     rows: list[BenchRow] = []
@@ -156,6 +158,7 @@ def run(options: argparse.Namespace) -> int:
             break
         loads.append(other_load())
     _show_progress("")
+    rows += list(geometric_means(rows))
     if rows:
         print(format_table(rows))
         around = {name: max(loads[number : number + 2]) for number, name in enumerate(names)}

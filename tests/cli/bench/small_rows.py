@@ -11,7 +11,7 @@ from pathlib import Path
 
 
 def shrink():
-    from dsm.cli.bench import basic, synchronization
+    from dsm.cli.bench import basic, collectives, synchronization
     from dsm.cli.bench.arrays import (
         access,
         columns,
@@ -39,6 +39,7 @@ def shrink():
     replicas._GRID = 64, 3
     for name, (size, count) in SMALL.items():
         KERNELS[name] = KERNELS[name]._replace(size=size, steps=count)
+    collectives._CALLS = 20
     columns._SHAPE, columns._PASSES = (40, 40), 2
     turns._SHAPE, turns._STEPS = (600, 4), 8
     release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20

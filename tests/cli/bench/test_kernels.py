@@ -1,6 +1,7 @@
 """The programs of `dsm bench kernels` compute correct results, and the benchmark notices if they do not."""
 
 import argparse
+import inspect
 import signal
 
 import msgspec
@@ -10,6 +11,7 @@ from dsm.cli import bench
 from dsm.cli.bench.harness.rows import combine
 from dsm.cli.bench.kernels import rows
 from dsm.cli.bench.kernels.programs import KERNELS
+from dsm.cli.bench.kernels.rewritten import REWRITTEN
 from dsm.cli.bench.kernels.running import run_shared
 from dsm.errors import DSMError, NodeLostError
 from dsm.testing import Cluster
@@ -51,11 +53,13 @@ def test_the_check_notices_a_missing_step(cluster, name):
 
 
 def test_without_mpi_the_rows_have_no_baseline_and_name_the_command_that_installs_it(monkeypatch):
-    monkeypatch.setattr(rows.importlib.util, "find_spec", lambda name: None)
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     monkeypatch.setattr("dsm.cli.bench.harness.rows.ROUNDS", 1)
     monkeypatch.setitem(KERNELS, "stencil", KERNELS["stencil"]._replace(size=64, steps=3))
     measured = list(rows.ROWS["stencil"](lambda text: None))
-    assert [row.row for row in measured] == ["stencil, sequential", "stencil, release"]
+    assert [row.row for row in measured] == [
+        f"stencil{version}, {model}" for version in ("", " rewritten") for model in ("sequential", "release")
+    ]
     for row in measured:
         assert row.value > 0 and (row.ratio, row.reached) == (None, None)
         assert "mpi4py is not installed; pip install 'dsm[bench]'" in row.note
@@ -92,3 +96,26 @@ def test_jacobi_is_another_name_for_stencil(monkeypatch):
     assert bench.run(parser.parse_args(["jacobi", "stencil"])) == 0
     assert bench.run(parser.parse_args(["jacobi"])) == 0
     assert measured == ["stencil", "stencil"]
+
+
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+@pytest.mark.parametrize("name", KERNELS)
+def test_a_rewritten_kernel_is_correct_with_four_workers(cluster, name, consistency):
+    cluster.all(run_shared, name, consistency, *SMALL[name], None, "rewritten", True)[0].check()
+
+
+@pytest.mark.parametrize("name", KERNELS)
+def test_a_rewritten_kernel_is_no_longer_than_its_mpi_version(name):
+    def lines(function):
+        return len(inspect.getsourcelines(function)[0]) - bool(function.__doc__)
+
+    assert lines(REWRITTEN[name]) <= lines(KERNELS[name].with_mpi)
+
+
+def test_the_geometric_mean_needs_all_kernels():
+    measured = [
+        combine(f"{name} rewritten, release", "ms", [4 ** (i % 2)], [1]) for i, name in enumerate(KERNELS)
+    ]
+    (mean,) = rows.geometric_means(measured)
+    assert (mean.value, mean.reached) == (pytest.approx(2), False)
+    assert not list(rows.geometric_means(measured[1:]))

@@ -15,9 +15,9 @@ from dsm.cli import bench
 from dsm.cli.bench import GROUPS, ROWS
 from dsm.cli.bench.faults.steps import Activity, Moment, divide
 from dsm.cli.bench.harness import noise
+from dsm.cli.bench.harness.mpi import find_mpi
 from dsm.cli.bench.harness.rows import BenchRow, combine, format_table
 from dsm.cli.bench.jobs import programs, starting
-from dsm.cli.bench.kernels.rows import find_mpi
 from dsm.errors import UsageError
 from helpers.matrix import EVERYTHING
 
