@@ -1,13 +1,17 @@
 """Checks shapes and dtypes, and converts dtypes to text for other processes.
 
 A dtype is sent as JSON.  For simple dtypes, this is ``dtype.str``.  For structured dtypes, it is numpy's
-dictionary form, which preserves offsets, padding, titles and alignment.
+dictionary form, which preserves offsets, padding, titles and alignment.  For extension dtypes such as
+bfloat16, it is the module and name of the scalar type.
 """
 
 from __future__ import annotations
 
+import contextlib
+import importlib
 import json
 import operator
+import sys
 from collections.abc import Sequence
 from typing import Any, SupportsIndex
 
@@ -19,6 +23,18 @@ from dsm.base.limits import MAX_DIMENSIONS
 from dsm.errors import UsageError
 
 ShapeLike = SupportsIndex | Sequence[SupportsIndex]
+
+#: The modules that decoding may import.  The text can come from a file or a remote client.
+_KNOWN_EXTENSIONS = ("ml_dtypes",)
+
+
+class MissingExtensionError(UsageError):
+    """The text of a dtype is valid, but this process lacks the module that defines it."""
+
+
+def is_extension(dtype: np.dtype[Any]) -> bool:
+    """Return whether another package than numpy defines `dtype`."""
+    return not 0 <= dtype.num < 256  # NPY_USERDEF
 
 
 def encode_dtype(dtype: np.dtype[Any]) -> str:
@@ -37,6 +53,8 @@ def decode_dtype(text: str) -> np.dtype[Any]:
 
 
 def _describe(dtype: np.dtype[Any]) -> Any:
+    if is_extension(dtype):
+        return {"module": dtype.type.__module__, "name": dtype.type.__name__}
     if dtype.subdtype is not None:
         base, shape = dtype.subdtype
         return [_describe(base), list(shape)]
@@ -61,14 +79,32 @@ def _parse_dtype(described: Any) -> np.dtype[Any]:
         return np.dtype(described)
     if isinstance(described, list):
         return np.dtype((_parse_dtype(described[0]), tuple(described[1])))
+    if "module" in described:
+        return _find_extension(described["module"], described["name"])
     fields: Any = dict(described, formats=[_parse_dtype(part) for part in described["formats"]])
     aligned = fields.pop("aligned")
     found: np.dtype[Any] = np.dtype(fields, align=aligned)
     return found
 
 
-def check_dtype(dtype: npt.DTypeLike) -> np.dtype[Any]:
-    """Convert `dtype` to a `numpy.dtype`; raise `UsageError` if it is invalid or contains Python objects."""
+def _find_extension(module: str, name: str) -> np.dtype[Any]:
+    if module in _KNOWN_EXTENSIONS:
+        with contextlib.suppress(ImportError):
+            importlib.import_module(module)
+    scalar = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    if not isinstance(scalar, type) or not issubclass(scalar, np.generic):
+        raise MissingExtensionError(
+            f"cannot use dtype {module}.{name}: this process has not loaded it. Install {module} on every "
+            "host, and import it first"
+        )
+    return np.dtype(scalar)
+
+
+def check_dtype(dtype: npt.DTypeLike, advice: str = "") -> np.dtype[Any]:
+    """Convert `dtype` to a `numpy.dtype`; raise `UsageError` if it is invalid or contains Python objects.
+
+    `advice` is appended to the message about Python objects.
+    """
     try:
         found = np.dtype(dtype)
     except (TypeError, ValueError) as error:
@@ -76,7 +112,7 @@ def check_dtype(dtype: npt.DTypeLike) -> np.dtype[Any]:
     if found.hasobject:
         raise UsageError(
             f"{found!r} contains Python objects, which other processes cannot use. "
-            "Use a dtype of fixed size, such as 'S20' or 'U20' for text"
+            f"Use a dtype of fixed size, such as 'S20' or 'U20' for text{advice}"
         )
     return found
 

@@ -1,4 +1,4 @@
-"""Refuses masked values.  dsm stores no masks, so placeholders such as -999 would become data.
+"""Refuses masked values.  A plain array has no mask, so placeholders such as -999 would become data.
 
 The module imports numpy only when it gets an array, because remote clients start without numpy.
 """
@@ -18,23 +18,26 @@ if TYPE_CHECKING:
 _CONTAINERS = (list, tuple, deque, UserList)
 
 
-def check_unmasked(value: object, action: str) -> None:
-    """Raise `UsageError` if an array, or a nested sequence of arrays, has masked values."""
+def check_unmasked(value: object, action: str, advice: str = "") -> None:
+    """Raise `UsageError` if an array, or a nested sequence of arrays, has masked values.
+
+    `advice` is appended to the message.
+    """
     if _is_masked(value, MAX_DIMENSIONS):
         raise UsageError(
-            f"cannot {action}: it has masked values, and dsm does not store masks. Replace them, as in "
-            "a.filled(np.nan), or pass the data and the mask separately"
+            f"cannot {action}: it has masked values, and a plain array has no mask. Replace them, as in "
+            f"a.filled(np.nan), or pass the data and the mask separately{advice}"
         )
 
 
-def unmasked_array(value: Any, action: str) -> np.ndarray[Any, Any]:
+def unmasked_array(value: Any, action: str, advice: str = "") -> np.ndarray[Any, Any]:
     """Return ``numpy.asarray(value)``; raise `UsageError` if that would unmask a value."""
     import numpy as np
 
-    check_unmasked(value, action)
+    check_unmasked(value, action, advice)
     array = np.asanyarray(value)
     if array is not value:  # a netCDF variable, for example, converts itself to a masked array
-        check_unmasked(array, action)
+        check_unmasked(array, action, advice)
     return np.asarray(array)
 
 

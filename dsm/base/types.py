@@ -36,6 +36,15 @@ class ArrayLayout(msgspec.Struct, frozen=True):
     align: Literal["rows"] | None = None
 
 
+class PickledObject(msgspec.Struct, frozen=True):
+    """What all workers that pass an object to `Node.share` must agree on.  Its pickle is in the region."""
+
+    #: Name of the object's class.
+    kind: str
+    #: Checksum of the shapes and dtypes of its arrays.
+    signature: int
+
+
 #: A position in a file or region.
 Offset = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
@@ -94,6 +103,8 @@ class RegionOptions(msgspec.Struct, frozen=True):
     starts_single: bool = False
     #: Lets `Node.load` tell whether an existing region holds the requested file.  Nodes ignore it.
     origin: FileOrigin | Literal["checkpoint"] | None = None
+    #: Set instead of `layout` if the region holds an object.
+    pickled: PickledObject | None = None
 
     @property
     def starts_as_zeros(self) -> bool:

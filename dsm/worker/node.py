@@ -11,7 +11,7 @@ import uuid
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, SupportsIndex
+from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -37,6 +37,10 @@ from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.locks import HeldLocks
 from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_memory, wait_at_barrier
 
+_T = TypeVar("_T")
+
+_USE_SHARE = ". node.share() accepts masked arrays, sparse matrices, tables and other objects"
+
 #: The methods that `Node` inherits from `features.StoreCalls`.
 _STORE_METHODS = (
     "compare_exchange", "drop", "fetch_add", "get", "load_object", "names", "need", "new_object",
@@ -51,7 +55,7 @@ if TYPE_CHECKING:
     from dsm.worker import features
     from dsm.worker import statistics as statistics_module
     from dsm.worker.arrays import info as array_info
-    from dsm.worker.arrays import page_table
+    from dsm.worker.arrays import page_table, pickling, sharing
     from dsm.worker.collectives import operations, parts
     from dsm.worker.collectives import tasks as tasks_module
     from dsm.worker.features import StoreCalls
@@ -71,7 +75,9 @@ else:
     operations = DeferredModule("dsm.worker.collectives.operations")
     parts = DeferredModule("dsm.worker.collectives.parts")
     page_table = DeferredModule("dsm.worker.arrays.page_table")
+    pickling = DeferredModule("dsm.worker.arrays.pickling")
     saving = DeferredModule("dsm.worker.files.saving")
+    sharing = DeferredModule("dsm.worker.arrays.sharing")
     statistics_module = DeferredModule("dsm.worker.statistics")
     tasks_module = DeferredModule("dsm.worker.collectives.tasks")
     StoreCalls = type(
@@ -261,7 +267,8 @@ class Node(StoreCalls):
             An integer or a tuple of integers; ``()`` and zero sizes are allowed.  To share the values of an
             existing array, use `from_array`.
         dtype
-            Any dtype that has a fixed size and contains no Python objects.
+            Any dtype that has a fixed size and contains no Python objects, including extension dtypes such
+            as ``ml_dtypes.bfloat16``.
         consistency
             ``"sequential"``: the array behaves like memory that is shared by the threads of one process.
             ``"release"``: the array behaves the same way if the program orders conflicting accesses with
@@ -350,7 +357,7 @@ class Node(StoreCalls):
             The same as in `array`.
         array
             Anything that `numpy.asarray` accepts.  The shared array has the same shape and dtype and,
-            without `align`, the same order.
+            without `align`, the same order.  To keep a mask, labels or a sparse format, use `share`.
 
         Returns
         -------
@@ -363,7 +370,8 @@ class Node(StoreCalls):
             For the same reasons as in `array`.  An array with masked values also raises `UsageError`.
         """
         with numpy_allocator.private():
-            source = masks.unmasked_array(array, "share the array")
+            source = masks.unmasked_array(array, "share the array", _USE_SHARE)
+        dtypes.check_dtype(source.dtype, _USE_SHARE)
         options = layouts.array_options(
             name, source.shape, source.dtype, consistency=consistency, page_size=page_size, home=home, fill=0,
             order="F" if source.flags.fnc and align is None else "C", max_staleness=max_staleness,
@@ -375,6 +383,56 @@ class Node(StoreCalls):
 
         return self._create_filled(options, copy).whole_array()
 
+    def share(
+        self, name: str, obj: _T, *, consistency: str | None = None, page_size: int | str = 4096,
+        home: str | int = "first-touch", max_staleness: Duration | None = None, replicas: int | None = None,
+        writer: int | None = None,
+    ) -> _T:  # fmt: skip
+        """Create a copy of an object with its arrays in shared memory, or open the object with that name.
+
+        As in `from_array`, the first caller copies its object and the others wait.  Their objects must have
+        the same class, and arrays with the same shapes and dtypes.  Workers without an object call `open`.
+
+        Only the items of numpy arrays and CPU tensors are shared.  Each worker has its own copy of everything
+        else, such as attributes, lists and strings.  If a class copies its arrays when it is unpickled, the
+        first caller gets a `RuntimeWarning`.  docs/sharing.md has the details for each library.
+
+        Parameters
+        ----------
+        name
+            A string of 1 to 255 bytes.  Objects, arrays and regions have one namespace.
+        obj
+            Anything that `pickle` accepts.  Its arrays are copied, even if they are already shared.
+        consistency, page_size, home, max_staleness, replicas, writer
+            The same as in `array`.  They apply to all of the object's arrays.
+
+        Returns
+        -------
+        object
+            A new object, whose arrays are writable unless another process is their `writer`.
+
+        Raises
+        ------
+        UsageError, LimitError, AddressRangeError
+            For the same reasons as in `array`.  An object that cannot be pickled and unpickled also raises
+            `UsageError`.
+
+        Examples
+        --------
+        >>> graph = node.share("graph", scipy.sparse.load_npz("graph.npz"))  # doctest: +SKIP
+        >>> graph.data[node.part(graph.data)] *= 2  # doctest: +SKIP
+        """
+        if arguments.check_name(name, "the object") is None:
+            raise UsageError("cannot share an object without a name: workers open it by name. Pass a name")
+        given: dict[str, Any] = {
+            "consistency": consistency, "page_size": page_size, "home": home, "max_staleness": max_staleness,
+            "replicas": replicas, "writer": writer,
+        }  # fmt: skip
+        if pickling.is_plain_array(obj):
+            return cast(_T, self.from_array(name, np.asarray(obj), **given))
+        packed = sharing.PackedObject(obj, layouts.region_options(name, 0, fill=0, **given))
+        return cast(_T, sharing.rebuild(self._create_filled(packed.options, packed.write)))
+
     def _create_filled(self, options: RegionOptions, fill: Callable[[Region], None]) -> Region:
         """Create a region and call `fill` before other workers can open it, or open the existing region."""
         region, created = self._regions.create(options, ready=False)
@@ -384,8 +442,9 @@ class Node(StoreCalls):
                     if region.size > region.page_size:
                         self.prefetch(region, write=True)
                     fill(region)
-                if region.options.replicas and options.consistency == "release":
-                    self.release()  # the contents must survive this node
+                has_other_homes = options.home != "first-touch"
+                if options.consistency == "release" and (has_other_homes or region.options.replicas):
+                    self.release()  # the homes and backups need the contents
                 self._regions.mark_ready(region)
             except BaseException:
                 region.destroy(force=True)
@@ -458,21 +517,39 @@ class Node(StoreCalls):
         """
         saving.save(self._regions, path, array, self.release)
 
-    def open(self, name: str) -> np.ndarray[Any, Any]:
-        """Return the existing array with that name.
+    def open(self, name: str, timeout: Duration | None = 0) -> Any:
+        """Return the array or shared object with that name.
+
+        Opening an object unpickles it, which can run any code that its creator chose.
+
+        Parameters
+        ----------
+        name
+            The name that was passed to `array`, `from_array`, `load` or `share`.
+        timeout
+            How many seconds to wait until another worker has created and filled it; None: no limit.  With 0,
+            the name must exist, but the call still waits for a copy that is in progress.
+
+        Returns
+        -------
+        numpy.ndarray or object
+            A new array or object that uses the shared memory.
 
         Raises
         ------
         UnknownNameError
-            There is no array or region with that name.
+            The name does not exist, and `timeout` is 0.
+        WaitTimeoutError
+            The timeout expired.
         UsageError
-            The name belongs to a region that was not created as an array.  Use `region` to open it.
+            The name belongs to raw memory, which `region` opens, or the object cannot be unpickled.
         """
         if arguments.check_name(name, "the array") is None:
             raise UsageError(
                 "cannot open an array without a name. Send an anonymous array with dsm.ref(array)"
             )
-        return self._regions.open(name).whole_array()
+        region = self._regions.open(name, arguments.check_timeout(timeout))
+        return sharing.rebuild(region) if region.options.pickled else region.whole_array()
 
     def region(
         self, name: str | None, nbytes: SupportsIndex | str | None = None, *, consistency: str | None = None,
@@ -517,14 +594,15 @@ class Node(StoreCalls):
 
     @finishes_elsewhere
     def destroy(self, what: str | np.ndarray[Any, Any] | Region, *, force: bool = False) -> None:
-        """Destroy an array or region for every worker in the cluster.
+        """Destroy an array, shared object or region for every worker in the cluster.
 
         The name can then be used again.  If any worker accesses the old memory, it gets `ClosedError`.
 
         Parameters
         ----------
         what
-            A name, an array (or a view of one), or a `Region`.
+            A name, an array (or a view of one), or a `Region`.  An array of a shared object stands for the
+            whole object.
         force
             True to destroy an array even if another process is its `writer`.
 

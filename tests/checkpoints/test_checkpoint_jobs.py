@@ -36,8 +36,9 @@ def python(tmp_path):
     return run
 
 
-def test_everything_is_restored_on_fewer_nodes_with_only_variables(python):
+def test_everything_is_restored_on_fewer_nodes_with_only_variables(python, tmp_path):
     python(*TWO_NODES, EVERYTHING)
+    assert '"version":1,' in next(tmp_path.glob("saved/*/manifest.json")).read_text()
     assert python(EVERYTHING, DSM_CHECKPOINT="saved", DSM_RESUME="1").stdout == "checked step 7\n"
 
 
@@ -45,6 +46,19 @@ def test_everything_is_restored_on_fewer_nodes_with_only_variables(python):
 def test_a_stored_checkpoint_of_version_1_is_restored(python, tmp_path):
     shutil.copytree(STORED, tmp_path / "saved")
     assert python(*TWO_NODES, "--replicas", "1", EVERYTHING).stdout == "checked step 7\n"
+
+
+@pytest.mark.usefixtures("forked_commands")
+@pytest.mark.parametrize("is_stored", [False, True], ids=["new", "stored"])
+def test_objects_aligned_rows_and_extension_dtypes_are_restored(python, tmp_path, is_stored):
+    pytest.importorskip("ml_dtypes")
+    program = TESTS / "checkpoints/version_2.py"
+    if is_stored:
+        shutil.copytree(TESTS / "vectors/checkpoint_v2", tmp_path / "saved")
+    else:
+        python(*TWO_NODES, program)
+    assert [it.version for it in read_manifest(tmp_path / "saved/dsm-000001").regions] == [2, 2, 2]
+    assert python(*TWO_NODES, program).stdout.count("checked") == 2
 
 
 @pytest.mark.usefixtures("forked_commands")

@@ -20,6 +20,7 @@ from dsm.base.limits import MAX_CONTROL_BYTES
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
 from dsm.manager.coordinator.answers import Answer, AnswerBook
+from dsm.manager.coordinator.awaited_regions import AwaitedRegions
 from dsm.manager.coordinator.host_barrier import RollCall
 from dsm.manager.coordinator.joining import Admission
 from dsm.manager.coordinator.lease_servers import WorkerId
@@ -97,6 +98,7 @@ class Coordinator:
         self._creators = store.records("creators", dict[int, WorkerId])
         #: Region that cannot be opened yet -> the callbacks that answer the workers waiting to open it.
         self._unready: dict[int, list[Answer]] = {number: [] for number in self._creators}
+        self._awaited = AwaitedRegions(call_later)
         #: Extent without a heap -> the worker that allocates blocks in it.  The extent is destroyed when that
         #: worker exits.
         self._extent_owners = store.records("extent-owners", dict[int, WorkerId])
@@ -191,7 +193,10 @@ class Coordinator:
             raise UsageError('cannot create a region with use="lease": it needs keys. Use node.lease().')
         self._create(worker, body.options, body.ready, answer, body.address)
 
-    def _open_region(self, _worker: WorkerId, body: control.OpenRegion, answer: Answer) -> None:
+    def _open_region(self, worker: WorkerId, body: control.OpenRegion, answer: Answer) -> None:
+        if body.timeout_s != 0 and isinstance(body.key, str) and not self._is_ready(body.key):
+            self._awaited.add(body.key, worker, body.timeout_s, answer)
+            return
         region = self._store.find_region(body.key)
         refuse_region(region.options)
         self._when_ready(region, answer)
@@ -376,6 +381,12 @@ class Coordinator:
             self._extent_owners[number] = creator
         self._announcer.announce(MetaKind.REGION_ADD, added, region, failed=failed)
 
+    def _is_ready(self, name: str) -> bool:
+        try:
+            return self._store.find_region(name).region not in self._unready
+        except UnknownNameError:
+            return False
+
     def _when_ready(self, region: RegionInfo, answer: Answer) -> None:
         """Answer with a region once every node has added it and its creator has filled it."""
         waiting = self._unready.get(region.region)
@@ -391,6 +402,7 @@ class Coordinator:
         region = self._store.find_region(number)
         for answer in self._unready.pop(number):
             answer(meta.KnownRegion(region, False))
+        self._awaited.region_ready(region)
 
     def _forget(self, number: int) -> list[Answer]:
         """Forget a destroyed region; return the callbacks of the workers that are waiting to open it."""
@@ -433,6 +445,7 @@ class Coordinator:
 
     def _workers_lost(self, lost: Callable[[WorkerId], bool]) -> None:
         """Destroy the regions that lost workers were filling, and the extents that they owned."""
+        self._awaited.remove_workers(lost)
         of_each = {**self._creators, **self._extent_owners}
         for number, worker in of_each.items():
             if lost(worker):

@@ -153,6 +153,10 @@ def differences(existing: RegionOptions, asked: RegionOptions) -> list[str]:
     elif old is not new:
         kinds = ("raw bytes", "an array")
         found.append(f"it is {kinds[old is not None]}, not {kinds[new is not None]}")
+    if existing.pickled != asked.pickled:
+        found.append("it holds another kind of object, or arrays with other shapes or dtypes")
+    elif asked.pickled:  # equal objects can have pickles of different lengths
+        asked = msgspec.structs.replace(asked, nbytes=existing.nbytes)
     for field in ("nbytes", "page_size", "consistency", "max_staleness_ns", "home", "fill", "writer"):
         pairs.append((field, getattr(existing, field), getattr(asked, field)))
     if (asked.replicas or 0) > (existing.replicas or 0):

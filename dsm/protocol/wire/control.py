@@ -8,7 +8,7 @@ On the local socket, a request is one SOCK_SEQPACKET datagram, `Call`.  The answ
 with the same number.  It carries the file descriptors that the request's docstring lists in brackets.
 """
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -102,6 +102,9 @@ class OpenRegion(msgspec.Struct, frozen=True, tag=True):
     """Find a region by name or number.  Answer: `Opened` with [frames, wanted, applied]."""
 
     key: str | int
+    #: How long to wait for a region of that name to be created and filled, before failing with UNKNOWN_NAME;
+    #: None: no limit.  With 0, the request waits only for a region that is already being filled.
+    timeout_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] | None = 0.0
 
 
 class Opened(msgspec.Struct, frozen=True, tag=True):

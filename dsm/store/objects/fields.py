@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 
 from dsm.base.arguments import short_repr
-from dsm.base.dtypes import check_dtype, check_shape, decode_dtype, encode_dtype
+from dsm.base.dtypes import MissingExtensionError, check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.base.masks import unmasked_array
 from dsm.errors import UsageError
 from dsm.protocol.wire.store.framing import Natural
@@ -111,6 +111,8 @@ def read(field: ObjectField, data: np.ndarray[Any, Any], whole: bool = False) ->
         if field.offset + math.prod(shape) * dtype.itemsize > len(data):
             raise ValueError("the field extends past the end of the data")
         return _DECODERS[field.kind](np.ndarray(shape, dtype, data[field.offset :]))
+    except MissingExtensionError:
+        raise
     except ImportError:
         raise UsageError("cannot read an Arrow table without pyarrow. Install dsm's 'arrow' extra") from None
     except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, SyntaxError) as error:

@@ -25,6 +25,18 @@ class SavedLayout(msgspec.Struct, omit_defaults=True):
     order: str
     align: Literal["rows"] | None = None
 
+    @property
+    def is_plain(self) -> bool:
+        """False if the rows are aligned or the dtype needs an extension."""
+        return not self.align and '{"module":' not in self.dtype
+
+
+class SavedObject(msgspec.Struct):
+    """See `PickledObject`."""
+
+    kind: str
+    signature: int
+
 
 class SavedBlocks(msgspec.Struct, omit_defaults=True):
     """See `AllocatedRun`."""
@@ -61,11 +73,12 @@ class SavedRegion(msgspec.Struct):
     #: True if its pages came from a file on demand, so that it may not fit into memory.
     on_demand: bool = False
     writer: int | None = None
+    pickled: SavedObject | None = None
 
     @property
     def version(self) -> int:
         """The lowest version of the format that can describe the region."""
-        return 2 if self.layout and self.layout.align else 1
+        return 2 if self.pickled or (self.layout and not self.layout.is_plain) else 1
 
 
 class SavedHeap(msgspec.Struct):

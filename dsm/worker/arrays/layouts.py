@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from dsm.base import limits, parsers
 from dsm.base.arguments import as_integer, check_name, short_repr
-from dsm.base.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
+from dsm.base.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype, is_extension
 from dsm.base.limits import MAX_DIMENSIONS, MAX_RANK
 from dsm.base.masks import check_unmasked
 from dsm.base.settings import settings
@@ -123,11 +123,9 @@ def encode_fill(fill: Any, dtype: np.dtype[Any], order: str) -> bytes:
     except (TypeError, ValueError, OverflowError) as error:
         raise UsageError(f"cannot cast fill {fill!r} to dtype {dtype}: {error}") from None
     given = np.asarray(fill)
-    lossy = (
-        dtype.kind in "iu"
-        and given.dtype.kind in "fc"
-        and not np.array_equal(item, np.broadcast_to(given, item.shape))
-    )
+    may_round = dtype.kind in "iu" and given.dtype.kind in "fc"
+    may_wrap = is_extension(dtype) and np.can_cast(dtype, np.int64)
+    lossy = (may_round or may_wrap) and not np.array_equal(item, np.broadcast_to(given, item.shape))
     if lossy:
         raise UsageError(
             f"cannot cast fill {fill!r} to dtype {dtype} without loss. Use another dtype or fill"
@@ -191,6 +189,11 @@ def _check_align(align: object, shape: tuple[int, ...], order: str) -> None:
         )
 
 
+def c_strides(shape: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
+    """Return the strides of a contiguous array in C order."""
+    return tuple(math.prod(shape[axis + 1 :]) * itemsize for axis in range(len(shape)))
+
+
 def row_stride(options: RegionOptions) -> int:
     """Return the distance in bytes between aligned rows; 0 if the region has none, or they are empty."""
     layout = options.layout
@@ -245,11 +248,17 @@ def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool
         requested = msgspec.structs.replace(requested, fill=existing.fill)
     if (requested.replicas or 0) <= (existing.replicas or 0):
         requested = msgspec.structs.replace(requested, replicas=existing.replicas)
+    if requested.pickled:  # equal objects can have pickles of different lengths
+        requested = msgspec.structs.replace(requested, nbytes=existing.nbytes)
     if requested == existing:
         return
-    if (requested.layout is None) != (existing.layout is None):
+    if (requested.layout is None) != (existing.layout is None) or requested.pickled != existing.pickled:
         kind = "raw memory without a shape or dtype" if existing.layout is None else "an array"
-        call = "node.region" if existing.layout is None else "node.open"
+        if existing.pickled:
+            kind = f"a shared {existing.pickled.kind}"
+            if requested.pickled and requested.pickled.kind == existing.pickled.kind:
+                kind += " whose arrays have other shapes or dtypes"
+        call = "node.open" if existing.layout or existing.pickled else "node.region"
         raise UsageError(
             f"cannot open {requested.name!r}: it exists as {kind}. Use {call}({requested.name!r}), or choose "
             "another name"

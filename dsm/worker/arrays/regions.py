@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import math
 import os
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -40,7 +39,9 @@ from dsm.errors import (
     NodeLostError,
     NotPermittedError,
     Status,
+    UnknownNameError,
     UsageError,
+    WaitTimeoutError,
 )
 from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import mapped_leases
@@ -205,6 +206,8 @@ class Region:
 
     def whole_array(self) -> np.ndarray[Any, Any]:
         """Return the array that this region was created for."""
+        if self.options.pickled:
+            raise UsageError(f"region {self.name!r} holds a shared object. Use node.open({self.name!r})")
         if self.options.layout is None:
             raise UsageError(
                 f"region {self.name!r} has no shape or dtype, because node.region() created it. "
@@ -265,7 +268,7 @@ def _view(memory: np.ndarray[Any, Any], options: RegionOptions, offset: int) -> 
     assert options.layout is not None
     shape, dtype = tuple(options.layout.shape), dtypes.decode_dtype(options.layout.dtype)
     if stride := layouts.row_stride(options):
-        inner = (math.prod(shape[axis + 1 :]) * dtype.itemsize for axis in range(1, len(shape)))
+        inner = layouts.c_strides(shape[1:], dtype.itemsize)
         return array_in(memory, shape, dtype, offset, strides=(stride, *inner))
     return array_in(memory, shape, dtype, offset, order=options.layout.order)
 
@@ -362,9 +365,17 @@ class RegionTable:
             if info.options.name == requested.name:
                 layouts.check_same(requested, info.options, contents=ready)
 
-    def open(self, key: str | int) -> Region:
-        """Open an existing region by name or number."""
-        return self._found(self._ask(control.OpenRegion(key), control.Opened, self._arrived))
+    def open(self, key: str | int, timeout_s: float | None = 0.0) -> Region:
+        """Open a region by name or number.  Wait up to `timeout_s` for a name to appear; None: no limit."""
+        try:
+            return self._found(self._ask(control.OpenRegion(key, timeout_s), control.Opened, self._arrived))
+        except UnknownNameError:
+            if not timeout_s:
+                raise
+        raise WaitTimeoutError(
+            f"cannot open {key!r}: no worker created and filled it within {timeout_s:g} s. Check the name, "
+            "or pass a longer timeout"
+        )
 
     def _ask(
         self,

@@ -53,17 +53,16 @@ def combine_checksums(shares: Iterable[list[int]]) -> list[int]:
     return [sum(parts) % 2**32 for parts in zip(*shares, strict=True)]
 
 
-def _header(region: Region) -> bytes:
-    layout = region.options.layout
-    if layout and not layout.align:
+def _header(region: Region, saved: SavedRegion) -> bytes:
+    if saved.layout and saved.layout.is_plain:
         with contextlib.suppress(UsageError):  # only the manifest can describe some dtypes
             return npy.encode_header(region.whole_array())
     return npy.encode_header(np.asarray(region))
 
 
-def create_file(path: Path, region: Region) -> int:
+def create_file(path: Path, region: Region, saved: SavedRegion) -> int:
     """Create a data file that contains zeros; return the length of its header."""
-    header = _header(region)
+    header = _header(region, saved)
     with open(path, "xb") as file:
         if not region.size:  # otherwise the header belongs to the first share
             file.write(header)
@@ -98,7 +97,7 @@ def write_share(
                 write_all(file.fileno(), memoryview(data), saved.offset + start)
 
         if first == 0:
-            write(_header(region), -saved.offset)
+            write(_header(region, saved), -saved.offset)
         else:
             for low, high, data in read_edge(region, first - overhang, first):
                 write(data or _copy_range(region, low, high), low)

@@ -34,7 +34,7 @@ def save(team: Team, directory: CheckpointDirectory, program: str, step: int) ->
         partial = directory.begin()
         for index, saved in enumerate(manifest.regions):
             region = team.context.regions.open(regions[index])
-            saved.offset = data_files.create_file(data_path(partial, index), region)
+            saved.offset = data_files.create_file(data_path(partial, index), region, saved)
         return partial.name, regions, [msgspec.structs.replace(it, blocks=[]) for it in manifest.regions]
 
     def write() -> list[int]:

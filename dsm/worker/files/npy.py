@@ -1,6 +1,9 @@
 """Reads and writes the header of a .npy file, in versions 1.0, 2.0 and 3.0.
 
 numpy has no public functions for version 3.0, which field names outside Latin-1 need.
+
+The format cannot describe extension dtypes such as bfloat16, so dsm adds its own description in a comment.
+`numpy.load` ignores the comment.  It finds the dtype by name or, failing that, returns opaque items.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
+from dsm.base.dtypes import MissingExtensionError, decode_dtype, encode_dtype, is_extension
 from dsm.errors import UsageError
 
 _MAGIC = b"\x93NUMPY"
@@ -22,6 +26,7 @@ _MAGIC = b"\x93NUMPY"
 _VERSIONS = {b"\1\0": (2, "latin1"), b"\2\0": (4, "latin1"), b"\3\0": (4, "utf8")}
 _ALIGNMENT = 64
 _MAX_TEXT_BYTES = 1 << 20
+_DTYPE_COMMENT = re.compile(r"# dtype: ([^#]*) #\s*$")
 _RESTORE = "Restore the file, or save the array again"
 
 
@@ -41,18 +46,32 @@ class NpyHeader(NamedTuple):
         return math.prod(self.shape) * self.dtype.itemsize
 
 
-def encode_header(array: np.ndarray[Any, Any]) -> bytes:
-    """Return the header for an array, in the oldest version that can describe it."""
+def _describe(dtype: np.dtype[Any]) -> tuple[object, str]:
+    """Return the header's ``descr``, and the comment that follows its dictionary."""
+    if _contains_extension(dtype):
+        text = encode_dtype(dtype).replace("#", r"\u0023")
+        is_registered = np.sctypeDict.get(dtype.name) is dtype.type and not dtype.names
+        return dtype.name if is_registered else f"|V{dtype.itemsize}", f" # dtype: {text} #"
     try:
-        descr = dtype_to_descr(array.dtype)
+        descr = dtype_to_descr(dtype)
     except ValueError:
         descr = None
-    if descr is None or descr_to_dtype(descr) != array.dtype:
+    if descr is None or descr_to_dtype(descr) != dtype:
         raise UsageError(
-            f"cannot save dtype {array.dtype}: the .npy format cannot describe it. Convert the array to a "
+            f"cannot save dtype {dtype}: the .npy format cannot describe it. Convert the array to a "
             "built-in dtype whose fields are in order and do not overlap"
         )
-    text = f"{{'descr': {descr!r}, 'fortran_order': {array.flags.fnc}, 'shape': {array.shape}, }}"
+    return descr, ""
+
+
+def _contains_extension(dtype: np.dtype[Any]) -> bool:
+    return is_extension(dtype) or any(_contains_extension(dtype[name].base) for name in dtype.names or ())
+
+
+def encode_header(array: np.ndarray[Any, Any]) -> bytes:
+    """Return the header for an array, in the oldest version that can describe it."""
+    descr, comment = _describe(array.dtype)
+    text = f"{{'descr': {descr!r}, 'fortran_order': {array.flags.fnc}, 'shape': {array.shape}, }}{comment}"
     version = b"\3\0" if max(text) > "\xff" else b"\1\0" if len(text) + _ALIGNMENT < 1 << 16 else b"\2\0"
     width, encoding = _VERSIONS[version]
     data = text.encode(encoding)
@@ -88,6 +107,8 @@ def read_header(fd: int, path: str) -> NpyHeader:
         raise invalid(f"its header is longer than {_MAX_TEXT_BYTES} bytes", "Use a dtype with fewer fields")
     try:
         header = _parse(os.pread(fd, length, 8 + width).decode(encoding), offset)
+    except MissingExtensionError:
+        raise
     except (ValueError, TypeError, SyntaxError, LookupError, OverflowError, RecursionError, MemoryError):
         raise invalid("its header is malformed") from None
     if header.dtype.hasobject:
@@ -106,4 +127,6 @@ def _parse(text: str, offset: int) -> NpyHeader:
     if not isinstance(shape, tuple) or any(type(size) is not int or size < 0 for size in shape):
         raise ValueError(shape)
     order = {False: "C", True: "F"}[fields["fortran_order"]]
-    return NpyHeader(shape, descr_to_dtype(fields["descr"]), order, offset)
+    comment = _DTYPE_COMMENT.search(text)
+    dtype = decode_dtype(comment[1]) if comment else descr_to_dtype(fields["descr"])
+    return NpyHeader(shape, dtype, order, offset)

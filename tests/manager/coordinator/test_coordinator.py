@@ -62,8 +62,9 @@ class Node:
         store = MetadataStore()
         store.add_member("")
         store.add_member("")
+        self.timers = {}
         self.coordinator = Coordinator(
-            store, self.members, Acceptor(), lambda seconds, callback: None, 0, None, 1 << 40
+            store, self.members, Acceptor(), self.timers.__setitem__, 0, None, 1 << 40
         )
 
     def receive(self, link, kind, body=None, request=0):
@@ -97,6 +98,27 @@ def ask(coordinator, body):
 
 
 CREATE = control.CreateRegion(RegionOptions(nbytes=4096, name="x"))
+
+
+def test_a_waiter_is_answered_once_when_its_region_is_filled_or_its_timeout_expires(coordinator, node):
+    early, late = (ask(coordinator, control.OpenRegion("x", seconds)) for seconds in (11, 22))
+    other = ask(coordinator, control.OpenRegion("y", None))
+    creator = ask(coordinator, control.CreateRegion(CREATE.options, ready=False))
+    node.acknowledge()
+    node.timers[11]()
+    assert not late
+    ask(coordinator, control.RegionReady(creator[0].region.region))
+    node.timers[22]()
+    assert [each.status for each in early] == [Status.UNKNOWN_NAME]
+    assert late == [meta.KnownRegion(creator[0].region, False)] and not other
+
+
+def test_a_waiter_that_exits_is_forgotten(coordinator, node):
+    waiter = ask(coordinator, control.OpenRegion("x", None))
+    ask(coordinator, meta.WorkerGone(0))
+    ask(coordinator, CREATE)
+    node.acknowledge()
+    assert [each.status for each in waiter] == [Status.CLOSED]
 
 
 def test_a_region_may_be_destroyed_while_it_is_announced(coordinator, node):
