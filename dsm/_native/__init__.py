@@ -44,6 +44,7 @@ SLAB_BYTES = 2 << 20
 #: `OP_CALL`.
 OP_FAULT_READ, OP_FAULT_WRITE, OP_TOUCHED, OP_ANNOUNCE, OP_DONE, OP_CALL = 1, 2, 3, 5, 15, 16
 OP_REMOTE_LOAD, OP_REMOTE_STORE = 6, 7
+OP_TAKE_ROWS, OP_ADD_ROWS = 8, 9
 #: Flag of a call that gets no answer.
 OP_NO_REPLY = 0x40000000
 
@@ -259,6 +260,10 @@ class ControlBlock:
     def remote_area(self, worker: int) -> Any:
         """Return a pointer to a worker's rows for remote access, which is valid until `remove`, or NULL."""
         return lib.dsm_remote_area(self._control_block, worker)
+
+    def row_area(self, worker: int) -> Any:
+        """Return a worker's `struct dsm_row_area`, which is NULL if the worker has left."""
+        return lib.dsm_row_area(self._control_block, worker)
 
     def waits(self, worker: int) -> list[SlotWait]:
         """Return the threads of a worker that are waiting for an answer."""

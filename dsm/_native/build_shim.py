@@ -29,6 +29,7 @@ HEADERS = (
     "release/exchange.h",
     "manager/tls.h",
     "sync/values.h",
+    "rows/rows.h",
 )
 
 

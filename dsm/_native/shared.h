@@ -44,6 +44,7 @@
 #define DSM_SHARED_H
 
 #include "prefetch/forecast.h"
+#include "rows/rows.h"
 #include "shim.h"
 #include "sync/calls.h"
 #include "sync/values.h"
@@ -113,6 +114,8 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate,
 #define DSM_OP_ANNOUNCE 5u    /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
 #define DSM_OP_REMOTE_LOAD 6u /* access b rows of c bytes in `remote`; the first is on page a (remote.c) */
 #define DSM_OP_REMOTE_STORE 7u
+#define DSM_OP_TAKE_ROWS 8u /* serve b pieces with c items in `rows`; the first is on page a (call.c) */
+#define DSM_OP_ADD_ROWS 9u
 #define DSM_OP_DONE 15u             /* never in a slot: dsm_control_block_wait reports commands_done */
 #define DSM_OP_CALL 16u             /* this and above: calls from Python, which defines their meaning */
 #define DSM_OP_SYNC 32u             /* this and above: calls of synchronization objects */
@@ -270,8 +273,9 @@ struct dsm_worker_control_block {
   struct dsm_sample samples[DSM_SAMPLES];
   _Atomic uint32_t announced_locked; /* guards `announced`; if it is taken, other threads announce nothing */
   struct dsm_page_run announced[DSM_ANNOUNCED_RUNS];
-  _Atomic uint32_t remote_locked; /* guards `remote`; other threads wait on this futex */
+  _Atomic uint32_t remote_locked; /* guards `remote` and `rows`; other threads wait on this futex */
   _Alignas(64) struct dsm_remote_area remote;
+  _Alignas(64) struct dsm_row_area rows;
 };
 
 /* Make the service thread look for commands. */

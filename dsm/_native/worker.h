@@ -505,4 +505,12 @@ SIGNAL_SAFE void dsm_subscripts_restore(void); /* after a fault: wrap the slots 
 int dsm_service_start(void); /* under dsm_lock */
 void dsm_service_stop(void);
 
+/* ---- remote.c ---- */
+
+/* True if the worker still has the manager that it had in `generation`. */
+bool dsm_is_attached(uint32_t generation);
+/* Wait for the control block's areas for rows.  Returns false if the worker is no longer attached. */
+bool dsm_remote_lock(uint32_t generation);
+void dsm_remote_unlock(uint32_t generation);
+
 #endif

@@ -98,11 +98,11 @@ class Manager:
         )
         pages, release = install_pages(core, replicator)
         residency, memory = install_eviction(core, pages)
-        regions, pins, remote = install_arrays(core, job, pages, residency)
+        regions, pins, remote, rows = install_arrays(core, job, pages, release, residency)
         sync = install_sync(core, job, pages, release, residency)
         heaps = install_heaps(core, pages, residency, regions)
         store = install_store(core, pages, heaps, join)
-        parts = Parts(core, self.role, pages, residency, pins, remote, sync, heaps, store, ranks)
+        parts = Parts(core, self.role, pages, residency, pins, remote, rows, sync, heaps, store, ranks)
         self.administration = install_status(parts, memory)
         self.job, self.pages, self._store = job, pages, store
 

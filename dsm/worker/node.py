@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from dsm.worker import features
     from dsm.worker import statistics as statistics_module
     from dsm.worker.arrays import info as array_info
-    from dsm.worker.arrays import page_table, pickling, sharing
+    from dsm.worker.arrays import page_table, pickling, rows, sharing
     from dsm.worker.collectives import operations, parts
     from dsm.worker.collectives import tasks as tasks_module
     from dsm.worker.features import StoreCalls
@@ -76,6 +76,7 @@ else:
     parts = DeferredModule("dsm.worker.collectives.parts")
     page_table = DeferredModule("dsm.worker.arrays.page_table")
     pickling = DeferredModule("dsm.worker.arrays.pickling")
+    rows = DeferredModule("dsm.worker.arrays.rows")
     saving = DeferredModule("dsm.worker.files.saving")
     sharing = DeferredModule("dsm.worker.arrays.sharing")
     statistics_module = DeferredModule("dsm.worker.statistics")
@@ -632,6 +633,51 @@ class Node(StoreCalls):
         """Return descriptions of all named arrays in the cluster, by name."""
         regions = [region for region in self._regions.listed() if region.options.layout is not None]
         return {region.options.name: array_info.describe(region) for region in regions if region.options.name}
+
+    # -- rows by index -----------------------------------------------------------------------------------
+
+    def take(self, array: np.ndarray[Any, Any], index: Any) -> Any:
+        """Return ``array[index]`` as a private array, moving only the rows and not their pages.
+
+        Parameters
+        ----------
+        array
+            A shared array, or a view of one.
+        index
+            An array of integers for the first axis, or a tuple of such arrays for the first axes.
+
+        Raises
+        ------
+        IndexError
+            numpy rejects the index.
+        PageLostError, PageTimeoutError, ClosedError
+            A row cannot be read.
+        """
+        return rows.take(array, index)
+
+    def add_at(self, array: np.ndarray[Any, Any], index: Any, values: npt.ArrayLike) -> None:
+        """Do what ``numpy.add.at(array, index, values)`` does, moving only the rows and not their pages.
+
+        Concurrent calls lose no update and need no lock.  docs/rows.md explains how they are ordered with
+        plain loads and stores.
+
+        Parameters
+        ----------
+        array, index
+            The same as in `take`.  A row that `index` lists several times gets all of its values.
+        values
+            Anything that numpy can broadcast to the shape of ``array[index]``.
+
+        Raises
+        ------
+        IndexError, TypeError, ValueError
+            numpy rejects the index or the values.  Nothing has changed.
+        NotPermittedError
+            The array is read-only for this process.
+        PageLostError, PageTimeoutError, ClosedError
+            A row cannot be updated.  Other rows may have changed.
+        """
+        rows.add_at(self._regions, self.lock, array, index, values)
 
     # -- pages -------------------------------------------------------------------------------------------
 

@@ -68,6 +68,7 @@ class Statistics:
         Pages, or write access to them, that were requested together because a fancy index selected them.
     rows_remote
         Rows of fancy indices that other nodes loaded or stored for this one, without moving their pages.
+        This includes `Node.take` and `Node.add_at`, whose rows count once for each 4 KiB that they touch.
     """
 
     faults_read: int = 0

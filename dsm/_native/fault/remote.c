@@ -26,9 +26,21 @@ struct access {
   uint32_t generation;
 };
 
-static bool is_attached(const struct access *access) {
-  return dsm_worker_runs() && !load_ordered(&dsm_worker.lost) &&
-         load_ordered(&dsm_worker.generation) == access->generation;
+bool dsm_is_attached(uint32_t generation) {
+  return dsm_worker_runs() && !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.generation) == generation;
+}
+
+bool dsm_remote_lock(uint32_t generation) {
+  while (dsm_is_attached(generation)) {
+    if (!atomic_exchange(&dsm_worker.control_block->remote_locked, 1)) return true;
+    dsm_futex_wait(&dsm_worker.control_block->remote_locked, 1, RECHECK_NS);
+  }
+  return false;
+}
+
+void dsm_remote_unlock(uint32_t generation) {
+  if (load_ordered(&dsm_worker.generation) == generation) store_release(&dsm_worker.control_block->remote_locked, 0);
+  dsm_futex_wake(&dsm_worker.control_block->remote_locked);
 }
 
 /* True if a row is in the region, and this node has no copy of its pages. */
@@ -124,7 +136,7 @@ static int post_rows(const struct access *access, uint64_t *next, uint32_t *coun
   sigset_t mask;
   uint32_t status = 0;
   if (!dsm_block_and_enter(region, &mask)) return -1;
-  bool is_refused = load_ordered(&region->refusal) || !is_attached(access);
+  bool is_refused = load_ordered(&region->refusal) || !dsm_is_attached(access->generation);
   *count = is_refused ? 0 : list_absent(access, next);
   int slot = *count ? dsm_slot_take(&status) : -1;
   const uint64_t abc[3] = {dsm_worker.control_block->remote.offsets[0] >> region->page_shift, *count, access->bytes};
@@ -147,7 +159,7 @@ static uint32_t access_rows(const struct access *access, uint64_t expiry_ns, uin
     if (slot < 0) break;
     dsm_slot_wait((uint32_t)slot, access->generation, -1, false, &status, node);
     if (!status) take_served(access, count);
-    bool is_detached = !is_attached(access); /* a stop replaces the control block with zeros */
+    bool is_detached = !dsm_is_attached(access->generation); /* a stop replaces the control block with zeros */
     if (load_ordered(&dsm_worker.generation) == access->generation) dsm_slot_free((uint32_t)slot);
     if (is_detached && access->is_store) await_expiry(expiry_ns);
     if (is_detached && !status) status = load_relaxed(&dsm_worker.status_closed);
@@ -160,14 +172,8 @@ uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t byte
                            int is_store, uint64_t expiry_ns, uint64_t *node) {
   uint32_t generation = load_ordered(&dsm_worker.generation);
   const struct access access = {dsm_registry_find(starts[0]), starts, count, bytes, rows, served, is_store, generation};
-  if (!access.region || !is_attached(&access)) return DSM_STATUS_CANCELLED;
-  _Atomic uint32_t *lock = &dsm_worker.control_block->remote_locked;
-  while (atomic_exchange(lock, 1)) {
-    dsm_futex_wait(lock, 1, RECHECK_NS);
-    if (!is_attached(&access)) return DSM_STATUS_CANCELLED;
-  }
+  if (!access.region || !dsm_remote_lock(generation)) return DSM_STATUS_CANCELLED;
   uint32_t status = access_rows(&access, expiry_ns, node);
-  if (load_ordered(&dsm_worker.generation) == generation) store_release(lock, 0);
-  dsm_futex_wake(lock);
+  dsm_remote_unlock(generation);
   return status;
 }

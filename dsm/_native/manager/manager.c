@@ -153,6 +153,10 @@ struct dsm_remote_area *dsm_remote_area(struct dsm_control_block *control_block,
              : NULL;
 }
 
+struct dsm_row_area *dsm_row_area(struct dsm_control_block *control_block, uint32_t worker) {
+  return dsm_remote_area(control_block, worker) ? &control_block->members[worker].control_block->rows : NULL;
+}
+
 /* ---- waiting ---- */
 
 static void free_slot(struct dsm_worker_control_block *control_block, uint32_t slot) {

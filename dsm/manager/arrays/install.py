@@ -1,4 +1,4 @@
-"""Installs the workers' requests about regions, leases, files and ranges of pages."""
+"""Installs the workers' requests about regions, leases, files, rows and ranges of pages."""
 
 from __future__ import annotations
 
@@ -9,16 +9,22 @@ from dsm.manager.arrays.leases import LeaseRequests
 from dsm.manager.arrays.pins import RangeCalls
 from dsm.manager.arrays.regions import RegionRequests
 from dsm.manager.arrays.remote_access import RemoteDriver
+from dsm.manager.arrays.rows import RowDriver
 from dsm.manager.core import Core
 from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.workers.job import Job
 from dsm.protocol.coherence.remote_access import RemoteAccess
+from dsm.protocol.coherence.rows.requester import RowRequester
+
+#: How often to check whether the last batch of a dead worker has ended.
+_RECHECK_S = 0.005
 
 
 def install_arrays(
-    core: Core, job: Job, pages: PageDriver, residency: ResidencyDriver
-) -> tuple[RegionRequests, RangeCalls, RemoteAccess]:
+    core: Core, job: Job, pages: PageDriver, release: ReleaseDriver, residency: ResidencyDriver
+) -> tuple[RegionRequests, RangeCalls, RemoteAccess, RowRequester]:
     """Answer the requests, and return the parts that other features use."""
     sessions, members = core.sessions, core.members
     regions = RegionRequests(core, pages)
@@ -37,4 +43,19 @@ def install_arrays(
     members.on_node_lost.subscribe(remote.access.node_lost)
     sessions.removal_delays.append(remote.abandon)
     core.on_tick.subscribe(lambda: remote.access.age(time.monotonic_ns()))
-    return regions, pins, remote.access
+
+    rows = RowDriver(core, pages, release, residency)
+
+    def finish_rows(worker: int) -> float:
+        """Delay the report of a worker's death until its batch has ended (ordering rule 92)."""
+        if not rows.is_serving(worker):
+            return 0
+        pages.remove_worker(worker)  # the batch must not wait for the worker's acknowledgements or pins
+        pins.remove_worker(worker)
+        return _RECHECK_S
+
+    pages.events.on_ending.subscribe(rows.service.requester.forget_guesses)
+    members.on_node_lost.subscribe(rows.service.requester.node_lost)
+    sessions.removal_delays.append(finish_rows)
+    core.on_tick.subscribe(rows.service.age)
+    return regions, pins, remote.access, rows.service.requester

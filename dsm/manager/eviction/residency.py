@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from dsm.base.limits import READ_AHEAD_MIN_BYTES
 from dsm.base.settings import Settings
@@ -237,6 +238,24 @@ class ResidencyDriver:
             return
         keys, receivers = sections.keys(page, count), sections.receivers(page) if write else 0
         budget.request(Demand(keys, then, self._refuse, waiter, extra=extra, receivers=receivers))
+        self._schedule()
+
+    def are_open(self, region: int, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+        """Return whether the section of each page of a gated region is open."""
+        indices, opened = pages // self._gated[region].pages, self._budget.opened
+        return np.array([(region, index) in opened for index in indices.tolist()], np.bool_)
+
+    def open_section(
+        self, region: int, page: int, write: bool, then: Callable[[], None], refused: Callable[[str], None]
+    ) -> None:
+        """Open the section of a gated page for the manager's own access, or call ``refused(reason)``."""
+        sections = self._gated[region]
+        demand = Demand(sections.keys(page, 1), then, lambda it: refused(self._reason(it)))
+        if write:
+            demand.receivers = sections.receivers(page)
+        else:
+            demand.slack = self._reserve
+        self._budget.request(demand)
         self._schedule()
 
     def withdraw(self, owns: Callable[[int], bool]) -> bool:

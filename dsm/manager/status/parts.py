@@ -13,6 +13,7 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.store.driver import StoreDriver
 from dsm.manager.sync.router import Sync
 from dsm.protocol.coherence.remote_access import RemoteAccess
+from dsm.protocol.coherence.rows.requester import RowRequester
 
 
 class Parts(NamedTuple):
@@ -24,6 +25,7 @@ class Parts(NamedTuple):
     residency: ResidencyDriver
     pins: RangeCalls
     remote: RemoteAccess
+    rows: RowRequester
     sync: Sync
     heaps: HeapRequests
     #: None if the store cannot run on this node.

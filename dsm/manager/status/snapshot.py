@@ -13,7 +13,15 @@ from typing import TypeVar
 
 import numpy as np
 
-from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, OP_REMOTE_LOAD, OP_REMOTE_STORE, SlotWait
+from dsm._native import (
+    OP_ADD_ROWS,
+    OP_FAULT_READ,
+    OP_FAULT_WRITE,
+    OP_REMOTE_LOAD,
+    OP_REMOTE_STORE,
+    OP_TAKE_ROWS,
+    SlotWait,
+)
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.rpc import Fanout
 from dsm.manager.status.parts import Parts
@@ -63,6 +71,8 @@ _PAGE_OPS = {
     OP_FAULT_WRITE: "write",
     OP_REMOTE_LOAD: "read",
     OP_REMOTE_STORE: "write",
+    OP_TAKE_ROWS: "read",
+    OP_ADD_ROWS: "write",
     int(Op.PREFETCH): "prefetch",
     int(Op.PIN): "pin",
 }
@@ -168,6 +178,7 @@ class _Lists:
         pages = self._pages = parts.pages
         self._pins = parts.pins
         self._remote = parts.remote
+        self._rows = parts.rows
         sync = self._sync = parts.sync
         self._coordinator = parts.role.coordinator
         self._engine = pages.engine
@@ -237,7 +248,8 @@ class _Lists:
             region = self._engine.regions.get(slot.object)
             if region is not None:
                 name = self._pages.frames[slot.object].region.options.name
-                asked = self._remote.awaited(worker << SLOT_BITS | slot.slot)
+                waiter = worker << SLOT_BITS | slot.slot
+                asked = self._remote.awaited(waiter) or self._rows.awaited(waiter)
                 asked = asked or _directories(region, slot.a, slot.a + count)
             return WaitStatus(
                 kind, slot.object, name, since_s, slot.thread, page=slot.a, count=count, asked=asked

@@ -53,7 +53,7 @@ class StatisticsRequests:
             "short_requests": fast.requests_served,
             "pages_planned": pages.engine.pages_planned + fast.pages_planned,
             "pages_announced": fast.pages_announced,
-            "rows_remote": parts.remote.rows_served,
+            "rows_remote": parts.remote.rows_served + parts.rows.pieces_served,
             "turns": pages.engine.turns.count,
             "python_events": pages.python_events + pages.fast.python_events + parts.sync.python_events,
             "bytes_evicted": evictor.evicted_bytes,

@@ -27,7 +27,7 @@ import numpy as np
 from dsm.base.limits import CONFLICT_WEIGHT, CONTENTION_LIMIT
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.protocol.coherence.base import EngineBase
-from dsm.protocol.coherence.messages import GUESSED, Flag, Kind, Message, SwitchWanted
+from dsm.protocol.coherence.messages import GUESSED, Flag, Kind, Message, Runs, SwitchWanted
 from dsm.protocol.coherence.page_table.rows import UNKNOWN, Rows
 from dsm.protocol.coherence.sequential.bulk import BulkRequest, BulkRequests
 from dsm.protocol.coherence.sequential.region import SequentialRegion
@@ -92,6 +92,12 @@ class AdaptiveRequester(Requester):
         """Request pages, unless the region is frozen (ordering rule 71).  Their threads keep waiting."""
         if not self.region.withholds_requests:
             super().post(kind, event, page, count, flags)
+
+    def ask_runs(self, runs: Runs, write: bool) -> None:
+        """Request pages for `Node.add_at`.  Its upgrades move no page, so they are not contention."""
+        if write:
+            self.region.add_contention(-int(np.count_nonzero(self.region.table.states[runs[:, 0]])))
+        super().ask_runs(runs, write)
 
     def install(self, message: Message) -> None:
         """Let workers use pages, and timestamp those that are needed for writing or untouched."""

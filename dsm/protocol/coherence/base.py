@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
+import numpy.typing as npt
 
 from dsm.base.limits import BULK_WINDOW_BYTES
 from dsm.base.types import RegionInfo
@@ -21,6 +22,7 @@ from dsm.protocol.coherence.hold import HoldTimes, key_of
 from dsm.protocol.coherence.messages import Effect, Level, Message, Raise, Send
 from dsm.protocol.coherence.page_table.placement import Placement
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, Rows, rows_of
+from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import PageTable
 from dsm.protocol.coherence.prefetch.readahead import ReadAhead
 
@@ -151,6 +153,8 @@ class RegionBase(abc.ABC):
     pins_for_writing = False
     #: True if write access takes a page away from other nodes.
     has_one_writer = True
+    #: True if writes reach their homes or backups only with a memory release.
+    needs_releases = False
 
     def __init__(
         self, engine: EngineBase, info: RegionInfo, placement: Placement, table: PageTable | None = None
@@ -213,6 +217,18 @@ class RegionBase(abc.ABC):
                     self.marks.remove(mark)
                     return mark
         return -1
+
+    def pinned(self, pages: npt.NDArray[np.int64], write: bool = False) -> npt.NDArray[np.bool_]:
+        """Return whether each of `pages` is pinned or, with `write`, pinned for writing."""
+        held = np.zeros(len(pages), np.bool_)
+        for low, high, writes in self.pins:
+            if writes or not write:
+                held |= (pages >= low) & (pages < high)
+        return held
+
+    def writable(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+        """Return whether workers may write to each of `pages`."""
+        return np.equal(self.table.states.take(pages), State.EXCLUSIVE.value)
 
     def unpin(self, page: int, count: int, write: bool) -> None:
         """Release a pin, and resume the revocations that were waiting for it."""

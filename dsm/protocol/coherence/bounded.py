@@ -24,10 +24,11 @@ import numpy.typing as npt
 from dsm.base.limits import EXPIRY_GUARD_PART, READ_RETRY_NS
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase, RegionBase
-from dsm.protocol.coherence.messages import Flag, Kind, Message, SendPages, SetExpiry
+from dsm.protocol.coherence.messages import Flag, Kind, Level, LowerRuns, Message, SendPages, SetExpiry
 from dsm.protocol.coherence.page_table.rows import Rows
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
+from dsm.protocol.coherence.release.runs import Pages, runs_of
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor, true_runs
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.requester import Request, Requester
@@ -161,6 +162,14 @@ class BoundedRequester(Requester):
         for number, request in list(self.requests.items()):
             if self._is_read(request):
                 self._repeat(number, request, request.page, request.count)
+
+    def reads_of(self, pages: Pages) -> set[int]:
+        """Return the numbers of the unanswered requests for copies of any of `pages` (ascending)."""
+        return {
+            number
+            for number, it in self.requests.items()
+            if self._is_read(it) and pages.searchsorted(it.page) < pages.searchsorted(it.page + it.count)
+        }
 
     def _is_read(self, request: Request) -> bool:
         page = request.page if request.open is None else next(iter(request.open))
@@ -319,7 +328,7 @@ class BoundedEvictor(CopyEvictor):
 class BoundedRegion(SequentialRegion):
     """One region under `bounded` consistency."""
 
-    __slots__ = ("lifetime_ns",)
+    __slots__ = ("_expiring", "lifetime_ns")
 
     requester_class = BoundedRequester
     directory_class = BoundedDirectory
@@ -335,6 +344,8 @@ class BoundedRegion(SequentialRegion):
         staleness = info.options.max_staleness_ns
         #: Nanoseconds from sending a request to the expiry of the copy that arrives.
         self.lifetime_ns = staleness - staleness // EXPIRY_GUARD_PART
+        #: Token of a `LowerRuns` of `expire_now` -> its callback.
+        self._expiring: dict[int, Callable[[], None]] = {}
         super().__init__(engine, info)
         # Request one chunk at a time, or the first copies of a window would expire before the last ones
         # arrived.
@@ -344,6 +355,27 @@ class BoundedRegion(SequentialRegion):
         """Return a new page table."""
         engine = self.engine
         return ExpiryTable(pages, lambda: engine.now)
+
+    def expire_now(self, pages: Pages, then: Callable[[], None]) -> None:
+        """Let the copies of `pages` (ascending) expire early.  Call `then` once no worker can read them."""
+        pages = pages[self.table.expiries[pages] != 0]
+        if not len(pages):
+            then()
+            return
+        self.table.expiries[pages] = 1
+        runs = runs_of(pages[np.diff(pages, prepend=-1) > 0])
+        for page, count in runs.tolist():
+            self.table.expire(page, page + count)
+        token = self.engine.next_token(self)
+        self._expiring[token] = then
+        self.effects.append(LowerRuns(self.number, runs, int(Level.NONE), token))
+
+    def lowered(self, token: int) -> None:
+        """Continue after every worker has acknowledged a `Lower` or `LowerRuns` of this region."""
+        if token in self._expiring:
+            self._expiring.pop(token)()
+        else:
+            super().lowered(token)
 
     def check(self, message: Message) -> str | None:
         """Return why a message from another node is invalid; None if it is valid."""

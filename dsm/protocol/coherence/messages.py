@@ -224,6 +224,41 @@ class RemoteAnswer(msgspec.Struct, array_like=True):
     rows: memoryview
 
 
+_VectorTime = Annotated[
+    tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], ...], msgspec.Meta(max_length=MAX_NODES)
+]
+
+
+class RowRequest(msgspec.Struct, array_like=True):
+    """Asks a node to load pieces of rows, or to add values to them (`rows.base`)."""
+
+    number: int
+    region: int
+    #: `Operation.types`.
+    types: str
+    pieces: bytes
+    values: memoryview
+    #: The sender has the write notices up to this time.
+    time: _VectorTime
+
+
+class RowAnswer(msgspec.Struct, array_like=True):
+    """Answers the `RowRequest` with the same number."""
+
+    number: int
+    #: The served pieces of a load.
+    data: memoryview
+    #: An int16 for each piece; empty if all were served.
+    routes: bytes = b""
+    #: With multiple writers: the time that covers the additions, and its write notices.
+    time: _VectorTime = ()
+    notices: bytes = b""
+    #: The fields of a `RowError`, if the request has failed.
+    status: Annotated[int, msgspec.Meta(ge=0, lt=256)] = 0
+    culprit: Annotated[int, msgspec.Meta(ge=0, lt=MAX_NODES)] = 0
+    reason: str = ""
+
+
 class Level(IntEnum):
     """Access that a worker may have to a page, as encoded in the wanted and applied tables."""
 

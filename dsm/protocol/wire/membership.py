@@ -18,6 +18,8 @@ from dsm.protocol.coherence.messages import (
     HomeReport,
     RemoteAnswer,
     RemoteRequest,
+    RowAnswer,
+    RowRequest,
     SwitchStep,
 )
 from dsm.protocol.wire.companies import GroupConfig
@@ -129,6 +131,10 @@ class MetaKind(IntEnum):
     ASK_REMOTE = 53
     #: The answer: `RemoteAnswer`.
     REMOTE = 54
+    #: Node to node: `RowRequest`, answered by ROWS.
+    ASK_ROWS = 55
+    #: The answer: `RowAnswer`.
+    ROWS = 56
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -404,6 +410,8 @@ PAYLOADS: dict[int, object] = {
     MetaKind.HINT: SharingHint,
     MetaKind.ASK_REMOTE: RemoteRequest,
     MetaKind.REMOTE: RemoteAnswer,
+    MetaKind.ASK_ROWS: RowRequest,
+    MetaKind.ROWS: RowAnswer,
 }
 #: Maximum payload of each kind in bytes.  JOIN comes from nodes that are not members yet, so its limit is
 #: low.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 import numpy.typing as npt
 
@@ -15,9 +17,10 @@ from dsm.protocol.coherence.release.runs import Pages
 class ReleaseBase(RegionBase):
     """One `release` region on one node, without its roles."""
 
-    __slots__ = ("is_active", "replica", "sharing", "sources")
+    __slots__ = ("is_active", "replica", "sharing", "sources", "unreleased")
 
     has_one_writer = False
+    needs_releases = True
     placement: Homes
     #: If false, rounds skip the region and acquires do not wait for it.  Set it before tracking a page,
     #: sending a diff or dropping a copy.
@@ -27,6 +30,8 @@ class ReleaseBase(RegionBase):
     sharing: WriteSharing
     #: For each copy, 1 + the only home that may update it, or 0 (ordering rule 82).
     sources: npt.NDArray[np.uint16]
+    #: The pages to which the manager has added values that it has yet to release.
+    unreleased: dict[object, Pages]
 
     @property
     def withholds_requests(self) -> bool:
@@ -43,10 +48,17 @@ class ReleaseBase(RegionBase):
         """Return for each page whether this node is its home, and `node` is alone in its copyset."""
         return self.table.copysets.is_only(pages, node) & self.placement.mine(pages)
 
-    def pinned(self, pages: Pages, write: bool = False) -> npt.NDArray[np.bool_]:
-        """Return whether each of `pages` is pinned or, with `write`, pinned for writing."""
-        held = np.zeros(len(pages), np.bool_)
-        for low, high, writes in self.pins:
-            if writes or not write:
-                held |= (pages >= low) & (pages < high)
-        return held
+    def keep_homes(self, pages: Pages) -> Callable[[], None]:
+        """Keep homes on this node until the returned function is called (ordering rule 91)."""
+        key = object()
+        self.unreleased[key] = pages
+
+        def end() -> None:
+            del self.unreleased[key]
+            self.engine.resume_later(self)
+
+        return end
+
+    def keeps_homes(self, page: int, count: int) -> bool:
+        """Return whether `keep_homes` covers a page of this range."""
+        return any(((kept >= page) & (kept < page + count)).any() for kept in self.unreleased.values())

@@ -139,7 +139,10 @@ class Home:
 
     def _serve(self, message: Message, page: int, count: int) -> None:
         """Serve pages whose home is this node, in runs of pages with the same state."""
-        if message.flags & _HOME and self.writer.flushes.awaits_partner(page, count):  # ordering rule 87
+        if message.flags & _HOME and (
+            self.writer.flushes.awaits_partner(page, count)  # ordering rule 87
+            or self.region.keeps_homes(page, count)  # ordering rule 91
+        ):
             self._enqueue(message, page, count)
             return
         replica = self.region.replica

@@ -92,6 +92,7 @@ class ReleaseRegion(ReleaseBase):
         self.is_active = self.replica is not None
         self.sharing = WriteSharing(info.pages, info.options.page_size)
         self.sources = np.zeros(info.pages, np.uint16)
+        self.unreleased = {}
         patterns = AccessPatterns(self, info.options.page_size)
         self.writer = Writer(self, patterns, self._diff_stored)
         self.requester = ReleaseRequester(self, self.writer, patterns)

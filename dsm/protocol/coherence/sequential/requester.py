@@ -18,7 +18,7 @@ import msgspec
 
 from dsm.errors import Status
 from dsm.protocol.coherence.base import Handlers, RegionBase
-from dsm.protocol.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Wake
+from dsm.protocol.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Runs, Wake
 from dsm.protocol.coherence.page_table.states import PENDING, READABLE, State
 from dsm.protocol.coherence.prefetch.strides import ONLY_FRESH, Proposal
 from dsm.protocol.coherence.sequential.bulk import BulkRequests
@@ -179,6 +179,13 @@ class Requester:
         if write:
             flags = _WRITE_HAVE if self.region.table.state[page] == _SHARED else _WRITE
         self.post(_GET, "ask-write" if write else "ask-read", page, count, flags)
+
+    def ask_runs(self, runs: Runs, write: bool) -> None:
+        """Request the missing pages of some runs, without waiting for them or reading ahead."""
+        self.region.engine.changed.add(self.region.number)
+        for first, pages in runs.tolist():
+            for page, count in self.region.table.missing_runs(first, first + pages, write):
+                self.ask(page, count, write)
 
     def post(self, kind: int, event: str, page: int, count: int, flags: int) -> None:
         """Change the state of pages, and send one request per run of pages with the same directory node."""

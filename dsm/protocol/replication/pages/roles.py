@@ -10,10 +10,11 @@ from __future__ import annotations
 from functools import partial
 
 import numpy as np
+import numpy.typing as npt
 from msgspec.structs import replace
 
 from dsm.protocol.coherence.base import RegionBase
-from dsm.protocol.coherence.messages import Flag, Kind, Level, Message, SendContents, WriteFrames
+from dsm.protocol.coherence.messages import Flag, Kind, Level, Message, Runs, SendContents, WriteFrames
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.sequential.bulk import BulkRequest, BulkRequests
@@ -39,11 +40,17 @@ class BackedUpBase(SequentialRegion):
     #: True from a death until the directory is rebuilt.  The roles send nothing in that time.
     is_paused = False
     is_dropped = False
+    needs_releases = True
 
     @property
     def withholds_requests(self) -> bool:
         """True while the region is paused."""
         return self.is_paused
+
+    def writable(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+        """Return whether workers may write to each of `pages`, which must be dirty for that."""
+        dirty = () if self.batcher.is_frozen else self.batcher.dirty.get(self, ())
+        return super().writable(pages) & np.array([page in dirty for page in pages.tolist()], np.bool_)
 
     def postpones_writes(self) -> bool:
         """Return whether a backup batch is being copied.  If so, `retry_waits` follows."""
@@ -102,6 +109,12 @@ class BackedUpRequester(Requester):
                 return
             region.batcher.allow_writes(region, page, page + 1)
         super()._serve_page(page)
+
+    def ask_runs(self, runs: Runs, write: bool) -> None:
+        """Request the missing pages and, for writing, make the others dirty."""
+        super().ask_runs(runs, write)
+        for page, count in runs.tolist() if write else ():
+            self.region.batcher.allow_writes(self.region, page, page + count)
 
     def post(self, kind: int, event: str, page: int, count: int, flags: int) -> None:
         """Send requests, unless the region is paused."""

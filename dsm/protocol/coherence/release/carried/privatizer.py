@@ -44,6 +44,8 @@ class Privatizer:
         is_idle[self._evictor.idle(message.page, message.page + message.count) - message.page] = True
         is_idle = is_idle[pages - message.page]
         given = pages[is_idle & self._may_give(writer, pages)]
+        if region.keeps_homes(message.page, message.count):  # ordering rule 91
+            given = given[:0]
         given = np.fromiter(filter(is_equal, given.tolist()), np.int64)
         region.placement.set_each(given, writer)
         region.table.copysets.words[given] = region.sources[given] = 0

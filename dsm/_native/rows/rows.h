@@ -1,0 +1,61 @@
+/* node.take and node.add_at (docs/internals/rows.md).  cffi reads this file. */
+#ifndef DSM_ROWS_H
+#define DSM_ROWS_H
+
+#include <stdint.h>
+
+enum { DSM_PIECE_BYTES = 4096, DSM_BATCH_PIECES = 65536, DSM_BATCH_BYTES = 4194304 };
+
+/* Consecutive items that cross no multiple of DSM_PIECE_BYTES, and so no page border.  A load's items are bytes. */
+struct dsm_piece {
+  uint64_t offset;   /* in the region */
+  uint32_t at;       /* the position of its first value in the batch's data */
+  uint16_t count;    /* of items */
+  uint16_t is_final; /* the page's directory has named the receiver as the owner */
+};
+
+/* The part of a worker's control block through which a batch passes. */
+struct dsm_row_area {
+  char types[64]; /* the dtypes of items and values, such as "<f4 <f8"; empty for a load */
+  struct dsm_piece pieces[DSM_BATCH_PIECES];
+  uint8_t data[DSM_BATCH_BYTES];
+};
+
+/* ---- the worker (call.c) ---- */
+
+/* Rows of equal length in one region.  No item may cross a multiple of DSM_PIECE_BYTES. */
+struct dsm_row_call {
+  const uint64_t *starts;
+  uint64_t rows, row_items, item_bytes, value_bytes;
+  void *data; /* private memory: the values to add, or room for the loaded bytes */
+  char types[64];
+  uint64_t done;   /* the items that earlier batches have served */
+  uint64_t result; /* of a failed batch */
+};
+
+/* Serve the next batch of a call, and return a status. */
+uint32_t dsm_rows_continue(struct dsm_row_call *call);
+
+/* ---- the manager ---- */
+
+struct dsm_control_block;
+/* NULL if the worker has left. */
+struct dsm_row_area *dsm_row_area(struct dsm_control_block *control_block, uint32_t worker);
+
+/* ---- pieces (pieces.c) ---- */
+
+/* Set the positions for data without gaps, and return the number of items. */
+uint64_t dsm_pieces_renumber(struct dsm_piece *pieces, uint64_t count);
+/* True if the pieces are a valid batch for a region and data of these sizes.  The functions below rely on that. */
+int dsm_pieces_fit(const struct dsm_piece *pieces, uint64_t count, uint64_t region_bytes, uint64_t item_bytes,
+                   uint64_t values);
+void dsm_pieces_pack(const struct dsm_piece *pieces, uint64_t count, uint64_t value_bytes, const char *data,
+                     char *packed);
+void dsm_pieces_unpack(const struct dsm_piece *pieces, uint64_t count, char *data, const char *packed);
+/* `frames` is the address of the region's first byte. */
+void dsm_pieces_load(const struct dsm_piece *pieces, uint64_t count, uint64_t frames, char *data);
+/* Returns false, and adds nothing, if there is no loop for these types. */
+int dsm_pieces_add(const struct dsm_piece *pieces, uint64_t count, uint64_t frames, const char *data,
+                   const char *types);
+
+#endif

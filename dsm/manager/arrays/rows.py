@@ -1,0 +1,195 @@
+"""Connects `RowService` to the workers' control blocks, the frames, the memory limit and the links."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from dsm._native import OP_ADD_ROWS, OP_TAKE_ROWS, ffi, lib
+from dsm.errors import Status, WireError
+from dsm.manager.core import Core
+from dsm.manager.eviction.residency import ResidencyDriver
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.release import ReleaseDriver
+from dsm.manager.pages.waiters import SLOT_BITS
+from dsm.manager.peers.link import Link
+from dsm.protocol.coherence.messages import RowAnswer, RowRequest
+from dsm.protocol.coherence.rows.base import PIECE, Batch, Flags, Pieces, RowError, parse_operation
+from dsm.protocol.coherence.rows.service import RowService
+from dsm.protocol.vector_time import Time
+from dsm.protocol.wire.membership import MetaKind
+
+_KINDS = {RowRequest: MetaKind.ASK_ROWS, RowAnswer: MetaKind.ROWS}
+
+
+def _native(pieces: Pieces) -> tuple[Any, int]:
+    """Return the address and number of pieces.  Exporting a structured array itself is slow."""
+    return ffi.from_buffer("struct dsm_piece[]", pieces.view(np.uint8)), len(pieces)
+
+
+def _add_with_numpy(frames: Any, batch: Batch, pieces: Pieces) -> None:
+    """Add values for whose dtypes C has no loop."""
+    item, value = map(np.dtype, batch.operation.types.split())
+    counts = pieces["count"].astype(np.int64)
+    within = np.arange(counts.sum()) - np.repeat(counts.cumsum() - counts, counts)
+    by_offset = np.ndarray(len(frames) - item.itemsize + 1, item, frames, strides=(1,))
+    values = np.frombuffer(batch.data, value)[pieces["at"].repeat(counts) + within]
+    with np.errstate(all="ignore"):
+        np.add.at(by_offset, pieces["offset"].repeat(counts) + within * item.itemsize, values)
+
+
+class RowDriver:
+    """The `RowHost` of a manager."""
+
+    def __init__(
+        self, core: Core, pages: PageDriver, release: ReleaseDriver, residency: ResidencyDriver
+    ) -> None:
+        self._core = core
+        self._pages = pages
+        self._release = release
+        self._residency = residency
+        self.service = RowService(pages.engine, self)
+        pages.calls[OP_TAKE_ROWS] = pages.calls[OP_ADD_ROWS] = self._called
+        core.members.on(MetaKind.ASK_ROWS, self._asked)
+        core.members.on(MetaKind.ROWS, self._answered)
+        core.loop.before_wait.append(self._schedule)
+
+    def is_serving(self, worker: int) -> bool:
+        """Return whether a call is using a worker's control block."""
+        return any(it.waiter is not None and it.waiter >> SLOT_BITS == worker for it in self.service.waiting)
+
+    # -- events --------------------------------------------------------------------------------------------
+
+    def _called(self, op: int, region: int, _: int, count: int, size: int, waiter: int, worker: int) -> None:
+        area = self._core.control_block.row_area(worker)
+        operation = parse_operation(ffi.string(area.types).decode("latin-1")) if area else None
+        if operation and count <= lib.DSM_BATCH_PIECES and size * operation.value_bytes <= len(area.data):
+            pieces = np.frombuffer(bytearray(ffi.buffer(area.pieces, count * PIECE.itemsize)), PIECE)
+            data = memoryview(ffi.buffer(area.data, size * operation.value_bytes))
+            if self._is_valid(batch := Batch(region, operation, pieces, data, waiter)):
+                self.service.call(batch)
+                self.service.advance()
+                return
+        self._pages.waiters.wake(waiter, Status.USAGE)
+
+    def _asked(self, link: Link, _number: int, request: RowRequest) -> None:
+        operation = parse_operation(request.types)
+        if operation and len(request.pieces) % PIECE.itemsize == 0:
+            pieces = np.frombuffer(bytearray(request.pieces), PIECE)
+            nbytes = lib.dsm_pieces_renumber(*_native(pieces)) * operation.value_bytes
+            if nbytes <= lib.DSM_BATCH_BYTES and len(request.values) == nbytes * operation.adds:
+                data = request.values if operation.adds else np.empty(nbytes, np.uint8).data
+                if self._is_valid(batch := Batch(request.region, operation, pieces, data)):
+                    self.service.serve(link.node, request.number, request.time, batch)
+                    return
+        raise WireError(f"node {link.node} asked for invalid rows of region {request.region}")
+
+    def _is_valid(self, batch: Batch) -> bool:
+        """Check the pieces of a batch, unless its region was destroyed."""
+        frames, operation = self._pages.frames.get(batch.region), batch.operation
+        sizes = operation.item_bytes, len(batch.data) // operation.value_bytes
+        return not frames or bool(lib.dsm_pieces_fit(*_native(batch.pieces), frames.region.size, *sizes))
+
+    def _answered(self, link: Link, _number: int, answer: RowAnswer) -> None:
+        self.service.requester.answered(link.node, answer)
+        self.service.advance()
+
+    def _schedule(self) -> None:
+        if self.service.waiting and self.service.can_advance:
+            self._core.loop.call_later(0, self.service.advance)
+
+    # -- memory --------------------------------------------------------------------------------------------
+
+    def access(self, batch: Batch, pieces: Pieces) -> None:
+        """Load pieces from their frames into the batch's data, or add its values to them."""
+        frames, data = self._pages.frames[batch.region], ffi.from_buffer(batch.data)
+        if frames.on_disk:
+            for page in set((pieces["offset"] // frames.page_size).tolist()):
+                frames.view(page, 1)  # prepares the frame
+        if not batch.operation.adds:
+            lib.dsm_pieces_load(*_native(pieces), frames.address, data)
+        elif not lib.dsm_pieces_add(*_native(pieces), frames.address, data, batch.operation.types.encode()):
+            _add_with_numpy(ffi.buffer(ffi.cast("char *", frames.address), frames.region.size), batch, pieces)
+
+    def pack(self, batch: Batch, pieces: Pieces) -> memoryview:
+        """Return a copy of the data of some pieces, without gaps."""
+        size = batch.operation.value_bytes
+        packed = np.empty(int(pieces["count"].sum()) * size, np.uint8).data
+        lib.dsm_pieces_pack(*_native(pieces), size, ffi.from_buffer(batch.data), ffi.from_buffer(packed))
+        return packed
+
+    def unpack(self, batch: Batch, pieces: Pieces, packed: memoryview) -> None:
+        """Copy loaded bytes into the batch's data."""
+        lib.dsm_pieces_unpack(*_native(pieces), ffi.from_buffer(batch.data), ffi.from_buffer(packed))
+
+    def has_memory(self, region: int, pieces: Pieces) -> Flags | bool:
+        """Return which pieces are in open sections, or need no new memory (ordering rule 68)."""
+        frames = self._pages.frames[region]
+        if frames.failed or not self._pages.gate:
+            return not frames.failed
+        pages = pieces["offset"] // frames.page_size
+        flags = self._residency.are_open(region, pages)
+        if not frames.on_disk:
+            starts = frames.address + pieces["offset"][~flags]
+            resident = np.empty(len(starts), np.bool_)
+            addresses = ffi.from_buffer("uint64_t[]", starts)
+            lib.dsm_rows_resident(addresses, len(starts), 1, ffi.from_buffer("uint8_t[]", resident))
+            flags[~flags] = resident
+        return flags & ~frames.is_shed[pages] if frames.sheddings else flags
+
+    def admit(self, region: int, page: int, write: bool, then: Callable[[RowError | None], None]) -> None:
+        """Make room for the section of a page."""
+
+        def refused(reason: str) -> None:
+            then(RowError(Status.LIMIT, self._pages.engine.node, reason))
+
+        self._residency.open_section(region, page, write, lambda: then(None), refused)
+
+    # -- the engine ----------------------------------------------------------------------------------------
+
+    def fetch(self, region: int, page: int, write: bool, then: Callable[[RowError | None], None]) -> None:
+        """Prefetch a page."""
+        engine = self._pages.engine
+
+        def ended(status: int, result: int) -> None:
+            then(RowError(status, result - 1 if result else engine.node) if status else None)
+
+        engine.prefetch(region, page, 1, write, self._pages.waiters.own_waiter(ended), time.monotonic_ns())
+        self._pages.perform()
+
+    def run(self, step: Callable[[], None]) -> None:
+        """Run a step in the engine, and perform its effects."""
+        self._pages.run(step)
+
+    def is_settled(self) -> bool:
+        """Return whether all effects have been performed."""
+        return not self._pages.engine.effects
+
+    def release(self, then: Callable[[], None]) -> None:
+        """Perform a memory release."""
+        self._release.release(lambda _: then())
+
+    def acquire(self, time: Time, then: Callable[[], None]) -> None:
+        """Perform an acquire."""
+        self._release.acquire(time, then)
+
+    # -- results -------------------------------------------------------------------------------------------
+
+    def send(self, node: int, message: RowRequest | RowAnswer) -> bool:
+        """Send a message; return False if the link has closed."""
+        if link := self._core.members.reach(node):
+            self._core.members.send(link, _KINDS[type(message)], message)
+            link.flush()
+        return link is not None
+
+    def wake(self, waiter: int, error: RowError | None) -> None:
+        """End the call of a thread."""
+        if error is None:
+            self._pages.waiters.wake(waiter, Status.OK)
+        elif error.status == Status.LIMIT:
+            self._pages.waiters.refuse(waiter, error.reason)
+        else:
+            self._pages.waiters.wake(waiter, error.status, error.node)

@@ -1,0 +1,1 @@
+"""`Node.take` and `Node.add_at` between managers (docs/internals/rows.md)."""

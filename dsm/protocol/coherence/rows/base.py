@@ -1,0 +1,137 @@
+"""The data that both sides of a row operation use, and the interface of their driver.
+
+Each side is a generator that yields the condition for its next step.  `RowService` resumes it only when all
+effects of the engine have been performed, so the page table then shows what workers may do.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Callable, Generator
+from typing import NamedTuple, Protocol, TypeAlias
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from dsm.protocol.coherence.messages import RowAnswer, RowRequest
+from dsm.protocol.vector_time import Time
+
+Numbers: TypeAlias = npt.NDArray[np.int64]
+Flags: TypeAlias = npt.NDArray[np.bool_]
+Pieces: TypeAlias = npt.NDArray[np.void]
+Condition: TypeAlias = Callable[[], object]
+Steps: TypeAlias = Generator[Condition, None, None]
+
+#: A *piece* is the part of a row that lies on one page of 4 KiB; see `struct dsm_piece`.
+PIECE = np.dtype([("offset", "<i8"), ("at", "<u4"), ("count", "<u2"), ("is_final", "<u2")])
+#: The *route* of a piece is `SERVED`, or the node to ask next.  A directory adds `FINAL` to the owner.
+SERVED, FINAL = -1, 1 << 14
+
+_NUMPY_TYPES = re.compile(r"([<>|][biufcmM]\d{1,2}(\[\w+\])?( |$)){2}")
+_BFLOAT16_VALUE_BYTES = {"bfloat16 bfloat16": 2, "bfloat16 <f4": 4, "bfloat16 <f8": 8}
+
+
+class Operation(NamedTuple):
+    """A load of bytes, or an addition of values to items."""
+
+    #: The dtypes of the items and the values, such as ``<f4 <f8``; empty for a load.
+    types: str
+    adds: bool
+    item_bytes: int
+    value_bytes: int
+
+
+@functools.lru_cache(256)
+def parse_operation(types: str) -> Operation | None:
+    """Return the operation for `Operation.types`, or None if a manager cannot perform it."""
+    if not types:
+        return Operation(types, False, 1, 1)
+    if types in _BFLOAT16_VALUE_BYTES:
+        return Operation(types, True, 2, _BFLOAT16_VALUE_BYTES[types])
+    if not _NUMPY_TYPES.fullmatch(types):
+        return None
+    try:
+        item, value = (np.zeros(1, name) for name in types.split())
+        np.add.at(item, [0], value)
+    except (TypeError, ValueError, OverflowError):
+        return None
+    return Operation(types, True, item.itemsize, value.itemsize)
+
+
+class Batch(msgspec.Struct, eq=False):
+    """The pieces of one call of a worker, or of one request of another node."""
+
+    region: int
+    operation: Operation
+    pieces: Pieces
+    #: The values to add, or room for the loaded bytes.
+    data: memoryview
+    #: The thread that waits for a call; None for a request.
+    waiter: int | None = None
+    #: `Engine.ages` at the latest progress.
+    age: int = 0
+    #: The number of unfinished releases that the batch has started.
+    releases: int = 0
+    #: The vector time that covers the additions of other homes.
+    time: Time = ()
+    #: True once `data` must no longer be used.
+    is_over: bool = False
+
+
+class RowError(Exception):
+    """Ends a batch with a status, the node that caused it, and the reason for `Status.LIMIT`."""
+
+    def __init__(self, status: int, node: int, reason: str = "") -> None:
+        super().__init__(status, node, reason)
+        self.status, self.node, self.reason = status, node, reason
+
+
+class RowHost(Protocol):
+    """The manager or the simulator.  Callbacks run in order with the engine's effects."""
+
+    def access(self, batch: Batch, pieces: Pieces) -> None:
+        """Load pieces from their frames into the batch's data, or add its values to them."""
+
+    def pack(self, batch: Batch, pieces: Pieces) -> memoryview:
+        """Return a copy of the data of some pieces, without gaps."""
+
+    def unpack(self, batch: Batch, pieces: Pieces, packed: memoryview) -> None:
+        """Do the reverse of `pack`."""
+
+    def has_memory(self, region: int, pieces: Pieces) -> Flags | bool:
+        """Return which pieces can be accessed without `admit`."""
+
+    def admit(self, region: int, page: int, write: bool, then: Callable[[RowError | None], None]) -> None:
+        """Make room for the section of a page."""
+
+    def fetch(self, region: int, page: int, write: bool, then: Callable[[RowError | None], None]) -> None:
+        """Prefetch a page."""
+
+    def run(self, step: Callable[[], None]) -> None:
+        """Call `Engine.run`, and start to perform the effects."""
+
+    def is_settled(self) -> bool:
+        """Return whether all effects have been performed."""
+
+    def release(self, then: Callable[[], None]) -> None:
+        """Perform a memory release."""
+
+    def acquire(self, time: Time, then: Callable[[], None]) -> None:
+        """Perform an acquire."""
+
+    def send(self, node: int, message: RowRequest | RowAnswer) -> bool:
+        """Send a message; return False if the link has closed."""
+
+    def wake(self, waiter: int, error: RowError | None) -> None:
+        """End the call of a thread."""
+
+
+def wait_for(start: Callable[..., None], *arguments: object) -> Steps:
+    """Call ``start(*arguments, then)`` and wait for `then`.  Raise the error that it receives, if any."""
+    results: list[RowError | None] = []
+    start(*arguments, lambda error=None: results.append(error))
+    yield lambda: results
+    if results[0]:
+        raise results[0]

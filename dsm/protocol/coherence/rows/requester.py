@@ -1,0 +1,201 @@
+"""Carries out a worker's call: sends its pieces to their owners, in rounds of one request for each node.
+
+A piece is in at most one request at a time, and moves on only if the answer shows that it was not served.  So
+no value is added twice.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+import numpy as np
+
+from dsm.base.limits import MAX_NODES, MAX_UNREAD_BYTES
+from dsm.errors import Status, WireError
+from dsm.protocol.coherence.bounded import BoundedRegion
+from dsm.protocol.coherence.engine import AnyRegion, Engine
+from dsm.protocol.coherence.messages import RowAnswer, RowRequest
+from dsm.protocol.coherence.release import intervals
+from dsm.protocol.coherence.release.runs import distinct
+from dsm.protocol.coherence.rows.base import FINAL, SERVED, Batch, Numbers, RowError, RowHost, Steps, wait_for
+from dsm.protocol.coherence.rows.serving import RowServer, pages_of
+from dsm.protocol.vector_time import covers, join
+
+#: The size of the unanswered requests to one node.  A link closes if its queue grows too long.
+_MAX_UNANSWERED_BYTES = MAX_UNREAD_BYTES // 8
+
+
+class _Round(msgspec.Struct, eq=False):
+    batch: Batch
+    routes: Numbers
+    unanswered: int = 0
+    error: RowError | None = None
+
+
+class _Asked(msgspec.Struct):
+    """A request in flight.  It can outlive its call."""
+
+    round: _Round
+    node: int
+    #: Positions in the batch's pieces.
+    chosen: Numbers
+    data_bytes: int
+    #: False if the link had already closed.
+    is_sent: bool
+
+
+class _Guesses:
+    """The node that last served each page of a region, or else a page near it."""
+
+    def __init__(self, region: AnyRegion) -> None:
+        self._chunk_pages = region.placement.chunk_pages
+        #: 1 + the node, or 0.
+        self._by_page = np.zeros(region.table.pages, np.int16)
+        self._by_chunk = np.zeros(region.table.pages // self._chunk_pages + 1, np.int16)
+
+    def learn(self, pages: Numbers, node: int) -> None:
+        self._by_page[pages] = self._by_chunk[pages // self._chunk_pages] = node + 1
+
+    def improve(self, pages: Numbers, routes: Numbers, here: int) -> Numbers:
+        """Replace the routes that lead to another node's directory."""
+        exact = self._by_page.take(pages)
+        nodes = np.where(exact, exact, self._by_chunk.take(pages // self._chunk_pages)) - 1
+        return np.where((nodes >= 0) & (routes != here) & (routes < FINAL), nodes, routes)
+
+
+class RowRequester:
+    """The calls of this node's workers."""
+
+    def __init__(self, engine: Engine, host: RowHost, server: RowServer) -> None:
+        self._engine = engine
+        self._host = host
+        self._server = server
+        self.asked: dict[int, _Asked] = {}
+        self._last_number = 0
+        #: By region, once another node has declined a piece of it.
+        self._guesses: dict[int, _Guesses] = {}
+        #: The pieces that other nodes have served for this one.
+        self.pieces_served = 0
+
+    def call(self, batch: Batch) -> Steps:
+        """Serve all pieces, in program order with the thread's loads and stores (ordering rule 92)."""
+        if batch.operation.adds and self._server.region_of(batch).needs_releases:
+            yield from wait_for(self._host.release)
+        region = self._server.region_of(batch)
+        routes = self._server.routes(region, batch, batch.pieces)
+        if guesses := self._guesses.get(batch.region):
+            routes = guesses.improve(pages_of(region, batch.pieces), routes, self._engine.node)
+        while np.count_nonzero(routes != SERVED):
+            yield from self._run_round(_Round(batch, routes))
+        yield from self._drop_stale_copies(batch)
+
+    def _run_round(self, this: _Round) -> Steps:
+        batch, routes, engine = this.batch, this.routes, self._engine
+        batch.pieces["is_final"] = routes >= FINAL
+        routes -= (routes >= FINAL) * FINAL
+        shares = {each - 1: (routes == each - 1).nonzero()[0] for each in distinct(routes + 1) if each}
+        own = shares.pop(engine.node, None)
+        for node, chosen in shares.items():
+            if not self._has_room(node):
+                yield partial(self._has_room, node)
+            self._ask(this, node, chosen)
+        if own is not None:
+            try:
+                yield from self._server.serve(batch, own, routes)
+            except RowError as error:
+                if error.status == Status.PAGE_TIMEOUT:
+                    raise
+                this.error = error
+        yield lambda: not this.unanswered
+        if this.error:
+            raise this.error
+
+    def _has_room(self, node: int) -> bool:
+        earlier = (each for each in self.asked.values() if each.node == node)
+        return sum(each.data_bytes + 2 * each.chosen.nbytes for each in earlier) < _MAX_UNANSWERED_BYTES
+
+    def _ask(self, this: _Round, node: int, chosen: Numbers) -> None:
+        if node in self._engine.dead:
+            this.routes[chosen] = self._engine.node
+            return
+        batch = this.batch
+        operation, pieces = batch.operation, batch.pieces.take(chosen)
+        values = self._host.pack(batch, pieces) if operation.adds else memoryview(b"")
+        self._last_number = number = self._last_number + 1
+        time = self._engine.fence.time
+        request = RowRequest(number, batch.region, operation.types, pieces.tobytes(), values, time)
+        data_bytes = len(values) or int(pieces["count"].sum())
+        self.asked[number] = _Asked(this, node, chosen, data_bytes, self._host.send(node, request))
+        this.unanswered += 1
+
+    def answered(self, node: int, answer: RowAnswer) -> None:
+        """Take the results of a request.  Raises `WireError` for an invalid answer."""
+        asked = self.asked.get(answer.number)
+        if asked is None or asked.node != node or len(answer.routes) not in (0, 2 * len(asked.chosen)):
+            raise WireError(f"answer {answer.number} of node {node} matches no request for rows")
+        this, batch = asked.round, asked.round.batch
+        if answer.status:
+            this.error = RowError(answer.status, answer.culprit, answer.reason)
+        elif not batch.is_over:
+            self._take_results(asked, answer)
+        del self.asked[answer.number]
+        this.unanswered -= 1
+
+    def _take_results(self, asked: _Asked, answer: RowAnswer) -> None:
+        batch, served, nbytes = asked.round.batch, asked.chosen, asked.data_bytes
+        routes = np.frombuffer(answer.routes, np.int16)
+        if len(routes):
+            served = served[routes == SERVED]
+            nbytes = int(batch.pieces["count"][served].sum())
+            if routes.min() < SERVED or (routes[routes != SERVED] % FINAL >= MAX_NODES).any():
+                raise WireError(f"node {asked.node} sent invalid routes for rows")
+        if answer.data.nbytes != (0 if batch.operation.adds else nbytes):
+            raise WireError(f"node {asked.node} sent {answer.data.nbytes} bytes for {len(served)} rows")
+        if answer.time:
+            self._engine.fence.log.learn(intervals.decode(memoryview(answer.notices)))
+            batch.time = join(batch.time, answer.time)
+        if not batch.operation.adds:
+            self._host.unpack(batch, batch.pieces.take(served), answer.data)
+        asked.round.routes[asked.chosen] = routes if len(routes) else SERVED
+        self.pieces_served += len(served)
+        if len(served):
+            batch.age = self._engine.ages
+        if region := self._engine.regions.get(batch.region):
+            if len(routes) and batch.region not in self._guesses:
+                self._guesses[batch.region] = _Guesses(region)
+            if guesses := self._guesses.get(batch.region):
+                guesses.learn(pages_of(region, batch.pieces.take(served)), asked.node)
+
+    def _drop_stale_copies(self, batch: Batch) -> Steps:
+        """Keep the thread's next loads from returning older values than its call has seen."""
+        if batch.time and not covers(self._engine.fence.time, batch.time):
+            yield from wait_for(self._host.acquire, batch.time)
+        region = self._server.region_of(batch)
+        if isinstance(region, BoundedRegion):
+            pages = np.sort(pages_of(region, batch.pieces))
+            reads = region.requester.reads_of(pages)
+            yield lambda: reads.isdisjoint(region.requester.requests)
+            self._server.region_of(batch)
+            done: list[bool] = []
+            self._host.run(partial(region.expire_now, pages, lambda: done.append(True)))
+            yield lambda: done or batch.region not in self._engine.regions
+
+    def awaited(self, waiter: int | None) -> tuple[int, ...]:
+        """Return the nodes whose answers a thread is waiting for."""
+        asked = (each for each in self.asked.values() if not each.round.batch.is_over)
+        return tuple(sorted({each.node for each in asked if each.round.batch.waiter == waiter}))
+
+    def node_lost(self, node: int) -> None:
+        """Find new routes for the requests to a dead node.  An addition that it may have received fails."""
+        self._guesses.clear()
+        for number in [number for number, asked in self.asked.items() if asked.node == node]:
+            asked = self.asked.pop(number)
+            asked.round.unanswered -= 1
+            asked.round.routes[asked.chosen] = self._engine.node
+            if asked.is_sent and asked.round.batch.operation.adds:
+                asked.round.error = RowError(Status.PAGE_LOST, node)
+
+    def forget_guesses(self, number: int) -> None:
+        """Forget which nodes have served a region's pages."""
+        self._guesses.pop(number, None)

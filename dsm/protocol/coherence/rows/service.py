@@ -1,0 +1,101 @@
+"""Runs the batches of one node: starts them, resumes them, times them out, and reports their results."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from dsm.base.limits import MAX_NOTICE_BYTES
+from dsm.errors import Status
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import RowAnswer
+from dsm.protocol.coherence.release import intervals
+from dsm.protocol.coherence.rows.base import SERVED, Batch, Condition, RowError, RowHost, Steps
+from dsm.protocol.coherence.rows.requester import RowRequester
+from dsm.protocol.coherence.rows.serving import RowServer
+from dsm.protocol.vector_time import Time
+
+
+class RowService:
+    """Both sides of `Node.take` and `Node.add_at`.  The driver must check the pieces of each batch."""
+
+    def __init__(self, engine: Engine, host: RowHost) -> None:
+        self._engine = engine
+        self._host = host
+        self._server = RowServer(engine, host)
+        self.requester = RowRequester(engine, host, self._server)
+        #: The unfinished batches, each with the condition for its next step.
+        self.waiting: dict[Batch, tuple[Steps, Condition]] = {}
+
+    def call(self, batch: Batch) -> None:
+        """Start the call of a worker.  It ends with `RowHost.wake`."""
+        self._start(batch, self._call(batch))
+
+    def serve(self, node: int, number: int, time: Time, batch: Batch) -> None:
+        """Start to serve the request of another node, whose vector time is `time`."""
+        self._start(batch, self._answer(node, number, time, batch))
+        if not batch.is_over:  # the link reuses its buffer
+            batch.data = memoryview(bytearray(batch.data))
+
+    def _call(self, batch: Batch) -> Steps:
+        assert batch.waiter is not None
+        try:
+            yield from self.requester.call(batch)
+        except RowError as error:
+            self._host.wake(batch.waiter, error)
+        else:
+            self._host.wake(batch.waiter, None)
+
+    def _answer(self, node: int, number: int, time: Time, batch: Batch) -> Steps:
+        routes, fence = np.full(len(batch.pieces), self._engine.node), self._engine.fence
+        answer = RowAnswer(number, memoryview(b""))
+        try:
+            yield from self._server.serve(batch, np.arange(len(routes)), routes)
+        except RowError as error:
+            answer.status, answer.culprit, answer.reason = int(error.status), error.node, error.reason
+        else:
+            if np.count_nonzero(routes != SERVED):
+                answer.routes = routes.astype(np.int16).tobytes()
+            if not batch.operation.adds:
+                served = batch.pieces.compress(routes == SERVED) if answer.routes else None
+                answer.data = batch.data if served is None else self._host.pack(batch, served)
+            elif batch.region in fence.regions:
+                notices = intervals.encode(fence.log.since(time, fence.time))
+                # A receiver without the notices invalidates all its copies.
+                answer.time, answer.notices = fence.time, notices if len(notices) <= MAX_NOTICE_BYTES else b""
+        self._host.send(node, answer)
+
+    # -- steps ---------------------------------------------------------------------------------------------
+
+    def _start(self, batch: Batch, steps: Steps) -> None:
+        batch.age = self._engine.ages
+        if self._host.is_settled():
+            self._resume(batch, steps)
+        else:
+            self.waiting[batch] = steps, self._host.is_settled
+
+    def _resume(self, batch: Batch, steps: Steps, error: RowError | None = None) -> None:
+        self.waiting.pop(batch, None)
+        try:
+            self.waiting[batch] = steps, steps.throw(error) if error else next(steps)
+        except StopIteration:
+            batch.is_over, batch.data = True, memoryview(b"")
+
+    @property
+    def can_advance(self) -> bool:
+        """True if the driver must call `advance`.  Any event of the engine can change this."""
+        return any(is_ready() for _, is_ready in self.waiting.values())
+
+    def advance(self) -> None:
+        """Let each batch take one step if it can."""
+        for batch, (steps, is_ready) in list(self.waiting.items()):
+            if self._host.is_settled() and is_ready():
+                self._resume(batch, steps)
+
+    def age(self) -> None:
+        """Time out the batches that have made no progress.  Call this after `Engine.age`."""
+        engine = self._engine
+        for batch, (steps, _) in list(self.waiting.items()):
+            if 0 < engine.timeout_ticks <= engine.ages - batch.age:
+                culprit = min(self.requester.awaited(batch.waiter), default=engine.node)
+                self.requester.forget_guesses(batch.region)  # they may lead to a stopped node
+                self._resume(batch, steps, RowError(Status.PAGE_TIMEOUT, culprit))

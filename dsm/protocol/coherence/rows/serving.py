@@ -1,0 +1,219 @@
+"""Loads and adds the pieces whose pages this node owns, and finds the routes of the others.
+
+Only the manager of a page's owner or home adds to it, so additions need no lock.  It acts like one of its own
+workers: it gets access from the engine, and releases its writes if the region needs that.  So twins, write
+notices, backups and invalidations need no special cases (ordering rules 90 and 91).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import numpy as np
+
+from dsm.base.limits import MAX_NODES
+from dsm.errors import Status
+from dsm.protocol.coherence.engine import AnyRegion, Engine
+from dsm.protocol.coherence.page_table.states import READABLE, State
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.release.runs import runs_of
+from dsm.protocol.coherence.rows.base import (
+    FINAL,
+    SERVED,
+    Batch,
+    Flags,
+    Numbers,
+    Pieces,
+    RowError,
+    RowHost,
+    Steps,
+    wait_for,
+)
+
+_INVALID, _EXCLUSIVE = int(State.INVALID), int(State.EXCLUSIVE)
+_IS_READABLE = np.array([state in READABLE for state in State])
+#: One step requests at most this much, because a manager that stays busy for too long is declared dead.
+_GROUP_BYTES = 2 << 20
+
+
+def pages_of(region: AnyRegion, pieces: Pieces) -> Numbers:
+    """Return the page of each piece."""
+    pages: Numbers = pieces["offset"] // region.page_size
+    return pages
+
+
+def _needs_write(region: AnyRegion, batch: Batch) -> bool:
+    """A load needs write access too if copies can be stale."""
+    return batch.operation.adds or region.pins_for_writing
+
+
+class RowServer:
+    """Serves the batches of this node's workers and of other nodes."""
+
+    def __init__(self, engine: Engine, host: RowHost) -> None:
+        self._engine = engine
+        self._host = host
+
+    def region_of(self, batch: Batch) -> AnyRegion:
+        """Return the region of a batch.  It can switch or be destroyed between any two steps."""
+        region = self._engine.regions.get(batch.region)
+        if region is None:
+            raise RowError(Status.CLOSED, self._engine.node)
+        return region
+
+    # -- routes --------------------------------------------------------------------------------------------
+
+    def routes(self, region: AnyRegion, batch: Batch, pieces: Pieces) -> Numbers:
+        """Return the node that should serve each piece, as far as the page table shows."""
+        here, dead = self._engine.node, self._engine.dead
+        pages, is_own = pages_of(region, pieces), batch.waiter is not None
+        if region.withholds_requests:
+            return np.full(len(pages), here)
+        nodes, states = region.placement.directories(pages), region.table.states.take(pages)
+        if isinstance(region, ReleaseRegion):
+            if is_own and not batch.operation.adds:  # a copy may have writes that the home lacks
+                nodes[states != _INVALID] = here
+            if dead and (is_lost := np.isin(nodes, list(dead))).any():
+                raise RowError(Status.PAGE_LOST, int(nodes[is_lost][0]))
+            return nodes
+        stays = states == _EXCLUSIVE if _needs_write(region, batch) else _IS_READABLE.take(states)
+        stays |= pieces["is_final"] != 0
+        if is_own and region.pins:  # the owner would wait for this node's pin
+            stays |= region.pinned(pages)
+        is_directory = nodes == here
+        nodes = np.where(is_directory, region.table.owners.take(pages).astype(np.int64) - 1, nodes)
+        # The engine creates untouched pages, and reports lost ones.
+        stays |= (nodes < 0) | (nodes >= MAX_NODES) | (nodes == here)
+        if dead:
+            stays |= np.isin(nodes, list(dead))
+        return np.where(stays, here, nodes + is_directory * FINAL)
+
+    # -- serving -------------------------------------------------------------------------------------------
+
+    def serve(self, batch: Batch, chosen: Numbers, routes: Numbers) -> Steps:
+        """Serve the `chosen` pieces, whose `routes` name this node, or change their routes."""
+        left = self._serve_ready(batch, chosen, routes)
+        for group in self._groups(batch, self._reroute(batch, left, routes)) if len(left) else ():
+            while len(group := self._reroute(batch, group, routes)):
+                yield from self._obtain(batch, group, routes)
+        if batch.releases:
+            yield lambda: not batch.releases
+
+    def _reroute(self, batch: Batch, chosen: Numbers, routes: Numbers) -> Numbers:
+        """Update the routes of unserved pieces, and return those that stay here."""
+        chosen = chosen[routes[chosen] != SERVED]
+        routes[chosen] = self.routes(self.region_of(batch), batch, batch.pieces.take(chosen))
+        staying: Numbers = chosen[routes[chosen] == self._engine.node]
+        return staying
+
+    def _groups(self, batch: Batch, chosen: Numbers) -> Iterator[Numbers]:
+        """Sort pieces by page, and split them.  With a memory limit, each group is within one section."""
+        region = self.region_of(batch)
+        pages = pages_of(region, batch.pieces.take(chosen))
+        order = pages.argsort(kind="stable")  # additions to one item must keep their order
+        if self._engine.is_limited(batch.region):
+            keys = pages[order] // region.placement.chunk_pages
+        else:
+            keys = np.cumsum(np.diff(pages[order], prepend=-1) > 0) * region.page_size // _GROUP_BYTES
+        return iter(np.split(chosen[order], np.flatnonzero(np.diff(keys)) + 1))
+
+    def _obtain(self, batch: Batch, group: Numbers, routes: Numbers) -> Steps:
+        """Request access to the pages of a group, and serve the pieces that get it."""
+        host, region = self._host, self.region_of(batch)
+        write, pages = _needs_write(region, batch), pages_of(region, batch.pieces.take(group))
+        is_replaced = partial(self._is_replaced, region)
+        yield lambda: is_replaced() or not np.any(self._blocked(region, batch, pages))
+        if self._engine.is_limited(batch.region):
+            yield from wait_for(host.admit, batch.region, pages.item(-1), write)
+        if is_replaced() or len(self._reroute(batch, group, routes)) < len(group):
+            return
+        host.run(partial(region.requester.ask_runs, runs_of(pages[np.diff(pages, prepend=-1) > 0]), write))
+        if not host.is_settled():
+            yield host.is_settled
+        left = self._reroute(batch, self._serve_ready(batch, group, routes), routes)
+        if len(left) and not is_replaced():
+            yield from wait_for(self._fetch_last, region, batch, left, routes)
+            self._serve_ready(batch, left[routes[left] != SERVED], routes)
+
+    def _fetch_last(
+        self,
+        region: AnyRegion,
+        batch: Batch,
+        group: Numbers,
+        routes: Numbers,
+        then: Callable[[RowError | None], None],
+    ) -> None:
+        """Wait for a group's last page.  Serve it as it arrives, before another writer can take it away."""
+        pages = pages_of(region, batch.pieces.take(group))
+        chosen = group[pages == pages[-1]]
+
+        def arrived(error: RowError | None) -> None:
+            if not (error or batch.is_over or self._is_replaced(region)) and region.has_one_writer:
+                pieces = batch.pieces.take(chosen)
+                is_blocked = np.any(self._blocked(region, batch, pages[-1:]))
+                if not is_blocked and np.all(self._host.has_memory(batch.region, pieces)):
+                    routes[chosen] = SERVED
+                    self._access(region, batch, pieces)
+            then(error)
+
+        self._host.fetch(batch.region, pages.item(-1), _needs_write(region, batch), arrived)
+
+    def _is_replaced(self, region: AnyRegion) -> bool:
+        return self._engine.regions.get(region.number) is not region
+
+    def _blocked(self, region: AnyRegion, batch: Batch, pages: Numbers) -> Flags | bool:
+        """Return which pages must wait, whatever their state."""
+        if region.withholds_requests:
+            return True
+        if isinstance(region, ReleaseRegion):  # or constant additions could keep a home from moving
+            return bool(batch.operation.adds and region.unreleased and region.home.has_queued_moves)
+        if region.pins and batch.waiter is None and (batch.operation.adds or not region.pins_for_writing):
+            return region.pinned(pages, write=not batch.operation.adds)
+        return False
+
+    def _permitted(self, region: AnyRegion, batch: Batch, pages: Numbers) -> Flags:
+        """Return which pages this node may serve in their current states (ordering rule 90)."""
+        if batch.operation.adds:
+            permitted = region.writable(pages)
+        elif region.pins_for_writing:
+            permitted = region.table.states.take(pages) == _EXCLUSIVE
+        else:
+            permitted = _IS_READABLE.take(region.table.states.take(pages))
+        if isinstance(region, ReleaseRegion) and (batch.operation.adds or batch.waiter is None):
+            permitted &= region.placement.mine(pages)
+        return permitted
+
+    def _serve_ready(self, batch: Batch, chosen: Numbers, routes: Numbers) -> Numbers:
+        """Serve the pieces that need not wait, and return the others."""
+        region, pieces = self.region_of(batch), batch.pieces.take(chosen)
+        pages = pages_of(region, pieces)
+        is_ready = self._permitted(region, batch, pages)
+        if (blocked := self._blocked(region, batch, pages)) is not False:
+            is_ready &= np.logical_not(blocked)
+        if (has_memory := self._host.has_memory(batch.region, pieces)) is not True:
+            is_ready &= has_memory
+        left = chosen[:0]
+        if np.count_nonzero(is_ready) < len(chosen):
+            left, chosen, pieces = chosen[~is_ready], chosen[is_ready], pieces.compress(is_ready)
+        if len(chosen):
+            routes[chosen] = SERVED
+            self._access(region, batch, pieces)
+        return left
+
+    def _access(self, region: AnyRegion, batch: Batch, pieces: Pieces) -> None:
+        self._host.access(batch, pieces)
+        batch.age = self._engine.ages
+        if not isinstance(region, ReleaseRegion):
+            if region.needs_releases and batch.waiter is None:  # ordering rule 36
+                self._release(batch, lambda: None)
+        elif batch.operation.adds:
+            self._release(batch, region.keep_homes(pages_of(region, pieces)))  # ordering rule 91
+
+    def _release(self, batch: Batch, then: Callable[[], None]) -> None:
+        def released() -> None:
+            batch.releases -= 1
+            self._host.run(then)
+
+        batch.releases += 1
+        self._host.release(released)

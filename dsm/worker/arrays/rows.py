@@ -1,0 +1,209 @@
+"""`Node.take` and `Node.add_at`: checks and converts their arguments, and passes the rows to the manager.
+
+Managers do all additions (docs/internals/rows.md).  They cannot add an item that lies on two pages, or whose
+dtype they do not know.  Every worker updates such items under the same lock instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from dsm import _native
+from dsm._native import ffi, lib
+from dsm.errors import LimitError, OwnerDiedError, PageLostError, PageTimeoutError, Status, UsageError
+from dsm.worker.arrays.readonly import ReadOnlyArray
+from dsm.worker.arrays.regions import RegionTable
+from dsm.worker.arrays.selection import Array, Selection, address_of, select
+from dsm.worker.compat import numpy_allocator
+from dsm.worker.runtime import calls, region_labels
+
+if TYPE_CHECKING:
+    from dsm.worker.synchronization.locks import Lock
+
+_LOCK_NAME = "dsm.add_at"
+_NO_MEMORY = 0xFFFFFFFF
+_FIRST = np.zeros(1, np.intp)
+_FAILURES = {
+    Status.PAGE_TIMEOUT: (PageTimeoutError, "did not serve them in time (see `dsm status`)"),
+    Status.PAGE_LOST: (PageLostError, "has died"),
+}
+
+
+def take(array: Array, index: Any) -> Any:
+    """Return a private copy of ``array[index]``; see `Node.take`."""
+    with numpy_allocator.private():
+        # Other subclasses, such as masked arrays, have their own subscripts.
+        if _region_number(array, "take") is None or type(array) not in (np.ndarray, ReadOnlyArray):
+            result = array[index]
+            return result.copy() if isinstance(result, np.ndarray | np.void) else result
+        result = _load(select(array, index), array.dtype)
+        return result if result.ndim else result[()]
+
+
+def add_at(regions: RegionTable, lock: Callable[[str], Lock], array: Array, index: Any, values: Any) -> None:
+    """Add values to the selected items; see `Node.add_at`.  `lock` is `Node.lock`."""
+    number = _region_number(array, "add_at")
+    region = None if number is None else regions.get(number)
+    if region and not region.writable:
+        raise region_labels.store_refused(region.number, "add to")
+    if not array.flags.writeable:
+        raise ValueError("output array is read-only")
+    if number is None:
+        np.add.at(array, index, values)
+        return
+    if region and region.options.consistency == "release":
+        calls.check_unpinned("cannot call add_at")
+    with numpy_allocator.private():
+        selection = select(array, index)
+        values, types = _convert(array.dtype, np.asarray(values))
+        values = _broadcast(values, selection.shape)
+        if not values.size:
+            return
+        if not types:
+            _add_under_lock(lock(_LOCK_NAME), array.dtype, selection.addresses(array.itemsize), values)
+            return
+        if _may_straddle(array):
+            starts = selection.addresses(array.itemsize)
+            is_split = starts % lib.DSM_PIECE_BYTES + array.itemsize > lib.DSM_PIECE_BYTES
+            if is_split.any():
+                _add_under_lock(lock(_LOCK_NAME), array.dtype, starts[is_split], values[is_split])
+            selection, values = Selection((), starts[~is_split], 1), values[~is_split]
+        elif values.dtype == array.dtype and array.dtype.kind in "iu" and selection.run_items == 1:
+            selection, values = _combine(selection, values)
+        _call(selection.starts, selection.run_items, array.itemsize, values, types)
+
+
+def _region_number(array: object, method: str) -> int | None:
+    """Return the region of a shared array; None for a private or empty one."""
+    if not isinstance(array, np.ndarray):
+        raise UsageError(f"cannot call {method} on a {type(array).__name__}. Pass a numpy array")
+    found = _native.region_find(address_of(array)) if array.nbytes and not array.dtype.hasobject else None
+    return found[0] if found else None
+
+
+# -- values ------------------------------------------------------------------------------------------------
+
+
+def _convert(dtype: np.dtype[Any], values: Array) -> tuple[Array, str]:
+    """Cast values to the dtype in which numpy would add them, or raise numpy's error.
+
+    Also return the types for the manager, which are empty if it cannot add to `dtype`.
+    """
+    if values.dtype.hasobject:
+        values = (np.zeros(1, dtype).astype(object) + values).astype(dtype).reshape(values.shape)
+    if values.dtype != dtype or dtype.kind not in "biufc":
+        item = np.zeros(1, dtype)
+        sample = np.zeros(1, values.dtype) if values.ndim else values  # numpy 1 looks at a scalar's value
+        np.add.at(item.copy(), _FIRST, sample)
+        if dtype.kind not in "mMSU":
+            values = values.astype(np.add(item, sample).dtype, copy=False)
+        if values.dtype.kind == "c" and dtype.kind not in "bc":
+            values = values.real
+    if _is_extension(dtype):
+        if dtype.name != "bfloat16" or not dtype.isnative:
+            return values, ""
+        if values.dtype == dtype:
+            return values, "bfloat16 bfloat16"
+        name = "<f4" if values.itemsize <= 4 else "<f8"
+        return values.astype(name, copy=False), f"bfloat16 {name}"
+    if dtype.kind not in "biufcmM":
+        return values, ""
+    if dtype.kind in "iu" and values.dtype.kind in "iu" and dtype.isnative:  # sums wrap around
+        unsigned = dtype.str.replace("i", "u")
+        return values.astype(dtype, copy=False), f"{unsigned} {unsigned}"
+    if _is_extension(values.dtype):
+        values = values.astype(np.float32)
+    return values, f"{dtype.str} {values.dtype.str}"
+
+
+def _is_extension(dtype: np.dtype[Any]) -> bool:
+    return dtype.type.__module__ != "numpy"
+
+
+def _broadcast(values: Array, shape: tuple[int, ...]) -> Array:
+    """Return one value for each selected item, in private memory."""
+    if values.shape != shape:
+        try:
+            values = np.broadcast_to(values, shape)
+        except ValueError:
+            raise ValueError("array is not broadcastable to correct shape") from None
+    return values.flatten() if _native.region_find(address_of(values)) else values.ravel()
+
+
+def _may_straddle(array: Array) -> bool:
+    size = array.itemsize
+    return any(each % size for each in (lib.DSM_PIECE_BYTES, address_of(array), *array.strides))
+
+
+def _combine(selection: Selection, values: Array) -> tuple[Selection, Array]:
+    """Sum the integers for each item first, if items repeat as in a histogram.  Floats would round."""
+    lowest, size = selection.starts.min(), values.itemsize
+    span = (selection.starts.max() - lowest) // size + 1
+    if span >= len(values):
+        return selection, values
+    sums, places = np.zeros(span, values.dtype), selection.starts - lowest
+    places //= size
+    np.add.at(sums, places, values)
+    changed = np.flatnonzero(sums)
+    return Selection((), lowest + changed * size, 1), sums[changed]
+
+
+def _add_under_lock(lock: Lock, dtype: np.dtype[Any], addresses: Array, values: Array) -> None:
+    """Load items, add to them here, and let the managers add the difference of each byte."""
+    starts, places = np.unique(addresses, return_inverse=True)
+
+    def update() -> None:
+        old = _load(Selection(starts.shape, starts, 1), dtype)
+        new = old.copy()
+        np.add.at(new, places, values)
+        _call(starts, dtype.itemsize, 1, new.view(np.uint8) - old.view(np.uint8), "|u1 |u1")
+
+    try:
+        with lock:
+            update()
+    except OwnerDiedError:  # its manager has finished its last batch, so there is nothing to repair
+        try:
+            lock.consistent()
+            update()
+        finally:
+            lock.release()
+
+
+# -- calls -------------------------------------------------------------------------------------------------
+
+
+def _load(selection: Selection, dtype: np.dtype[Any]) -> Array:
+    result = np.empty(selection.shape, dtype)
+    _call(selection.starts, selection.run_items * dtype.itemsize, 1, result, "")
+    return result
+
+
+def _call(starts: Array, row_items: int, item_bytes: int, data: Array, types: str) -> None:
+    """Add `data` to rows or, without `types`, load them into it.  See `struct dsm_row_call`."""
+    addresses, memory = ffi.from_buffer("uint64_t[]", starts), ffi.cast("void *", address_of(data))
+    sizes = len(starts), row_items, item_bytes, data.itemsize if types else 1
+    call = ffi.new("struct dsm_row_call *", (addresses, *sizes, memory, types.encode()))
+    while call.done < len(starts) * row_items:
+        if status := lib.dsm_rows_continue(call):
+            raise _failure(status, call.result, int(starts[0]), bool(types))
+
+
+def _failure(status: Status, result: int, address: int, adds: bool) -> Exception:
+    number, _ = _native.region_find(address) or (0, 0)
+    what = f"cannot {'add to' if adds else 'read'} rows of {region_labels.label(number)}"
+    outcome = ". Each value is added at most once, so do not simply repeat the call" * adds
+    if status == _NO_MEMORY:
+        return MemoryError(f"{what}: out of memory{outcome}")
+    if status == Status.LIMIT and result:
+        return LimitError(f"{what}: {_native.worker_refusal(result)}{outcome}")
+    if status in _FAILURES:
+        kind, reason = _FAILURES[status]
+        error = kind(f"{what}: node {result} {reason}{outcome}")
+        error.region, error.peer = region_labels.name_of(number), result
+        return error
+    if lib.dsm_worker_lost():
+        return calls.failure(Status.NODE_LOST, what)
+    return region_labels.lease_over(number) or calls.failure(status, what)
