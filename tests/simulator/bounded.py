@@ -87,6 +87,11 @@ class BoundedTruth(Truth):
         if late > 0 and not self.excused:
             raise self._broken(page, f"a worker of node {node} reads {value}, which is {late} ns too old")
 
+    def seen(self, node: int, page: int, word: int, value: int) -> None:
+        """Forbid older values on a node, whose call has returned or stored `value`."""
+        place, _ = self._history[page, word][value]
+        self._found[node, page, word] = max(place, self._found.get((node, page, word), 0))
+
     def raised(self, node: int, page: int, level: int, frame: list[int]) -> None:
         """Check a raised wanted level.  Only the token matters."""
         bit = 1 << node

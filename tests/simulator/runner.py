@@ -44,6 +44,7 @@ from simulator.mutants import (
     release,
     release_eviction,
     remote,
+    rows,
     sequential,
     turns,
 )
@@ -55,6 +56,7 @@ from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
 from simulator.release.exchanges import EXCHANGE_PARTS
 from simulator.remote import REMOTE_PARTS, RemoteAccessCluster
+from simulator.rows import with_rows
 from simulator.turns import TURNS_PARTS, TurnsCluster
 from simulator.world import TRACE_TAIL, Violation
 
@@ -121,6 +123,14 @@ WIDE = ("sequential", "release", "release_eviction", "adaptive", "bounded", "sho
 MODELS |= {
     f"wide_{name}": MODELS[name]._replace(parts=replace(MODELS[name].parts, is_wide=True), mutants=Mutants())
     for name in WIDE
+}
+#: Models that also run with calls of `take` and `add_at`, as ``rows_sequential`` and so on.
+WITH_ROWS = (*rows.BY_MODEL, "release_eviction", "adaptive", "savepoints", "bounded_savepoints", "plans")
+MODELS |= {
+    f"rows_{name}": Model(
+        *with_rows(*MODELS[name][:2]), rows.BY_MODEL.get(name, Mutants()), 2_000, frozenset(TRANSITIONS)
+    )
+    for name in WITH_ROWS
 }
 #: Which seeds have failures.
 FAULTS: dict[str, type[Faults]] = {"some": Faults, "none": NoFaults, "all": AlwaysFaults}

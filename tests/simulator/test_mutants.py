@@ -108,6 +108,7 @@ EVENTS = {
     "plans": dict(min_events=500, max_events=60_000),
     "turns": dict(min_events=1500, max_events=100_000),
     "remote": dict(min_events=1500, max_events=100_000),
+    **{model: dict(min_events=1500) for model in MODELS if model.startswith("rows_")},
     "companies": dict(min_events=1000, max_events=60_000),
     "metadata": dict(min_events=1500),
     "pages": dict(min_events=300, max_events=20_000),

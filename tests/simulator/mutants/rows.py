@@ -1,0 +1,52 @@
+"""Deliberate bugs in `take` and `add_at`."""
+
+from __future__ import annotations
+
+from dsm.protocol.coherence.bounded import BoundedRegion, BoundedRequester
+from dsm.protocol.coherence.release.base import ReleaseBase
+from dsm.protocol.coherence.rows.requester import RowRequester
+from dsm.protocol.coherence.rows.serving import RowServer
+from simulator.failures import AlwaysFaults
+from simulator.mutants import Mutants
+
+#: By the model to which the callers are added.
+BY_MODEL = {name: Mutants() for name in ("sequential", "release", "exchanges", "bounded")}
+sequential, release, exchanges, bounded = BY_MODEL.values()
+
+
+@release(90, breaks=RowServer._permitted)
+def added_to_a_copy(permitted, server, region, batch, pages):
+    """A former home adds to its writable copy."""
+    return region.writable(pages) | permitted(server, region, batch, pages)
+
+
+@sequential(90, breaks=RowRequester.node_lost, faults=AlwaysFaults)
+def unanswered_addition_repeated(node_lost, requester, node):
+    """A node sends an addition again if it does not know whether a dead owner has done it."""
+    for asked in requester.asked.values():
+        asked.is_sent = False
+    node_lost(requester, node)
+
+
+@exchanges(91, breaks=ReleaseBase.keeps_homes)
+def home_leaves_before_release(keeps_homes, region, page, count):
+    """A home moves while its manager's additions are in the frame, but not in the twin."""
+    return False
+
+
+@release(92, breaks=RowRequester._drop_stale_copies)
+def own_addition_not_acquired(drop_stale_copies, requester, batch):
+    """A caller keeps the copies from before its addition."""
+    return ()
+
+
+@bounded(92, breaks=BoundedRegion.expire_now)
+def copy_outlives_call(expire_now, region, pages, then):
+    """A caller keeps its copies until they expire."""
+    then()
+
+
+@bounded(92, breaks=BoundedRequester.reads_of)
+def copy_in_flight_ignored(reads_of, requester, pages):
+    """A copy from before a call arrives after it."""
+    return set()

@@ -1,0 +1,268 @@
+"""Nodes that call `take` and `add_at` while the threads of another model move the same pages.
+
+The callers are imaginary threads, and each piece is the last word of a page.  An addition replaces that word
+with a higher, unique number.  It must find the latest value there, happen exactly once if its call succeeds,
+and then be visible on the caller's node.  Under release consistency, threads leave the last word alone.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import numpy as np
+
+from dsm.errors import Status
+from dsm.protocol.coherence.messages import Acquired, Released, RowAnswer, RowRequest, Wake
+from dsm.protocol.coherence.rows.base import PIECE, Batch, RowError, parse_operation
+from dsm.protocol.coherence.rows.service import RowService
+from simulator.backup_batches import WriteHistory
+from simulator.bounded import BoundedTruth
+from simulator.cluster import Parts, SimulatedCluster
+from simulator.node import NodeRegion, SimulatedNode
+from simulator.release.node import ReleaseThread
+from simulator.release.truth import PAGE_BYTES, ReleaseTruth
+from simulator.thread import Thread
+from simulator.truth import READ, WRITE
+from simulator.worker import LEVEL
+from simulator.world import Violation
+
+#: A simulated load has words as its items too.
+_ADD = parse_operation("<u8 <u8")
+_LOAD = _ADD._replace(types="", adds=False)
+
+
+class Ledger:
+    """The additions of all nodes."""
+
+    def __init__(self) -> None:
+        #: The unique value of a piece -> the sum that its addition has stored.
+        self.sums: dict[int, int] = {}
+        #: (region, page) -> the latest sum with its node, and the latest sum of a successful call.
+        self.latest: dict[tuple[int, int], tuple[int, int]] = {}
+        self.confirmed: dict[tuple[int, int], int] = {}
+
+
+def _words(batch: Batch) -> Any:
+    return np.frombuffer(batch.data, np.int64)
+
+
+class SimulatedHost:
+    """The `RowHost` of a node, and its callers."""
+
+    ledger: Ledger
+
+    def __init__(self, node: RowNode) -> None:
+        self._node = node
+        self.random = Random(f"rows {node.world.seed} {node.number}")
+        self.service = RowService(node.engine, self)
+        self._numbers = itertools.count(1 << 30)
+        #: Waiter or ticket -> what to call with its effect.
+        self.callbacks: dict[int, Callable[[Any], None]] = {}
+        self._calls: dict[int, tuple[Batch, list[int], Any]] = {}
+
+    def begin(self, region: int) -> None:
+        """Start a call for random pages."""
+        node, random, waiter = self._node, self.random, next(self._numbers)
+        pages = random.choices(range(node.regions[region].pages), k=random.choice((1, 3, 10)))
+        size = node.options[region].page_size
+        pieces = np.array([(page * size, at, 8, 0) for at, page in enumerate(pages)], PIECE)
+        words = np.array([node.world.fresh_value() for _ in pages])
+        batch = Batch(region, random.choice((_ADD, _ADD, _LOAD)), pieces, words.data.cast("B"), waiter)
+        self._calls[waiter] = batch, pages, words
+        self.service.call(batch)
+
+    def asked(self, sender: int, request: RowRequest) -> None:
+        """Start to serve a request."""
+        pieces = np.frombuffer(request.pieces, PIECE).copy()
+        pieces["at"] = range(len(pieces))
+        data = request.values or memoryview(bytearray(8 * len(pieces)))
+        batch = Batch(request.region, _ADD if request.types else _LOAD, pieces, data)
+        self.service.serve(sender, request.number, request.time, batch)
+
+    # -- checks --------------------------------------------------------------------------------------------
+
+    def access(self, batch: Batch, pieces: Any) -> None:
+        node, adds = self._node, batch.operation.adds
+        home = node.live(batch.region, batch)
+        for offset, at, *_ in pieces.tolist():
+            page = offset // node.options[batch.region].page_size
+            if home.wanted[page] & LEVEL < (WRITE if adds else READ):
+                raise Violation(f"node {node.number} serves p{page}, which its workers may not access")
+            if adds or not isinstance(home.truth, ReleaseTruth):
+                self._check_latest(home, page)
+            if adds:
+                self._add(home, page, int(_words(batch)[at]))
+            else:
+                _words(batch)[at] = home.frames[page][-1]
+
+    def _check_latest(self, home: NodeRegion, page: int) -> None:
+        node, found = self._node, home.frames[page][-1]
+        latest, adder = home.truth.pages[page][-1], node.number
+        if isinstance(home.truth, ReleaseTruth):
+            latest, adder = self.ledger.latest.get((home.number, page), (home.fill, adder))
+        is_undone = node.losses.is_gone(adder) and found >= self.ledger.confirmed.get((home.number, page), 0)
+        is_excused = node.losses.is_gone(node.number) or page in getattr(home.truth, "tainted", ())
+        if found != latest and not is_undone and not is_excused:
+            raise Violation(f"node {node.number} finds {found} in r{home.number} p{page}, not {latest}")
+
+    def _add(self, home: NodeRegion, page: int, value: int) -> None:
+        node, frame, word = self._node, home.frames[page], home.words - 1
+        if value in self.ledger.sums:
+            raise Violation(f"node {node.number} adds {value} to p{page} again")
+        old = frame[word]
+        frame[word] = self.ledger.sums[value] = node.world.fresh_value()
+        home.changed(page)
+        if not node.losses.is_gone(node.number):
+            self.ledger.latest[home.number, page] = frame[word], node.number
+        if not isinstance(home.truth, ReleaseTruth):
+            home.truth.stored(node.number, page, word, frame[word])
+        elif home.number not in node.engine.fence.regions:
+            home.truth.pages[page][word] = frame[word]
+        if isinstance(node.losses, WriteHistory):
+            node.losses.wrote(node.number, (home.number, page, word), old, frame[word], False)
+
+    def wake(self, waiter: int, error: RowError | None) -> None:
+        node, (batch, pages, words) = self._node, self._calls.pop(waiter)
+        node.losses.tally[f"rows: {Status(error.status if error else 0).name}"] += 1
+        if error and error.status == Status.PAGE_LOST and not node.losses.gone:
+            raise Violation(f"node {node.number} has lost rows, but no node has died")
+        if error or node.losses.is_gone(node.number):
+            return
+        home, adds = node.regions[batch.region], batch.operation.adds
+        for page, word in zip(pages, words.tolist(), strict=True):
+            if adds and word not in self.ledger.sums:
+                raise Violation(f"a call of node {node.number} has ended without adding {word}")
+            seen = self.ledger.sums[word] if adds else word
+            if isinstance(node.losses, WriteHistory):
+                node.losses.sees(node.number, seen)
+            if isinstance(home.truth, BoundedTruth) and not node.losses.gone:
+                home.truth.seen(node.number, page, home.words - 1, seen)
+            elif isinstance(home.truth, ReleaseTruth) and adds and page not in home.truth.tainted:
+                key = batch.region, page
+                self.ledger.confirmed[key] = max(seen, self.ledger.confirmed.get(key, 0))
+                is_readable = (home.truth.wanted_read[page] | home.truth.mapped_read[page]) >> node.number & 1
+                if is_readable and home.frames[page][-1] < seen:
+                    raise Violation(f"node {node.number} has a copy of p{page} without its own sum {seen}")
+
+    # -- the rest of `RowHost` -----------------------------------------------------------------------------
+
+    def pack(self, batch: Batch, pieces: Any) -> memoryview:
+        return memoryview(_words(batch)[pieces["at"]].tobytes())
+
+    def unpack(self, batch: Batch, pieces: Any, packed: memoryview) -> None:
+        _words(batch)[pieces["at"]] = np.frombuffer(packed, np.int64)
+
+    def has_memory(self, region: int, pieces: Any) -> bool:
+        return self.random.random() < 0.95
+
+    def admit(self, region: int, page: int, write: bool, then: Callable[..., None]) -> None:
+        self._node.post((then, None))
+
+    def _ticket(self, then: Callable[[Any], None]) -> int:
+        self.callbacks[number := next(self._numbers)] = then
+        return number
+
+    def fetch(self, region: int, page: int, write: bool, then: Callable[..., None]) -> None:
+        waiter = self._ticket(lambda it: then(RowError(it.status, it.peer) if it.status else None))
+        self._node.engine.prefetch(region, page, 1, write, waiter, self._node.world.now)
+
+    def run(self, step: Callable[[], None]) -> None:
+        self._node.run(step)
+
+    def is_settled(self) -> bool:
+        return not (self._node.effects or self._node.engine.effects)
+
+    def release(self, then: Callable[[], None]) -> None:
+        self._node.engine.fence.release(self._ticket(lambda _: then()), self._node.world.now)
+
+    def acquire(self, time: Any, then: Callable[[], None]) -> None:
+        self._node.engine.fence.acquire(self._ticket(lambda _: then()), time, self._node.world.now)
+
+    def send(self, node: int, message: RowRequest | RowAnswer) -> bool:
+        self._node.losses.tally["rows: redirected"] += isinstance(message, RowAnswer) and bool(message.routes)
+        self._node.tell(node, message)
+        return node not in self._node.closed
+
+
+class RowNode(SimulatedNode):
+    """A mixin for a node that often starts a call when one of its threads waits."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        host = self.row_host = SimulatedHost(self)
+        self.rows = host.service
+        self.receivers |= {RowRequest: host.asked, RowAnswer: self.rows.requester.answered}
+        for kind, field in (Wake, "waiter"), (Released, "ticket"), (Acquired, "ticket"):
+            self._intercept(kind, field)
+
+    def _intercept(self, kind: type, field: str) -> None:
+        usual = self.actions.get(kind)
+
+        def perform(effect: Any) -> None:
+            self.row_host.callbacks.pop(getattr(effect, field), usual)(effect)
+            self.collect()
+
+        self.actions[kind] = perform
+
+    def allocate(self, thread: Thread) -> int:
+        random = self.row_host.random
+        if len(self.rows.waiting) < 2 and random.random() < 0.15:
+            self.post((self.row_host.begin, random.choice(list(self.regions)[-2:])))
+        return super().allocate(thread)
+
+    def _continue(self, _: Any) -> None:
+        super()._continue(None)
+        if self.rows.can_advance and (self._advance_rows, None) not in self.inbox:
+            self.post((self._advance_rows, None))
+
+    def _advance_rows(self, _: Any) -> None:
+        self.rows.advance()
+
+    def age(self, _: Any) -> None:
+        super().age(None)
+        self.rows.age()
+
+    def lost(self, number: int) -> None:
+        super().lost(number)
+        self.rows.requester.node_lost(number)
+
+
+class SparingThread(ReleaseThread):
+    """A thread that does not access the last word of a page."""
+
+    def _read(self, truth: ReleaseTruth, region: Any, page: int, word: range) -> None:
+        super()._read(truth, region, page, range(word.start, min(word.stop, PAGE_BYTES - 1)))
+
+    def _write(self, truth: ReleaseTruth, region: Any, page: int, word: range) -> int:
+        return super()._write(truth, region, page, range(word.start, min(word.stop, PAGE_BYTES - 1)))
+
+
+class RowCluster(SimulatedCluster):
+    """A mixin for a cluster of `RowNode`."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        self._ledger = Ledger()
+        super().__init__(*arguments, **options)
+
+    def _add_node(self, position: int) -> None:
+        super()._add_node(position)
+        self.nodes[position].row_host.ledger = self._ledger
+
+    def check_clean(self, region: Any) -> None:
+        """Do not compare the copies after a barrier, in which the callers take no part."""
+
+    def unfinished(self, node: SimulatedNode) -> Iterator[tuple[int, str]]:
+        yield from super().unfinished(node)
+        if node.rows.waiting or node.rows.requester.asked:
+            yield 0, f"rows: {node.rows.waiting}, {node.rows.requester.asked}"
+
+
+def with_rows(cluster: type, parts: Parts) -> tuple[type, Parts]:
+    """Add callers to the cluster and parts of a model."""
+    node = type(f"Row{parts.node.__name__}", (RowNode, parts.node), {})
+    thread = SparingThread if parts.thread is ReleaseThread else parts.thread
+    return type(f"Row{cluster.__name__}", (RowCluster, cluster), {}), replace(parts, node=node, thread=thread)
