@@ -44,6 +44,7 @@ ROWS = {
     **dict.fromkeys(_KERNELS, "kernels.rows"),
     "columns": "arrays.columns",
     "turns": "arrays.turns",
+    "rows": "arrays.rows",
     **dict.fromkeys(("indices", "maps"), "arrays.indices"),
     **dict.fromkeys(("sharing", "dirty", "fill"), "arrays.release"),
     "replicas": "jobs.replicas",

@@ -13,6 +13,7 @@ import numpy as np
 
 from dsm import _native
 from dsm._native import ffi, lib
+from dsm.base.dtypes import is_extension
 from dsm.errors import LimitError, OwnerDiedError, PageLostError, PageTimeoutError, Status, UsageError
 from dsm.worker.arrays.readonly import ReadOnlyArray
 from dsm.worker.arrays.regions import RegionTable
@@ -102,7 +103,7 @@ def _convert(dtype: np.dtype[Any], values: Array) -> tuple[Array, str]:
             values = values.astype(np.add(item, sample).dtype, copy=False)
         if values.dtype.kind == "c" and dtype.kind not in "bc":
             values = values.real
-    if _is_extension(dtype):
+    if is_extension(dtype):
         if dtype.name != "bfloat16" or not dtype.isnative:
             return values, ""
         if values.dtype == dtype:
@@ -114,13 +115,9 @@ def _convert(dtype: np.dtype[Any], values: Array) -> tuple[Array, str]:
     if dtype.kind in "iu" and values.dtype.kind in "iu" and dtype.isnative:  # sums wrap around
         unsigned = dtype.str.replace("i", "u")
         return values.astype(dtype, copy=False), f"{unsigned} {unsigned}"
-    if _is_extension(values.dtype):
+    if is_extension(values.dtype):
         values = values.astype(np.float32)
     return values, f"{dtype.str} {values.dtype.str}"
-
-
-def _is_extension(dtype: np.dtype[Any]) -> bool:
-    return dtype.type.__module__ != "numpy"
 
 
 def _broadcast(values: Array, shape: tuple[int, ...]) -> Array:

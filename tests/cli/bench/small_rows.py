@@ -23,6 +23,7 @@ def shrink():
         turns,
         watched,
     )
+    from dsm.cli.bench.arrays import rows as indexed_rows
     from dsm.cli.bench.faults import latency, steps, topology, transports
     from dsm.cli.bench.harness import rows
     from dsm.cli.bench.jobs import dashboard, programs, replicas, starting
@@ -40,6 +41,7 @@ def shrink():
     for name, (size, count) in SMALL.items():
         KERNELS[name] = KERNELS[name]._replace(size=size, steps=count)
     collectives._CALLS = 20
+    indexed_rows._SIZE = 5000
     columns._SHAPE, columns._PASSES = (40, 40), 2
     turns._SHAPE, turns._STEPS = (600, 4), 8
     release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
