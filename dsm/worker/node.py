@@ -111,7 +111,6 @@ class Node(StoreCalls):
         self._created: dict[str, features.NodeFeatures] = {}
         self._joined: dict[str, operations.Collectives] = {}
 
-    @property
     def _collectives(self) -> operations.Collectives:
         return self._joined.get("job") or self._joined.setdefault(
             "job", operations.Collectives(self._attachment, self._objects)
@@ -923,7 +922,7 @@ class Node(StoreCalls):
         >>> for i in node.tasks(len(results)):  # doctest: +SKIP
         ...     results[i] = simulate(i)
         """
-        return tasks_module.tasks(self._collectives, self.atomic, n, timeout)
+        return tasks_module.tasks(self._collectives(), self.atomic, n, timeout)
 
     def allreduce(self, value: Any, op: str | np.ufunc = "sum", *, timeout: Duration | None = None) -> Any:
         """Combine the values of all ranks, item by item, and return the same bits on every rank.
@@ -956,7 +955,7 @@ class Node(StoreCalls):
         --------
         >>> total = node.allreduce(a[node.part(a)].sum())  # doctest: +SKIP
         """
-        return self._collectives.allreduce(value, op, timeout)
+        return self._collectives().allreduce(value, op, timeout)
 
     def broadcast(self, obj: Any = None, root: SupportsIndex = 0, *, timeout: Duration | None = None) -> Any:
         """Return the object that rank `root` passes.  All ranks must call this method.
@@ -976,7 +975,7 @@ class Node(StoreCalls):
         UsageError, WaitTimeoutError, BrokenBarrierError
             As in `allreduce`.  The last is also raised if the root has died with its node.
         """
-        return self._collectives.broadcast(obj, root, timeout)
+        return self._collectives().broadcast(obj, root, timeout)
 
     def allgather(self, obj: Any, *, timeout: Duration | None = None) -> list[Any]:
         """Return the objects of all ranks, by rank.  All ranks must call this method.
@@ -998,7 +997,7 @@ class Node(StoreCalls):
         UsageError, WaitTimeoutError, BrokenBarrierError
             As in `allreduce`.
         """
-        return self._collectives.allgather(obj, timeout)
+        return self._collectives().allgather(obj, timeout)
 
     # -- synchronization ---------------------------------------------------------------------------------
 

@@ -10,10 +10,11 @@ from __future__ import annotations
 import contextlib
 import select
 import socket
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from dsm.errors import DSMError, LimitError, Status
+from dsm.errors import DSMError, LimitError, NodeLostError, Status
 from dsm.manager.core import Core
 from dsm.manager.peers.dialing import Dialed
 from dsm.manager.storage.resources import shortage
@@ -29,11 +30,11 @@ if TYPE_CHECKING:
 
 def install_channels(core: Core) -> None:
     """Serve `OpenChannel` and `ClaimChannel`."""
-    unclaimed = _UnclaimedEnds(core.loop)
+    unclaimed, dials = _UnclaimedEnds(core.loop), _Dials(core)
 
     def open_channel(session: WorkerSession, number: int, body: OpenChannel) -> None:
         if body.node != core.members.node:
-            _dial(core, session, number, body.node)
+            dials.start(body.node, session, number)
             return
         try:
             near, far = socket.socketpair()
@@ -44,33 +45,55 @@ def install_channels(core: Core) -> None:
         _hand_over(session, number, near)
 
     core.acceptor.services[ChannelHandshake] = unclaimed.add
+    core.members.on_node_lost.subscribe(dials.remove_node)
     core.sessions.on(OpenChannel, open_channel)
     core.sessions.on(ClaimChannel, unclaimed.claim)
 
 
-def _dial(core: Core, session: WorkerSession, number: int, node: int) -> None:
-    members = core.members
-    if node not in members.nodes or node > members.node:
-        session.fail(number, Status.NODE_LOST, f"node {node} is not a live node with a lower number")
-        return
+class _Dials:
+    """The channels that this node is opening to other nodes."""
 
-    def done(result: Dialed | DSMError) -> None:
-        if isinstance(result, DSMError):
-            status = Status.LIMIT if isinstance(result, LimitError) else Status.NODE_LOST
-            session.fail(number, status, str(result))
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        #: (node, session, number of the request) -> the function that cancels the dial.
+        self._pending: dict[tuple[int, WorkerSession, int], Callable[[], None]] = {}
+
+    def start(self, node: int, session: WorkerSession, number: int) -> None:
+        core, members = self._core, self._core.members
+        if node not in members.nodes or node > members.node:
+            session.fail(number, Status.NODE_LOST, f"node {node} is not a live node with a lower number")
             return
-        tune(result.sock)
+        link = members.links.get(node)  # this node has dialed it, so its address is numeric and reachable
+        address = link.peer if link and link.is_attached else members.addresses.get(node, "")
+        self._pending[node, session, number] = core.dialer.start_service(
+            address,
+            node,
+            ChannelHandshake,
+            core.acceptor.store_key,
+            partial(self._end, node, session, number),
+        )
+
+    def _end(self, node: int, session: WorkerSession, number: int, result: Dialed | DSMError) -> None:
+        self._pending.pop((node, session, number), None)
+        if isinstance(result, DSMError):
+            session.fail(
+                number, Status.LIMIT if isinstance(result, LimitError) else Status.NODE_LOST, str(result)
+            )
+            return
+        tune(sock := result.sock)
         try:
-            sock = cast("TlsSocket", result.sock).bridge(core.loop)[0] if members.tls else result.sock
+            plain = cast("TlsSocket", sock).bridge(self._core.loop)[0] if self._core.members.tls else sock
         except OSError as error:
-            result.sock.close()
+            sock.close()
             session.fail(number, Status.LIMIT, shortage(error))
             return
-        _hand_over(session, number, sock)
+        _hand_over(session, number, plain)
 
-    link = members.links.get(node)  # this node has dialed it, so its address is numeric and reachable
-    address = link.peer if link and link.is_attached else members.addresses.get(node, "")
-    core.dialer.start_service(address, node, ChannelHandshake, core.acceptor.store_key, done)
+    def remove_node(self, node: int) -> None:
+        """Stop dialing a node that was declared dead.  If it is only stopped, its host still answers."""
+        for key in [key for key in self._pending if key[0] == node]:
+            self._pending[key]()
+            self._end(*key, NodeLostError(f"node {node} has died"))
 
 
 def _hand_over(session: WorkerSession, number: int, sock: socket.socket) -> None:

@@ -111,7 +111,12 @@ def gather_steps(place: TreePlace, senders: set[int]) -> Iterator[GatherStep]:
         yield GatherStep(child.rank, [], new := sorted(senders.intersection(child.behind)))
         known.update(new)
     for partner in place.partners:
-        yield GatherStep(partner.rank, sorted(known), new := sorted(senders.intersection(partner.behind)))
+        new = sorted(senders.intersection(partner.behind))
+        if place.is_root:
+            yield GatherStep(partner.rank, sorted(known), new)
+        else:
+            yield GatherStep(partner.rank, sorted(known), [])
+            yield GatherStep(partner.rank, [], new)
         known.update(new)
     for child in reversed(place.children):
         yield GatherStep(child.rank, sorted(senders.difference(child.behind)), [])

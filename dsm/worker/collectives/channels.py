@@ -105,7 +105,7 @@ class Channels:
 
 
 def _views(buffers: Iterable[Any]) -> Iterator[memoryview]:
-    return filter(None, map(memoryview, buffers))
+    return (memoryview(buffer) for buffer in buffers if len(buffer))
 
 
 def _send(sock: socket.socket, source: memoryview) -> int:

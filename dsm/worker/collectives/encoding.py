@@ -11,7 +11,7 @@ import numpy as np
 from dsm._native import region_find
 from dsm.worker.compat.numpy_allocator import shared_handler
 from dsm.worker.runtime.deferred import DeferredModule
-from dsm.worker.synchronization.contributions import LargeObject, SmallArray, SmallObject, Value
+from dsm.worker.synchronization.contributions import LargeObject, NumpyNumber, SmallArray, SmallObject, Value
 
 _reference = DeferredModule("dsm.worker.arrays.reference")
 
@@ -31,6 +31,10 @@ def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
     kind = type(obj)
     if obj is None or kind is float or (kind is int and obj.bit_length() < 64):
         return obj, []
+    if kind is np.float64:
+        return NumpyNumber(float(obj)), []
+    if kind is np.int64:
+        return NumpyNumber(int(obj)), []
     if kind is np.ndarray and obj.nbytes + obj.ndim * _LENGTH_BYTES <= room and not is_shared(obj):
         code = _CODES.get(obj.dtype)
         if code and not obj.flags.fnc and obj.dtype.metadata is None:
@@ -46,6 +50,8 @@ def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
 
 def decode(value: Value) -> Any:
     """Return the object in a small value."""
+    if type(value) is NumpyNumber:
+        return np.float64(value.number) if type(value.number) is float else np.int64(value.number)
     if type(value) is SmallArray:
         return np.ndarray(value.shape, value.dtype, value.data)
     if type(value) is SmallObject:

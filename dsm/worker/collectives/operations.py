@@ -1,13 +1,16 @@
-"""`Node.allreduce`, `Node.broadcast` and `Node.allgather`."""
+"""`Node.allreduce`, `Node.broadcast` and `Node.allgather`.
+
+The code for small values uses plain loops and few builtins.  It runs right after a context switch, when each
+part of the interpreter that it touches costs a microsecond or more.
+"""
 
 from __future__ import annotations
 
 import functools
 import math
-import threading
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn, SupportsIndex
+from typing import Any, NoReturn, SupportsIndex, TypeVar
 
 import numpy as np
 
@@ -15,13 +18,15 @@ from dsm.base import arguments
 from dsm.base.limits import MAX_BOARD_BYTES, MAX_COLLECTIVE_RANKS, MAX_VALUE_BYTES
 from dsm.base.units import Duration
 from dsm.errors import BrokenBarrierError, LimitError, UsageError
-from dsm.worker.collectives import reductions, transfers
+from dsm.worker.collectives import transfers
 from dsm.worker.collectives.encoding import decode, encode
-from dsm.worker.collectives.reductions import Reduction
+from dsm.worker.collectives.reductions import Reduction, describe, fold, operand_of, reduction_for, tree_dtype
 from dsm.worker.collectives.rounds import RanksLostError, Rounds
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.synchronization.contributions import Contribution, LargeArray, LargeObject, SmallObject
 from dsm.worker.synchronization.handle import ObjectTable
+
+T = TypeVar("T")
 
 #: The most bytes of a contribution that are not its value's contents.
 _OVERHEAD_BYTES = 128
@@ -48,7 +53,8 @@ class Collectives:
         self._root_room = min(MAX_VALUE_BYTES, MAX_BOARD_BYTES // self.size) - _OVERHEAD_BYTES
         self._room = min(self._root_room, max(_ALWAYS_SMALL_BYTES, _SMALL_TOTAL_BYTES // self.size))
         self._rounds = Rounds(attachment, objects, self.size, self._root_room)
-        self._in_use = threading.Lock()
+        self._in_use = False
+        self._broadcast_calls = [f"broadcast(root={root})" for root in range(self.size)]
 
     @property
     def serial(self) -> int:
@@ -58,31 +64,34 @@ class Collectives:
     def allreduce(self, value: Any, op: object, timeout: Duration | None) -> Any:
         """See `Node.allreduce`."""
         try:
-            reduction, kind = reductions.reduction_for(op), type(value)
-            if kind is float or kind is int:
-                shape = ()
-            elif kind is np.float64:
-                value, shape = float(value), ()
+            reduction, kind = reduction_for(op), type(value)
+            if kind is float or kind is int or kind is np.float64 or kind is np.int64:
+                call, items = reduction.call_for_numbers, 1
             else:
-                value = reductions.operand_of(value, reduction)
-                shape = value.shape
+                value = operand_of(value, reduction)
+                call, items = describe(reduction.name, value.shape), value.size
         except Exception as error:
             self.refuse("allreduce()", error, timeout)
-        return self._run(self._reduce, timeout, reductions.describe(reduction.name, shape), value, reduction)
+        if items * _TYPICAL_ITEM_BYTES > self._room:
+            return self._run(self._reduce_large, call, value, reduction, timeout)
+        return fold(reduction, self._run(self._gather, call, value, self._room, timeout))
 
     def broadcast(self, obj: Any, root: SupportsIndex, timeout: Duration | None) -> Any:
         """See `Node.broadcast`."""
-        try:
-            root = arguments.check_count(root, "root", 0, self.size - 1)
-        except UsageError as error:
-            self.refuse("broadcast()", error, timeout)
+        if type(root) is not int or not 0 <= root < self.size:
+            try:
+                root = arguments.check_count(root, "root", 0, self.size - 1)
+            except UsageError as error:
+                self.refuse("broadcast()", error, timeout)
         own = obj if root == self.rank else None
-        objects = self._run(self._gather, timeout, f"broadcast(root={root})", own, self._root_room)
-        if root not in objects:
+        objects = self._run(self._gather, self._broadcast_calls[root], own, self._root_room, timeout)
+        if len(objects) == self.size:
+            return objects[root]
+        if root not in self._rounds.ranks:
             raise BrokenBarrierError(
                 f"cannot broadcast: rank {root} has died with its node. Choose a root from node.survivors"
             )
-        return objects[root]
+        return objects[self._rounds.ranks.index(root)]
 
     def allgather(self, obj: Any, timeout: Duration | None) -> list[Any]:
         """See `Node.allgather`."""
@@ -90,43 +99,48 @@ class Collectives:
 
     def gather(self, call: str, obj: Any, timeout: Duration | None) -> dict[int, Any]:
         """Return the objects of the surviving ranks, which must all pass the same `call`."""
-        objects: dict[int, Any] = self._run(self._gather, timeout, call, obj, self._room)
-        return objects
+        objects = self._run(self._gather, call, obj, self._room, timeout)
+        return dict(zip(self._rounds.ranks, objects, strict=True))
 
     def refuse(self, call: str, error: Exception, timeout: Duration | None) -> NoReturn:
         """Raise `error`, and make the other ranks' calls fail too."""
-        self._run(self._rounds.report, timeout, call, error)
+        self._run(lambda *given: self._rounds.report(call, error, deadline=given[-1]), call, None, 0, timeout)
         raise error
 
-    def _run(self, operation: Callable[..., Any], timeout: Duration | None, *operands: Any) -> Any:
-        """Call ``operation(*operands, deadline)``."""
+    def _run(
+        self, operation: Callable[..., T], call: str, obj: Any, option: object, timeout: Duration | None
+    ) -> T:
+        """Call ``operation(call, obj, option, deadline)``, and again whenever it loses ranks."""
         seconds = None if timeout is None else arguments.check_timeout(timeout)
         deadline = math.inf if seconds is None else time.monotonic() + seconds
-        if self._in_use.locked():
+        if self._in_use:
             raise UsageError(
                 "cannot call a collective operation: this process is already in one. Use only one thread"
             )
-        with self._in_use:
+        try:
+            self._in_use = True  # no call follows the test, so no other thread or handler has run
             while True:
                 try:
-                    return operation(*operands, deadline)
+                    return operation(call, obj, option, deadline)
                 except RanksLostError:
                     continue
-                except BaseException:  # other ranks may be waiting at the channels
-                    self._rounds.disconnect()
-                    raise
+        except BaseException:  # other ranks may be waiting at the channels
+            self._rounds.disconnect()
+            raise
+        finally:
+            self._in_use = False
 
-    def _reduce(self, call: str, value: Any, reduction: Reduction, deadline: float) -> Any:
-        if type(value) is np.ndarray and value.size * _TYPICAL_ITEM_BYTES > self._room:
-            dtype = reductions.tree_dtype(reduction.ufunc, value.dtype)
-            own = None if dtype is None else LargeArray(dtype)
-            first = self._rounds.meet(call, own, deadline)
-            if own is not None and len(first) > 1 and all(each.value == own for each in first):
-                work = functools.partial(transfers.reduce_array, array=value, ufunc=reduction.ufunc)
-                return self._rounds.transfer(first, work, deadline)
-        return reductions.fold(reduction, list(self._gather(call, value, self._room, deadline).values()))
+    def _reduce_large(self, call: str, array: Any, reduction: Reduction, deadline: float) -> Any:
+        dtype = tree_dtype(reduction.ufunc, array.dtype)
+        own = None if dtype is None else LargeArray(dtype)
+        first = self._rounds.meet(call, own, deadline)
+        if own is not None and len(first) > 1 and all(each.value == own for each in first):
+            work = functools.partial(transfers.reduce_array, array=array, ufunc=reduction.ufunc)
+            return self._rounds.transfer(first, work, deadline)
+        return fold(reduction, self._gather(call, array, self._room, deadline))
 
-    def _gather(self, call: str, obj: Any, room: int, deadline: float) -> dict[int, Any]:
+    def _gather(self, call: str, obj: Any, room: int, deadline: float) -> list[Any]:
+        """Return the objects of `Rounds.ranks`."""
         try:
             value, parts = encode(obj, room)
         except Exception as error:
@@ -136,9 +150,9 @@ class Collectives:
         for each in first:
             if type(each.value) is LargeObject and len(first) > 1:
                 self._receive_large(first, parts, deadline)
-        objects = {}
-        for each in first:  # a comprehension would cost one more call
-            objects[each.rank] = obj if each.rank == self.rank else decode(each.value)
+        objects = []
+        for each in first:
+            objects.append(obj if each.rank == self.rank else decode(each.value))
         return objects
 
     def _receive_large(self, first: list[Contribution], own: list[Any], deadline: float) -> None:
@@ -152,7 +166,7 @@ class Collectives:
 
     def close(self) -> None:
         """Close the channels.  A thread that is still using them closes them itself when its call fails."""
-        if not self._in_use.locked():
+        if not self._in_use:
             self._rounds.disconnect()
 
     def abandon(self) -> None:

@@ -6,7 +6,7 @@ import functools
 import operator
 import zlib
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -27,16 +27,28 @@ def _greatest(left: Any, right: Any) -> Any:
     return right if right > left or right != right else left
 
 
-class Reduction(NamedTuple):
-    """An `op` of `Node.allreduce`."""
-
-    name: str
-    ufunc: np.ufunc
-    #: The same for Python's ints and floats.  It is faster, and does not overflow.
-    for_numbers: Callable[[Any, Any], Any] | None = None
+@functools.lru_cache
+def describe(name: str, shape: tuple[int, ...]) -> str:
+    """Return the `Contribution.call` of a reduction."""
+    return _shortened(f"allreduce({f'an array of shape {shape}' if shape else 'a number'}, {name!a})")
 
 
-NAMED = {
+def _shortened(text: str) -> str:
+    data = text.encode()
+    if len(data) <= _TEXT_BYTES:
+        return text
+    return f"{data[: _TEXT_BYTES - 12].decode(errors='ignore')}... {zlib.crc32(data):08x}"
+
+
+class Reduction:
+    """An `op` of `Node.allreduce`.  `for_numbers` replaces `ufunc` for Python's ints and floats."""
+
+    def __init__(self, name: str, ufunc: np.ufunc, for_numbers: Callable[[Any, Any], Any]) -> None:
+        self.name, self.ufunc, self.for_numbers = name, ufunc, for_numbers
+        self.call_for_numbers = describe(name, ())
+
+
+_NAMED = {
     each.name: each
     for each in (
         Reduction("sum", np.add, operator.add),
@@ -45,15 +57,15 @@ NAMED = {
         Reduction("max", np.maximum, _greatest),
     )
 }
-_BY_UFUNC = {each.ufunc: each for each in NAMED.values()}
+_BY_UFUNC = {each.ufunc: each for each in _NAMED.values()}
 
 
 def reduction_for(op: object) -> Reduction:
     """Check the argument `op`."""
-    if isinstance(op, str) and op in NAMED:
-        return NAMED[op]
+    if isinstance(op, str) and op in _NAMED:
+        return _NAMED[op]
     if isinstance(op, np.ufunc) and (op.nin, op.nout, op.signature) == (2, 1, None):
-        return _BY_UFUNC.get(op) or Reduction(op.__name__, op)
+        return _BY_UFUNC.get(op) or _BY_UFUNC.setdefault(op, Reduction(op.__name__, op, op))
     raise UsageError(
         f'op is {arguments.short_repr(op)}. Pass "sum", "min", "max", "prod" or a binary ufunc such as '
         "np.logical_or"
@@ -67,7 +79,7 @@ def operand_of(value: Any, reduction: Reduction) -> Any:
         with numpy_allocator.private():
             array = np.array(masks.unmasked_array(value, "reduce the value"), order="C")
     dtype = _operand_dtype(reduction, array.dtype)
-    if dtype != array.dtype:
+    if dtype is not array.dtype and dtype != array.dtype:
         with numpy_allocator.private():
             array = array.astype(dtype)
     return array
@@ -99,25 +111,14 @@ def tree_dtype(ufunc: np.ufunc, dtype: np.dtype[Any]) -> str | None:
     return _shortened(str(dtype)) if ufunc(empty, empty).dtype == dtype and not dtype.hasobject else None
 
 
-@functools.lru_cache
-def describe(name: str, shape: tuple[int, ...]) -> str:
-    """Return the `Contribution.call` of a reduction."""
-    return _shortened(f"allreduce({f'an array of shape {shape}' if shape else 'a number'}, {name!a})")
-
-
-def _shortened(text: str) -> str:
-    data = text.encode()
-    if len(data) <= _TEXT_BYTES:
-        return text
-    return f"{data[: _TEXT_BYTES - 12].decode(errors='ignore')}... {zlib.crc32(data):08x}"
-
-
 def fold(reduction: Reduction, operands: list[Any]) -> Any:
     """Combine the operands from left to right."""
-    if reduction.for_numbers and {int, float}.issuperset(map(type, operands)):
-        return functools.reduce(reduction.for_numbers, operands)
-    if len(operands) > 1:
-        return functools.reduce(reduction.ufunc, operands)
-    only = np.asarray(operands[0])
-    empty = np.empty(0, only.dtype)
-    return only.astype(reduction.ufunc(empty, empty).dtype)[()]
+    result = operands[0]
+    if len(operands) == 1 and (type(result) not in (int, float) or reduction.for_numbers is reduction.ufunc):
+        only = np.asarray(result)
+        empty = np.empty(0, only.dtype)
+        return only.astype(reduction.ufunc(empty, empty).dtype)[()]
+    for operand in operands[1:]:
+        are_numbers = type(result) in (float, int) and type(operand) in (float, int)
+        result = (reduction.for_numbers if are_numbers else reduction.ufunc)(result, operand)
+    return result

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import operator
 import os
 import time
 from collections.abc import Callable
@@ -29,6 +30,7 @@ T = TypeVar("T")
 
 _TRANSFER = "an operation with large values"
 _encode, _write_value = msgspec.msgpack.Encoder().encode, lib.dsm_value_write
+_rank_of = operator.attrgetter("rank")
 
 
 class RanksLostError(Exception):
@@ -42,7 +44,8 @@ class Rounds:
         self._attachment = attachment
         self._objects = objects
         self._reason_bytes = reason_bytes
-        self._all_ranks = tuple(range(size))
+        #: The ranks that took part in the last round.
+        self.ranks = self._all_ranks = tuple(range(size))
         self._rank, self._node = attachment.rank if size > 1 else 0, attachment.node_id
         self._board = Board(size)
         self._channels: Channels | None = None
@@ -66,18 +69,19 @@ class Rounds:
         try:
             _write_value(data, len(data))
             wait_at_barrier(self._objects, self._attachment, COLLECTIVE, None, timeout)
-            ranks = self._objects.last_survivors or self._all_ranks
+            ranks = self.ranks = self._objects.last_survivors or self._all_ranks
             found = self._board.read(len(ranks))
         except BaseException as error:
             if not isinstance(error, BrokenBarrierError):  # the round may be complete for the others
                 self.serial = serial or 1
             self.disconnect()
             raise
-        is_regular = serial and len(found) == len(ranks)
-        for rank, each in zip(ranks, found):  # noqa: B905
-            if each.rank != rank or each.call != call or each.serial != serial or type(each.value) is Failure:
-                is_regular = False
-        self.serial = (serial if is_regular else self._check(found, ranks)) + 1
+        found.sort(key=_rank_of)
+        regular = 0
+        for each in found:
+            if each.rank == regular and each.call == call and each.serial == serial:
+                regular += type(each.value) is not Failure
+        self.serial = (serial if serial and regular == len(ranks) else self._check(found, ranks)) + 1
         return found
 
     def _check(self, found: list[Contribution], ranks: tuple[int, ...]) -> int:
@@ -106,21 +110,18 @@ class Rounds:
     def transfer(self, first: list[Contribution], work: Callable[[Channels], T], deadline: float) -> T:
         """Run `work` on all ranks of the round `first`, and return its result once all have succeeded."""
         nodes = {each.rank: each.node for each in first}
-        channels, nonces = self._channels, {}
+        channels = self._channels
         if channels is None or channels.nodes != nodes or not all(each.is_connected for each in first):
             self.disconnect()
             channels = self._channels = Channels(self._attachment, nodes, deadline)
             nonce = os.urandom(NONCE_BYTES)
             _, dialed = self._together(channels, lambda it: it.dial(nonce), nonce)
             nonces = {each.rank: each.value for each in dialed}
-
-        def connect_and_work(channels: Channels) -> T:
-            channels.claim(nonces)
-            with numpy_allocator.private():
-                return work(channels)
-
+            # This needs its own round, because a rank's failure does not close its unclaimed channels.
+            self._together(channels, lambda it: it.claim(nonces), None)
         channels.deadline = deadline
-        return self._together(channels, connect_and_work, None)[0]
+        with numpy_allocator.private():
+            return self._together(channels, work, None)[0]
 
     def _together(
         self, channels: Channels, work: Callable[[Channels], T], value: Value

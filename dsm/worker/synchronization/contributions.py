@@ -18,6 +18,12 @@ _MOST_SHOWN = 8
 _ARRAY_TYPE, _HEAD_BYTES = b"\xdd", 5
 
 
+class NumpyNumber(msgspec.Struct, array_like=True, tag=5, gc=False):
+    """A float64 or an int64."""
+
+    number: float | int
+
+
 class SmallArray(msgspec.Struct, array_like=True, tag=0, gc=False):
     """An array of numbers."""
 
@@ -52,7 +58,9 @@ class Failure(msgspec.Struct, array_like=True, tag=4, gc=False):
     is_secondary: bool = False
 
 
-Value: TypeAlias = float | int | bytes | SmallArray | SmallObject | LargeArray | LargeObject | Failure | None
+Value: TypeAlias = (
+    float | int | bytes | NumpyNumber | SmallArray | SmallObject | LargeArray | LargeObject | Failure | None
+)
 
 
 class Contribution(msgspec.Struct, array_like=True, gc=False):
@@ -84,13 +92,13 @@ class Board:
         self._count = 0
 
     def read(self, count: int) -> list[Contribution]:
-        """Return the contributions to the last round, which had `count` parties, by rank."""
+        """Return the contributions to the last round, which had `count` parties, in any order."""
         data = self._view[: _HEAD_BYTES + _read_board(self._values, self._room)]
         while count:
             if count != self._count:
                 data[:_HEAD_BYTES], self._count = _ARRAY_TYPE + count.to_bytes(4, "big"), count
             try:
-                return sorted(_decode(data), key=_rank_of)
+                return _decode(data)
             except msgspec.DecodeError:  # some parties have brought no value
                 count -= 1
         return []
@@ -99,7 +107,7 @@ class Board:
 def mismatch(found: list[Contribution], ranks: Sequence[int]) -> UsageError:
     """Return the error for a round in which `ranks` did not all make the same call."""
     callers: dict[str, list[int]] = {}
-    for each in found:
+    for each in sorted(found, key=_rank_of):
         callers.setdefault(each.call, []).append(each.rank)
     if len(found) < len(ranks):
         callers["barrier()"] = sorted(set(ranks).difference(map(_rank_of, found)))
