@@ -42,7 +42,7 @@ def _with_dsm(node: Any, calls: int) -> list[float]:
 def _with_mpi(calls: int) -> None:
     from mpi4py.MPI import COMM_WORLD
 
-    small, large = tuple(np.ones((2, 1))), tuple(np.ones((2, _ITEMS)))
+    small, large = ((np.ones(items), np.ones(items)) for items in (1, _ITEMS))
     for_objects, for_buffers = COMM_WORLD.allreduce, COMM_WORLD.Allreduce
     times = _time([lambda: for_objects(0.5), lambda: for_buffers(*small), lambda: for_buffers(*large)], calls)
     if COMM_WORLD.rank == 0:
