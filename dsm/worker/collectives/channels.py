@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import select
 import socket
@@ -12,7 +13,6 @@ from typing import Any
 from dsm.errors import WaitTimeoutError
 from dsm.protocol.sync.schedules import place_of
 from dsm.protocol.wire import control
-from dsm.system.network.sockets import hang_up
 from dsm.worker.runtime.attachment import Attachment
 
 #: A token consists of the dialing rank's nonce and the other rank.
@@ -96,7 +96,8 @@ class Channels:
     def close(self) -> None:
         """Close all channels, which ends the neighbours' waits."""
         while self._sockets:
-            hang_up(self._sockets.popitem()[1])
+            with self._sockets.popitem()[1] as sock, contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)  # a child may still have the descriptor
 
     def abandon(self) -> None:
         """In a forked child, close the descriptors but leave the parent's channels open."""
@@ -127,5 +128,5 @@ def _receive(sock: socket.socket, sink: memoryview) -> int:
 
 def _timed_out(peer: int) -> WaitTimeoutError:
     return WaitTimeoutError(
-        f"exchanging values with rank {peer}: timed out. Check `dsm status`, or raise timeout="
+        f"exchanging values with rank {peer}: timed out. Check that it is running, or raise timeout="
     )

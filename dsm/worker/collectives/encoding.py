@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import pickle
+import sys
 from typing import Any
 
 import numpy as np
@@ -23,7 +24,9 @@ _CODES = {np.dtype(code): code for code in "?qQbhilBHILefdgFDG"}
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, what: Any) -> Any:
-        return _reference.reduce(what)
+        # The test saves most programs the import of heaps and leases.
+        may_be_shared = is_shared(what) if isinstance(what, np.ndarray) else "torch" in sys.modules
+        return _reference.reduce(what) if may_be_shared else NotImplemented
 
 
 def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
@@ -37,7 +40,7 @@ def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
         return NumpyNumber(int(obj)), []
     if kind is np.ndarray and obj.nbytes + obj.ndim * _LENGTH_BYTES <= room and not is_shared(obj):
         code = _CODES.get(obj.dtype)
-        if code and not obj.flags.fnc and obj.dtype.metadata is None:
+        if code and (flags := obj.flags).writeable and not flags.fnc and obj.dtype.metadata is None:
             return SmallArray(code, obj.shape, obj.tobytes()), []
     file = io.BytesIO()
     buffers: list[pickle.PickleBuffer] = []

@@ -48,10 +48,16 @@ class Collectives:
                 f"cannot call a collective operation: the job has more than {MAX_COLLECTIVE_RANKS} ranks. "
                 "Use shared arrays and barriers"
             )
+        if self.size > 1 and attachment.attached.shares_rank:
+            raise UsageError(
+                f"cannot call a collective operation: rank {attachment.rank} belongs to another process, "
+                "such as this one's parent. Call it there, and run one job at a time on a node"
+            )
         self.rank = attachment.rank if self.size > 1 else 0
         #: The size of a small value if only one rank has one, and if all ranks do.
         self._root_room = min(MAX_VALUE_BYTES, MAX_BOARD_BYTES // self.size) - _OVERHEAD_BYTES
         self._room = min(self._root_room, max(_ALWAYS_SMALL_BYTES, _SMALL_TOTAL_BYTES // self.size))
+        self._objects = objects
         self._rounds = Rounds(attachment, objects, self.size, self._root_room)
         self._in_use = False
         self._broadcast_calls = [f"broadcast(root={root})" for root in range(self.size)]
@@ -59,7 +65,7 @@ class Collectives:
     @property
     def serial(self) -> int:
         """A number that changes with each operation."""
-        return self._rounds.serial
+        return self._objects.serial
 
     def allreduce(self, value: Any, op: object, timeout: Duration | None) -> Any:
         """See `Node.allreduce`."""
@@ -72,9 +78,8 @@ class Collectives:
                 call, items = describe(reduction.name, value.shape), value.size
         except Exception as error:
             self.refuse("allreduce()", error, timeout)
-        if items * _TYPICAL_ITEM_BYTES > self._room:
-            return self._run(self._reduce_large, call, value, reduction, timeout)
-        return fold(reduction, self._run(self._gather, call, value, self._room, timeout))
+        reduce = self._reduce_large if items * _TYPICAL_ITEM_BYTES > self._room else self._reduce_everywhere
+        return self._run(reduce, call, value, reduction, timeout)
 
     def broadcast(self, obj: Any, root: SupportsIndex, timeout: Duration | None) -> Any:
         """See `Node.broadcast`."""
@@ -104,14 +109,21 @@ class Collectives:
 
     def refuse(self, call: str, error: Exception, timeout: Duration | None) -> NoReturn:
         """Raise `error`, and make the other ranks' calls fail too."""
-        self._run(lambda *given: self._rounds.report(call, error, deadline=given[-1]), call, None, 0, timeout)
+        self._run(self._fail, call, error, None, timeout)
+        raise AssertionError
+
+    def _fail(self, call: str, error: Exception, _: object, deadline: float) -> None:
+        self._rounds.report(call, error, deadline)
         raise error
 
     def _run(
         self, operation: Callable[..., T], call: str, obj: Any, option: object, timeout: Duration | None
     ) -> T:
         """Call ``operation(call, obj, option, deadline)``, and again whenever it loses ranks."""
-        seconds = None if timeout is None else arguments.check_timeout(timeout)
+        try:
+            seconds = None if timeout is None else arguments.check_timeout(timeout)
+        except UsageError as error:
+            self.refuse(call, error, None)
         deadline = math.inf if seconds is None else time.monotonic() + seconds
         if self._in_use:
             raise UsageError(
@@ -124,8 +136,8 @@ class Collectives:
                     return operation(call, obj, option, deadline)
                 except RanksLostError:
                     continue
-        except BaseException:  # other ranks may be waiting at the channels
-            self._rounds.disconnect()
+        except BaseException:
+            self._rounds.count_failure()
             raise
         finally:
             self._in_use = False
@@ -137,7 +149,10 @@ class Collectives:
         if own is not None and len(first) > 1 and all(each.value == own for each in first):
             work = functools.partial(transfers.reduce_array, array=array, ufunc=reduction.ufunc)
             return self._rounds.transfer(first, work, deadline)
-        return fold(reduction, self._gather(call, array, self._room, deadline))
+        return self._reduce_everywhere(call, array, reduction, deadline)
+
+    def _reduce_everywhere(self, call: str, value: Any, reduction: Reduction, deadline: float) -> Any:
+        return fold(reduction, self._gather(call, value, self._room, deadline))
 
     def _gather(self, call: str, obj: Any, room: int, deadline: float) -> list[Any]:
         """Return the objects of `Rounds.ranks`."""

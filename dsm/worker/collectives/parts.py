@@ -38,6 +38,10 @@ def part(regions: RegionTable, what: Any, axis: SupportsIndex, rank: SupportsInd
 
 
 def _shape_of(what: Any) -> tuple[int, ...]:
+    if isinstance(what, tuple) and what and all(isinstance(each, int) for each in what):
+        raise UsageError(
+            f"cannot divide {arguments.short_repr(what)}: it could be a shape or a sequence. Pass a length"
+        )
     shape = getattr(what, "shape", None)
     if shape is None and isinstance(what, Sized) and not isinstance(what, str):
         return (len(what),)

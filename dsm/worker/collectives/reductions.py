@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import operator
 import zlib
 from collections.abc import Callable
@@ -58,6 +59,14 @@ _NAMED = {
     )
 }
 _BY_UFUNC = {each.ufunc: each for each in _NAMED.values()}
+#: With these, Python's integers do not overflow.
+_EXACT: dict[np.ufunc, Callable[[Any, Any], Any]] = {
+    np.bitwise_and: operator.and_,
+    np.bitwise_or: operator.or_,
+    np.bitwise_xor: operator.xor,
+    np.gcd: math.gcd,
+    np.lcm: math.lcm,
+}
 
 
 def reduction_for(op: object) -> Reduction:
@@ -65,7 +74,7 @@ def reduction_for(op: object) -> Reduction:
     if isinstance(op, str) and op in _NAMED:
         return _NAMED[op]
     if isinstance(op, np.ufunc) and (op.nin, op.nout, op.signature) == (2, 1, None):
-        return _BY_UFUNC.get(op) or _BY_UFUNC.setdefault(op, Reduction(op.__name__, op, op))
+        return _BY_UFUNC.get(op) or _BY_UFUNC.setdefault(op, Reduction(op.__name__, op, _EXACT.get(op, op)))
     raise UsageError(
         f'op is {arguments.short_repr(op)}. Pass "sum", "min", "max", "prod" or a binary ufunc such as '
         "np.logical_or"
@@ -76,6 +85,11 @@ def operand_of(value: Any, reduction: Reduction) -> Any:
     """Return `value` as a private, C-contiguous array."""
     array = value
     if type(value) is not np.ndarray or not value.flags.c_contiguous or is_shared(value):
+        if hasattr(type(value), "reindex") or hasattr(type(value), "unit"):  # pandas, xarray, astropy
+            raise UsageError(
+                f"cannot reduce a {type(value).__name__}: its labels or units may differ between ranks. Pass "
+                "np.asarray(value), or use sum(node.allgather(value))"
+            )
         with numpy_allocator.private():
             array = np.array(masks.unmasked_array(value, "reduce the value"), order="C")
     dtype = _operand_dtype(reduction, array.dtype)

@@ -22,13 +22,21 @@ from dsm.errors import BrokenBarrierError, DSMError, UsageError
 from dsm.worker.collectives.channels import NONCE_BYTES, Channels
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime.attachment import Attachment
-from dsm.worker.synchronization.contributions import Board, Contribution, Failure, Value, mismatch
+from dsm.worker.synchronization.contributions import (
+    Board,
+    Contribution,
+    Failure,
+    FailureKind,
+    Value,
+    mismatch,
+)
 from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.objects import COLLECTIVE, wait_at_barrier
 
 T = TypeVar("T")
 
 _TRANSFER = "an operation with large values"
+_ERRORS = {FailureKind.ERROR: UsageError, FailureKind.STOPPED_WAITING: BrokenBarrierError}
 _encode, _write_value = msgspec.msgpack.Encoder().encode, lib.dsm_value_write
 _rank_of = operator.attrgetter("rank")
 
@@ -49,8 +57,6 @@ class Rounds:
         self._rank, self._node = attachment.rank if size > 1 else 0, attachment.node_id
         self._board = Board(size)
         self._channels: Channels | None = None
-        #: See `Contribution.serial`.
-        self.serial = 0
 
     def meet(self, call: str, value: Value, deadline: float) -> list[Contribution]:
         """Pass one round, and return its contributions by rank.
@@ -58,54 +64,58 @@ class Rounds:
         Raises
         ------
         UsageError
-            The calls differ, or a rank has brought a `Failure` that is not secondary.
+            The calls differ, or a rank has brought a `Failure` of the kind ERROR.
         """
-        serial = self.serial
+        objects = self._objects
+        serial, failures = objects.serial, objects.failures
         if len(self._all_ranks) == 1:  # several such jobs can share a node, and so its board
             wait_at_barrier(self._objects, self._attachment, None, 1, None)
-            return [Contribution(0, self._node, serial, False, call, value)]
-        data = _encode((self._rank, self._node, serial, self._channels is not None, call, value))
+            return [Contribution(0, self._node, serial, failures, False, call, value)]
+        data = _encode((self._rank, self._node, serial, failures, self._channels is not None, call, value))
         timeout = None if deadline == math.inf else max(0, round(deadline - time.monotonic(), 3))
-        try:
-            _write_value(data, len(data))
-            wait_at_barrier(self._objects, self._attachment, COLLECTIVE, None, timeout)
-            ranks = self.ranks = self._objects.last_survivors or self._all_ranks
-            found = self._board.read(len(ranks))
-        except BaseException as error:
-            if not isinstance(error, BrokenBarrierError):  # the round may be complete for the others
-                self.serial = serial or 1
-            self.disconnect()
-            raise
+        _write_value(data, len(data))
+        wait_at_barrier(objects, self._attachment, COLLECTIVE, None, timeout)
+        ranks = self.ranks = objects.last_survivors or self._all_ranks
+        found = self._board.read(len(ranks))
         found.sort(key=_rank_of)
         regular = 0
         for each in found:
-            if each.rank == regular and each.call == call and each.serial == serial:
+            if each.rank == regular and each.call == call and each.serial == serial and not each.failures:
                 regular += type(each.value) is not Failure
-        self.serial = (serial if serial and regular == len(ranks) else self._check(found, ranks)) + 1
+        objects.serial = (serial if serial and regular == len(ranks) else self._check(found, ranks)) + 1
         return found
 
     def _check(self, found: list[Contribution], ranks: tuple[int, ...]) -> int:
         """Return the serial number of a round, or raise its error."""
-        self.serial = 0
+        self._objects.serial = self._objects.failures = 0
         if not found:
             self._attachment.nodes()  # explains that the node is closed or lost
         for each in found:
-            if isinstance(each.value, Failure) and not each.value.is_secondary:
-                raise UsageError(f"rank {each.rank} failed in {each.call}: {each.value.reason}")
+            if isinstance(each.value, Failure) and each.value.kind in _ERRORS:
+                raise _ERRORS[each.value.kind](f"rank {each.rank} failed in {each.call}: {each.value.reason}")
         serials, calls = {each.serial for each in found} - {0}, {each.call for each in found}
-        if tuple(each.rank for each in found) != ranks or len(calls) > 1 or len(serials) > 1:
+        failures = {each.failures for each in found if each.serial or each.failures}
+        if tuple(map(_rank_of, found)) != ranks or max(map(len, (calls, serials, failures))) > 1:
             raise mismatch(found, ranks)
         return max(serials, default=1)
 
     def report(self, call: str, error: BaseException, deadline: float) -> None:
         """Make the other ranks' next round fail, because this rank is about to raise `error`."""
-        has_stopped_waiting = isinstance(error, TimeoutError) or not isinstance(error, Exception)
+        failure = self._failure(error)
         with contextlib.suppress(DSMError):
-            self.meet(call, self._failure(error), 0 if has_stopped_waiting else deadline)
+            self.meet(call, failure, 0 if failure.kind is FailureKind.STOPPED_WAITING else deadline)
 
     def _failure(self, error: BaseException) -> Failure:
         reason = f"{type(error).__name__}: {error}".encode(errors="replace")[: self._reason_bytes]
-        return Failure(reason.decode(errors="ignore"), isinstance(error, ConnectionError))
+        has_stopped_waiting = isinstance(error, TimeoutError) or not isinstance(error, Exception)
+        kind = FailureKind.STOPPED_WAITING if has_stopped_waiting else FailureKind.ERROR
+        return Failure(reason.decode(errors="ignore"), kind)
+
+    def count_failure(self) -> None:
+        """Record that a call has failed.  The program may repeat it or skip it, so other ranks must know."""
+        self._objects.failures += 1
+        self._objects.of_thread.barriers.pop(None, None)  # only Python code resets the count
+        self.disconnect()  # other ranks may be waiting at the channels
 
     def transfer(self, first: list[Contribution], work: Callable[[Channels], T], deadline: float) -> T:
         """Run `work` on all ranks of the round `first`, and return its result once all have succeeded."""
@@ -134,7 +144,7 @@ class Rounds:
             if not isinstance(error, ConnectionError):
                 self.report(_TRANSFER, error, channels.deadline)
                 raise
-            value = self._failure(error)
+            value = Failure(self._failure(error).reason, FailureKind.LOST_CHANNEL)
         found = self.meet(_TRANSFER, value, channels.deadline)
         failures = [(each.rank, each.value.reason) for each in found if isinstance(each.value, Failure)]
         if failures:  # a rank may have died after its arrival, with data in flight

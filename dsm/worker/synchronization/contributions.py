@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import TypeAlias
 
 import msgspec
@@ -50,12 +51,20 @@ class LargeObject(msgspec.Struct, array_like=True, tag=3, gc=False):
     parts: int
 
 
+class FailureKind(IntEnum):
+    """Why a rank cannot do its part."""
+
+    ERROR = 0
+    STOPPED_WAITING = 1
+    #: The cause probably lies with another rank.
+    LOST_CHANNEL = 2
+
+
 class Failure(msgspec.Struct, array_like=True, tag=4, gc=False):
     """The rank cannot do its part."""
 
     reason: str
-    #: True if it has lost a channel, so that the cause probably lies with another rank.
-    is_secondary: bool = False
+    kind: FailureKind
 
 
 Value: TypeAlias = (
@@ -70,6 +79,8 @@ class Contribution(msgspec.Struct, array_like=True, gc=False):
     node: int
     #: Counts the rank's rounds, to detect that it has missed one; 0 matches any number.
     serial: int
+    #: How many of the rank's calls have failed since its last round; any number matches if both are 0.
+    failures: int
     #: Whether the rank has open channels.
     is_connected: bool
     #: The call, with the arguments on which all ranks must agree.
@@ -123,11 +134,11 @@ def mismatch(found: list[Contribution], ranks: Sequence[int]) -> UsageError:
             f"cannot complete {call}: it was called by {show_ranks(arrived)}, not by {show_ranks(ranks)}. "
             "Call it in exactly one process of each rank"
         )
-    latest = max(each.serial for each in found)
-    late = [each.rank for each in found if 0 < each.serial < latest]
+    most = max(each.failures for each in found)
     return UsageError(
-        f"cannot complete {call}: {show_ranks(late)} stopped waiting in an earlier call that the other ranks "
-        "completed. Agree on where to continue, for example with broadcast()"
+        f"cannot complete {call}: the ranks may be at different calls, because earlier ones failed on "
+        f"{show_ranks([each.rank for each in found if each.failures == most])} but not on all ranks. The "
+        "next call works, so agree on where to continue, for example with broadcast()"
     )
 
 

@@ -71,6 +71,8 @@ class ObjectTable:
         self.last_survivors: tuple[int, ...] | None = None
         #: The same for earlier rounds, by barrier and number of its list of absent ranks.
         self.survivors: dict[tuple[SyncObject, int], tuple[int, ...]] = {}
+        #: See the fields of these names in `Contribution`.
+        self.serial = self.failures = 0
 
     def clear(self) -> None:
         """Forget all objects, because a forked child has to open them again."""

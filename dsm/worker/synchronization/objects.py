@@ -472,10 +472,17 @@ class Barrier(SyncHandle):
             if absences and key not in self._objects.survivors:
                 self._objects.survivors[key] = self._fetch_survivors(absences, what)
             self._objects.last_survivors = self._objects.survivors[key] if absences else None
+        if not self._has_value and (self._objects.failures or index & HAS_VALUES):
+            self._forget_collectives()
         if index & HAS_VALUES and not self._has_value:
             ranks = self._objects.last_survivors or range(self._info.value)
             raise contributions.mismatch(contributions.Board(self._info.value).read(len(ranks)), ranks)
         return index & ~HAS_VALUES
+
+    def _forget_collectives(self) -> None:
+        """After a plain round or a reset of the job's barrier, earlier collective calls need not match."""
+        if self.name.startswith(JOB_BARRIER):
+            self._objects.serial = self._objects.failures = 0
 
     def _fetch_survivors(self, absences: int, what: str) -> tuple[int, ...]:
         ask = functools.partial(calls.ask, what=what, brief=True, meaning=self._explain)
@@ -486,6 +493,7 @@ class Barrier(SyncHandle):
     def reset(self) -> None:
         """Make the barrier usable again; threads that are currently waiting get `BrokenBarrierError`."""
         what = f"resetting {self._what}"
+        self._forget_collectives()
         calls.ask(
             Op.BARRIER_RESET, self._number, thread_token(), what=what, brief=True, meaning=self._explain
         )

@@ -11,7 +11,6 @@ import dsm
 from dsm.inspection import ask_status
 from dsm.testing import Cluster
 from dsm.worker.collectives.channels import Channels
-from dsm.worker.synchronization.contributions import Board
 from helpers.waiting import wait_until
 
 LARGE = 300_000
@@ -68,16 +67,32 @@ def test_a_timeout_ends_the_transfer_with_a_stopped_rank(two):
     assert two.all(total) == [3, 3]
 
 
-def miss_a_result(node):
-    with mock.patch.object(Board, "read", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+def miss_a_result(node, step):
+    with (
+        mock.patch(f"dsm.worker.collectives.{step}", side_effect=KeyboardInterrupt),
+        pytest.raises(KeyboardInterrupt),
+    ):
         total(node, 1)
 
 
-def test_a_repeated_call_does_not_join_the_next_call_of_the_others(two):
-    two.workers[1].start(miss_a_result)
+@pytest.mark.parametrize("agrees", [False, True])
+def test_after_unequal_failures_the_ranks_must_agree_where_they_are(two, agrees):
+    two.all(dsm.Node.barrier)
+    assert errors_of([two.workers[0].start(total, 1, 0.01) for _ in range(2)])[1] is dsm.BrokenBarrierError
+    assert errors_of([two.workers[1].start(total)]) == [dsm.BrokenBarrierError]
+    if agrees:
+        two.all(dsm.Node.barrier)
+    else:
+        assert errors_of([worker.start(total) for worker in two.workers]) == [dsm.UsageError] * 2
+    assert two.all(total) == [3, 3]
+
+
+@pytest.mark.parametrize("step", ["rounds.Board.read", "operations.fold"])
+def test_a_repeated_call_does_not_join_the_next_call_of_the_others(two, step):
+    two.workers[1].start(miss_a_result, step)
     assert two.workers[0].call(total, 1) == 3
     for future in [worker.start(total, 1) for worker in two.workers]:
-        with pytest.raises(dsm.UsageError, match="rank 1 stopped waiting in an earlier call"):
+        with pytest.raises(dsm.UsageError, match="earlier ones failed on rank 1"):
             future.result()
     assert two.all(total) == [3, 3]
 

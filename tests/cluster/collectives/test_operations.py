@@ -102,6 +102,8 @@ MISMATCHES = [
     ("node.allreduce(1, 'mean')", "node.allreduce(1)", "op is 'mean'"),
     ("node.allreduce('a')", "node.allreduce(1)", "cannot compute the sum of values of dtype"),
     ("node.allreduce(np.ma.masked)", "node.allreduce(1)", "it has masked values"),
+    ("node.allreduce(1, timeout=-1)", "node.allreduce(1)", "timeout is -1"),
+    ("node.allreduce(type('Series', (), {'reindex': 0})())", "node.allreduce(1)", "its labels or units"),
     ("node.broadcast(1, 9)", "node.broadcast(1)", "root is 9"),
     ("node.broadcast(threading.Lock())", "node.broadcast()", "cannot pickle"),
 ]
@@ -137,13 +139,14 @@ def test_a_second_thread_is_refused_without_disturbing_the_first(two):
 def reduce_around_a_fork(node):
     node.allreduce(np.ones(LARGE))
     if not (child := os.fork()):
+        error = evaluate(node, "node.allreduce(1, timeout=5)")
         node.close()
-        os._exit(0)
-    os.waitpid(child, 0)
+        os._exit("belongs to another process" not in str(error))
+    assert os.waitpid(child, 0)[1] == 0
     return node.allreduce(np.ones(LARGE))[0]
 
 
-def test_a_forked_child_leaves_the_channels_intact(two):
+def test_a_forked_child_is_refused_and_leaves_the_channels_intact(two):
     assert two.all(reduce_around_a_fork) == [2, 2]
 
 
@@ -168,7 +171,9 @@ def test_a_border_moves_to_a_page_border_if_that_is_near(two, shape, index, offs
     assert two.workers[0].call(border_offset, shape, index) == offset
 
 
-@pytest.mark.parametrize("arguments", ["-1", "2.5", "'a'", "None", "5, 1", "5, rank=2", "np.ones(3), -2"])
+@pytest.mark.parametrize(
+    "arguments", ["-1", "2.5", "'a'", "None", "(9, 9)", "5, 1", "5, rank=2", "np.ones(3), -2"]
+)
 def test_part_refuses_bad_arguments(two, arguments):
     assert isinstance(two.workers[0].call(evaluate, f"node.part({arguments})"), dsm.UsageError)
 
@@ -210,3 +215,7 @@ def leave_the_loop(node):
 def test_leaving_the_loop_is_reported_and_does_not_affect_the_next_loop(two):
     assert all("the end of its loop" in str(error) for error in two.all(evaluate, "leave_the_loop(node)"))
     assert sum(two.all(evaluate, "sum(node.tasks(50))")) == sum(range(50))
+
+
+def test_bit_masks_can_be_wider_than_a_word(two):
+    assert two.all(evaluate, "node.allreduce(1 << 63 + node.rank, np.bitwise_or)") == [3 << 63] * 2

@@ -36,7 +36,7 @@ def _time(trial: Trial, take: Callable[[Any], Any], add_at: Callable[[Any, Any],
         end = time.perf_counter()
         times.append((taken - start, end - taken, end - start))
     trial.barrier()
-    if (take(rows).T != 2.0 ** np.bincount(batches.ravel())[rows]).any():
+    if (2.0 ** np.bincount(batches.ravel())[rows] != take(rows).T).any():
         raise DSMError("take and add_at computed a wrong result")
     return [1000 * float(each) for each in np.median(times, axis=0)]
 
