@@ -6,7 +6,8 @@
 #include <string.h>
 
 #define LINE_BYTES 64
-#define PREFETCH_DISTANCE 4 /* in pieces */
+#define PREFETCH_DISTANCE 8 /* in pieces */
+#define WALK_PIECES 16      /* prefetches of different pages in a row let their page table walks overlap */
 #define PREFETCH_BYTES 512  /* the processor continues a longer piece by itself */
 
 uint64_t dsm_pieces_renumber(struct dsm_piece *pieces, uint64_t count) {
@@ -37,20 +38,38 @@ void dsm_pieces_unpack(const struct dsm_piece *pieces, uint64_t count, char *dat
   for (uint64_t i = 0; i < count; packed += pieces[i++].count) memcpy(data + pieces[i].at, packed, pieces[i].count);
 }
 
-/* Return the address of piece `i`, and prefetch a later one. */
+/* Return the address of piece `i`, and prefetch later ones. */
 static inline uint64_t locate(const struct dsm_piece *pieces, uint64_t count, uint64_t i, uint64_t frames,
                               uint64_t item_bytes) {
+  for (uint64_t k = i + WALK_PIECES; i % WALK_PIECES == 0 && k < i + 2 * WALK_PIECES && k < count; k++) {
+    __builtin_prefetch((const void *)(frames + pieces[k].offset), 0, 2);
+  }
   const struct dsm_piece *later = &pieces[i + PREFETCH_DISTANCE < count ? i + PREFETCH_DISTANCE : i];
   for (uint64_t at = 0; at < later->count * item_bytes && at < PREFETCH_BYTES; at += LINE_BYTES) {
-    __builtin_prefetch((const void *)(frames + later->offset + at));
+    __builtin_prefetch((const void *)(frames + later->offset + at), 0, 2);
   }
   return frames + pieces[i].offset;
 }
 
+/* An aligned load of a vector tears none of its words. */
+typedef uint64_t vector __attribute__((vector_size(16)));
+
+static void load_vectors(char *to, const volatile vector *from, uint64_t count) {
+#pragma GCC unroll 4
+  for (uint64_t i = 0; i < count; i++) {
+    vector loaded = from[i];
+    memcpy(to + i * sizeof loaded, &loaded, sizeof loaded);
+  }
+}
+
 void dsm_pieces_load(const struct dsm_piece *pieces, uint64_t count, uint64_t frames, char *data) {
   for (uint64_t i = 0; i < count; i++) {
-    uint64_t start = locate(pieces, count, i, frames, 1);
-    dsm_rows_copy(&start, 1, pieces[i].count, (uint8_t *)data + pieces[i].at, false);
+    uint64_t start = locate(pieces, count, i, frames, 1), bytes = pieces[i].count;
+    if ((start | bytes) % sizeof(vector)) {
+      dsm_rows_copy(&start, 1, bytes, (uint8_t *)data + pieces[i].at, false);
+    } else {
+      load_vectors(data + pieces[i].at, (const vector *)start, bytes / sizeof(vector));
+    }
   }
 }
 

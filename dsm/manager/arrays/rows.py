@@ -115,9 +115,13 @@ class RowDriver:
             _add_with_numpy(ffi.buffer(ffi.cast("char *", frames.address), frames.region.size), batch, pieces)
 
     def pack(self, batch: Batch, pieces: Pieces) -> memoryview:
-        """Return a copy of the data of some pieces, without gaps."""
-        size = batch.operation.value_bytes
-        packed = np.empty(int(pieces["count"].sum()) * size, np.uint8).data
+        """Return the data of some pieces without gaps, for the next message."""
+        size, items = batch.operation.value_bytes, int(pieces["count"].sum())
+        if items:
+            (_, first, _, _), (_, last, count, _) = pieces.item(0), pieces.item(-1)
+            if last + count - first == items:  # there are no gaps, as with a sorted index
+                return batch.data[first * size : (first + items) * size]
+        packed = np.empty(items * size, np.uint8).data
         lib.dsm_pieces_pack(*_native(pieces), size, ffi.from_buffer(batch.data), ffi.from_buffer(packed))
         return packed
 

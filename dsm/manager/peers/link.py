@@ -55,6 +55,7 @@ _EMPTY = memoryview(b"")
 _NOT_JOINED = "a node that has not joined sent pages or calls"
 _send, _send_ref, _flush = lib.dsm_link_send, lib.dsm_link_send_ref, lib.dsm_link_flush
 _from_buffer = ffi.from_buffer
+_allocate = ffi.new_allocator(should_clear_after_alloc=False)
 
 
 class Traffic:
@@ -300,7 +301,7 @@ class Link:
         if fields[2] == _COHERENCE:
             self._inbox.pages(self, fields)
         else:
-            self.sink(memoryview(bytearray(fields[7])))
+            self.sink(memoryview(ffi.buffer(_allocate("char[]", fields[7]))))
 
     def adopt_payload(self) -> None:
         """Take over the pages that a fast path is receiving, if there are any."""

@@ -6,6 +6,7 @@ dtype they do not know.  Every worker updates such items under the same lock ins
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -131,8 +132,7 @@ def _broadcast(values: Array, shape: tuple[int, ...]) -> Array:
 
 
 def _may_straddle(array: Array) -> bool:
-    size = array.itemsize
-    return any(each % size for each in (lib.DSM_PIECE_BYTES, address_of(array), *array.strides))
+    return bool(math.gcd(lib.DSM_PIECE_BYTES, address_of(array), *array.strides) % array.itemsize)
 
 
 def _combine(selection: Selection, values: Array) -> tuple[Selection, Array]:

@@ -95,7 +95,7 @@ class RowHost(Protocol):
         """Load pieces from their frames into the batch's data, or add its values to them."""
 
     def pack(self, batch: Batch, pieces: Pieces) -> memoryview:
-        """Return a copy of the data of some pieces, without gaps."""
+        """Return the data of some pieces without gaps, for the next message."""
 
     def unpack(self, batch: Batch, pieces: Pieces, packed: memoryview) -> None:
         """Do the reverse of `pack`."""

@@ -17,7 +17,6 @@ from dsm.protocol.coherence.bounded import BoundedRegion
 from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
 from dsm.protocol.coherence.release import intervals
-from dsm.protocol.coherence.release.runs import distinct
 from dsm.protocol.coherence.rows.base import FINAL, SERVED, Batch, Numbers, RowError, RowHost, Steps, wait_for
 from dsm.protocol.coherence.rows.serving import RowServer, pages_of
 from dsm.protocol.vector_time import covers, join
@@ -93,8 +92,12 @@ class RowRequester:
     def _run_round(self, this: _Round) -> Steps:
         batch, routes, engine = this.batch, this.routes, self._engine
         batch.pieces["is_final"] = routes >= FINAL
-        routes -= (routes >= FINAL) * FINAL
-        shares = {each - 1: (routes == each - 1).nonzero()[0] for each in distinct(routes + 1) if each}
+        np.minimum(routes, routes & (FINAL - 1), out=routes)  # keeps SERVED, which is negative
+        shares, is_left = {}, routes != SERVED
+        while is_left[first := is_left.argmax()]:
+            is_alike = routes == routes[first]
+            shares[routes.item(first)] = is_alike.nonzero()[0]
+            is_left ^= is_alike
         own = shares.pop(engine.node, None)
         for node, chosen in shares.items():
             if not self._has_room(node):

@@ -39,7 +39,7 @@ _GROUP_BYTES = 2 << 20
 
 def pages_of(region: AnyRegion, pieces: Pieces) -> Numbers:
     """Return the page of each piece."""
-    pages: Numbers = pieces["offset"] // region.page_size
+    pages: Numbers = pieces["offset"] >> (region.page_size.bit_length() - 1)
     return pages
 
 
@@ -81,13 +81,14 @@ class RowServer:
         stays |= pieces["is_final"] != 0
         if is_own and region.pins:  # the owner would wait for this node's pin
             stays |= region.pinned(pages)
-        is_directory = nodes == here
-        nodes = np.where(is_directory, region.table.owners.take(pages).astype(np.int64) - 1, nodes)
+        (listed,) = ((nodes == here) & ~stays).nonzero()  # in this node's directory
+        owners = region.table.owners.take(pages.take(listed)) - 1  # unsigned, so "untouched" wraps around
         # The engine creates untouched pages, and reports lost ones.
-        stays |= (nodes < 0) | (nodes >= MAX_NODES) | (nodes == here)
+        nodes[listed] = np.where((owners < MAX_NODES) & (owners != here), owners + FINAL, here)
         if dead:
-            stays |= np.isin(nodes, list(dead))
-        return np.where(stays, here, nodes + is_directory * FINAL)
+            stays |= np.isin(nodes % FINAL, list(dead))
+        nodes[stays] = here
+        return nodes
 
     # -- serving -------------------------------------------------------------------------------------------
 

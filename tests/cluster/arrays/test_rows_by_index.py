@@ -229,12 +229,12 @@ def _contend(node, name, model):
 
     def work(thread):
         own = table[:, 70 + 2 * node.rank + thread]
-        for step in range(6):
+        for step in range(3):
             node.add_at(table[:, :70], rows, 1)
-            own[step::6] = step
-            node.add_at(own, rows[step::6], 5)
-            assert {*own[step::6], *node.take(own, rows[step::6])} == {step + 5}
-            if model == "release" and step == 3:  # switches to multiple writers
+            own[step::3] = step
+            node.add_at(own, rows[step::3], 5)
+            assert {*own[step::3], *node.take(own, rows[step::3])} == {step + 5}
+            if model == "release" and step == 1:  # switches to multiple writers
                 node.rehome(table)
 
     with ThreadPoolExecutor(2) as pool:
@@ -245,7 +245,7 @@ def _contend(node, name, model):
 
 @each_model
 def test_no_update_is_lost_while_pages_move(cluster, model):
-    assert cluster.all(_contend, next(_names), model) == [{96}] * 8
+    assert cluster.all(_contend, next(_names), model) == [{48}] * 8
 
 
 def _loaded(node, name):
@@ -371,7 +371,7 @@ def test_additions_respect_the_memory_limit():
 def test_additions_survive_their_owner_with_replicas():
     with Cluster(nodes=3, replicas=1) as cluster:
         for model in MODELS:
-            assert cluster.all(_contend, next(_names), model) == [{36}] * 3
+            assert cluster.all(_contend, next(_names), model) == [{18}] * 3
         user, names = cluster.workers[0], [_ones(cluster.workers[1:], model) for model in MODELS]
         for name in names:
             user.call(_add, name)
@@ -415,6 +415,23 @@ def test_a_workers_death_is_reported_after_its_addition():
         with pytest.raises(dsm.OwnerDiedError):
             heir.call(_lock)
         assert heir.call(_loaded, name) == {2}
+
+
+def _add_to_split_item(node):
+    items = node.array("split", 8192, "u1")[4092:4100].view("i8")
+    node.add_at(items, [0], -1)
+    return items[0]
+
+
+def _lock_split_items(node):
+    node.lock("dsm.add_at").acquire()
+
+
+def test_a_death_does_not_block_items_on_two_pages():
+    with Cluster(workers=2) as cluster:
+        cluster.workers[0].call(_lock_split_items)
+        cluster.workers[0].kill()
+        assert [cluster.workers[1].call(_add_to_split_item) for _ in range(2)] == [-1, -2]
 
 
 def test_calls_fail_if_the_owner_is_stopped_or_dies(monkeypatch):

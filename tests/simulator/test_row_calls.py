@@ -1,0 +1,19 @@
+"""No addition is lost or repeated while pages move, regions switch, and nodes die."""
+
+from collections import Counter
+
+import pytest
+
+from helpers.matrix import repeats
+from simulator import report, run_seed
+from simulator.runner import WITH_ROWS
+
+
+@pytest.mark.parametrize("model", WITH_ROWS)
+def test_every_call_ends_and_adds_to_the_latest_value(model):
+    tally = Counter()
+    for seed in range(max(3, repeats(6))):
+        outcome = run_seed(seed, model=f"rows_{model}")
+        assert outcome.ok, report(outcome)
+        tally.update(outcome.faults)
+    assert tally["rows: OK"]
