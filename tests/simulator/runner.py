@@ -125,7 +125,7 @@ MODELS |= {
     for name in WIDE
 }
 #: Models that also run with calls of `take` and `add_at`, as ``rows_sequential`` and so on.
-WITH_ROWS = (*rows.BY_MODEL, "release_eviction", "adaptive", "savepoints", "bounded_savepoints", "plans")
+WITH_ROWS = (*rows.BY_MODEL, "release_eviction", "adaptive", "sequential", "bounded_savepoints", "plans")
 MODELS |= {
     f"rows_{name}": Model(
         *with_rows(*MODELS[name][:2]), rows.BY_MODEL.get(name, Mutants()), 2_000, frozenset(TRANSITIONS)

@@ -6,12 +6,13 @@ from dsm.protocol.coherence.bounded import BoundedRegion, BoundedRequester
 from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.rows.requester import RowRequester
 from dsm.protocol.coherence.rows.serving import RowServer
+from dsm.protocol.coherence.sequential.bulk import BulkRequests
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 
 #: By the model to which the callers are added.
-BY_MODEL = {name: Mutants() for name in ("sequential", "release", "exchanges", "bounded")}
-sequential, release, exchanges, bounded = BY_MODEL.values()
+BY_MODEL = {name: Mutants() for name in ("savepoints", "release", "exchanges", "bounded")}
+savepoints, release, exchanges, bounded = BY_MODEL.values()
 
 
 @release(90, breaks=RowServer._permitted)
@@ -20,12 +21,21 @@ def added_to_a_copy(permitted, server, region, batch, pages):
     return region.writable(pages) | permitted(server, region, batch, pages)
 
 
-@sequential(90, breaks=RowRequester.node_lost, faults=AlwaysFaults)
+@savepoints(90, breaks=RowRequester.node_lost, faults=AlwaysFaults)
 def unanswered_addition_repeated(node_lost, requester, node):
     """A node sends an addition again if it does not know whether a dead owner has done it."""
     for asked in requester.asked.values():
         asked.is_sent = False
     node_lost(requester, node)
+
+
+@bounded(90, breaks=BulkRequests.skip)
+def expired_copy_counts_as_writable(skip, bulks, page, count):
+    """A prefetch for writing ends when an expired copy of its page arrives."""
+    for bulk in list(bulks.active):
+        if not bulk.pin and page <= bulk.cursor < page + count:
+            bulk.cursor = min(page + count, bulk.end)
+            bulks._advance(bulk)
 
 
 @exchanges(91, breaks=ReleaseBase.keeps_homes)

@@ -91,9 +91,9 @@ class BulkRequests:
                 self._advance(bulk)
 
     def skip(self, page: int, count: int) -> None:
-        """Count pages as prefetched even though their copies had expired by the time they arrived."""
+        """Count pages as prefetched for reading, although their copies had expired when they arrived."""
         for bulk in list(self.active):
-            if not bulk.pin and page <= bulk.cursor < page + count:
+            if not (bulk.pin or bulk.write) and page <= bulk.cursor < page + count:
                 bulk.cursor = min(page + count, bulk.end)
                 bulk.age = self.region.engine.ages
                 self._advance(bulk)
