@@ -228,7 +228,7 @@ class RegionBase(abc.ABC):
 
     def writable(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
         """Return whether workers may write to each of `pages`."""
-        return np.equal(self.table.states.take(pages), State.EXCLUSIVE.value)
+        return np.equal(self.table.states.take(pages), int(State.EXCLUSIVE))
 
     def unpin(self, page: int, count: int, write: bool) -> None:
         """Release a pin, and resume the revocations that were waiting for it."""

@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
 from dsm.protocol.coherence.bounded import BoundedRegion, BoundedRequester
 from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.rows.requester import RowRequester
 from dsm.protocol.coherence.rows.serving import RowServer
 from dsm.protocol.coherence.sequential.bulk import BulkRequests
+from simulator.bounded import BoundedShape
+from simulator.bounded import bounded as bounded_region
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 
 #: By the model to which the callers are added.
 BY_MODEL = {name: Mutants() for name in ("savepoints", "release", "exchanges", "bounded")}
 savepoints, release, exchanges, bounded = BY_MODEL.values()
+
+
+class HotPages(BoundedShape):
+    """Four nodes that share two pages."""
+
+    @classmethod
+    def draw(cls, random):
+        """Draw a shape."""
+        region = RegionInfo(1, RegionOptions(nbytes=8192), ADDRESS_LOW, (0, 1, 2, 3))
+        return cls(4, 2, 1, [bounded_region(random, region)])
 
 
 @release(90, breaks=RowServer._permitted)
@@ -29,7 +43,7 @@ def unanswered_addition_repeated(node_lost, requester, node):
     node_lost(requester, node)
 
 
-@bounded(90, breaks=BulkRequests.skip)
+@bounded(90, breaks=BulkRequests.skip, shape=HotPages)
 def expired_copy_counts_as_writable(skip, bulks, page, count):
     """A prefetch for writing ends when an expired copy of its page arrives."""
     for bulk in list(bulks.active):
@@ -56,7 +70,7 @@ def copy_outlives_call(expire_now, region, pages, then):
     then()
 
 
-@bounded(92, breaks=BoundedRequester.reads_of)
+@bounded(92, breaks=BoundedRequester.reads_of, shape=HotPages)
 def copy_in_flight_ignored(reads_of, requester, pages):
     """A copy from before a call arrives after it."""
     return set()

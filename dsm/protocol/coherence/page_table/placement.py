@@ -52,11 +52,10 @@ class Placement:
         rule = self._rule
         if len(members) == 1 or isinstance(rule, int):
             return np.full(len(pages), Placement.directory(self, 0), np.int64)  # bypass any override
-        size, count = self.run_pages, self._pages // self.run_pages + 1
-        runs = pages // size if size & (size - 1) else pages >> (size.bit_length() - 1)
-        keys = np.arange(count) if count < len(runs) else runs  # divisions are slow, so do the fewest
-        found = members[((keys * 0x9E3779B1) >> 7 if rule == "first-touch" else keys) % len(members)]
-        return found if keys is runs else found.take(runs)
+        run = pages // self.run_pages
+        if rule == "first-touch":
+            run = (run * 0x9E3779B1) >> 7
+        return members[run % len(members)]
 
     def request_end(self, page: int) -> int:
         """Return the first page after `page` that cannot be part of the same request."""

@@ -10,17 +10,20 @@ from functools import partial
 
 import msgspec
 import numpy as np
+import numpy.typing as npt
 
 from dsm.base.limits import MAX_NODES, MAX_UNREAD_BYTES
 from dsm.errors import Status, WireError
 from dsm.protocol.coherence.bounded import BoundedRegion
 from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
+from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release import intervals
 from dsm.protocol.coherence.rows.base import FINAL, SERVED, Batch, Numbers, RowError, RowHost, Steps, wait_for
 from dsm.protocol.coherence.rows.serving import RowServer, pages_of
 from dsm.protocol.vector_time import covers, join
 
+_INVALID, _EXCLUSIVE = int(State.INVALID), int(State.EXCLUSIVE)
 #: The size of the unanswered requests to one node.  A link closes if its queue grows too long.
 _MAX_UNANSWERED_BYTES = MAX_UNREAD_BYTES // 8
 
@@ -28,6 +31,8 @@ _MAX_UNANSWERED_BYTES = MAX_UNREAD_BYTES // 8
 class _Round(msgspec.Struct, eq=False):
     batch: Batch
     routes: Numbers
+    #: True if all routes to other nodes are guesses, so none is final or worth learning.
+    is_guessed: bool
     unanswered: int = 0
     error: RowError | None = None
 
@@ -44,25 +49,6 @@ class _Asked(msgspec.Struct):
     is_sent: bool
 
 
-class _Guesses:
-    """The node that last served each page of a region, or else a page near it."""
-
-    def __init__(self, region: AnyRegion) -> None:
-        self._chunk_pages = region.placement.chunk_pages
-        #: 1 + the node, or 0.
-        self._by_page = np.zeros(region.table.pages, np.int16)
-        self._by_chunk = np.zeros(region.table.pages // self._chunk_pages + 1, np.int16)
-
-    def learn(self, pages: Numbers, node: int) -> None:
-        self._by_page[pages] = self._by_chunk[pages // self._chunk_pages] = node + 1
-
-    def improve(self, pages: Numbers, routes: Numbers, here: int) -> Numbers:
-        """Replace the routes that lead to another node's directory."""
-        exact = self._by_page.take(pages)
-        nodes = np.where(exact, exact, self._by_chunk.take(pages // self._chunk_pages)) - 1
-        return np.where((nodes >= 0) & (routes != here) & (routes < FINAL), nodes, routes)
-
-
 class RowRequester:
     """The calls of this node's workers."""
 
@@ -72,8 +58,8 @@ class RowRequester:
         self._server = server
         self.asked: dict[int, _Asked] = {}
         self._last_number = 0
-        #: By region, once another node has declined a piece of it.
-        self._guesses: dict[int, _Guesses] = {}
+        #: By region, block and page: 1 + the node that last served the page or one of its block, or 0.
+        self._guesses: dict[int, npt.NDArray[np.int16]] = {}
         #: The pieces that other nodes have served for this one.
         self.pieces_served = 0
 
@@ -81,18 +67,41 @@ class RowRequester:
         """Serve all pieces, in program order with the thread's loads and stores (ordering rule 92)."""
         if batch.operation.adds and self._server.region_of(batch).needs_releases:
             yield from wait_for(self._host.release)
-        region = self._server.region_of(batch)
-        routes = self._server.routes(region, batch, batch.pieces)
-        if guesses := self._guesses.get(batch.region):
-            routes = guesses.improve(pages_of(region, batch.pieces), routes, self._engine.node)
+        routes, is_guessed = self._first_routes(self._server.region_of(batch), batch)
+        yield from self._run_round(_Round(batch, routes, is_guessed))
         while np.count_nonzero(routes != SERVED):
-            yield from self._run_round(_Round(batch, routes))
+            yield from self._run_round(_Round(batch, routes, False))
         yield from self._drop_stale_copies(batch)
+
+    def _first_routes(self, region: AnyRegion, batch: Batch) -> tuple[Numbers, bool]:
+        """Return the routes of a new batch, and `_Round.is_guessed`."""
+        guesses = self._guesses.get(batch.region)
+        if guesses is None:
+            return self._server.routes(region, batch, batch.pieces), False
+        pages = pages_of(region, batch.pieces)
+        states = region.table.states.take(pages)
+        routes = guesses.take(pages).astype(np.int64) * (states == _INVALID)
+        if region.has_one_writer:
+            routes[states == _EXCLUSIVE] = self._engine.node + 1
+        (unknown,) = (routes == 0).nonzero()
+        routes -= 1
+        if len(unknown):
+            routes[unknown] = self._server.routes(region, batch, batch.pieces.take(unknown))
+        return routes, not len(unknown)
+
+    def _learn(self, region: AnyRegion, pages: Numbers, node: int) -> None:
+        if region.number not in self._guesses:
+            width = region.placement.chunk_pages
+            self._guesses[region.number] = np.zeros((region.table.pages // width + 1, width), np.int16)
+        guesses = self._guesses[region.number]
+        guesses[pages[guesses.take(pages) == 0] // guesses.shape[1]] = node + 1  # blocks that are new
+        guesses.put(pages, node + 1)
 
     def _run_round(self, this: _Round) -> Steps:
         batch, routes, engine = this.batch, this.routes, self._engine
-        batch.pieces["is_final"] = routes >= FINAL
-        np.minimum(routes, routes & (FINAL - 1), out=routes)  # keeps SERVED, which is negative
+        if not this.is_guessed:
+            batch.pieces["is_final"] = is_final = routes >= FINAL
+            routes -= is_final * FINAL
         shares, is_left = {}, routes != SERVED
         while is_left[first := is_left.argmax()]:
             is_alike = routes == routes[first]
@@ -164,11 +173,8 @@ class RowRequester:
         self.pieces_served += len(served)
         if len(served):
             batch.age = self._engine.ages
-        if region := self._engine.regions.get(batch.region):
-            if len(routes) and batch.region not in self._guesses:
-                self._guesses[batch.region] = _Guesses(region)
-            if guesses := self._guesses.get(batch.region):
-                guesses.learn(pages_of(region, batch.pieces.take(served)), asked.node)
+        if not asked.round.is_guessed and (region := self._engine.regions.get(batch.region)):
+            self._learn(region, pages_of(region, batch.pieces.take(served)), asked.node)
 
     def _drop_stale_copies(self, batch: Batch) -> Steps:
         """Keep the thread's next loads from returning older values than its call has seen."""
