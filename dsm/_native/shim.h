@@ -130,6 +130,8 @@ void dsm_link_close(struct dsm_link *link);
 void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool later);
 /* Queue a message without copying its payload.  With `counts`, the payload is added to `unread`. */
 void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts);
+/* Append to the latest message without a copy.  Call dsm_link_copy_queued before the memory changes. */
+void dsm_link_extend(struct dsm_link *link, const char *memory, uint64_t bytes);
 /* Replace the queued payloads that overlap this memory with copies. */
 void dsm_link_copy_queued(struct dsm_link *link, const char *memory, uint64_t bytes);
 /* Send as much as the socket takes.  Returns `referenced`. */

@@ -79,7 +79,7 @@ class SimulatedHost:
         """Start to serve a request."""
         pieces = np.frombuffer(request.pieces, PIECE).copy()
         pieces["at"] = range(len(pieces))
-        data = request.values or memoryview(bytearray(8 * len(pieces)))
+        data = request.data or memoryview(bytearray(8 * len(pieces)))
         batch = Batch(request.region, _ADD if request.types else _LOAD, pieces, data)
         self.service.serve(sender, request.number, request.time, batch)
 
@@ -149,6 +149,9 @@ class SimulatedHost:
                     raise Violation(f"node {node.number} has a copy of p{page} without its own sum {seen}")
 
     # -- the rest of `RowHost` -----------------------------------------------------------------------------
+
+    def count_items(self, pieces: Any) -> int:
+        return int(pieces["count"].sum())
 
     def pack(self, batch: Batch, pieces: Any) -> memoryview:
         return memoryview(_words(batch)[pieces["at"]].tobytes())

@@ -256,6 +256,16 @@ void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *pa
   link->unread += bytes;
 }
 
+void dsm_link_extend(struct dsm_link *link, const char *memory, uint64_t bytes) {
+  struct dsm_part *part = append(link, 0, false);
+  if (!part) return;
+  part->data = (const void *)memory;
+  part->fd = -1;
+  part->bytes = bytes;
+  part->cost += bytes;
+  link->unread += bytes;
+}
+
 void dsm_link_copy_queued(struct dsm_link *link, const char *memory, uint64_t bytes) {
   for (struct dsm_part **at = &link->queue; *at; at = &(*at)->next) {
     uintptr_t start = (uintptr_t)(*at)->data;

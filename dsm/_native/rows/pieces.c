@@ -10,6 +10,12 @@
 #define WALK_PIECES 16      /* prefetches of different pages in a row let their page table walks overlap */
 #define PREFETCH_BYTES 512  /* the processor continues a longer piece by itself */
 
+uint64_t dsm_pieces_items(const struct dsm_piece *pieces, uint64_t count) {
+  uint64_t items = 0;
+  for (uint64_t i = 0; i < count; i++) items += pieces[i].count;
+  return items;
+}
+
 uint64_t dsm_pieces_renumber(struct dsm_piece *pieces, uint64_t count) {
   uint64_t items = 0;
   for (uint64_t i = 0; i < count; items += pieces[i++].count) pieces[i].at = (uint32_t)items;
@@ -95,7 +101,7 @@ static inline uint16_t to_bfloat16(float value) {
 #define BLOCK 8
 #define DEFINE_ADD(name, item_type, value_type, sum)                                                    \
   static inline void name##_run(char *restrict items, const char *restrict values, uint64_t count) {    \
-    for (uint64_t i = 0; i < count; i++) {                                                              \
+    _Pragma("GCC unroll 4") for (uint64_t i = 0; i < count; i++) {                                      \
       item_type a;                                                                                      \
       value_type b;                                                                                     \
       memcpy(&a, items + i * sizeof a, sizeof a);                                                       \

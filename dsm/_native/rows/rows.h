@@ -44,6 +44,7 @@ struct dsm_row_area *dsm_row_area(struct dsm_control_block *control_block, uint3
 
 /* ---- pieces (pieces.c) ---- */
 
+uint64_t dsm_pieces_items(const struct dsm_piece *pieces, uint64_t count);
 /* Set the positions for data without gaps, and return the number of items. */
 uint64_t dsm_pieces_renumber(struct dsm_piece *pieces, uint64_t count);
 /* True if the pieces are a valid batch for a region and data of these sizes.  The functions below rely on that. */

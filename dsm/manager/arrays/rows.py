@@ -26,8 +26,8 @@ _KINDS = {RowRequest: MetaKind.ASK_ROWS, RowAnswer: MetaKind.ROWS}
 
 
 def _native(pieces: Pieces) -> tuple[Any, int]:
-    """Return the address and number of pieces.  Exporting a structured array itself is slow."""
-    return ffi.from_buffer("struct dsm_piece[]", pieces.view(np.uint8)), len(pieces)
+    """Return the address and number of pieces."""
+    return ffi.from_buffer("struct dsm_piece[]", pieces), len(pieces)
 
 
 def _add_with_numpy(frames: Any, batch: Batch, pieces: Pieces) -> None:
@@ -80,8 +80,8 @@ class RowDriver:
         if operation and len(request.pieces) % PIECE.itemsize == 0:
             pieces = np.frombuffer(bytearray(request.pieces), PIECE)
             nbytes = lib.dsm_pieces_renumber(*_native(pieces)) * operation.value_bytes
-            if nbytes <= lib.DSM_BATCH_BYTES and len(request.values) == nbytes * operation.adds:
-                data = request.values if operation.adds else np.empty(nbytes, np.uint8).data
+            if nbytes <= lib.DSM_BATCH_BYTES and len(request.data) == nbytes * operation.adds:
+                data = request.data if operation.adds else np.empty(nbytes, np.uint8).data
                 if self._is_valid(batch := Batch(request.region, operation, pieces, data)):
                     self.service.serve(link.node, request.number, request.time, batch)
                     return
@@ -114,9 +114,13 @@ class RowDriver:
         elif not lib.dsm_pieces_add(*_native(pieces), frames.address, data, batch.operation.types.encode()):
             _add_with_numpy(ffi.buffer(ffi.cast("char *", frames.address), frames.region.size), batch, pieces)
 
+    def count_items(self, pieces: Pieces) -> int:
+        """Return the number of items in some pieces."""
+        return int(lib.dsm_pieces_items(*_native(pieces)))
+
     def pack(self, batch: Batch, pieces: Pieces) -> memoryview:
         """Return the data of some pieces without gaps, for the next message."""
-        size, items = batch.operation.value_bytes, int(pieces["count"].sum())
+        size, items = batch.operation.value_bytes, self.count_items(pieces)
         if items:
             (_, first, _, _), (_, last, count, _) = pieces.item(0), pieces.item(-1)
             if last + count - first == items:  # there are no gaps, as with a sorted index
@@ -185,8 +189,7 @@ class RowDriver:
     def send(self, node: int, message: RowRequest | RowAnswer) -> bool:
         """Send a message; return False if the link has closed."""
         if link := self._core.members.reach(node):
-            self._core.members.send(link, _KINDS[type(message)], message)
-            link.flush()
+            self._core.members.send_data(link, _KINDS[type(message)], message)
         return link is not None
 
     def wake(self, waiter: int, error: RowError | None) -> None:

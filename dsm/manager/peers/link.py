@@ -227,6 +227,15 @@ class Link:
             self._referenced.append(memory)
             _send_ref(self._c, header, memory, len(memory), type(getattr(payload, "obj", payload)) is bytes)
 
+    def send_now(self, header: bytes, start: bytes, rest: memoryview) -> None:
+        """Send a payload of two parts.  The second is copied only if the socket has no room for it."""
+        _send(self._c, header, start, len(start), False)
+        if rest:
+            lib.dsm_link_extend(self._c, _from_buffer(rest), len(rest))
+        self.flush()
+        if rest:
+            self.copy_queued(rest)
+
     def send_later(self, header: bytes) -> None:
         """Send a non-urgent message along with the next message, or on its own after a few microseconds.
 

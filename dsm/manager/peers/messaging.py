@@ -19,6 +19,7 @@ from dsm.errors import LimitError, WireError
 from dsm.manager.events import Event
 from dsm.manager.peers import validation
 from dsm.manager.peers.link import Inbox, Link
+from dsm.protocol.coherence.messages import RowAnswer, RowRequest
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.header import Family, Fields, pack
@@ -148,6 +149,15 @@ class Messenger(ClusterView):
         length = 0 if payload is None else len(payload)
         header = pack(Family.METADATA, kind, 0, self.node, self.epoch, length, number, 0, request, 0, 0)
         link.send(header, payload)
+
+    def send_data(self, link: Link, kind: MetaKind, body: RowRequest | RowAnswer) -> None:
+        """Send a message immediately, usually without copying its data."""
+        self.before_send(link)
+        start = meta.encode_before_data(body)
+        header = pack(
+            Family.METADATA, kind, 0, self.node, self.epoch, len(start) + len(body.data), 0, 0, 0, 0, 0
+        )
+        link.send_now(header, start, body.data)
 
     def _receive(self, link: Link, fields: Fields, payload: memoryview) -> None:
         kind, request = fields[3], fields[10]

@@ -237,17 +237,16 @@ class RowRequest(msgspec.Struct, array_like=True):
     #: `Operation.types`.
     types: str
     pieces: bytes
-    values: memoryview
     #: The sender has the write notices up to this time.
     time: _VectorTime
+    #: The values to add.
+    data: memoryview
 
 
 class RowAnswer(msgspec.Struct, array_like=True):
     """Answers the `RowRequest` with the same number."""
 
     number: int
-    #: The served pieces of a load.
-    data: memoryview
     #: An int16 for each piece; empty if all were served.
     routes: bytes = b""
     #: With multiple writers: the time that covers the additions, and its write notices.
@@ -257,6 +256,8 @@ class RowAnswer(msgspec.Struct, array_like=True):
     status: Annotated[int, msgspec.Meta(ge=0, lt=256)] = 0
     culprit: Annotated[int, msgspec.Meta(ge=0, lt=MAX_NODES)] = 0
     reason: str = ""
+    #: The served pieces of a load.
+    data: memoryview = memoryview(b"")
 
 
 class Level(IntEnum):

@@ -428,6 +428,12 @@ def _decoder(kind: int) -> msgspec.msgpack.Decoder[object] | None:
     return None if payload is None else msgspec.msgpack.Decoder(payload)
 
 
+def encode_before_data(body: RowRequest | RowAnswer) -> bytes:
+    """Return the start of a payload, up to the contents of its last field, `data`."""
+    with_nil = encode(msgspec.structs.replace(body, data=None))
+    return with_nil[:-1] + b"\xc6" + len(body.data).to_bytes(4)  # MessagePack's "bin 32"
+
+
 def decode(kind: int, payload: memoryview) -> object:
     """Return the body of a metadata message, or None if the kind has no payload.
 

@@ -180,7 +180,7 @@ def _load(selection: Selection, dtype: np.dtype[Any]) -> Array:
 
 def _call(starts: Array, row_items: int, item_bytes: int, data: Array, types: str) -> None:
     """Add `data` to rows or, without `types`, load them into it.  See `struct dsm_row_call`."""
-    addresses, memory = ffi.from_buffer("uint64_t[]", starts), ffi.cast("void *", address_of(data))
+    addresses, memory = ffi.from_buffer("uint64_t[]", starts), ffi.from_buffer(data)
     sizes = len(starts), row_items, item_bytes, data.itemsize if types else 1
     call = ffi.new("struct dsm_row_call *", (addresses, *sizes, memory, types.encode()))
     while call.done < len(starts) * row_items:

@@ -52,10 +52,10 @@ def _row_starts(array: Array, items: tuple[Any, ...]) -> Array | None:
         if given.dtype.kind not in ("iu" if given.ndim else "i") or not given.size:
             return None
         positions = given.astype(np.int64)  # a copy, because another worker may be changing the index
-        lowest = positions.min()
-        if lowest < -length or positions.max() >= length:
-            return None
-        if lowest < 0:
+        unsigned = positions.view(np.uint64)
+        if unsigned.item(unsigned.argmax()) >= length:  # or negative
+            if positions.min() < -length or positions.max() >= length:
+                return None
             positions %= length
         positions *= stride
         try:

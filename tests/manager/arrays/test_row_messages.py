@@ -46,7 +46,7 @@ def _piece(offset, count):
 )
 def test_a_malformed_request_is_rejected(driver, types, pieces, nbytes):
     with pytest.raises(WireError, match="invalid rows"):
-        driver._asked(LINK, 0, RowRequest(1, 1, types, pieces, memoryview(bytes(nbytes)), ()))
+        driver._asked(LINK, 0, RowRequest(1, 1, types, pieces, (), memoryview(bytes(nbytes))))
 
 
 @pytest.mark.parametrize(
@@ -56,6 +56,8 @@ def test_a_malformed_answer_is_rejected(driver, number, nbytes, routes):
     pieces = np.frombuffer(_piece(0, 8), PIECE).copy()
     driver.service.call(Batch(1, parse_operation(""), pieces, memoryview(bytearray(8)), waiter=0))
     with pytest.raises(WireError):
-        driver._answered(LINK, 0, RowAnswer(number, memoryview(bytes(nbytes)), np.int16(routes).tobytes()))
-    driver._answered(LINK, 0, RowAnswer(1, memoryview(bytes(8))))
+        driver._answered(
+            LINK, 0, RowAnswer(number, np.int16(routes).tobytes(), data=memoryview(bytes(nbytes)))
+        )
+    driver._answered(LINK, 0, RowAnswer(1, data=memoryview(bytes(8))))
     assert not driver.service.waiting

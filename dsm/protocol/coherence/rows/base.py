@@ -94,6 +94,9 @@ class RowHost(Protocol):
     def access(self, batch: Batch, pieces: Pieces) -> None:
         """Load pieces from their frames into the batch's data, or add its values to them."""
 
+    def count_items(self, pieces: Pieces) -> int:
+        """Return the number of items in some pieces."""
+
     def pack(self, batch: Batch, pieces: Pieces) -> memoryview:
         """Return the data of some pieces without gaps, for the next message."""
 

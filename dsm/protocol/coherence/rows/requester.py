@@ -109,7 +109,7 @@ class RowRequester:
             is_left ^= is_alike
         own = shares.pop(engine.node, None)
         for node, chosen in shares.items():
-            if not self._has_room(node):
+            if self.asked and not self._has_room(node):
                 yield partial(self._has_room, node)
             self._ask(this, node, chosen)
         if own is not None:
@@ -136,8 +136,8 @@ class RowRequester:
         values = self._host.pack(batch, pieces) if operation.adds else memoryview(b"")
         self._last_number = number = self._last_number + 1
         time = self._engine.fence.time
-        request = RowRequest(number, batch.region, operation.types, pieces.tobytes(), values, time)
-        data_bytes = len(values) or int(pieces["count"].sum())
+        request = RowRequest(number, batch.region, operation.types, pieces.tobytes(), time, values)
+        data_bytes = len(values) or self._host.count_items(pieces)
         self.asked[number] = _Asked(this, node, chosen, data_bytes, self._host.send(node, request))
         this.unanswered += 1
 
@@ -159,7 +159,7 @@ class RowRequester:
         routes = np.frombuffer(answer.routes, np.int16)
         if len(routes):
             served = served[routes == SERVED]
-            nbytes = int(batch.pieces["count"][served].sum())
+            nbytes = self._host.count_items(batch.pieces.take(served))
             if routes.min() < SERVED or (routes[routes != SERVED] % FINAL >= MAX_NODES).any():
                 raise WireError(f"node {asked.node} sent invalid routes for rows")
         if answer.data.nbytes != (0 if batch.operation.adds else nbytes):

@@ -46,8 +46,8 @@ class RowService:
             self._host.wake(batch.waiter, None)
 
     def _answer(self, node: int, number: int, time: Time, batch: Batch) -> Steps:
-        routes, fence = np.full(len(batch.pieces), self._engine.node), self._engine.fence
-        answer = RowAnswer(number, memoryview(b""))
+        routes, fence = np.empty(len(batch.pieces), np.int64), self._engine.fence
+        answer = RowAnswer(number)
         try:
             yield from self._server.serve(batch, np.arange(len(routes)), routes)
         except RowError as error:

@@ -93,11 +93,13 @@ class RowServer:
     # -- serving -------------------------------------------------------------------------------------------
 
     def serve(self, batch: Batch, chosen: Numbers, routes: Numbers) -> Steps:
-        """Serve the `chosen` pieces, whose `routes` name this node, or change their routes."""
+        """Serve the `chosen` pieces, as far as they belong here, and set their `routes`."""
         left = self._serve_ready(batch, chosen, routes)
-        for group in self._groups(batch, self._reroute(batch, left, routes)) if len(left) else ():
-            while len(group := self._reroute(batch, group, routes)):
-                yield from self._obtain(batch, group, routes)
+        if len(left):
+            routes[left] = self._engine.node
+            for group in self._groups(batch, self._reroute(batch, left, routes)):
+                while len(group := self._reroute(batch, group, routes)):
+                    yield from self._obtain(batch, group, routes)
         if batch.releases:
             yield lambda: not batch.releases
 
