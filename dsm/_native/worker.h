@@ -20,6 +20,7 @@
  *   interpose/signal_chain.c  the program's own handlers for SIGSEGV and SIGSYS
  *   interpose/unblock.c       unblocking these signals in existing threads
  *   fault/commands.c          revoking access at the manager's command
+ *   sync/values.c             the values that travel with a barrier
  *   sync/local_barrier.c      arrivals at tree barriers
  *   fault/slots.c             questions to the manager
  *   prefetch/marks.c          reporting the mark of a page after its next read
@@ -35,6 +36,9 @@
  *   fault/region.c            mapping and closing regions
  *   prefetch/announce.c       fetching many scattered pages together
  *   fault/remote.c            accessing scattered rows without their pages
+ *   memory/copy.c             copying memory that other processes write
+ *   rows/pieces.c             copying and adding pieces of rows
+ *   rows/call.c               node.take and node.add_at
  *   system/priority.c         shorter time slices
  *   fault/service.c           the thread that revokes access
  *   worker.c                  start, stop and fork
