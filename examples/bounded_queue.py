@@ -16,7 +16,6 @@ At the end, rank 0 checks that every item was consumed exactly once.
 import argparse
 import sys
 import time
-from functools import partial
 
 import numpy as np
 
@@ -70,25 +69,24 @@ def main():
     node = dsm.attach()
     if node.size < 2:
         sys.exit("the queue needs a producer and a consumer: dsm run -n 2 examples/bounded_queue.py")
-    array = partial(node.array, consistency=options.consistency)
-    ring = array("ring", options.slots, SLOT)
+    ring = node.array("ring", options.slots, SLOT, consistency=options.consistency)
     turns = [node.atomic(f"turn {slot}") for slot in range(options.slots)]
-    produced = array("produced", node.size, "i8")
-    seen = array("seen", (node.size, options.items), "i8")  # how often each worker has consumed each item
+    produced, seen = 0, np.zeros(options.items, "i8")  # how often this worker has consumed each item
     # The numbers need no ordering (relaxed): the turns order the accesses to the ring.
     to_produce, to_consume = (node.atomic(name, relaxed=True) for name in ("to produce", "to consume"))
 
     started = time.perf_counter()
     if node.rank % 2 == 0:
-        produced[node.rank] = produce(ring, turns, to_produce, options.items, node.rank)
+        produced = produce(ring, turns, to_produce, options.items, node.rank)
     else:
-        consume(ring, turns, to_consume, options.items, seen[node.rank])
+        consume(ring, turns, to_consume, options.items, seen)
     node.barrier()
     seconds = time.perf_counter() - started
 
+    produced, consumed = node.allgather(produced), node.allgather(int(seen.sum()))
+    times = node.allreduce(seen)
     if node.rank == 0:
-        print(f"produced by each worker: {produced.tolist()}, consumed: {seen.sum(axis=1).tolist()}")
-        times = seen.sum(axis=0)
+        print(f"produced by each worker: {produced}, consumed: {consumed}")
         if not np.all(times == 1):
             sys.exit(
                 f"wrong: {np.sum(times == 0)} items are missing, {np.sum(times > 1)} were consumed twice"

@@ -33,12 +33,13 @@ def main():
 
     node = dsm.attach()
     matrix = node.array("matrix", (rows, columns), consistency="release")
+    mine = range(columns)[node.part(columns)]
     signal = np.sin(np.arange(rows))
     node.barrier()
 
     started = time.perf_counter()
     for step in range(1, passes + 1):
-        for column in range(columns * node.rank // node.size, columns * (node.rank + 1) // node.size):
+        for column in mine:
             matrix[:, column] = signal * (column + step)
         node.barrier()
     seconds = time.perf_counter() - started

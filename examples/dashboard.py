@@ -87,12 +87,11 @@ def main():
         model["max_staleness"] = options.staleness
     field = node.array("field", (size, size), **model)
     clock = node.array("clock", 2, **model)  # number and time of the last step
-    ages = node.array("ages", node.size)
     # Release consistency shows other workers' writes only after a synchronization, such as this lock.
     lock = node.lock("field") if options.consistency == "release" else contextlib.nullcontext()
 
     if node.rank == 0:
-        plate = start(size)
+        plate, reads = start(size), []
         alone = simulate(plate, field, clock, steps, lock)
         node.barrier()
         watched = simulate(plate, field, clock, steps, lock)
@@ -101,14 +100,13 @@ def main():
         reads = watch(field, clock, 2 * steps, options.rate, lock, draw=node.rank == 1)
         if reads != sorted(reads, key=lambda read: read[0]):
             sys.exit("wrong: a read returned an older step than the one before it")
-        ages[node.rank] = max(age for _, age in reads)
-    node.barrier()
+    oldest = node.allreduce(max((age for _, age in reads), default=0), "max")
 
     if node.rank == 0:
         print(f"median time of a step without readers: {1e3 * statistics.median(alone):.3f} ms")
         if node.size > 1:
             print(f"with {node.size - 1} reading: {1e3 * statistics.median(watched):.3f} ms")
-            print(f"the oldest value that was read had been written {1e3 * ages.max():.1f} ms before")
+            print(f"the oldest value that was read had been written {1e3 * oldest:.1f} ms before")
         if options.check:
             expected = start(size)
             for _ in range(2 * steps):

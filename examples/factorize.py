@@ -10,8 +10,8 @@ Each row of the matrix X holds the heights in one small window of a real landsca
 Jacksboro Fault in Tennessee, from matplotlib's sample data.  Non-negative matrix factorization finds a few
 landforms H and weights W so that W H is close to X.  `--input` factorizes your own matrix instead.
 
-A step makes one pass over X and has two barriers.  The state is complete only after the second, so that is
-where the program advances `node.step`.
+A step makes one pass over X, and then updates H.  H is shared so that checkpoints include it.  The program
+advances `node.step` after the barrier, where the state is complete.
 """
 
 import argparse
@@ -43,9 +43,9 @@ def relief(windows, rows):
     return heights - heights.min(axis=1, keepdims=True)
 
 
-def blocks(x, rank=0, size=1):
-    """Return slices that divide one worker's rows into small blocks."""
-    first, end = len(x) * rank // size, len(x) * (rank + 1) // size
+def blocks(x, part=slice(None)):
+    """Return slices that divide a part of the rows into small blocks."""
+    first, end, _ = part.indices(len(x))
     rows = max(1, BLOCK_BYTES // x[0].nbytes)
     return [slice(start, min(start + rows, end)) for start in range(first, end, rows)]
 
@@ -56,7 +56,7 @@ def first_guess(shape):
 
 def update_weights(x, w, h, mine):
     """Improve some rows of W; return their contributions to WᵀX and WᵀW."""
-    wx, ww, hh = 0, 0, h @ h.T
+    wx, ww, hh = np.zeros(h.shape), np.zeros((len(h), len(h))), h @ h.T
     for rows in mine:
         block = x[rows].astype("f8")
         if not (np.isfinite(block).all() and block.min() >= 0):
@@ -86,7 +86,7 @@ def open_matrix(node, options):
     windows = terrain_windows(options.window)
     x = node.array("x", (windows.shape[0] * windows.shape[1], options.window**2), "f4", **settings)
     if node.step == 0:
-        for rows in blocks(x, node.rank, node.size):
+        for rows in blocks(x, node.part(x)):
             x[rows] = relief(windows, rows)
     return x
 
@@ -108,27 +108,23 @@ def main():
     array = partial(node.array, consistency=options.consistency)
     w = array("w", (len(x), options.factors), fill=1, page_size=65536)
     h = array("h", (options.factors, x.shape[1]))
-    wx, ww = array("wx", h.shape), array("ww", (len(h), len(h)))
+    mine = blocks(x, node.part(x))
     if node.step == 0 and node.rank == 0:
         h[:] = first_guess(h.shape)
     node.barrier()
 
     while node.step < options.steps:
-        my_wx, my_ww = update_weights(x, w, h, blocks(x, node.rank, node.size))
-        with node.lock("sums"):
-            wx += my_wx
-            ww += my_ww
-        node.barrier()
+        wx, ww = map(node.allreduce, update_weights(x, w, h, mine))
         if node.rank == 0:
             h *= wx / (ww @ h + TINY)
-            wx[:] = ww[:] = 0
         node.barrier()
         node.step += 1
         if node.rank == 0:
             print(f"step {node.step} of {options.steps}")
 
+    squares = node.allreduce(sum(np.square(x[rows] - w[rows] @ h).sum() for rows in mine))
     if node.rank == 0:
-        error = np.sqrt(sum(np.square(x[rows] - w[rows] @ h).sum() for rows in blocks(x)) / x.size)
+        error = np.sqrt(squares / x.size)
         print(
             f"{len(x)} × {x.shape[1]} ({x.nbytes / 2**20:.0f} MiB), {len(h)} factors, RMS error {error:.3f}"
         )

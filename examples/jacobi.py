@@ -57,10 +57,9 @@ def main():
 
     node = dsm.attach()
     old, new = (node.array(name, (size, size), consistency=options.consistency) for name in ("old", "new"))
-    moved = node.array("moved", len(node.nodes), "i8")
 
-    inner = size - 2  # the edges do not change
-    first, last = 1 + inner * node.rank // node.size, 1 + inner * (node.rank + 1) // node.size
+    mine = node.part(old[1:-1])  # the edges do not change
+    first, last = 1 + mine.start, 1 + mine.stop
     for plate in (old, new):
         plate[first:last] = 0  # the first node to write a page becomes its home
         if node.rank == 0:
@@ -74,11 +73,10 @@ def main():
         old, new = new, old
     seconds = time.perf_counter() - started
 
-    moved[node.node_id] = node.statistics().pages_in
-    node.barrier()
+    moved = dict(node.allgather((node.node_id, node.statistics().pages_in)))
     if node.rank == 0:
         print(f"{size} × {size} points, {sweeps} sweeps, workers: {node.size}, nodes: {len(moved)}")
-        print(f"{seconds:.3f} s, {moved.sum()} pages moved between nodes")
+        print(f"{seconds:.3f} s, {sum(moved.values())} pages moved between nodes")
         print(f"temperatures from the hot edge down: {old[:6, size // 2].round(1).tolist()}")
         if options.check:
             if not np.array_equal(old, reference(size, sweeps)):

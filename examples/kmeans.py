@@ -1,14 +1,13 @@
-"""Cluster handwritten digits with k-means; the workers add up the new centroids under a lock.
+"""Cluster handwritten digits with k-means; the workers share the pictures and their labels.
 
     dsm run -n 4 --nodes 2 examples/kmeans.py --check
     python examples/kmeans.py --points 500
 
 Rank 0 loads scikit-learn's 1797 pictures of 8 × 8 pixels into shared memory.  In each round, every worker
-assigns its points to the nearest centroids, adds them up in private memory, and adds these sums to the shared
-ones while it holds the lock.  Then rank 0 computes the new centroids.
+assigns its points to the nearest centroids and adds them up.  `node.allreduce` combines these sums.  All
+workers get the same bits, so they compute the same new centroids and stop in the same round.
 
-The pictures move to each node once.  After that, only the few pages of the centroids and the sums move,
-however many points there are.
+The pictures move to each node once.  After that, only the sums travel, however many points there are.
 """
 
 import argparse
@@ -98,39 +97,26 @@ def main():
     array = partial(node.array, consistency=options.consistency)
     data = array("data", (points, 64), page_size=options.page_size, writer=0)  # read-only for the others
     labels = array("labels", points, "i8")
-    centroids = array("centroids", (clusters, 64))
-    total = array("total", (clusters, 65))
-    moved = array("moved", len(node.nodes), "i8")
+    mine = node.part(data)
     if node.rank == 0:
         data[:] = load_digits(points)
-        centroids[:] = data[:clusters]
     node.barrier()
 
     started = time.perf_counter()
-    mine = slice(points * node.rank // node.size, points * (node.rank + 1) // node.size)
     node.prefetch(data[mine])
-    before, done = None, 0
+    centroids, before, done = data[:clusters].copy(), None, 0
     while done < options.rounds and not np.array_equal(before, centroids):
         before, done = centroids.copy(), done + 1
         my_total = sum_by_label(data[mine], nearest(data[mine], before)[0], clusters)
-        with node.lock("total"):
-            total += my_total
-        node.barrier()
-        if node.rank == 0:
-            move(centroids, total)
-            total[:] = 0
-        node.barrier()
+        move(centroids, node.allreduce(my_total))
     seconds = time.perf_counter() - started
 
     labels[mine], distances = nearest(data[mine], centroids)
-    with node.lock("total"):
-        total[0, 0] += distances.sum()
-    moved[node.node_id] = node.statistics().pages_in
-    node.barrier()
+    inertia = node.allreduce(distances.sum())  # also a barrier, so all labels are ready
+    moved = dict(node.allgather((node.node_id, node.statistics().pages_in)))
     if node.rank == 0:
-        inertia = total[0, 0]
         print(f"{points} points, {clusters} clusters, workers: {node.size}, nodes: {len(moved)}")
-        print(f"{seconds:.3f} s, {done} rounds, {moved.sum()} pages moved between nodes")
+        print(f"{seconds:.3f} s, {done} rounds, {sum(moved.values())} pages moved between nodes")
         print(f"inertia {inertia:.2f}, points of each cluster: {np.bincount(labels).tolist()}")
         if options.check:
             check(np.array(data), centroids, labels, inertia, options.rounds)

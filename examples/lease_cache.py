@@ -22,7 +22,6 @@ import contextlib
 import subprocess
 import sys
 import time
-from functools import partial
 
 import numpy as np
 
@@ -91,17 +90,15 @@ def main():
         parser.error("--seconds must be positive, and --rows at least 1")
 
     node = dsm.attach()
-    array = partial(node.array, consistency=options.consistency)
     tiles = load_tiles(options.rows)
-    tokens, address = array("tokens", len(tiles), "S65"), array("address", (), "S80")
-    mine = range(node.rank, len(tiles), node.size)
+    tokens = node.array("tokens", len(tiles), "S65", consistency=options.consistency)
+    mine = range(len(tiles))[node.part(tiles)]
 
     with contextlib.ExitStack() as stack:
+        address = None
         if node.rank == 0:
-            server = stack.enter_context(dsm.Server("127.0.0.1:0", size="16M"))
-            address[...] = server.address
-        node.barrier()
-        client = stack.enter_context(dsm.connect(address.item().decode()))
+            address = stack.enter_context(dsm.Server("127.0.0.1:0", size="16M")).address
+        client = stack.enter_context(dsm.connect(node.broadcast(address)))
         for number in mine:
             tokens[number] = put(client, tiles[number], options.seconds)
         node.barrier()

@@ -15,7 +15,6 @@ fault.  Large pages (`--page-size`) mean fewer faults and suit data that is only
 import argparse
 import sys
 import time
-from functools import partial
 
 import numpy as np
 
@@ -43,10 +42,9 @@ def main():
         parser.error("--size must be at least 1")
 
     node = dsm.attach()
-    array = partial(node.array, consistency=options.consistency)
-    a, b, c = (array(name, (size, size), page_size=options.page_size) for name in "abc")
-    moved = array("moved", len(node.nodes), "i8")
-    mine = slice(size * node.rank // node.size, size * (node.rank + 1) // node.size)
+    settings = {"consistency": options.consistency, "page_size": options.page_size}
+    a, b, c = (node.array(name, (size, size), **settings) for name in "abc")
+    mine = node.part(c)
 
     rows = columns = np.arange(size)
     a[mine] = entries(rows[mine], columns, 1)
@@ -63,13 +61,12 @@ def main():
     node.barrier()
     seconds = time.perf_counter() - started
 
-    moved[node.node_id] = node.statistics().pages_in
-    node.barrier()
+    moved = dict(node.allgather((node.node_id, node.statistics().pages_in)))
     if node.rank == 0:
         print(f"{size} × {size}, workers: {node.size}, nodes: {len(moved)}")
         print(f"{seconds:.3f} s, {2e-9 * size**3 / seconds:.1f} Gflop/s")
         print(f"rank 0 spent {fetched - started:.3f} s in prefetch, {multiplied - fetched:.3f} s in BLAS")
-        print(f"{moved.sum()} pages moved between nodes")
+        print(f"{sum(moved.values())} pages moved between nodes")
         if options.check:
             if not np.array_equal(c, entries(rows, columns, 1) @ entries(rows, columns, 2)):
                 sys.exit("wrong: the result differs from plain numpy")

@@ -15,7 +15,6 @@ import multiprocessing
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
-from functools import partial
 from multiprocessing.reduction import ForkingPickler
 
 import numpy as np
@@ -57,10 +56,7 @@ def main():
     context = multiprocessing.get_context(options.method)
 
     node = dsm.attach()  # before the pools start, so that their processes join this node
-    array = partial(node.array, consistency=options.consistency)
-    picture = array("picture", (size, size), "u1")
-    colours = array("colours", (node.size, LIMIT + 1), "i8")
-    moved = array("moved", len(node.nodes), "i8")
+    picture = node.array("picture", (size, size), "u1", consistency=options.consistency)
     blocks = [(picture[first : first + rows], first, size) for first in range(0, size, rows)]
     mine = blocks[node.rank :: node.size]
 
@@ -68,22 +64,19 @@ def main():
     with context.Pool(options.workers) as pool:
         pool.starmap(paint, mine, chunksize=1)
     with ProcessPoolExecutor(options.workers, mp_context=context) as executor:
-        for counted in executor.map(count, [block for block, _, _ in mine]):
-            colours[node.rank] += counted
-    moved[node.node_id] = node.statistics().pages_in
-    node.barrier(parties=node.size)  # the processes of the pools do not take part
+        counted = sum(executor.map(count, [block for block, _, _ in mine]), np.zeros(LIMIT + 1, "i8"))
+    colours = node.allreduce(counted)  # the processes of the pools do not take part
+    moved = dict(node.allgather((node.node_id, node.statistics().pages_in)))
     seconds = time.perf_counter() - started
 
     if node.rank == 0:
         task = len(ForkingPickler.dumps(blocks[0]))
         print(f"a task has {task} bytes and refers to {blocks[0][0].nbytes} bytes of the picture")
-        print(f"{seconds:.3f} s, {len(blocks)} blocks, {moved.sum()} pages moved between nodes")
+        print(f"{seconds:.3f} s, {len(blocks)} blocks, {sum(moved.values())} pages moved between nodes")
         if options.check:
             expected = np.empty((size, size), "u1")
             paint(expected, 0, size)
-            if not (
-                np.array_equal(picture, expected) and np.array_equal(colours.sum(axis=0), count(expected))
-            ):
+            if not (np.array_equal(picture, expected) and np.array_equal(colours, count(expected))):
                 sys.exit("wrong: the result differs from plain numpy")
             print("checked: the result equals that of plain numpy, bit for bit")
 

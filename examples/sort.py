@@ -3,7 +3,7 @@
     dsm run -n 4 --nodes 2 examples/sort.py --check
     python examples/sort.py --keys 1000000
 
-1. Each worker sorts its block of the keys and puts evenly spaced keys of it into a shared sample.
+1. Each worker sorts its block of the keys and contributes evenly spaced keys of it to a sample.
 2. The sorted sample gives the splitters: worker 0 gets all keys up to the first one, and so on.
 3. Each worker collects its keys from all blocks, sorts them and writes them to their place in the result.
 
@@ -14,7 +14,6 @@ a page for almost every swap across nodes.
 import argparse
 import sys
 import time
-from functools import partial
 
 import numpy as np
 
@@ -45,49 +44,42 @@ def main():
 
     node = dsm.attach()
     rank, size = node.rank, node.size
-    array = partial(node.array, consistency=options.consistency)
-    keys = array("keys", options.keys, "i4", page_size=options.page_size)
-    result = array("result", options.keys, "i4", page_size=options.page_size)
-    sample = array("sample", (size, SAMPLE), "i8")
-    begins = array("begins", (size, size + 1), "i8")  # [i, j]: where worker j's keys begin in block i
-    moved = array("moved", len(node.nodes), "i8")
+    settings = {"consistency": options.consistency, "page_size": options.page_size}
+    keys, result = (node.array(name, options.keys, "i4", **settings) for name in ("keys", "result"))
 
-    edges = [options.keys * worker // size for worker in range(size + 1)]
-    block = keys[edges[rank] : edges[rank + 1]]
-    block[:] = random_keys(edges[rank], edges[rank + 1])
+    span = node.part(keys)
+    block = keys[span]
+    block[:] = random_keys(span.start, span.stop)
     node.barrier()
     started = time.perf_counter()
 
     # Sort a copy: two blocks may share a page, and sorting in place would move it between their nodes often.
     block[:] = np.sort(block)
     chosen = np.arange(SAMPLE) * len(block) // SAMPLE
-    sample[rank] = block[chosen] if len(block) else np.iinfo("i8").max
-    node.barrier()
+    sample = node.allgather(block[chosen] if len(block) else np.full(SAMPLE, np.iinfo("i4").max))
 
-    splitters = np.sort(sample, axis=None)[SAMPLE : SAMPLE * size : SAMPLE]
-    begins[rank] = edges[rank] + np.r_[0, np.searchsorted(block, splitters, side="right"), len(block)]
-    node.barrier()
+    splitters = np.sort(sample, axis=None)[SAMPLE::SAMPLE]
+    cuts = np.r_[0, np.searchsorted(block, splitters, side="right"), len(block)]
+    begins = np.array(node.allgather(span.start + cuts))  # [i, j]: where worker j's keys begin in block i
 
     parts = [keys[low:high] for low, high in begins[:, rank : rank + 2]]
     for part in parts:
         node.prefetch(part)  # fetch all of its pages at the same time
     mine = np.concatenate(parts)
     mine.sort()
-    smaller = int((begins[:, rank] - edges[:-1]).sum())  # number of keys in front of mine
+    smaller = int((begins[:, rank] - begins[:, 0]).sum())  # number of keys in front of mine
     target = result[smaller : smaller + len(mine)]
     node.prefetch(target, write=True)
     target[:] = mine
     node.barrier()
     seconds = time.perf_counter() - started
 
-    moved[node.node_id] = node.statistics().bytes_in
-    node.barrier()
+    moved = dict(node.allgather((node.node_id, node.statistics().bytes_in)))
     if rank == 0:
         print(f"{options.keys} keys, workers: {size}, nodes: {len(moved)}")
         print(f"{seconds:.3f} s, {1e-6 * options.keys / seconds:.1f} million keys a second")
-        print(
-            f"{moved.sum() / 2**20:.1f} MiB moved between nodes; the keys have {keys.nbytes / 2**20:.1f} MiB"
-        )
+        megabytes = sum(moved.values()) / 2**20
+        print(f"{megabytes:.1f} MiB moved between nodes; the keys have {keys.nbytes / 2**20:.1f} MiB")
         if options.check:
             if not np.array_equal(result, np.sort(random_keys(0, options.keys))):
                 sys.exit("wrong: the result differs from numpy.sort")

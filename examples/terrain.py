@@ -33,17 +33,17 @@ def mirrored(points, size):
     return np.minimum(index, 2 * points - 1 - index)
 
 
-def heights(size, first, last):
-    """Return rows `first` to `last` of the elevation model, tiled to size × size points."""
+def heights(size, part):
+    """Return a slice of the rows of the elevation model, tiled to size × size points."""
     with matplotlib.cbook.get_sample_data("jacksboro_fault_dem.npz") as model:
         elevation = model["elevation"].astype("f8")
     rows, columns = (mirrored(points, size) for points in elevation.shape)
-    return elevation[np.ix_(rows[first:last], columns)]
+    return elevation[np.ix_(rows[part], columns)]
 
 
-def smooth(old, new, first, last):
-    """Do one sweep over rows `first` to `last`; the border of the terrain does not change."""
-    first, last = max(first, 1), min(last, len(old) - 1)
+def smooth(old, new, part):
+    """Do one sweep over a slice of the rows; the border of the terrain does not change."""
+    first, last = max(part.start, 1), min(part.stop, len(old) - 1)
     if first >= last:
         return  # more workers than rows
     total = old[first - 1 : last - 1, 1:-1] + old[first + 1 : last + 1, 1:-1]
@@ -53,10 +53,10 @@ def smooth(old, new, first, last):
     new[first:last, 1:-1] = total * 0.2
 
 
-def shade(terrain, picture, first, last):
-    """Paint rows `first` to `last`: the height gives the colour, the slope its brightness."""
-    near = terrain[max(first - 1, 0) : last + 1]  # with the rows above and below, if they exist
-    near = np.pad(near, [(int(first == 0), int(last >= len(terrain))), (1, 1)], mode="edge")
+def shade(terrain, picture, part):
+    """Paint a slice of the rows: the height gives the colour, the slope its brightness."""
+    near = terrain[max(part.start - 1, 0) : part.stop + 1]  # with the rows above and below, if they exist
+    near = np.pad(near, [(int(part.start == 0), int(part.stop >= len(terrain))), (1, 1)], mode="edge")
     east = EXAGGERATION * (near[1:-1, 2:] - near[1:-1, :-2]) / (2 * STEP_X)
     south = EXAGGERATION * (near[2:, 1:-1] - near[:-2, 1:-1]) / (2 * STEP_Y)
     light = (LIGHT[2] - LIGHT[0] * east - LIGHT[1] * south) / np.sqrt(1 + east**2 + south**2)
@@ -64,18 +64,19 @@ def shade(terrain, picture, first, last):
     colours = matplotlib.colormaps["gist_earth"](np.linspace(0.25, 1, 256))[:, :3]
     height = np.clip((near[1:-1, 1:-1] - LOWEST) / (HIGHEST - LOWEST), 0, 1)
     colour = colours[(255 * height).astype("i4")]
-    picture[first:last] = 255 * (2 * colour * light + colour**2 * (1 - 2 * light))  # "soft light"
+    picture[part] = 255 * (2 * colour * light + colour**2 * (1 - 2 * light))  # "soft light"
 
 
 def reference(size, sweeps):
     """Compute the same in one process with plain numpy."""
-    old = heights(size, 0, size)
+    whole = slice(0, size)
+    old = heights(size, whole)
     new = old.copy()
     for _ in range(sweeps):
-        smooth(old, new, 0, size)
+        smooth(old, new, whole)
         old, new = new, old
     picture = np.empty((size, size, 3), "u1")
-    shade(old, picture, 0, size)
+    shade(old, picture, whole)
     return old, picture
 
 
@@ -105,26 +106,24 @@ def main():
     array = partial(node.array, consistency=options.consistency)
     old, new = array("old", (size, size)), array("new", (size, size))
     picture = array("picture", (size, size, 3), "u1")
-    moved = array("moved", len(node.nodes), "i8")
 
-    first, last = size * node.rank // node.size, size * (node.rank + 1) // node.size
-    old[first:last] = new[first:last] = heights(size, first, last)
+    mine = node.part(old)
+    old[mine] = new[mine] = heights(size, mine)
     node.barrier()
 
     started = time.perf_counter()
     for _ in range(sweeps):
-        smooth(old, new, first, last)
+        smooth(old, new, mine)
         node.barrier()
         old, new = new, old
     seconds = time.perf_counter() - started
 
-    shade(old, picture, first, last)
-    moved[node.node_id] = node.statistics().pages_in
-    node.barrier()
+    shade(old, picture, mine)
+    moved = dict(node.allgather((node.node_id, node.statistics().pages_in)))  # also a barrier
     if node.rank == 0:
         save(picture, options.output)
         print(f"{size} × {size} points, {sweeps} sweeps, workers: {node.size}, nodes: {len(moved)}")
-        print(f"{seconds:.3f} s, {moved.sum()} pages moved between nodes")
+        print(f"{seconds:.3f} s, {sum(moved.values())} pages moved between nodes")
         print(f"the picture is in {options.output}")
         if options.check:
             terrain, painted = reference(size, sweeps)

@@ -140,21 +140,19 @@ def main():
     node = dsm.attach()
     array = partial(node.array, consistency=options.consistency)
     tasks, queue, best = create(array, road, fill=node.rank == 0)
-    done = array("done", node.size, "i8")
-    moved = array("moved", len(node.nodes), "i8")
     node.barrier()
 
     started = time.perf_counter()
-    done[node.rank] = search(road, tasks, queue, best, node.lock("queue"))
+    my_tasks = search(road, tasks, queue, best, node.lock("queue"))
     seconds = time.perf_counter() - started
 
-    moved[node.node_id] = node.statistics().pages_in
-    node.barrier()
+    done = node.allgather(my_tasks)
+    moved = dict(node.allgather((node.node_id, node.statistics().pages_in)))
     if node.rank == 0:
         length, tour = int(best["length"]), follow(best["roads"])
         print(f"the shortest tour of {len(road)} cities has length {length}: {tour}")
         print(
-            f"{seconds:.3f} s, {moved.sum()} pages moved between nodes; tasks of each worker: {done.tolist()}"
+            f"{seconds:.3f} s, {sum(moved.values())} pages moved between nodes; tasks of each worker: {done}"
         )
         if options.check:
             expected, source = 426, "the known optimum"

@@ -66,6 +66,18 @@ class PlainNode:
         """Return a dummy lock, since there are no other workers."""
         return contextlib.nullcontext()
 
+    def part(self, array: Any) -> slice:
+        """Return a slice of all rows."""
+        return slice(0, len(array))
+
+    def allreduce(self, value: Any) -> Any:
+        """Return the only worker's value."""
+        return value
+
+    def allgather(self, obj: Any) -> list[Any]:
+        """Return a list of the only worker's object."""
+        return [obj]
+
     def prefetch(self, array: Any, write: bool = False) -> None:
         """Do nothing: the array is local."""
 
