@@ -37,9 +37,10 @@ plugins:
             show_source: false
 nav:
   - index.md
-  - Getting started: [tutorial.md, works-with.md]
+  - Getting started: [tutorial.md, recipes.md, works-with.md]
   - Running on hosts: [clusters.md, dask-and-ray.md, discovery.md, security.md]
-  - Sharing data: [consistency.md, synchronization.md, read-only.md]
+  - Coordinating workers: [collectives.md, synchronization.md]
+  - Sharing data: [consistency.md, rows.md, sharing.md, read-only.md]
   - Large and long jobs: [large-arrays.md, failures.md]
   - Diagnosis: [troubleshooting.md, page-table.md, dashboard.md]
   - Memory services: [heaps.md, leases.md, pages.md, objects.md]

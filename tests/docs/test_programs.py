@@ -15,10 +15,12 @@ from helpers.matrix import EVERYTHING
 #: programs/ has further programs in the same format, which check statements that a page makes in prose.
 PAGES = documentation.PAGES + sorted((documentation.ROOT / "tests" / "docs" / "programs").glob("*.md"))
 PROGRAMS = [program for path in PAGES for program in documentation.read(path)[0]]
+#: tests/engines runs the notebook, which needs a Dask cluster.
+STANDALONE = [program for program in PROGRAMS if program.name != "notebook.py"]
 #: The output of the jobs whose result depends on the number of workers.
 OUTPUTS = {
     "share.py": lambda n: "[" + " ".join(f"{rank}. {rank}." for rank in range(n)) + "]",
-    "count.py": lambda n: "[" + " ".join([str(10 * n)] * 10) + f"] {n}",
+    "count.py": lambda n: f"[{n} 0 {2 * n}] [{2**n}]",
     "bank.py": lambda n: "\n".join(f"{each * n} in version {n}" for each in (1, -10, 10)),
     "tasks.py": lambda n: str(100 * n),
 }
@@ -71,7 +73,7 @@ def _check(program, tmp_path):
         assert documentation.is_shown(program.prints, done.stdout, done.stderr), said
 
 
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: f"{program.page}:{program.name}")
+@pytest.mark.parametrize("program", STANDALONE, ids=lambda program: f"{program.page}:{program.name}")
 def test_program(program, tmp_path):
     _check(program, tmp_path)
 

@@ -108,6 +108,10 @@ def test_unsupported_settings_are_refused():
     run("ray", "refusals")
 
 
+def test_the_notebook_recipe_uses_a_worker_on_another_host():
+    run("dask", "notebook")
+
+
 def test_a_dask_cluster_can_run_inside_the_client():
     run("dask", "one_process")
 

@@ -18,8 +18,7 @@ import dsm
 from dsm.inspection import ask_status
 from dsm.system.processes import proc
 from dsm.worker import elastic
-from helpers import engine_programs
-from helpers.documentation import ROOT
+from helpers import documentation, engine_programs
 from helpers.processes import all_processes_marked
 from helpers.task_engines import TIMEOUT_S, DaskEngine, RayEngine, managers
 from helpers.waiting import wait_until
@@ -34,7 +33,7 @@ def cluster_id():
 
 
 def run_example(engine, *arguments):
-    script = ROOT / f"examples/clusters/on_{sys.argv[1]}.py"
+    script = documentation.ROOT / f"examples/clusters/on_{sys.argv[1]}.py"
     example = engine.spawn("alpha", script, *arguments, stdout=subprocess.PIPE)
     output, _ = example.communicate(timeout=TIMEOUT_S)
     assert example.returncode == 0
@@ -294,6 +293,17 @@ def clients_in_turn(engine):
     engine.disconnect()
 
     assert b"nodes: 2, checked" in run_example(engine, engine.address)
+    wait_for_managers(0)
+
+
+def notebook(engine):
+    recipes, _ = documentation.read(documentation.ROOT / "docs/recipes.md")
+    (recipe,) = [each for each in recipes if each.name == "notebook.py"]
+    engine.start(gamma=1)
+    code = recipe.text * 2  # users run a cell again
+    client = engine.spawn("alpha", "-c", code, stdout=subprocess.PIPE, text=True)
+    assert client.communicate(timeout=TIMEOUT_S)[0] == recipe.prints * 2
+    assert client.returncode == 0
     wait_for_managers(0)
 
 
