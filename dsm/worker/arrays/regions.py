@@ -55,6 +55,9 @@ from dsm.worker.runtime.session import Descriptors, ManagerSession
 
 R = TypeVar("R", control.Opened, mapped_leases.LeaseOpened)
 
+#: How long after its timeout `RegionTable.open` still waits for the coordinator, which may be stopped.
+_ANSWER_S = 1.0
+
 
 @public
 class Region:
@@ -367,9 +370,10 @@ class RegionTable:
 
     def open(self, key: str | int, timeout_s: float | None = 0.0) -> Region:
         """Open a region by name or number.  Wait up to `timeout_s` for a name to appear; None: no limit."""
+        request, limit_s = control.OpenRegion(key, timeout_s), timeout_s + _ANSWER_S if timeout_s else -1
         try:
-            return self._found(self._ask(control.OpenRegion(key, timeout_s), control.Opened, self._arrived))
-        except UnknownNameError:
+            return self._found(self._ask(request, control.Opened, self._arrived, timeout_s=limit_s))
+        except (UnknownNameError, TimeoutError):
             if not timeout_s:
                 raise
         raise WaitTimeoutError(
@@ -383,11 +387,12 @@ class RegionTable:
         expect: type[R],
         arrived: Callable[[R, Descriptors], None],
         undo: Callable[[R], Any] | None = None,
+        timeout_s: float = -1,
     ) -> R:
         """Request a region from the manager.  `arrived` maps the region when the answer arrives."""
         while True:
             with contextlib.suppress(_StaleAnswerError):  # the manager now knows that the region was closed
-                return self._session.call(request, expect, arrived=arrived, undo=undo)[0]
+                return self._session.call(request, expect, arrived=arrived, undo=undo, timeout_s=timeout_s)[0]
 
     def lease(
         self,

@@ -95,7 +95,7 @@ class Rounds:
                 raise _ERRORS[each.value.kind](f"rank {each.rank} failed in {each.call}: {each.value.reason}")
         serials, calls = {each.serial for each in found} - {0}, {each.call for each in found}
         failures = {each.failures for each in found if each.serial or each.failures}
-        if tuple(map(_rank_of, found)) != ranks or max(map(len, (calls, serials, failures))) > 1:
+        if tuple(map(_rank_of, found)) != ranks or max(len(calls), len(serials), len(failures)) > 1:
             raise mismatch(found, ranks)
         return max(serials, default=1)
 

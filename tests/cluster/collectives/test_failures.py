@@ -142,3 +142,15 @@ def test_with_replicas_the_tasks_of_a_dead_rank_are_reported():
         for future in futures[::2]:
             with pytest.raises(dsm.BrokenBarrierError, match=r"of 100 tasks may be unfinished.*rank 1"):
                 future.result()
+
+
+def open_soon(node):
+    node.open("never created", timeout=0.01)
+
+
+def test_the_wait_for_a_name_ends_while_the_coordinator_is_stopped(two):
+    os.kill(two.managers[0].pid, signal.SIGSTOP)
+    try:
+        assert errors_of([two.workers[1].start(open_soon)]) == [dsm.WaitTimeoutError]
+    finally:
+        os.kill(two.managers[0].pid, signal.SIGCONT)
