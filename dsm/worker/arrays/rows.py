@@ -6,6 +6,7 @@ dtype they do not know.  Every worker updates such items under the same lock ins
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -15,7 +16,15 @@ import numpy as np
 from dsm import _native
 from dsm._native import ffi, lib
 from dsm.base.dtypes import is_extension
-from dsm.errors import LimitError, OwnerDiedError, PageLostError, PageTimeoutError, Status, UsageError
+from dsm.errors import (
+    LimitError,
+    NotOwnerError,
+    OwnerDiedError,
+    PageLostError,
+    PageTimeoutError,
+    Status,
+    UsageError,
+)
 from dsm.worker.arrays.readonly import ReadOnlyArray
 from dsm.worker.arrays.regions import RegionTable
 from dsm.worker.arrays.selection import Array, Selection, address_of, select
@@ -42,7 +51,9 @@ def take(array: Array, index: Any) -> Any:
             result = array[index]
             return result.copy() if isinstance(result, np.ndarray | np.void) else result
         result = _load(select(array, index), array.dtype)
-        return result if result.ndim else result[()]
+        if result.ndim or any(item is ... for item in (index if isinstance(index, tuple) else (index,))):
+            return result
+        return result[()]
 
 
 def add_at(regions: RegionTable, lock: Callable[[str], Lock], array: Array, index: Any, values: Any) -> None:
@@ -151,22 +162,24 @@ def _combine(selection: Selection, values: Array) -> tuple[Selection, Array]:
 def _add_under_lock(lock: Lock, dtype: np.dtype[Any], addresses: Array, values: Array) -> None:
     """Load items, add to them here, and let the managers add the difference of each byte."""
     starts, places = np.unique(addresses, return_inverse=True)
-
-    def update() -> None:
-        old = _load(Selection(starts.shape, starts, 1), dtype)
-        new = old.copy()
-        np.add.at(new, places, values)
-        _call(starts, dtype.itemsize, 1, new.view(np.uint8) - old.view(np.uint8), "|u1 |u1")
-
     try:
-        with lock:
-            update()
-    except OwnerDiedError:  # its manager has finished its last batch, so there is nothing to repair
         try:
+            lock.acquire()
+        except OwnerDiedError:  # its manager has finished its last batch, so there is nothing to repair
             lock.consistent()
-            update()
+        try:
+            old = _load(Selection(starts.shape, starts, 1), dtype)
+            new = old.copy()
+            np.add.at(new, places, values)
+            _call(starts, dtype.itemsize, 1, new.view(np.uint8) - old.view(np.uint8), "|u1 |u1")
         finally:
             lock.release()
+    except UsageError:  # in a signal handler, the lock may belong to the interrupted call
+        raise
+    except BaseException:  # Ctrl-C can arrive just after the acquire, or during the release
+        with contextlib.suppress(NotOwnerError):
+            lock.release()
+        raise
 
 
 # -- calls -------------------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import EllipsisType
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -32,7 +33,7 @@ def select(array: Array, index: Any) -> Selection:
     items = index if isinstance(index, tuple) else (index,)
     starts = _row_starts(array, items)
     if starts is None:
-        return _select_items(array, index)
+        return _select_sliced(array, items) or _select_items(array, index)
     shape, run_items = starts.shape + array.shape[len(items) :], 1
     axes = list(zip(array.shape, array.strides, strict=True))[len(items) :]
     while axes and (axes[-1][0] == 1 or axes[-1][1] == run_items * array.itemsize):
@@ -49,7 +50,7 @@ def _row_starts(array: Array, items: tuple[Any, ...]) -> Array | None:
     starts: Any = address_of(array)
     for item, length, stride in zip(items, array.shape, array.strides, strict=False):
         given = np.asarray(item)
-        if given.dtype.kind not in ("iu" if given.ndim else "i") or not given.size:
+        if given.dtype.kind not in "iu" or not given.size or not (given.ndim or int(given) < length):
             return None
         positions = given.astype(np.int64)  # a copy, because another worker may be changing the index
         unsigned = positions.view(np.uint64)
@@ -63,6 +64,17 @@ def _row_starts(array: Array, items: tuple[Any, ...]) -> Array | None:
         except ValueError:
             return None
     return np.asarray(starts)
+
+
+def _select_sliced(array: Array, items: tuple[Any, ...]) -> Selection | None:
+    """Select rows of a view, if only slices follow the integers; return None for any other index."""
+    count = len(items)
+    while count and isinstance(items[count - 1], slice | EllipsisType | None):
+        count -= 1
+    if count == len(items) or (count and _row_starts(array, items[:count]) is None):
+        return None
+    view = np.asarray(array)[(slice(None),) * count + items[count:]]
+    return select(view, items[:count]) if count else select(view[None], 0)
 
 
 def _select_items(array: Array, index: Any) -> Selection:

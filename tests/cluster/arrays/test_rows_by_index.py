@@ -6,8 +6,10 @@ import contextlib
 import itertools
 import os
 import signal
+import tracemalloc
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -164,6 +166,7 @@ def _compare(node, name, statement):
             for index in (
                 *("[3, 3]", "[]", "(7, 1)", "np.s_[i, 1:]", "np.s_[..., [0]]", "np.arange(1000) > 9"),
                 *("[1, 1000]", "[-1001]", "i / 1", "(i, [0, 1])", "(i, 0, 0)", "(i, 3)"),
+                *("np.s_[9:2:-2]", "np.s_[i, None, ::2]", "np.s_[i, :0]", "np.s_[i, :, :]", "(7, 1, ...)"),
             )
         ),
         "take(a.view('i4,S20'), i)",
@@ -180,6 +183,22 @@ def _compare(node, name, statement):
 )
 def test_other_indices_and_all_errors_are_numpys(cluster, statement):
     cluster.workers[0].call(_compare, _ones(cluster.workers[2:3], shape=(1000, 3)), statement)
+
+
+def _peak_bytes(node, name, index):
+    table = node.array(name, (4_000_000, 2), "u1")
+    node.take(table, [0])
+    tracemalloc.start()
+    try:
+        node.add_at(table, index, node.take(table, index))
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("index", [np.s_[[-1], :], np.s_[[3], ...], np.s_[:4], np.uint32(5)], ids=str)
+def test_a_few_rows_of_a_long_array_need_little_memory(alone, index):
+    assert alone.workers[0].call(_peak_bytes, next(_names), index) < 1 << 20
 
 
 def _add_extension(node, name, dtype, values):
@@ -421,6 +440,22 @@ def _add_to_split_item(node):
     items = node.array("split", 8192, "u1")[4092:4100].view("i8")
     node.add_at(items, [0], -1)
     return items[0]
+
+
+def _interrupt_release(node):
+    def interrupt(*_):
+        patch.stop()
+        raise KeyboardInterrupt
+
+    patch = mock.patch.object(dsm.Lock, "_release", interrupt)
+    patch.start()
+    with pytest.raises(KeyboardInterrupt):
+        _add_to_split_item(node)
+
+
+def test_ctrl_c_does_not_block_items_on_two_pages(alone):
+    alone.workers[0].call(_interrupt_release)
+    assert [worker.call(_add_to_split_item) for worker in alone.workers] == [-2, -3]
 
 
 def _lock_split_items(node):
