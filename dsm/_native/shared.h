@@ -179,7 +179,7 @@ struct dsm_page_run {
 struct dsm_local_barrier {
   _Alignas(64) _Atomic uint64_t state; /* whether it is open, how many have arrived, the latest waiter, the round */
   _Atomic uint32_t sleepers;
-  _Atomic uint64_t offered, collected; /* 1 + the latest round in which a value arrived, or reached the board */
+  _Atomic uint64_t offered, collected; /* 1 + the latest round in which a value arrived, or reached the round buffer */
   /* The manager changes the rest only while the local barrier is closed. */
   _Atomic uint32_t object, quota, is_local;
   _Atomic uint8_t kinds[DSM_WORKERS]; /* 1 + operand b of the calls that a worker may make here; 0: none */
@@ -197,7 +197,7 @@ struct dsm_local_barriers {
   struct dsm_local_barrier local_barriers[DSM_LOCAL_BARRIERS];
   struct dsm_seat seats[DSM_SLOTS][DSM_WORKERS]; /* low slots are used first, so few pages are ever touched */
   struct dsm_value values[DSM_WORKERS];
-  struct dsm_board board;
+  struct dsm_round_buffer round_buffer;
 };
 
 /* ---- samples: faults with their source lines (samples.c) ---- */

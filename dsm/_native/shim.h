@@ -291,7 +291,7 @@ struct dsm_tree {
 int dsm_local_barrier_arrive(struct dsm_local_barriers *all, uint16_t waiter, uint32_t object, uint64_t token,
                              uint64_t kind, uint64_t now, _Bool has_value);
 /* The result of a thread whose local round is complete; otherwise -EAGAIN. */
-int64_t dsm_seat_index(struct dsm_local_barriers *all, uint16_t waiter);
+int64_t dsm_seat_result(struct dsm_local_barriers *all, uint16_t waiter);
 
 /* The operands with which one thread keeps calling BARRIER_WAIT (slots.c). */
 struct dsm_party {

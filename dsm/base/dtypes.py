@@ -33,7 +33,7 @@ class MissingExtensionError(UsageError):
 
 
 def is_extension(dtype: np.dtype[Any]) -> bool:
-    """Return whether another package than numpy defines `dtype`."""
+    """Return whether a package other than numpy defines `dtype`."""
     return not 0 <= dtype.num < 256  # NPY_USERDEF
 
 

@@ -259,7 +259,7 @@ class Settings:
         "DSM_PROGRESS",
         parsers.lenient_switch,
         None,
-        "Show a progress bar in `node.save` and `node.load`; by default, only on a terminal.",
+        "Show a progress bar in `node.save`, `node.load` and `node.tasks`; by default, only on a terminal.",
     )
 
     # Checkpoints

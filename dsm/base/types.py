@@ -37,7 +37,7 @@ class ArrayLayout(msgspec.Struct, frozen=True):
 
 
 class PickledObject(msgspec.Struct, frozen=True):
-    """What all workers that pass an object to `Node.share` must agree on.  Its pickle is in the region."""
+    """The properties that all callers of `Node.share` must agree on.  The pickle is in the region."""
 
     #: Name of the object's class.
     kind: str

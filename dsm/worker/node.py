@@ -963,7 +963,7 @@ class Node(StoreCalls):
         Parameters
         ----------
         obj
-            Any picklable object; ignored on other ranks than `root`.  The root gets the object itself, and
+            Any picklable object; ignored on ranks other than `root`.  The root gets the object itself, and
             the others get copies.  Shared arrays in it stay shared.
         root
             The rank that sends.

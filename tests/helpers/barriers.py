@@ -144,7 +144,7 @@ class BarrierThread:
             elif seated:
                 self.post(node.sync.barriers.gathered, OP_GATHERED)
             return
-        status, result = self.answer or (Status.OK, self._local_index())
+        status, result = self.answer or (Status.OK, self._local_result())
         round = len(self.outcomes)
         self.outcomes.append((status, result & ~HAS_VALUES))
         self.is_waiting, self.answer = False, None
@@ -155,17 +155,17 @@ class BarrierThread:
             require(len(other.writes) > round, "a party left before all had arrived")
             is_visible = other.node is node or at(node.time, other.node.number) >= other.writes[round]
             require(is_visible, "a party does not see a write from before the barrier")
-        found = node.local_barriers.read_board() if result & HAS_VALUES else b""
+        found = node.local_barriers.read_round_buffer() if result & HAS_VALUES else b""
         brought = b"".join(other.value_for(round) for other in cluster.parties)
         require(sorted(found.split()) == sorted(brought.split()), f"a party got {found}, not {brought}")
 
-    def _local_index(self):
-        return lib.dsm_seat_index(self.node.local_barriers.shared, self.seat)
+    def _local_result(self):
+        return lib.dsm_seat_result(self.node.local_barriers.shared, self.seat)
 
     @property
     def can_step(self):
         return not self.is_dead and (
-            self.answer or self._local_index() >= 0 if self.is_waiting else self.rounds
+            self.answer or self._local_result() >= 0 if self.is_waiting else self.rounds
         )
 
 

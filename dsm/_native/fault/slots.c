@@ -124,9 +124,9 @@ static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], s
 }
 
 /* The result, if this is a call whose local round is complete; otherwise negative. */
-SIGNAL_SAFE static int64_t local_index(const struct dsm_slot *slot) {
+SIGNAL_SAFE static int64_t local_result(const struct dsm_slot *slot) {
   uint16_t waiter;
-  return find_seat(slot, &waiter) ? dsm_seat_index(&dsm_worker.node->local_barriers, waiter) : -ENOENT;
+  return find_seat(slot, &waiter) ? dsm_seat_result(&dsm_worker.node->local_barriers, waiter) : -ENOENT;
 }
 
 SIGNAL_SAFE static int sleep_at(struct dsm_slot *slot, uint64_t timeout_ns) {
@@ -176,7 +176,7 @@ SIGNAL_SAFE static bool is_over(struct dsm_slot *slot, uint32_t generation, uint
     return true;
   }
   if (is_hopeless(status)) return true;
-  int64_t index = local_index(slot);
+  int64_t index = local_result(slot);
   if (index < 0) return false;
   *status = 0;
   *result = (uint64_t)index;
@@ -340,7 +340,7 @@ void dsm_call_end(uint32_t call) {
   /* Until the manager has answered, it may still write to the slot.  So the slot stays taken, unless it never
    * answers. */
   bool answered = load_acquire(&dsm_worker.control_block->slots[slot].state) == DSM_SLOT_DONE;
-  answered |= local_index(&dsm_worker.control_block->slots[slot]) >= 0;
+  answered |= local_result(&dsm_worker.control_block->slots[slot]) >= 0;
   if (answered || load_ordered(&dsm_worker.lost) || load_ordered(&dsm_worker.ended)) dsm_slot_free(slot);
 }
 
@@ -406,11 +406,11 @@ void dsm_value_write(const char *value, uint32_t length) {
   memcpy(own->bytes, value, length);
 }
 
-uint32_t dsm_board_read(char *to, uint32_t room) {
+uint32_t dsm_round_buffer_read(char *to, uint32_t room) {
   if (!dsm_worker_runs()) return 0;
-  const struct dsm_board *board = &dsm_worker.node->local_barriers.board;
-  uint32_t length = *(const volatile uint32_t *)&board->length;
+  const struct dsm_round_buffer *round_buffer = &dsm_worker.node->local_barriers.round_buffer;
+  uint32_t length = *(const volatile uint32_t *)&round_buffer->length;
   if (length > room) return 0;
-  memcpy(to, board->bytes, length);
+  memcpy(to, round_buffer->bytes, length);
   return length;
 }

@@ -7,7 +7,7 @@
 static uint32_t count_of(uint64_t state) { return (uint32_t)((state & ~OPEN) >> 48); }
 static uint16_t latest_of(uint64_t state) { return (uint16_t)(state >> 32); }
 SIGNAL_SAFE static uint32_t round_of(uint64_t state) { return (uint32_t)state; }
-SIGNAL_SAFE static uint64_t stamp_of(uint32_t round) { return round + UINT64_C(1); }
+SIGNAL_SAFE static uint64_t tag_of(uint32_t round) { return round + UINT64_C(1); }
 
 SIGNAL_SAFE static struct dsm_seat *seat_of(struct dsm_local_barriers *all, uint16_t waiter) {
   return &all->seats[waiter % DSM_SLOTS][waiter / DSM_SLOTS];
@@ -38,14 +38,14 @@ static bool expects(struct dsm_local_barrier *local_barrier, uint64_t state, uin
 /* The last thread of a local round does this before it ends the round.  All parties have left the previous one. */
 static void collect_values(struct dsm_local_barriers *all, struct dsm_local_barrier *local_barrier, uint64_t state,
                            uint16_t waiter) {
-  if (load_relaxed(&local_barrier->offered) != stamp_of(round_of(state))) return;
+  if (load_relaxed(&local_barrier->offered) != tag_of(round_of(state))) return;
   uint32_t used = 0;
   for (uint32_t left = count_of(state) + 1; left--; waiter = seat_of(all, waiter)->previous) {
     if (seat_of(all, waiter)->has_value)
-      used = dsm_value_append(all, waiter / DSM_SLOTS, all->board.bytes, used, DSM_BOARD_BYTES);
+      used = dsm_value_append(all, waiter / DSM_SLOTS, all->round_buffer.bytes, used, DSM_ROUND_BYTES);
   }
-  if (used) all->board.length = used; /* otherwise, the stamp is from before the round wrapped around */
-  store_relaxed(&local_barrier->collected, used ? stamp_of(round_of(state)) : 0);
+  if (used) all->round_buffer.length = used; /* otherwise, the tag is from before the round wrapped around */
+  store_relaxed(&local_barrier->collected, used ? tag_of(round_of(state)) : 0);
 }
 
 int dsm_local_barrier_arrive(struct dsm_local_barriers *all, uint16_t waiter, uint32_t object, uint64_t token,
@@ -64,7 +64,7 @@ int dsm_local_barrier_arrive(struct dsm_local_barriers *all, uint16_t waiter, ui
     seat->position = (uint16_t)count_of(state);
     seat->previous = latest_of(state);
     store_relaxed(&seat->is_local, is_local);
-    if (has_value) store_relaxed(&local_barrier->offered, stamp_of(round_of(state)));
+    if (has_value) store_relaxed(&local_barrier->offered, tag_of(round_of(state)));
     if (is_last && is_local) collect_values(all, local_barrier, state, waiter);
     uint64_t next = is_last && is_local ? round_of(state + 1) : count << 48 | (uint64_t)waiter << 32 | round_of(state);
     if (!atomic_compare_exchange_weak(&local_barrier->state, &state, OPEN | next)) continue;
@@ -76,11 +76,11 @@ int dsm_local_barrier_arrive(struct dsm_local_barriers *all, uint16_t waiter, ui
 }
 
 /* Closing a local barrier also ends its round, but clears `is_local` first.  So the order of the two loads matters. */
-SIGNAL_SAFE int64_t dsm_seat_index(struct dsm_local_barriers *all, uint16_t waiter) {
+SIGNAL_SAFE int64_t dsm_seat_result(struct dsm_local_barriers *all, uint16_t waiter) {
   struct dsm_seat *seat = seat_of(all, waiter);
   struct dsm_local_barrier *local_barrier = local_barrier_of(all, seat->object);
   if (round_of(load_ordered(&local_barrier->state)) == seat->round || !load_ordered(&seat->is_local)) return -EAGAIN;
-  return seat->position | (load_relaxed(&local_barrier->collected) == stamp_of(seat->round) ? DSM_HAS_VALUES : 0);
+  return seat->position | (load_relaxed(&local_barrier->collected) == tag_of(seat->round) ? DSM_HAS_VALUES : 0);
 }
 
 SIGNAL_SAFE int dsm_seat_sleep(struct dsm_local_barriers *all, uint16_t waiter, uint64_t timeout_ns) {

@@ -20,7 +20,7 @@ from dsm.errors import DSMError
 _CALLS, _BATCHES = 500, 5
 #: The large array has this many items, and is reduced in this fraction of the calls.
 _ITEMS, _LARGE_SHARE = 1_000_000, 0.02
-_CASES = {"one number": 1.5, "one number, MPI with buffers": None, "8 MB": 1.1}
+_CASES = {"one number, MPI with objects": 1.5, "one number, MPI with buffers": None, "8 MB": 1.1}
 
 
 def _time(operations: list[Callable[[], object]], calls: int) -> list[float]:

@@ -6,7 +6,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from dsm._native import SLOTS, check, ffi, lib
-from dsm.base.limits import MAX_BOARD_BYTES, MAX_VALUE_BYTES, MAX_WORKERS_PER_NODE
+from dsm.base.limits import MAX_ROUND_BYTES, MAX_VALUE_BYTES, MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
 from dsm.protocol.sync.barrier_tree import BarrierPlan
 from dsm.protocol.vector_time import Time
@@ -47,14 +47,14 @@ class LocalBarriers:
         value = lib.dsm_value_of(self.shared, worker)
         return bytes(ffi.buffer(value.bytes)[: value.length])
 
-    def read_board(self) -> bytes:
+    def read_round_buffer(self) -> bytes:
         """Return the values of the last round that had any."""
-        board = lib.dsm_board_of(self.shared)
-        return bytes(ffi.buffer(board.bytes)[: board.length])
+        round_buffer = lib.dsm_round_buffer_of(self.shared)
+        return bytes(ffi.buffer(round_buffer.bytes)[: round_buffer.length])
 
-    def write_board(self, values: bytes) -> None:
+    def write_round_buffer(self, values: bytes) -> None:
         """Show the values of a round to this node's workers."""
-        lib.dsm_board_write(self.shared, values, len(values))
+        lib.dsm_round_buffer_write(self.shared, values, len(values))
 
 
 class LocalBarrier:
@@ -82,7 +82,7 @@ class LocalBarrier:
         tree.seated = self._seated = ffi.new("struct dsm_seated[]", plan.quota)
         tree.times = self._times = ffi.new("uint64_t[]", plan.total)
         tree.indices = self._indices = ffi.new("uint64_t[]", plan.total)
-        tree.values_room = min(MAX_BOARD_BYTES, info.value * MAX_VALUE_BYTES)
+        tree.values_room = min(MAX_ROUND_BYTES, info.value * MAX_VALUE_BYTES)
         self._payload = _new_untouched("uint8_t[]", plan.total * PARTY_BYTES + tree.values_room)
         tree.values = self._payload + plan.total * PARTY_BYTES
         tree.stage = lib.DSM_GATHERING if plan.quota else lib.DSM_RELEASED
@@ -140,7 +140,7 @@ class LocalBarrier:
 
     def completed_values(self) -> bytes:
         """Return the values of the last completed round."""
-        return self._local_barriers.read_board() if self._tree.completed_bytes else b""
+        return self._local_barriers.read_round_buffer() if self._tree.completed_bytes else b""
 
     def proceed(self, parent: int, round: int, indices: bytes, values: bytes) -> bool:
         """Record a PROCEED; return False if it is invalid."""

@@ -399,7 +399,7 @@ class Sync:
     def _reply(self, ticket: int, status: int, result: int, object_time: Time, values: bytes) -> None:
         """Handle the home's reply: perform a memory acquire if one is needed, then finish the call."""
         if values and self._local_barriers:  # even if this call has ended, because the next replies omit them
-            self._local_barriers.write_board(values)
+            self._local_barriers.write_round_buffer(values)
         call = self.calls.waiting.get(ticket)
         known = call or self.calls.withdrawn.get(ticket)
         if known is not None and known.stage is Stage.ACQUIRING:

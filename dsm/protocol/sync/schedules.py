@@ -1,7 +1,7 @@
 """Schedules for the large values of collective operations: which rank sends what to which, in which order.
 
 The ranks of each node form a binomial tree.  The roots of these trees form a butterfly, in which pairs
-exchange data in both directions at once.  A butterfly needs a power of two, so some roots become children of
+send and receive at the same time.  A butterfly needs a power of two, so some roots become children of
 their neighbours.  In a job on one node, all ranks count as roots.
 
 A schedule depends only on which ranks share a node, so reductions are reproducible.

@@ -42,7 +42,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     lent: bool = False
     #: True if this is not a reply (the ticket is 0), but the home recalling a lock that it lent to the node.
     recall: bool = False
-    #: The values of a barrier's round, for the node's board.
+    #: The values of a barrier's round, for the node's round buffer.
     values: bytes = b""
 
 

@@ -76,7 +76,7 @@ from __future__ import annotations
 
 from enum import IntEnum, IntFlag
 
-from dsm.base.limits import MAX_BOARD_BYTES
+from dsm.base.limits import MAX_ROUND_BYTES
 from dsm.errors import WireError
 
 #: Signed 64-bit values are sent as ``value & WORD_MASK``.
@@ -207,7 +207,7 @@ def split_values(payload: memoryview, flags: int) -> tuple[memoryview, bytes]:
     if not flags & CARRIES_VALUES:
         return payload, b""
     length = int.from_bytes(payload[-4:], "little")
-    if length > min(len(payload) - 4, MAX_BOARD_BYTES):
+    if length > min(len(payload) - 4, MAX_ROUND_BYTES):
         raise WireError(f"malformed values of a barrier: {length} bytes in a payload of {len(payload)}")
     return payload[: -4 - length], bytes(payload[-4 - length : -4])
 

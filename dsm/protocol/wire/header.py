@@ -21,12 +21,12 @@ from enum import IntEnum
 from typing import TypeAlias
 
 from dsm.base.limits import (
-    MAX_BOARD_BYTES,
     MAX_CHANGE_BYTES,
     MAX_DATA_BYTES,
     MAX_DIFF_BYTES,
     MAX_NODES,
     MAX_NOTICE_BYTES,
+    MAX_ROUND_BYTES,
 )
 from dsm.errors import WireError
 from dsm.protocol.coherence.messages import DIFF_KINDS, Kind, Message
@@ -72,7 +72,7 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.COHERENCE << 8 | kind: MAX_DIFF_BYTES for kind in DIFF_KINDS},
     **{Family.SYNC << 8 | kind: MAX_NOTICE_BYTES for kind in (*SyncKind, *Op) if kind not in LOCAL_OPS},
     **{
-        Family.SYNC << 8 | kind: MAX_NOTICE_BYTES + MAX_BOARD_BYTES
+        Family.SYNC << 8 | kind: MAX_NOTICE_BYTES + MAX_ROUND_BYTES
         for kind in (Op.BARRIER_WAIT, SyncKind.REPLY)
     },
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},

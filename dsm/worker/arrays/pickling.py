@@ -23,7 +23,7 @@ from dsm.worker.arrays.readonly import ReadOnlyArray
 Array = np.ndarray[Any, Any]
 
 PROTOCOL = 5
-#: These classes only describe the memory that an array is leaving.
+#: These classes have no state to preserve, so they become plain arrays.
 _PLAIN = (np.ndarray, np.memmap, ReadOnlyArray)
 #: Package and name of the array classes that pickle no more than their items and attributes.
 _TRANSPARENT = {

@@ -377,8 +377,8 @@ class RegionTable:
             if not timeout_s:
                 raise
         raise WaitTimeoutError(
-            f"cannot open {key!r}: no worker created and filled it within {timeout_s:g} s. Check the name, "
-            "or pass a longer timeout"
+            f"cannot open {key!r}: it was not available within {timeout_s:g} s. Check the name and "
+            "`dsm status`, or pass a longer timeout"
         )
 
     def _ask(

@@ -44,7 +44,9 @@ class PackedObject:
         try:
             with numpy_allocator.private():
                 self._pickler.dump(obj)
-        except (pickle.PicklingError, TypeError, AttributeError) as error:
+        except (DSMError, MemoryError):
+            raise
+        except Exception as error:
             raise UsageError(
                 f"cannot share {options.name!r}: this {kind} cannot be pickled ({error}). Remove that part, "
                 "or define its class or function at the top level of a module"
@@ -121,7 +123,8 @@ def _repeats_items(array: Array) -> bool:
 
 def _signature(arrays: list[Array]) -> int:
     """Sum up the shapes and dtypes in any order, because the order of a set differs between processes."""
-    return sum(zlib.crc32(f"{array.shape}{array.dtype.str}".encode()) for array in arrays) % 2**32
+    texts = (f"{it.shape}{it.dtype if it.dtype.kind == 'V' else it.dtype.str}" for it in arrays)
+    return sum(zlib.crc32(text.encode()) for text in texts) % 2**32
 
 
 def rebuild(region: Region) -> Any:

@@ -12,7 +12,7 @@ import numpy as np
 from dsm._native import region_find
 from dsm.worker.compat.numpy_allocator import shared_handler
 from dsm.worker.runtime.deferred import DeferredModule
-from dsm.worker.synchronization.contributions import LargeObject, NumpyNumber, SmallArray, SmallObject, Value
+from dsm.worker.synchronization.contributions import LargeObject, NumpyNumber, SmallArray, Value, WholeObject
 
 _reference = DeferredModule("dsm.worker.arrays.reference")
 
@@ -26,7 +26,14 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, what: Any) -> Any:
         # The test saves most programs the import of heaps and leases.
         may_be_shared = is_shared(what) if isinstance(what, np.ndarray) else "torch" in sys.modules
-        return _reference.reduce(what) if may_be_shared else NotImplemented
+        if may_be_shared:
+            return _reference.reduce(what)
+        if type(what) is not np.ndarray or what.dtype.hasobject or not what.nbytes:
+            return NotImplemented
+        # numpy would copy dates, extension dtypes and strided arrays into the pickle.
+        order: Any = "F" if what.flags.fnc else "C"
+        data = pickle.PickleBuffer(what.ravel(order).view("u1").data)
+        return np.ndarray, (what.shape, what.dtype, data, 0, None, order)
 
 
 def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
@@ -47,7 +54,7 @@ def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
     _Pickler(file, 5, buffer_callback=buffers.append).dump(obj)
     parts: list[Any] = [file.getvalue(), *(buffer.raw() for buffer in buffers)]
     if sum(map(len, parts)) + len(parts) * _LENGTH_BYTES <= room:
-        return SmallObject(parts), []
+        return WholeObject(parts), []
     return LargeObject(len(parts)), parts
 
 
@@ -57,7 +64,7 @@ def decode(value: Value) -> Any:
         return np.float64(value.number) if type(value.number) is float else np.int64(value.number)
     if type(value) is SmallArray:
         return np.ndarray(value.shape, value.dtype, value.data)
-    if type(value) is SmallObject:
+    if type(value) is WholeObject:
         return pickle.loads(value.parts[0], buffers=value.parts[1:])
     return value
 

@@ -15,7 +15,7 @@ from typing import Any, NoReturn, SupportsIndex, TypeVar
 import numpy as np
 
 from dsm.base import arguments
-from dsm.base.limits import MAX_BOARD_BYTES, MAX_COLLECTIVE_RANKS, MAX_VALUE_BYTES
+from dsm.base.limits import MAX_COLLECTIVE_RANKS, MAX_ROUND_BYTES, MAX_VALUE_BYTES
 from dsm.base.units import Duration
 from dsm.errors import BrokenBarrierError, LimitError, UsageError
 from dsm.worker.collectives import transfers
@@ -23,7 +23,7 @@ from dsm.worker.collectives.encoding import decode, encode
 from dsm.worker.collectives.reductions import Reduction, describe, fold, operand_of, reduction_for, tree_dtype
 from dsm.worker.collectives.rounds import RanksLostError, Rounds
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
-from dsm.worker.synchronization.contributions import Contribution, LargeArray, LargeObject, SmallObject
+from dsm.worker.synchronization.contributions import Contribution, LargeArray, LargeObject, WholeObject
 from dsm.worker.synchronization.handle import ObjectTable
 
 T = TypeVar("T")
@@ -55,7 +55,7 @@ class Collectives:
             )
         self.rank = attachment.rank if self.size > 1 else 0
         #: The size of a small value if only one rank has one, and if all ranks do.
-        self._root_room = min(MAX_VALUE_BYTES, MAX_BOARD_BYTES // self.size) - _OVERHEAD_BYTES
+        self._root_room = min(MAX_VALUE_BYTES, MAX_ROUND_BYTES // self.size) - _OVERHEAD_BYTES
         self._room = min(self._root_room, max(_ALWAYS_SMALL_BYTES, _SMALL_TOTAL_BYTES // self.size))
         self._objects = objects
         self._rounds = Rounds(attachment, objects, self.size, self._root_room)
@@ -177,7 +177,7 @@ class Collectives:
         parts = self._rounds.transfer(first, work, deadline)
         for each in first:
             if each.rank in counts:
-                each.value = SmallObject(parts[each.rank])
+                each.value = WholeObject(parts[each.rank])
 
     def close(self) -> None:
         """Close the channels.  A thread that is still using them closes them itself when its call fails."""

@@ -85,7 +85,7 @@ def operand_of(value: Any, reduction: Reduction) -> Any:
     """Return `value` as a private, C-contiguous array."""
     array = value
     if type(value) is not np.ndarray or not value.flags.c_contiguous or is_shared(value):
-        if hasattr(type(value), "reindex") or hasattr(type(value), "unit"):  # pandas, xarray, astropy
+        if any(hasattr(value, name) for name in ("reindex", "unit", "units")):  # pandas, astropy, pint
             raise UsageError(
                 f"cannot reduce a {type(value).__name__}: its labels or units may differ between ranks. Pass "
                 "np.asarray(value), or use sum(node.allgather(value))"

@@ -2,7 +2,7 @@
 
 The first round compares the ranks' calls and carries small values.  A transfer through channels ends with
 another round, so it succeeds on all ranks or on none.  A rank that fails closes its channels, which sends its
-neighbours to that round too.  The barrier therefore decides about all timeouts and deaths.
+neighbours to that round too.  The barrier therefore handles all timeouts and deaths.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from dsm.worker.collectives.channels import NONCE_BYTES, Channels
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.synchronization.contributions import (
-    Board,
     Contribution,
     Failure,
     FailureKind,
+    RoundBuffer,
     Value,
     mismatch,
 )
@@ -55,7 +55,7 @@ class Rounds:
         #: The ranks that took part in the last round.
         self.ranks = self._all_ranks = tuple(range(size))
         self._rank, self._node = attachment.rank if size > 1 else 0, attachment.node_id
-        self._board = Board(size)
+        self._round_buffer = RoundBuffer(size)
         self._channels: Channels | None = None
 
     def meet(self, call: str, value: Value, deadline: float) -> list[Contribution]:
@@ -68,7 +68,7 @@ class Rounds:
         """
         objects = self._objects
         serial, failures = objects.serial, objects.failures
-        if len(self._all_ranks) == 1:  # several such jobs can share a node, and so its board
+        if len(self._all_ranks) == 1:  # several such jobs can share a node, and so its round buffer
             wait_at_barrier(self._objects, self._attachment, None, 1, None)
             return [Contribution(0, self._node, serial, failures, False, call, value)]
         data = _encode((self._rank, self._node, serial, failures, self._channels is not None, call, value))
@@ -76,7 +76,7 @@ class Rounds:
         _write_value(data, len(data))
         wait_at_barrier(objects, self._attachment, COLLECTIVE, None, timeout)
         ranks = self.ranks = objects.last_survivors or self._all_ranks
-        found = self._board.read(len(ranks))
+        found = self._round_buffer.read(len(ranks))
         found.sort(key=_rank_of)
         regular = 0
         for each in found:

@@ -46,30 +46,33 @@ def tasks(
         count = arguments.check_count(n, "the number of tasks", 0, _MAX_TASKS)
     except UsageError as error:
         job.refuse("tasks()", error, timeout)
+    call = f"tasks({count})"
     if job.size == 1:
+        job.gather(call, None, timeout)
         with contextlib.closing(ProgressBar("running", "tasks", count, str)) as bar:
             for index in range(count):
                 yield index
                 bar.advance(1)
+        job.gather(call, None, timeout)
         return
     # With this prefix, they have the same home as the job's barrier.
     drawn, done = (atomic(f"{JOB_BARRIER}.tasks {name}", relaxed=True) for name in ("drawn", "done"))
-    starts = job.gather(f"tasks({count})", (drawn.load(), done.load(), settings.shows_progress), timeout)
+    starts = job.gather(call, (drawn.load(), done.load(), settings.shows_progress), timeout)
     drawn_before, done_before, _ = map(max, zip(*starts.values(), strict=True))
-    drawer = min((rank for rank, (_, _, shows_progress) in starts.items() if shows_progress), default=None)
+    bar_rank = min((rank for rank, (_, _, shows_progress) in starts.items() if shows_progress), default=None)
     with contextlib.ExitStack() as stack:
-        if drawer == job.rank:
+        if bar_rank == job.rank:
             stack.enter_context(_progress_bar(count, lambda: done.load() - done_before))
         series, serial, finished = chunks(count, job.size), job.serial, 0
         while (number := drawn.fetch_add() - drawn_before) < len(series):
-            yield from series[number] if drawer is None else _reporting(series[number], done)
+            yield from series[number] if bar_rank is None else _reporting(series[number], done)
             finished += len(series[number])
             if job.serial != serial:
                 raise UsageError(
                     "cannot continue tasks(): the loop has called another collective operation, but ranks "
                     "run different numbers of tasks. Move that call out of the loop"
                 )
-        ends = job.gather(f"tasks({count}) and reached the end of its loop", finished, timeout)
+        ends = job.gather(f"{call} and reached the end of its loop", finished, timeout)
     if lost := count - sum(ends.values()):
         raise BrokenBarrierError(
             f"{lost} of {count} tasks may be unfinished, because the job has lost "

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from dsm.protocol.sync.schedules import gather_steps, reduce_steps
-from dsm.worker.collectives.channels import PIECE_BYTES, Channels
+from dsm.worker.collectives.channels import SEGMENT_BYTES, Channels
 
 
 def reduce_array(channels: Channels, array: Any, ufunc: np.ufunc) -> Any:
@@ -28,13 +28,13 @@ def reduce_array(channels: Channels, array: Any, ufunc: np.ufunc) -> Any:
 
 
 def _combining(own: Any, target: Any, ufunc: np.ufunc) -> Iterator[Any]:
-    """Yield a buffer for each piece of the peer's items, and combine it with `own` once it is full."""
-    step = max(1, PIECE_BYTES // own.itemsize)
+    """Yield a buffer for each segment of the peer's items, and combine it with `own` once it is full."""
+    step = max(1, SEGMENT_BYTES // own.itemsize)
     scratch = np.empty(min(step, len(own)), own.dtype)
     for start in range(0, len(own), step):
-        piece = scratch[: len(own) - start]
-        yield piece.view("u1")
-        ufunc(own[start : start + step], piece, out=target[start : start + step])
+        segment = scratch[: len(own) - start]
+        yield segment.view("u1")
+        ufunc(own[start : start + step], segment, out=target[start : start + step])
 
 
 def gather_parts(channels: Channels, own: list[Any], counts: Mapping[int, int]) -> dict[int, list[Any]]:

@@ -10,7 +10,7 @@ from typing import TypeAlias
 import msgspec
 
 from dsm._native import ffi, lib
-from dsm.base.limits import MAX_BOARD_BYTES, MAX_VALUE_BYTES
+from dsm.base.limits import MAX_ROUND_BYTES, MAX_VALUE_BYTES
 from dsm.errors import UsageError
 
 #: An error message lists at most this many calls, and this many ranks for each.
@@ -33,7 +33,7 @@ class SmallArray(msgspec.Struct, array_like=True, tag=0, gc=False):
     data: bytearray
 
 
-class SmallObject(msgspec.Struct, array_like=True, tag=1, gc=False):
+class WholeObject(msgspec.Struct, array_like=True, tag=1, gc=False):
     """A pickle and its out-of-band buffers."""
 
     parts: list[bytearray]
@@ -68,7 +68,7 @@ class Failure(msgspec.Struct, array_like=True, tag=4, gc=False):
 
 
 Value: TypeAlias = (
-    float | int | bytes | NumpyNumber | SmallArray | SmallObject | LargeArray | LargeObject | Failure | None
+    float | int | bytes | NumpyNumber | SmallArray | WholeObject | LargeArray | LargeObject | Failure | None
 )
 
 
@@ -79,7 +79,7 @@ class Contribution(msgspec.Struct, array_like=True, gc=False):
     node: int
     #: Counts the rank's rounds, to detect that it has missed one; 0 matches any number.
     serial: int
-    #: How many of the rank's calls have failed since its last round; any number matches if both are 0.
+    #: How many of the rank's calls have failed since its last round; ignored if this and `serial` are 0.
     failures: int
     #: Whether the rank has open channels.
     is_connected: bool
@@ -90,21 +90,21 @@ class Contribution(msgspec.Struct, array_like=True, gc=False):
 
 _decode = msgspec.msgpack.Decoder(list[Contribution]).decode
 _rank_of = operator.attrgetter("rank")
-_read_board = lib.dsm_board_read
+_read_round_buffer = lib.dsm_round_buffer_read
 
 
-class Board:
-    """Reads this node's board in a job of `size` ranks."""
+class RoundBuffer:
+    """Reads this node's round buffer in a job of `size` ranks."""
 
     def __init__(self, size: int) -> None:
-        self._room = min(MAX_BOARD_BYTES, size * MAX_VALUE_BYTES)
+        self._room = min(MAX_ROUND_BYTES, size * MAX_VALUE_BYTES)
         self._memory = ffi.new("char[]", _HEAD_BYTES + self._room)
         self._view, self._values = memoryview(ffi.buffer(self._memory)), self._memory + _HEAD_BYTES
         self._count = 0
 
     def read(self, count: int) -> list[Contribution]:
         """Return the contributions to the last round, which had `count` parties, in any order."""
-        data = self._view[: _HEAD_BYTES + _read_board(self._values, self._room)]
+        data = self._view[: _HEAD_BYTES + _read_round_buffer(self._values, self._room)]
         while count:
             if count != self._count:
                 data[:_HEAD_BYTES], self._count = _ARRAY_TYPE + count.to_bytes(4, "big"), count

@@ -476,7 +476,7 @@ class Barrier(SyncHandle):
             self._forget_collectives()
         if index & HAS_VALUES and not self._has_value:
             ranks = self._objects.last_survivors or range(self._info.value)
-            raise contributions.mismatch(contributions.Board(self._info.value).read(len(ranks)), ranks)
+            raise contributions.mismatch(contributions.RoundBuffer(self._info.value).read(len(ranks)), ranks)
         return index & ~HAS_VALUES
 
     def _forget_collectives(self) -> None:

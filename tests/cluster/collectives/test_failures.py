@@ -87,7 +87,7 @@ def test_after_unequal_failures_the_ranks_must_agree_where_they_are(two, agrees)
     assert two.all(total) == [3, 3]
 
 
-@pytest.mark.parametrize("step", ["rounds.Board.read", "operations.fold"])
+@pytest.mark.parametrize("step", ["rounds.RoundBuffer.read", "operations.fold"])
 def test_a_repeated_call_does_not_join_the_next_call_of_the_others(two, step):
     two.workers[1].start(miss_a_result, step)
     assert two.workers[0].call(total, 1) == 3

@@ -42,7 +42,7 @@ def test_a_small_value_costs_one_message_from_each_node_and_no_python(four):
 
 
 def peak_memory(node, method):
-    array = np.ones(1 << 20)
+    array = np.ones(1 << 20, "m8[s]")
     tracemalloc.start()
     try:
         getattr(node, method)(array)
