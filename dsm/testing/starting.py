@@ -33,6 +33,7 @@ _IMPORTED = (
     "dsm.worker.arrays.indices",
     "dsm.worker.arrays.info",
     "dsm.worker.attach",
+    "dsm.worker.collectives.tasks",
     "dsm.worker.features",
     "dsm.worker.files.loading",
     "dsm.worker.arrays.page_table",

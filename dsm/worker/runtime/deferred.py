@@ -127,6 +127,17 @@ def _prepare_finalizers() -> None:
     for each in classes:
         if "__del__" in vars(each) and str(each.__module__).partition(".")[0] not in _KNOWN_PACKAGES:
             _load_all()
+            _keep_interrupt()
             return
         children: list[type] = type.__subclasses__(each)
         classes += [child for child in children if child.__base__ is each]
+
+
+def _keep_interrupt() -> None:
+    """After an uncaught KeyboardInterrupt, let the process end by SIGINT although it has imported modules.
+
+    Python may record only how the latest `exec` of a string has ended, and a namedtuple makes such a call.
+    """
+    if getattr(sys, "last_type", None) is KeyboardInterrupt and not hasattr(sys, "ps1"):
+        with contextlib.suppress(KeyboardInterrupt):
+            exec("raise KeyboardInterrupt")

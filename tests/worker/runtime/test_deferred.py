@@ -1,6 +1,7 @@
 """A worker loads its less common features on first use, whenever that happens."""
 
 import pickle
+import signal
 import subprocess
 import sys
 import typing
@@ -213,3 +214,9 @@ def test_annotations_with_deferred_types_can_be_resolved():
 
 def test_pickles_of_the_first_release_find_array_info():
     assert pickle.loads(b"cdsm.worker.layouts\nArrayInfo\n.") is dsm.ArrayInfo
+
+
+def test_the_imports_at_exit_do_not_hide_ctrl_c():
+    program = "import dsm\nclass A: __del__ = id\ndsm.attach()\nraise KeyboardInterrupt"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60)
+    assert done.returncode == -signal.SIGINT
