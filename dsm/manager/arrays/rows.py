@@ -42,7 +42,7 @@ def _add_with_numpy(frames: Any, batch: Batch, pieces: Pieces) -> None:
 
 
 class RowDriver:
-    """The `RowHost` of a manager."""
+    """The `RowBackend` of a manager."""
 
     def __init__(
         self, core: Core, pages: PageDriver, release: ReleaseDriver, residency: ResidencyDriver

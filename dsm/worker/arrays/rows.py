@@ -16,6 +16,7 @@ import numpy as np
 from dsm import _native
 from dsm._native import ffi, lib
 from dsm.base.dtypes import is_extension
+from dsm.base.masks import unmasked_array
 from dsm.errors import (
     LimitError,
     NotOwnerError,
@@ -39,7 +40,7 @@ _NO_MEMORY = 0xFFFFFFFF
 _FIRST = np.zeros(1, np.intp)
 _FAILURES = {
     Status.PAGE_TIMEOUT: (PageTimeoutError, "did not serve them in time (see `dsm status`)"),
-    Status.PAGE_LOST: (PageLostError, "has died"),
+    Status.PAGE_LOST: (PageLostError, "has died (see docs/failures.md)"),
 }
 
 
@@ -67,11 +68,13 @@ def add_at(regions: RegionTable, lock: Callable[[str], Lock], array: Array, inde
     if number is None:
         np.add.at(array, index, values)
         return
+    if _has_unit(array) or _has_unit(values):
+        raise UsageError("cannot call add_at: it does not convert units. Pass plain arrays in the same unit")
     if region and region.options.consistency == "release":
         calls.check_unpinned("cannot call add_at")
     with numpy_allocator.private():
         selection = select(array, index)
-        values, types = _convert(array.dtype, np.asarray(values))
+        values, types = _convert(array.dtype, unmasked_array(values, "add the array"))
         values = _broadcast(values, selection.shape)
         if not values.size:
             return
@@ -98,6 +101,10 @@ def _region_number(array: object, method: str) -> int | None:
 
 
 # -- values ------------------------------------------------------------------------------------------------
+
+
+def _has_unit(value: object) -> bool:
+    return hasattr(value, "unit") or hasattr(value, "units")
 
 
 def _convert(dtype: np.dtype[Any], values: Array) -> tuple[Array, str]:

@@ -481,3 +481,18 @@ def test_calls_fail_if_the_owner_is_stopped_or_dies(monkeypatch):
             added.result()
         with pytest.raises(dsm.PageLostError, match="cannot read rows"):
             cluster.workers[0].call(_taken, name)
+
+
+def add_wrapped_values(node):
+    a = node.array(None, 3)
+    for values in (
+        np.ma.masked_equal([-999], -999),
+        np.ones(1).view(type("Mass", (np.ndarray,), {"unit": "g"})),
+    ):
+        with pytest.raises(dsm.UsageError, match=r"masked values|convert units"):
+            node.add_at(a, [0], values)
+    return a.any()
+
+
+def test_masked_values_and_units_are_refused(two):
+    assert not two.workers[0].call(add_wrapped_values)

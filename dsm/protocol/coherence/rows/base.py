@@ -88,7 +88,7 @@ class RowError(Exception):
         self.status, self.node, self.reason = status, node, reason
 
 
-class RowHost(Protocol):
+class RowBackend(Protocol):
     """The manager or the simulator.  Callbacks run in order with the engine's effects."""
 
     def access(self, batch: Batch, pieces: Pieces) -> None:

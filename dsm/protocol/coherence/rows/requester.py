@@ -19,7 +19,16 @@ from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release import intervals
-from dsm.protocol.coherence.rows.base import FINAL, SERVED, Batch, Numbers, RowError, RowHost, Steps, wait_for
+from dsm.protocol.coherence.rows.base import (
+    FINAL,
+    SERVED,
+    Batch,
+    Numbers,
+    RowBackend,
+    RowError,
+    Steps,
+    wait_for,
+)
 from dsm.protocol.coherence.rows.serving import RowServer, pages_of
 from dsm.protocol.vector_time import covers, join
 
@@ -52,7 +61,7 @@ class _Asked(msgspec.Struct):
 class RowRequester:
     """The calls of this node's workers."""
 
-    def __init__(self, engine: Engine, host: RowHost, server: RowServer) -> None:
+    def __init__(self, engine: Engine, host: RowBackend, server: RowServer) -> None:
         self._engine = engine
         self._host = host
         self._server = server

@@ -9,7 +9,7 @@ from dsm.errors import Status
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import RowAnswer
 from dsm.protocol.coherence.release import intervals
-from dsm.protocol.coherence.rows.base import SERVED, Batch, Condition, RowError, RowHost, Steps
+from dsm.protocol.coherence.rows.base import SERVED, Batch, Condition, RowBackend, RowError, Steps
 from dsm.protocol.coherence.rows.requester import RowRequester
 from dsm.protocol.coherence.rows.serving import RowServer
 from dsm.protocol.vector_time import Time
@@ -18,7 +18,7 @@ from dsm.protocol.vector_time import Time
 class RowService:
     """Both sides of `Node.take` and `Node.add_at`.  The driver must check the pieces of each batch."""
 
-    def __init__(self, engine: Engine, host: RowHost) -> None:
+    def __init__(self, engine: Engine, host: RowBackend) -> None:
         self._engine = engine
         self._host = host
         self._server = RowServer(engine, host)
@@ -27,7 +27,7 @@ class RowService:
         self.waiting: dict[Batch, tuple[Steps, Condition]] = {}
 
     def call(self, batch: Batch) -> None:
-        """Start the call of a worker.  It ends with `RowHost.wake`."""
+        """Start the call of a worker.  It ends with `RowBackend.wake`."""
         self._start(batch, self._call(batch))
 
     def serve(self, node: int, number: int, time: Time, batch: Batch) -> None:

@@ -25,8 +25,8 @@ from dsm.protocol.coherence.rows.base import (
     Flags,
     Numbers,
     Pieces,
+    RowBackend,
     RowError,
-    RowHost,
     Steps,
     wait_for,
 )
@@ -51,7 +51,7 @@ def _needs_write(region: AnyRegion, batch: Batch) -> bool:
 class RowServer:
     """Serves the batches of this node's workers and of other nodes."""
 
-    def __init__(self, engine: Engine, host: RowHost) -> None:
+    def __init__(self, engine: Engine, host: RowBackend) -> None:
         self._engine = engine
         self._host = host
 
