@@ -148,7 +148,7 @@ class SimulatedHost:
                 if is_readable and home.frames[page][-1] < seen:
                     raise Violation(f"node {node.number} has a copy of p{page} without its own sum {seen}")
 
-    # -- the rest of `RowBackend` -----------------------------------------------------------------------------
+    # -- the rest of `RowBackend` --------------------------------------------------------------------------
 
     def count_items(self, pieces: Any) -> int:
         return int(pieces["count"].sum())

@@ -19,7 +19,7 @@ from dsm.worker.runtime.attachment import Attachment
 _RANK_BYTES = 4
 NONCE_BYTES = control.CHANNEL_TOKEN_BYTES - _RANK_BYTES
 #: A rank alternates between sending and receiving this much, so that the data stays in the caches.
-SEGMENT_BYTES = 256 * 1024
+SEGMENT_BYTES = 512 * 1024
 #: While a channel is idle, a rank checks this often that the other node is still a member.
 _CHECK_S = 0.25
 

@@ -18,11 +18,11 @@ OPS = st.sampled_from([*UFUNCS, np.logical_xor, np.fmax, np.subtract])
 NUMBERS = (
     hnp.integer_dtypes() | hnp.unsigned_integer_dtypes() | hnp.floating_dtypes() | hnp.complex_number_dtypes()
 )
-#: Small ones, those near the limit of a barrier's messages, and those with several pieces.
+#: Small ones, those near the limit of a barrier's messages, and those with several segments.
 SHAPES = (
     hnp.array_shapes(min_dims=0, min_side=0, max_dims=4)
     | st.tuples(st.integers(800, 2100))
-    | st.tuples(st.integers(100, 300), st.integers(200, 300))
+    | st.tuples(st.integers(100, 600), st.integers(200, 300))
 )
 LAYOUTS = st.sampled_from(["C", "F", "strided"])
 OBJECTS = st.recursive(

@@ -68,12 +68,14 @@ def _gradient(trial: Trial, shared: Shared, node: Any) -> Any:
 
 
 def _pipeline(trial: Trial, shared: Shared, node: Any) -> Any:
-    scene, last, results = noise(4, trial.size), node.size - 1, []
+    frames, scene, results = shared.array("frames", (2, trial.size), align="rows"), noise(4, trial.size), []
     with trial.timed():
         for step in trial.each_step():
-            frame = node.broadcast(produce(scene, step) if node.rank == last else None, last)
+            if node.rank == node.size - 1:
+                frames[step % 2] = produce(scene, step)
+            node.barrier()
             if node.rank == 0:
-                results.append(consume(frame))
+                results.append(consume(frames[step % 2]))
     return results
 
 

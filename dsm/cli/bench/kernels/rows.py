@@ -23,11 +23,18 @@ def _compare(name: str, progress: Progress) -> Iterator[BenchRow]:
     mpirun, missing = find_mpi()
     times: dict[tuple[bool, str], list[float]] = {it: [] for it in product((False, True), _MODELS)}
     baselines = []
+
+    def measure(is_rewritten: bool, model: str) -> None:
+        times[is_rewritten, model].append(_checked_ms(_run_with_dsm(name, model, is_rewritten)))
+
     for _ in rounds(name, progress):
+        # The speed of a shared machine drifts within seconds, so the baseline runs in the middle.
+        measure(False, "sequential")
+        measure(True, "sequential")
         if mpirun is not None:
             baselines.append(_checked_ms(_run_with_mpi(mpirun, name)))
-        for (is_rewritten, model), values in times.items():
-            values.append(_checked_ms(_run_with_dsm(name, model, is_rewritten)))
+        measure(True, "release")
+        measure(False, "release")
     for model, goal in zip(_MODELS, KERNELS[name].goals, strict=True):
         yield combine(f"{name}, {model}", "ms", times[False, model], baselines, target=goal, missing=missing)
     for model in _MODELS:
