@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from dsm._native import region_find
-from dsm.worker.compat.numpy_allocator import shared_handler
+from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime.deferred import DeferredModule
 from dsm.worker.synchronization.contributions import LargeObject, NumpyNumber, SmallArray, Value, WholeObject
 
@@ -19,7 +19,8 @@ _reference = DeferredModule("dsm.worker.arrays.reference")
 #: The most bytes that MessagePack needs for a length.
 _LENGTH_BYTES = 9
 #: The dtypes that `SmallArray` can name.
-_CODES = {np.dtype(code): code for code in "?qQbhilBHILefdgFDG"}
+_DTYPES = [np.dtype(code) for code in "?bhilqBHILQefdgFDG"]
+_NUMBERS = {type(dtype): number for number, dtype in enumerate(_DTYPES)}
 
 
 class _Pickler(pickle.Pickler):
@@ -46,9 +47,9 @@ def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
     if kind is np.int64:
         return NumpyNumber(int(obj)), []
     if kind is np.ndarray and obj.nbytes + obj.ndim * _LENGTH_BYTES <= room and not is_shared(obj):
-        code = _CODES.get(obj.dtype)
-        if code and (flags := obj.flags).writeable and not flags.fnc and obj.dtype.metadata is None:
-            return SmallArray(code, obj.shape, obj.tobytes()), []
+        number = _NUMBERS.get(type(dtype := obj.dtype), 0)
+        if dtype is _DTYPES[number] and obj.flags.carray:
+            return SmallArray(number, obj.shape, obj.tobytes()), []
     file = io.BytesIO()
     buffers: list[pickle.PickleBuffer] = []
     _Pickler(file, 5, buffer_callback=buffers.append).dump(obj)
@@ -63,7 +64,7 @@ def decode(value: Value) -> Any:
     if type(value) is NumpyNumber:
         return np.float64(value.number) if type(value.number) is float else np.int64(value.number)
     if type(value) is SmallArray:
-        return np.ndarray(value.shape, value.dtype, value.data)
+        return np.ndarray(value.shape, _DTYPES[value.dtype], value.data)
     if type(value) is WholeObject:
         return pickle.loads(value.parts[0], buffers=value.parts[1:])
     return value
@@ -72,6 +73,6 @@ def decode(value: Value) -> Any:
 def is_shared(array: np.ndarray[Any, Any]) -> bool:
     """Return whether an array's memory is in a region."""
     owner = array if array.base is None else array.base
-    if type(owner) is np.ndarray and owner.flags.owndata and not shared_handler.cache_info().currsize:
+    if type(owner) is np.ndarray and owner.flags.owndata and not numpy_allocator.has_hook:
         return False  # this test is much faster
     return region_find(array.__array_interface__["data"][0]) is not None

@@ -27,6 +27,9 @@ _TP_DEALLOC, _TP_ALLOC = 4, 36
 _SLOT_NUMBERS = {_TP_DEALLOC: 52, _TP_ALLOC: 47}
 _GIL_FUNCTIONS = ("PyGILState_Ensure", "PyGILState_Release", "PyEval_SaveThread", "PyEval_RestoreThread")
 
+#: Until this is true, every array that owns its memory is private.
+has_hook = False
+
 
 @contextlib.contextmanager
 def allocating(handler: object) -> Iterator[None]:
@@ -40,7 +43,7 @@ def allocating(handler: object) -> Iterator[None]:
 
 def private() -> contextlib.AbstractContextManager[None]:
     """Return a context manager in which new arrays are private.  dsm uses it for temporary arrays."""
-    return allocating(None) if shared_handler.cache_info().currsize else contextlib.nullcontext()
+    return allocating(None) if has_hook else contextlib.nullcontext()
 
 
 def keep(array: np.ndarray[Any, Any]) -> None:
@@ -62,11 +65,13 @@ def knows_numpy() -> bool:
 @functools.cache
 def shared_handler() -> object:
     """Install the hook, and return the capsule that numpy accepts as a handler."""
+    global has_hook
     if not knows_numpy():
         raise UsageError(
             f"cannot place new arrays in shared memory: numpy {np.__version__} has an unknown binary "
             "interface. Use numpy 1.26 or 2.x, or node.from_array()"
         )
+    has_hook = True
     header, name = object.__basicsize__, b"mem_handler"
     c_api.keep((name, BY_STEP))  # arrays can outlive this module
     functions = map(c_api.pointer, _GIL_FUNCTIONS)

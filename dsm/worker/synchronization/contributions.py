@@ -28,7 +28,7 @@ class NumpyNumber(msgspec.Struct, array_like=True, tag=5, gc=False):
 class SmallArray(msgspec.Struct, array_like=True, tag=0, gc=False):
     """An array of numbers."""
 
-    dtype: str
+    dtype: int
     shape: tuple[int, ...]
     data: bytearray
 
