@@ -69,7 +69,7 @@ class DeferredMethod:
 
 def install() -> None:
     """Register the functions that run before a fork and at exit.  Call this once per process."""
-    os.register_at_fork(before=_load_all)
+    os.register_at_fork(before=load_all)
     atexit.register(_prepare_finalizers)
 
 
@@ -115,7 +115,8 @@ def _try_import(name: str) -> None:
         gc.enable()
 
 
-def _load_all() -> None:
+def load_all() -> None:
+    """Import all deferred modules."""
     for name in list(_modules):
         # The first use reports the error.
         with contextlib.suppress(ImportError, MemoryError, OSError, LimitError, UsageError):
@@ -126,7 +127,7 @@ def _prepare_finalizers() -> None:
     classes: list[type] = [object]
     for each in classes:
         if "__del__" in vars(each) and str(each.__module__).partition(".")[0] not in _KNOWN_PACKAGES:
-            _load_all()
+            load_all()
             _keep_interrupt()
             return
         children: list[type] = type.__subclasses__(each)

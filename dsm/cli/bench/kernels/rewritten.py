@@ -81,7 +81,7 @@ def _pipeline(trial: Trial, shared: Shared, node: Any) -> Any:
 
 def _transpose(trial: Trial, shared: Shared, node: Any) -> Any:
     rows = noise(5, trial.size, trial.size)[node.part(trial.size)]
-    tiles, sums = shared.copy(np.hsplit(rows, node.size)), np.full(rows.shape, 0.0)
+    tiles, sums = shared.copy(np.hsplit(rows, node.size), page_size="1M"), np.full(rows.shape, 0.0)
     with trial.timed():
         for _ in trial.each_step():
             sums += np.concatenate([each[node.rank] for each in node.allgather(tiles)]).T
@@ -91,7 +91,7 @@ def _transpose(trial: Trial, shared: Shared, node: Any) -> Any:
 
 
 def _buckets(trial: Trial, shared: Shared, node: Any) -> Any:
-    keys = shared.copy(noise(20 + node.rank, trial.size))
+    keys = shared.copy(noise(20 + node.rank, trial.size), page_size="1M")
     with trial.timed():
         for _ in trial.each_step():
             pieces = node.allgather(np.split(keys, sort_into_buckets(keys, node.size).cumsum()[:-1]))

@@ -28,15 +28,17 @@ def _compare(name: str, progress: Progress) -> Iterator[BenchRow]:
         times[is_rewritten, model].append(_checked_ms(_run_with_dsm(name, model, is_rewritten)))
 
     for _ in rounds(name, progress):
-        # The speed of a shared machine drifts within seconds, so the baseline runs in the middle.
+        # The speed of a shared machine drifts within seconds, so each run uses the nearest baseline.
         measure(False, "sequential")
-        measure(True, "sequential")
-        if mpirun is not None:
-            baselines.append(_checked_ms(_run_with_mpi(mpirun, name)))
-        measure(True, "release")
+        for _ in range(2):  # the rewritten versions have tighter goals
+            measure(True, "sequential")
+            if mpirun is not None:
+                baselines.append(_checked_ms(_run_with_mpi(mpirun, name)))
+            measure(True, "release")
         measure(False, "release")
-    for model, goal in zip(_MODELS, KERNELS[name].goals, strict=True):
-        yield combine(f"{name}, {model}", "ms", times[False, model], baselines, target=goal, missing=missing)
+    for first, model in enumerate(_MODELS):
+        nearest, goal = baselines[first::2], KERNELS[name].goals[first]
+        yield combine(f"{name}, {model}", "ms", times[False, model], nearest, target=goal, missing=missing)
     for model in _MODELS:
         yield combine(
             f"{name} rewritten, {model}", "ms", times[True, model], baselines, target=GOAL, missing=missing

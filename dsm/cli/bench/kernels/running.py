@@ -20,6 +20,7 @@ from dsm.cli.bench.kernels.programs import KERNELS
 from dsm.cli.bench.kernels.rewritten import REWRITTEN
 from dsm.cli.bench.kernels.trial import Shared, Trial
 from dsm.errors import DSMError
+from dsm.worker.runtime import deferred
 
 #: The versions add numbers in different orders.  Their digests may differ by this part of the result's norm.
 _TOLERANCE = 1e-9
@@ -74,6 +75,8 @@ def run_shared(
     is_rewritten
         True for the version in `rewritten`, False for the plain one.
     """
+    if is_rewritten:
+        deferred.load_all()  # the other versions' imports are not timed either
     kernel = KERNELS[name]
     trial = Trial(size or kernel.size, steps or kernel.steps, node.rank, node.size, node.barrier, on_step)
     shared = Shared(node, f"{name} {consistency} {label}: ", consistency)

@@ -70,9 +70,9 @@ class Shared:
         self._arrays.append(self._prefix + name)
         return self._node.array(self._prefix + name, shape, dtype, consistency=self._consistency, **options)
 
-    def copy(self, values: Any) -> Any:
+    def copy(self, values: Any, **options: Any) -> Any:
         """Return an anonymous shared copy of this rank's `values`."""
-        self._copies.append(self._node.from_array(None, values, consistency=self._consistency))
+        self._copies.append(self._node.from_array(None, values, consistency=self._consistency, **options))
         return self._copies[-1]
 
     def open(self, kind: str, name: str, *arguments: int) -> Any:
