@@ -7,7 +7,7 @@
  *   worker control block   worker             commands, commands_posted,   commands_done, statistics;
  *                                             sweep; answers in slots      questions in slots; pollers, uses
  *   wanted table           region and node    the access wanted for each   clears marks, probes and hints
- *                                             page; expiries; the gate
+ *                                             page; expiries; zones; gate
  *   applied table          region and worker                               the access that its memory maps now give
  *   frames                 region and node    pages that arrive            pages, through its maps
  *   block cache            heap and worker    returns_taken                everything else (cache.c)
@@ -82,13 +82,26 @@
  * ns.  The manager stores an expiry before it raises the page. */
 #define DSM_EXPIRIES_AT(pages) (((pages) + 7) / 8 * 8)
 
+/* A flag for each *zone* of pages follows, which the manager sets before it first raises one of them.  In the other
+ * zones, all wanted and applied levels are DSM_NONE.  Scans skip them, because reading a table allocates its memory. */
+#define DSM_ZONE_PAGES 4096u
+#define DSM_ZONES(pages) (((pages) + DSM_ZONE_PAGES - 1) / DSM_ZONE_PAGES)
+#define DSM_ZONES_AT(pages, expires) ((expires) ? DSM_EXPIRIES_AT(pages) + 8 * (pages) : (pages))
+
+/* The next page for a scan that has reached `page`: at the start of a zone, skip the unused ones, up to `end`. */
+SIGNAL_SAFE static inline uint64_t dsm_skip_zones(const _Atomic uint8_t *zones, uint64_t page, uint64_t end) {
+  if (page % DSM_ZONE_PAGES) return page;
+  while (page < end && !load_ordered(&zones[page / DSM_ZONE_PAGES])) page += DSM_ZONE_PAGES;
+  return page < end ? page : end;
+}
+
 /* The gate comes next.  Pages of a closed section count as DSM_NONE, whatever their wanted level (ordering rule 68). */
 struct dsm_gate {
   _Atomic uint8_t order;       /* a section has 1 << (order - 1) pages; 0: all sections are open */
   _Atomic uint8_t allows_huge; /* scans may ask for huge pages (huge.c) */
   _Atomic uint8_t open[];
 };
-#define DSM_GATE_AT(pages, expires) ((expires) ? DSM_EXPIRIES_AT(pages) + 8 * (pages) : (pages))
+#define DSM_GATE_AT(pages, expires) (DSM_ZONES_AT(pages, expires) + DSM_ZONES(pages))
 /* The last `pages` bytes of the file hold a flag for each slab, which is set if it may have a huge page (huge.c). */
 #define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + 2 * (pages))
 

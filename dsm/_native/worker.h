@@ -291,6 +291,11 @@ SIGNAL_SAFE static inline uint8_t dsm_map_level(struct dsm_region *region, uint6
 
 #define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
 
+SIGNAL_SAFE static inline uint64_t dsm_skip_unused(struct dsm_region *region, uint64_t page, uint64_t end) {
+  if (page % DSM_ZONE_PAGES) return page;
+  return dsm_skip_zones(region->wanted + DSM_ZONES_AT(region->pages, region->expiries), page, end);
+}
+
 /* Return whether the node lacks this access to a page. */
 static inline bool dsm_is_missing(struct dsm_region *region, uint64_t page, bool write) {
   return (load_relaxed(&region->wanted[page]) & DSM_LEVEL) < (write ? DSM_WRITE : DSM_READ);

@@ -284,6 +284,7 @@ def test_a_worker_that_has_locked_a_page_gets_a_command(run):
         control_block.add(0, node.control_blocks[0], node.nudges[0])
         tables = _native.Tables(control_block, 1, 32, r.wanted_fd)
         tables.add(0, r.applied_fds[0])
+        tables.raise_(0, 32, _native.WRITE)
         for page in range(32):
             os.pwrite(r.applied_fds[0], bytes([_native.LOCKED]), page)
             for level in (_native.NONE, _native.READ):

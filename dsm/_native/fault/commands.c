@@ -24,7 +24,7 @@ SIGNAL_SAFE static void drop_all(struct dsm_region *region) {
 /* Find the next page that is locked or has more access than wanted.  The others need no lock here: a thread that locks
  * one later reads its wanted level after that. */
 SIGNAL_SAFE static uint64_t next_to_lower(struct dsm_region *region, uint64_t page, uint64_t end, uint64_t now) {
-  while (page < end) {
+  while ((page = dsm_skip_unused(region, page, end)) < end) {
     if (page % 8 == 0 && end - page >= 8) {
       uint64_t word = __atomic_load_n((const uint64_t *)(const void *)(region->applied + page), __ATOMIC_SEQ_CST);
       uint64_t wanted = __atomic_load_n((const uint64_t *)(const void *)(region->wanted + page), __ATOMIC_SEQ_CST);

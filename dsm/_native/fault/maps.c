@@ -24,7 +24,9 @@ SIGNAL_SAFE static uint8_t applied_to(struct dsm_region *region, uint64_t page) 
 
 SIGNAL_SAFE static uint64_t run_end(struct dsm_region *region, uint64_t page, uint64_t end) {
   uint32_t level = dsm_map_level(region, page);
-  while (page < end && dsm_map_level(region, page) == level) page++;
+  while (page < end && dsm_map_level(region, page) == level) {
+    page = level == DSM_NONE ? dsm_skip_unused(region, page + 1, end) : page + 1;
+  }
   return page;
 }
 
@@ -72,7 +74,7 @@ SIGNAL_SAFE static uint64_t merge_range(struct dsm_region *region, uint64_t page
   uint64_t end = range_end(region, page, longest);
   if (end == page) { /* a long run, or pinned */
     end = run_end(region, page, region->pages);
-    for (uint64_t p = page; p < end; p++) {
+    for (uint64_t p = page; (p = dsm_skip_unused(region, p, end)) < end; p++) {
       if (!(applied_to(region, p) & DSM_PINNED)) continue;
       return p + 1;
     }

@@ -39,7 +39,7 @@ SIGNAL_SAFE bool dsm_take_mark(struct dsm_region *region, uint64_t page) {
 }
 
 SIGNAL_SAFE uint64_t dsm_next_mapped(struct dsm_region *region, uint64_t page, uint64_t end) {
-  while (page < end) {
+  while ((page = dsm_skip_unused(region, page, end)) < end) {
     if (page % 8 == 0 && end - page >= 8) {
       /* Check eight pages with one load.  Each byte may change at any time, so the load need not be atomic as a whole.
        */
@@ -124,8 +124,10 @@ SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint
 SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64_t end) {
   int64_t borders = 0;
   uint32_t last = page ? dsm_map_level(region, page - 1) : dsm_map_level(region, page);
-  for (uint64_t p = page; p < end + (end < region->pages); p++) {
-    uint32_t level = dsm_map_level(region, p);
+  end += end < region->pages;
+  for (; page < end; page++) {
+    if (last == DSM_NONE && (page = dsm_skip_unused(region, page, end)) == end) break;
+    uint32_t level = dsm_map_level(region, page);
     borders += level != last;
     last = level;
   }

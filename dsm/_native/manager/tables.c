@@ -6,6 +6,7 @@
 #include "manager/member.h"
 #include "memory/huge.h"
 
+#include <stddef.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 
@@ -22,6 +23,7 @@ struct dsm_tables {
   uint64_t wanted_bytes;
   _Atomic uint8_t *wanted;
   _Atomic uint64_t *expiries; /* NULL: none */
+  _Atomic uint8_t *zones;
   struct dsm_gate *gate;
   struct sharer *sharers;
   struct {
@@ -34,9 +36,29 @@ struct dsm_tables {
 
 uint64_t dsm_wanted_bytes(uint64_t pages, int expires) { return DSM_WANTED_BYTES(pages, expires); }
 
+#define MAPPED_PAGES 65536 /* a longer history gets its own map, because calloc may write all of it */
+
+static size_t size_for(uint64_t pages) { return offsetof(struct dsm_tables, history[pages]); }
+
+static struct dsm_tables *allocate(uint64_t pages) {
+  if (pages <= MAPPED_PAGES) return calloc(1, size_for(pages));
+  void *map = mmap(NULL, size_for(pages), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  if (map == MAP_FAILED) return NULL;
+  madvise(map, size_for(pages), MADV_NOHUGEPAGE);
+  return map;
+}
+
+static void deallocate(struct dsm_tables *tables) {
+  if (tables->pages <= MAPPED_PAGES) {
+    free(tables);
+  } else {
+    munmap(tables, size_for(tables->pages));
+  }
+}
+
 struct dsm_tables *dsm_tables_new(struct dsm_control_block *control_block, uint32_t region, uint64_t pages,
                                   int wanted_fd, int expires) {
-  struct dsm_tables *tables = calloc(1, sizeof *tables + pages * sizeof *tables->history);
+  struct dsm_tables *tables = allocate(pages);
   if (!tables) return NULL;
   tables->control_block = control_block;
   tables->region = region;
@@ -44,10 +66,11 @@ struct dsm_tables *dsm_tables_new(struct dsm_control_block *control_block, uint3
   tables->wanted_bytes = DSM_WANTED_BYTES(pages, expires);
   tables->wanted = dsm_map_file(wanted_fd, tables->wanted_bytes, true);
   if (!tables->wanted) {
-    free(tables);
+    deallocate(tables);
     return NULL;
   }
   if (expires) tables->expiries = (void *)(tables->wanted + DSM_EXPIRIES_AT(pages));
+  tables->zones = tables->wanted + DSM_ZONES_AT(pages, expires);
   tables->gate = (void *)(tables->wanted + DSM_GATE_AT(pages, expires));
   return tables;
 }
@@ -57,7 +80,7 @@ void dsm_tables_free(struct dsm_tables *tables) {
   while (tables->count) dsm_tables_remove(tables, tables->sharers[0].worker);
   munmap((void *)tables->wanted, tables->wanted_bytes);
   free(tables->sharers);
-  free(tables);
+  deallocate(tables);
 }
 
 int dsm_tables_add(struct dsm_tables *tables, uint32_t worker, int applied_fd) {
@@ -88,6 +111,9 @@ int dsm_tables_remove(struct dsm_tables *tables, uint32_t worker) {
 
 void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t mark) {
   if (page >= tables->pages || count > tables->pages - page) return;
+  for (uint64_t zone = page / DSM_ZONE_PAGES; zone < DSM_ZONES(page + count); zone++) {
+    if (!load_relaxed(&tables->zones[zone])) store_ordered(&tables->zones[zone], true);
+  }
   for (uint64_t p = page; p < page + count; p++) {
     uint8_t byte = (load_relaxed(&tables->wanted[p]) & (DSM_LEVEL | DSM_PROBE)) | (uint8_t)level;
     store_release(&tables->wanted[p], p == mark ? byte | DSM_MARK : byte);
@@ -161,10 +187,11 @@ void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, ui
 static bool exceeds(uint8_t applied, uint32_t level) { return (applied & DSM_LOCKED) || (applied & DSM_LEVEL) > level; }
 
 /* Find the first page to which this worker may have more access than `level`, or which it has locked. */
-static uint64_t next_exceeding(const _Atomic uint8_t *applied, uint64_t page, uint64_t end, uint32_t level) {
+static uint64_t next_exceeding(const struct dsm_tables *tables, const _Atomic uint8_t *applied, uint64_t page,
+                               uint64_t end, uint32_t level) {
   /* Levels are nested sets of bits: every higher level has a bit that `level` lacks. */
   const uint64_t bits = EIGHT * (DSM_LOCKED | (DSM_LEVEL & ~level));
-  while (page < end) {
+  while ((page = dsm_skip_zones(tables->zones, page, end)) < end) {
     if (page % 8 == 0 && end - page >= 8) {
       /* Check eight pages with one load.  Each byte may change at any time, so the load need not be atomic as a whole.
        */
@@ -199,7 +226,7 @@ static uint64_t post_command(struct dsm_member *member, uint32_t region, uint64_
 }
 
 static void want_at_most(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level) {
-  for (uint64_t p = page; p < page + count; p++) {
+  for (uint64_t p = page, end = page + count; (p = dsm_skip_zones(tables->zones, p, end)) < end; p++) {
     uint8_t wanted = load_relaxed(&tables->wanted[p]);
     if ((wanted & DSM_LEVEL) > level) tables->history[p].is_downgraded = level == DSM_READ;
     /* Levels are nested sets of bits.  This also clears the mark. */
@@ -215,12 +242,12 @@ int dsm_lower(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t
 #define MOST_COMMANDS 4 /* for more runs than this, post one command that spans them all */
 
 /* Post commands to one worker.  Returns the sequence to wait for, or 0 if the worker has no access to revoke. */
-static uint64_t revoke_from(struct dsm_member *member, uint32_t region, const _Atomic uint8_t *applied,
+static uint64_t revoke_from(struct dsm_member *member, const struct dsm_tables *tables, const _Atomic uint8_t *applied,
                             const uint64_t *runs, uint64_t count, uint32_t level) {
   uint64_t found[MOST_COMMANDS], number = 0, low = 0, high = 0;
   for (uint64_t i = 0; i < count; i++) {
     uint64_t end = runs[2 * i] + runs[2 * i + 1];
-    uint64_t first = next_exceeding(applied, runs[2 * i], end, level);
+    uint64_t first = next_exceeding(tables, applied, runs[2 * i], end, level);
     if (first == end) continue;
     if (!number) low = first;
     high = end;
@@ -229,10 +256,10 @@ static uint64_t revoke_from(struct dsm_member *member, uint32_t region, const _A
   }
   if (!number) return 0;
   /* The worker compares each page with its wanted level, so pages between the runs keep their access. */
-  if (number > MOST_COMMANDS) return post_command(member, region, low, high - low);
+  if (number > MOST_COMMANDS) return post_command(member, tables->region, low, high - low);
   uint64_t sequence = 0;
   for (uint64_t i = 0; i < number; i++) {
-    sequence = post_command(member, region, runs[2 * found[i]], runs[2 * found[i] + 1]);
+    sequence = post_command(member, tables->region, runs[2 * found[i]], runs[2 * found[i] + 1]);
   }
   return sequence;
 }
@@ -251,7 +278,7 @@ int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, 
   for (uint32_t i = 0; i < tables->count; i++) {
     struct dsm_member *member = dsm_control_block_member(tables->control_block, tables->sharers[i].worker);
     if (!member->control_block) continue;
-    uint64_t sequence = revoke_from(member, tables->region, tables->sharers[i].applied, runs, count, level);
+    uint64_t sequence = revoke_from(member, tables, tables->sharers[i].applied, runs, count, level);
     if (!sequence) continue;
     awaited[2 * workers] = tables->sharers[i].worker;
     awaited[2 * workers + 1] = sequence;
