@@ -28,6 +28,9 @@ HEADERS = (
     "prefetch/plans.h",
     "release/exchange.h",
     "manager/tls.h",
+    "manager/watchdog.h",
+    "system/process.h",
+    "fault/access.h",
     "sync/values.h",
     "rows/rows.h",
 )

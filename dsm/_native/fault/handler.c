@@ -18,6 +18,7 @@
  * Every function in this file is async-signal-safe.  The handler runs with every signal blocked, and on the thread's
  * alternate stack if it has one.
  */
+#include "fault/access.h"
 #include "memory/huge.h"
 #include "worker.h"
 
@@ -44,12 +45,15 @@ struct fault {
 
 /* ---- what the instruction did ---- */
 
-enum access { ACCESS_READ, ACCESS_WRITE, ACCESS_EXECUTE, ACCESS_UNKNOWN };
-
 #if defined(__x86_64__)
 
-/* The page fault's error code: bit 1 is a write, bit 4 an instruction fetch (Intel SDM 3A, 4.7). */
-SIGNAL_SAFE static enum access access_of(const ucontext_t *context) {
+#define PAGE_FAULT_TRAP 14
+
+/* The page fault's error code: bit 1 is a write, bit 4 an instruction fetch (Intel SDM 3A, 4.7).  gVisor leaves both
+ * the code and the trap number at 0. */
+SIGNAL_SAFE enum access dsm_access_of(const void *signal_context) {
+  const ucontext_t *context = signal_context;
+  if (context->uc_mcontext.gregs[REG_TRAPNO] != PAGE_FAULT_TRAP) return ACCESS_UNKNOWN;
   uint64_t code = (uint64_t)context->uc_mcontext.gregs[REG_ERR];
   return code & 16 ? ACCESS_EXECUTE : code & 2 ? ACCESS_WRITE : ACCESS_READ;
 }
@@ -59,7 +63,8 @@ SIGNAL_SAFE static enum access access_of(const ucontext_t *context) {
 /* The syndrome register ESR_EL1 is in one of the records after the registers.  Its classes 0x20 and 0x21 are
  * instruction aborts; bit 6 is a write.  With bit 8 it is cache maintenance, which needs only read access (Arm ARM,
  * D17.2.37). */
-SIGNAL_SAFE static enum access access_of(const ucontext_t *context) {
+SIGNAL_SAFE enum access dsm_access_of(const void *signal_context) {
+  const ucontext_t *context = signal_context;
   const uint8_t *at = (const uint8_t *)context->uc_mcontext.__reserved;
   const uint8_t *end = at + sizeof context->uc_mcontext.__reserved;
   while (at + sizeof(struct _aarch64_ctx) <= end) {
@@ -79,12 +84,29 @@ SIGNAL_SAFE static enum access access_of(const ucontext_t *context) {
 #error "dsm supports x86-64 and aarch64"
 #endif
 
-/* Used when the processor does not report the kind of access: a fault on a readable page was a write. */
 SIGNAL_SAFE static bool is_readable(struct dsm_region *region, uint64_t page) {
   if (!dsm_region_enter(region, DSM_OPEN)) return false;
   bool result = load_ordered(&region->applied[page]) & DSM_READ;
   dsm_region_leave(region);
   return result;
+}
+
+#define REPEATS_OF_WRITE 32
+
+THREAD_LOCAL struct repetition {
+  uint64_t ip, address;
+  uint32_t count;
+} repetition;
+
+/* If the kernel does not report the kind of access, a fault on a readable page was probably a write.  But another
+ * thread may have mapped the page since the fault.  So where a write is an error, the fault must keep repeating. */
+SIGNAL_SAFE static enum access infer_access(const struct fault *fault) {
+  if (fault->ip == fault->address) return ACCESS_EXECUTE;
+  bool may_read = is_readable(fault->region, fault->page);
+  bool repeats = may_read && repetition.ip == fault->ip && repetition.address == fault->address;
+  repetition = (struct repetition){fault->ip, fault->address, repeats ? repetition.count + 1 : 0};
+  bool is_write = load_relaxed(&fault->region->refusal) ? repetition.count >= REPEATS_OF_WRITE : may_read;
+  return is_write ? ACCESS_WRITE : ACCESS_READ;
 }
 
 /* ---- copies that may fail ---- */
@@ -290,11 +312,12 @@ SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, ucontext_t *context
   if (info->si_code <= 0) return false; /* sent by a process, not caused by a fault */
   uint64_t address = (uint64_t)info->si_addr;
   struct dsm_region *region = dsm_registry_find(address);
-  enum access access = region ? access_of(context) : ACCESS_EXECUTE;
-  if (access == ACCESS_EXECUTE) return false;
+  if (!region) return false;
   struct fault fault = {.region = region, .address = address, .ip = dsm_instruction(context), .context = context};
   fault.page = (address - region->address) >> region->page_shift;
-  if (access == ACCESS_UNKNOWN) access = is_readable(region, fault.page) ? ACCESS_WRITE : ACCESS_READ;
+  enum access access = dsm_access_of(context);
+  if (access == ACCESS_UNKNOWN) access = infer_access(&fault);
+  if (access == ACCESS_EXECUTE) return false;
   fault.need = access == ACCESS_WRITE ? DSM_WRITE : DSM_READ;
   fault.mask = escape ? NULL : &context->uc_sigmask; /* an abandoned copy raises nothing, so it would lose Ctrl-C */
   serve_fault(&fault);

@@ -82,6 +82,9 @@ static int install(uint32_t first, uint32_t last) {
   /* Without SPEC_ALLOW, older kernels would slow the whole process down with a mitigation for Spectre. */
   uint32_t flags = SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_SPEC_ALLOW;
   long result = syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, flags, &program);
+  if (result < 0 && errno == EINVAL) { /* gVisor lacks that flag */
+    result = syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, SECCOMP_FILTER_FLAG_TSYNC, &program);
+  }
   if (result > 0) return -EBUSY; /* another thread has a filter that this thread lacks */
   return result == 0 ? 0 : -errno;
 }

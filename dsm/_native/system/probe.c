@@ -1,7 +1,8 @@
 /* The minimum costs with which `dsm bench` compares dsm: of a page fault, and of a request over a socket.
  *
- * dsm_probe_fault installs its own SIGSEGV handler while it runs, so it needs a process without a worker.
+ * The probes of faults install their own SIGSEGV handler while they run, so they need a process without a worker.
  */
+#include "fault/access.h"
 #include "worker.h"
 
 #include <sys/mman.h>
@@ -9,9 +10,10 @@
 
 static uint64_t probe_low, probe_high, probe_page;
 static struct sigaction probe_before;
+static volatile sig_atomic_t probe_access;
 
 SIGNAL_SAFE static void probe_handler(int signal, siginfo_t *info, void *context) {
-  (void)context;
+  probe_access = dsm_access_of(context);
   uint64_t address = (uint64_t)info->si_addr;
   if (address < probe_low || address >= probe_high) { /* let the fault repeat without this handler */
     sigaction(signal, &probe_before, NULL);
@@ -20,7 +22,7 @@ SIGNAL_SAFE static void probe_handler(int signal, siginfo_t *info, void *context
   mprotect((void *)(address & ~(probe_page - 1)), probe_page, PROT_READ | PROT_WRITE);
 }
 
-int64_t dsm_probe_fault(uint32_t count, uint64_t *samples_ns) {
+static int64_t cause_faults(uint32_t count, uint64_t *samples_ns, bool writes) {
   if (count == 0) return -EINVAL;
   if (load_ordered(&dsm_worker.started)) return -EBUSY;
   probe_page = (uint64_t)sysconf(_SC_PAGESIZE);
@@ -35,13 +37,22 @@ int64_t dsm_probe_fault(uint32_t count, uint64_t *samples_ns) {
   uint64_t total = 0;
   for (uint32_t i = 0; i < count && result == 0; i++) {
     uint64_t start = dsm_now();
-    *(volatile uint8_t *)(map + i * stride);
+    volatile uint8_t *byte = map + i * stride;
+    if (writes) *byte = 1;
+    *byte;
     samples_ns[i] = dsm_now() - start;
     total += samples_ns[i];
   }
   if (result == 0) sigaction(SIGSEGV, &probe_before, NULL);
   munmap(map, bytes);
   return result < 0 ? result : (int64_t)(total / count);
+}
+
+int64_t dsm_probe_fault(uint32_t count, uint64_t *samples_ns) { return cause_faults(count, samples_ns, false); }
+
+int dsm_probe_write(void) {
+  int64_t result = cause_faults(1, &(uint64_t){0}, true);
+  return result < 0 ? (int)result : probe_access;
 }
 
 static int64_t move_all(int fd, uint8_t *buffer, uint32_t bytes, bool out) {

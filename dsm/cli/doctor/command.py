@@ -108,8 +108,14 @@ def examine(listen: str | None = None, engines: bool = False) -> Iterator[tuple[
     }
     if engines:
         checks["engines"] = internals.check_engines
+    failed: set[str] = set()
     for name, check in checks.items():
-        yield from ((name, finding) for finding in findings(name, check))
+        if name == "trial" and "pager" in failed:  # its first write might never complete
+            continue
+        for finding in findings(name, check):
+            if finding.verdict == BAD:
+                failed.add(name)
+            yield name, finding
 
 
 def findings(name: str, check: Callable[[], Iterator[Finding]]) -> Iterator[Finding]:

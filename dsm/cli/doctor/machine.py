@@ -78,8 +78,8 @@ def kernel() -> Iterator[Finding]:
         yield Finding(BAD, f"the OS page size is {mmap.PAGESIZE} bytes; dsm needs {limits.OS_PAGE_BYTES}")
     try:
         os.close(os.pidfd_open(os.getpid()))
-    except (OSError, AttributeError) as error:
-        yield Finding(BAD, f"pidfd_open does not work ({error}); dsm needs Linux 5.3 or newer")
+    except OSError as error:
+        yield Finding(OK, f"pidfd_open is not available ({error.strerror}); threads watch processes instead")
     try:
         os.close(os.memfd_create("dsm-doctor", os.MFD_CLOEXEC))
     except OSError as error:
@@ -111,7 +111,23 @@ def pager() -> Iterator[Finding]:
     else:
         median = statistics.median(samples) / 1000
         yield Finding(OK, f"signals: a page fault is handled in {median:.1f} µs; dsm uses this")
+        yield from _write_faults()
     yield Finding(OK, f"userfaultfd: {userfaultfd()}; dsm does not need it")
+
+
+def _write_faults() -> Iterator[Finding]:
+    """Check that the fault handler can tell a write from a read."""
+    from dsm._native import lib
+
+    access = lib.dsm_probe_write()
+    if access == lib.ACCESS_UNKNOWN:
+        yield Finding(NOTE, "this kernel does not mark faults as writes: a write to a new page faults twice")
+    elif access != lib.ACCESS_WRITE:
+        yield Finding(
+            BAD,
+            "this kernel misreports write faults, so the fault handler would loop forever. Run dsm outside "
+            "this sandbox or emulator",
+        )
 
 
 def userfaultfd() -> str:
