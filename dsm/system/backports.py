@@ -1,4 +1,4 @@
-"""Adds system calls to `os` and `signal` if this build of Python lacks them.
+"""Adds system calls to `os` if this build of Python lacks them.
 
 Python exposes a system call only if it was available at build time.  Portable builds, such as conda-forge's,
 target old systems, so they may lack memfds and pidfds even though the running kernel supports both.
@@ -7,22 +7,19 @@ target old systems, so they may lack memfds and pidfds even though the running k
 from __future__ import annotations
 
 import os
-import signal
 import sys
 
 #: These numbers are the same on x86-64 and AArch64.
-_SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434
-_MFD_CLOEXEC, _P_PIDFD = 1, 3
+_SYS_PIDFD_OPEN = 434
+_MFD_CLOEXEC = 1
 
 
 def install() -> None:
     """Add the missing names, and leave existing ones alone."""
     if sys.platform == "linux":
         vars(os).setdefault("MFD_CLOEXEC", _MFD_CLOEXEC)
-        vars(os).setdefault("P_PIDFD", _P_PIDFD)
         vars(os).setdefault("memfd_create", _memfd_create)
         vars(os).setdefault("pidfd_open", _pidfd_open)
-        vars(signal).setdefault("pidfd_send_signal", _pidfd_send_signal)
 
 
 def _memfd_create(name: str, flags: int = _MFD_CLOEXEC) -> int:
@@ -31,10 +28,6 @@ def _memfd_create(name: str, flags: int = _MFD_CLOEXEC) -> int:
 
 def _pidfd_open(pid: int, flags: int = 0) -> int:
     return _call("syscall", _SYS_PIDFD_OPEN, pid, flags)
-
-
-def _pidfd_send_signal(pidfd: int, number: int, info: None = None, flags: int = 0) -> None:
-    _call("syscall", _SYS_PIDFD_SEND_SIGNAL, pidfd, number, info, flags)
 
 
 def _call(function: str, *arguments: object) -> int:

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Final
 
 from dsm.base.limits import FAIR_SHARE
-from dsm.system.processes import proc
+from dsm.system.processes.pidfd import open_pidfd
 
 IN: Final = select.EPOLLIN
 OUT: Final = select.EPOLLOUT
@@ -100,7 +100,7 @@ class Loop:
             callback()
 
         try:
-            pidfd = proc.open_pidfd(pid)
+            pidfd = open_pidfd(pid)
         except ProcessLookupError:
             return False
         self.watch(pidfd, exited)

@@ -29,11 +29,13 @@ from typing import Any, NoReturn
 from dsm.errors import LimitError
 from dsm.testing.starting import MAX_BYTES, MAX_DESCRIPTORS
 
+_CHECK_S = 0.1
+
 
 def main(arguments: list[str]) -> int:
     """Serve requests until the parent closes the socket; in a fork, run the requested program."""
     control = socket.socket(fileno=int(arguments[0]))
-    starter = os.pidfd_open(int(arguments[1]))
+    starter = int(arguments[1])
     for name in arguments[2:]:
         importlib.import_module(name)
     gc.collect()
@@ -66,14 +68,15 @@ def _module(command: Sequence[str]) -> str:
 def _serve(control: socket.socket, starter: int) -> list[str] | None:
     """Fork a process for each request.  Return the command in the child, and None at shutdown.
 
-    The server uses a pidfd to detect that its parent has exited.  Watching the socket is not enough, because
+    The server checks regularly whether its parent has exited.  Watching the socket is not enough, because
     forks of the parent may keep it open.  A parent death signal would arrive too early, as soon as the thread
     that started the server exits.
     """
     interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is meant for the forked processes
     while True:
-        if control.fileno() not in select.select([control.fileno(), starter], [], [])[0]:
-            return None
+        while not select.select([control], [], [], _CHECK_S)[0]:
+            if os.getppid() != starter:
+                return None
         text, descriptors, flags, _ = socket.recv_fds(control, MAX_BYTES, MAX_DESCRIPTORS)
         if not text:
             return None
@@ -86,7 +89,6 @@ def _serve(control: socket.socket, starter: int) -> list[str] | None:
         if middle == 0:
             control.close()
             ours.close()
-            os.close(starter)
             signal.signal(signal.SIGINT, interrupt)
             return _fork_again(json.loads(text), descriptors, theirs)
         theirs.close()

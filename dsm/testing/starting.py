@@ -25,6 +25,7 @@ from typing import Self, TypeAlias
 from dsm.errors import NodeLostError
 from dsm.system.processes.children import become_subreaper
 from dsm.system.processes.interpreter import module_command, search_path
+from dsm.system.processes.pidfd import open_pidfd
 
 #: The modules of managers and workers, including those that load on first use.
 _IMPORTED = (
@@ -57,7 +58,7 @@ class Forked:
         self.pid = pid
         #: The exit code (negative if a signal killed the process); None until the process is reaped.
         self.returncode: int | None = None
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = open_pidfd(pid)
 
     def poll(self) -> int | None:
         """Return the exit code, or None while the process runs."""
@@ -85,7 +86,7 @@ class Forked:
     def send_signal(self, number: int) -> None:
         """Send a signal, unless the process has ended."""
         if self.poll() is None:
-            signal.pidfd_send_signal(self._pidfd, number)
+            os.kill(self.pid, number)  # the id stays reserved until `wait` reaps the process
 
     def kill(self) -> None:
         """Kill the process."""

@@ -15,6 +15,7 @@ from helpers.launchers import every_engine, intel, mpich, openmpi, slurm
 needs_mpi4py = pytest.mark.skipif(not importlib.util.find_spec("mpi4py"), reason="mpi4py is not installed")
 PRELUDE = """
 import contextlib, os, select, signal, sys, time, dsm
+from dsm.system.processes.pidfd import open_pidfd
 signal.alarm(40)
 rank = int(next(filter(None, map(os.environ.get, ["OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"]))))
 def say(text):
@@ -60,10 +61,10 @@ def test_a_host_that_finishes_early_keeps_its_pages(run, early):
                 with contextlib.suppress(dsm.BrokenBarrierError):
                     node.barrier()
                 if "SLURM_PROCID" in os.environ:  # Slurm may kill the node once that rank has exited
-                    assert not select.select([os.pidfd_open(pids[0])], [], [], 0.5)[0]
+                    assert not select.select([open_pidfd(pids[0])], [], [], 0.5)[0]
                 else:
                     with contextlib.suppress(ProcessLookupError):
-                        select.select([os.pidfd_open(pids[0])], [], [])
+                        select.select([open_pidfd(pids[0])], [], [])
                 say(data.sum())
     """
     assert run(program) == ["100000.0"]
@@ -99,7 +100,7 @@ def test_a_rank_with_an_error_status_does_not_linger(run):
         pids = node.array("pids", 2, "i8")
         pids[rank] = os.getpid()
         node.barrier()
-        other = os.pidfd_open(pids[1])
+        other = open_pidfd(pids[1])
         node.barrier()
         if rank == 1:
             sys.exit(3)

@@ -5,6 +5,7 @@ import contextlib
 import importlib
 import operator
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -17,6 +18,7 @@ import pytest
 import dsm
 from dsm.inspection import ask_status
 from dsm.system.processes import proc
+from dsm.system.processes.pidfd import open_pidfd
 from dsm.worker import elastic
 from helpers import documentation, engine_programs
 from helpers.processes import all_processes_marked
@@ -364,14 +366,15 @@ def hook_reused_and_head_killed(engine):
     daemons = [daemon for child in proc.children(os.getpid()) for daemon in proc.children(child.pid)]
     for daemon in daemons:
         for agent in proc.children(daemon.pid):  # Ray leaves some of these behind
-            engine.callback(kill_if_alive, os.pidfd_open(agent.pid))
+            engine.callback(kill_if_alive, agent.pid, open_pidfd(agent.pid))
     os.kill(next(daemon.pid for daemon in daemons if daemon.name == "gcs_server"), signal.SIGKILL)
     wait_for_managers(0)
 
 
-def kill_if_alive(pidfd):
+def kill_if_alive(pid, pidfd):
     with contextlib.suppress(ProcessLookupError):
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        if not select.select([pidfd], [], [], 0)[0]:
+            os.kill(pid, signal.SIGKILL)
 
 
 def refusals(_engine):

@@ -25,6 +25,7 @@ from typing import Any
 import numpy as np
 
 from dsm import _native
+from dsm.system.processes.pidfd import open_pidfd
 
 PAGE = 4096
 #: Outside the default range, which the seccomp filters inherited from pytest may cover.
@@ -371,7 +372,7 @@ class Remote:
 
     def __init__(self, pid: int, control: socket.socket) -> None:
         self.pid = pid
-        self.pidfd = os.pidfd_open(pid)
+        self.pidfd = open_pidfd(pid)
         self.control = control
         self._answer = bytearray(1 << 20)  # allocated now, because some tests use up all memory maps
 

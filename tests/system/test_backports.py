@@ -4,20 +4,21 @@ import subprocess
 import sys
 
 PROGRAM = """
-import os, signal, subprocess
+import os, select, signal, subprocess
 for name in ("memfd_create", "MFD_CLOEXEC", "pidfd_open", "P_PIDFD"):
     vars(os).pop(name, None)
 vars(signal).pop("pidfd_send_signal", None)
-import dsm
+from dsm.system.processes.pidfd import open_pidfd
 
 file = os.memfd_create("pages", os.MFD_CLOEXEC)
 print(os.write(file, b"abc"), os.get_inheritable(file))
 child = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
-process = os.pidfd_open(child.pid)
-signal.pidfd_send_signal(process, signal.SIGKILL)
-print(os.waitid(os.P_PIDFD, process, os.WEXITED).si_status)
+process = open_pidfd(child.pid)
+child.kill()
+select.select([process], [], [])
+print(-child.wait())
 try:
-    signal.pidfd_send_signal(process, 0)
+    open_pidfd(child.pid)
 except ProcessLookupError:
     print("gone")
 """

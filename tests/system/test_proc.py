@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from dsm.system.processes import proc
+from dsm.system.processes.pidfd import open_pidfd
 from helpers.processes import all_processes_marked
 from helpers.waiting import wait_until
 
@@ -94,5 +95,5 @@ def test_memory():
 def test_a_reaped_process_has_no_pidfd_whichever_error_the_kernel_returns(monkeypatch, name):
     monkeypatch.setattr(os, "pidfd_open", Mock(side_effect=OSError(getattr(errno, name), name)))
     with pytest.raises(OSError) as raised:
-        proc.open_pidfd(NOBODY)
+        open_pidfd(NOBODY)
     assert (raised.type is ProcessLookupError) == (name != "EMFILE")

@@ -42,6 +42,7 @@ from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.wire import control
 from dsm.protocol.wire.calls import Op
 from dsm.system.processes.manager_process import listen_at
+from dsm.system.processes.pidfd import open_pidfd
 
 _ADDRESS = limits.ADDRESS_LOW + secrets.randbelow(1 << 20) * limits.ADDRESS_ALIGNMENT
 
@@ -85,7 +86,7 @@ class Manager:
             os.eventfd(0, os.EFD_NONBLOCK),
         )
         self.control_block = ControlBlock(self.node_fd, self.doorbell_fd)
-        self.pidfd = os.pidfd_open(os.getpid())
+        self.pidfd = open_pidfd(os.getpid())
         self.cluster = secrets.token_hex(16)
         if options.socket_fd is None:
             self.listener = listen_at(f"@dsm-{options.name or secrets.token_hex(8)}")

@@ -20,6 +20,7 @@ from dsm.system import log
 from dsm.system.loop import Loop
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import HostPlan
+from dsm.system.processes.pidfd import open_pidfd
 
 
 @dataclass(eq=False, repr=False)
@@ -46,7 +47,7 @@ class Job:
     _doorbell_fd: int
 
     def __post_init__(self) -> None:
-        self._pidfd = os.pidfd_open(os.getpid())
+        self._pidfd = open_pidfd(os.getpid())
         #: The process for which this node was started, until it attaches or exits.
         self.owner: int | None = None
         #: Set under mpirun, mpiexec and srun.

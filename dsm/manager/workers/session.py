@@ -41,6 +41,7 @@ from dsm.system.log import LimitedLog, logger
 from dsm.system.loop import HANGUP, IN, OUT, Loop
 from dsm.system.network import control_socket
 from dsm.system.processes.manager_process import listen_at, peer_of
+from dsm.system.processes.pidfd import open_pidfd
 
 #: Requests that need no attached worker.  The command-line tools use them.
 _BEFORE_ATTACH = (
@@ -380,7 +381,7 @@ class Sessions:
         self.workers[free] = session
         with contextlib.suppress(OSError):
             # A child that inherited the connection may keep it open after the process has exited.
-            session.pidfd = os.pidfd_open(session.pid)
+            session.pidfd = open_pidfd(session.pid)
             self._loop.watch(session.pidfd, lambda _: self.close_session(session))
         self.on_workers_changed()
 

@@ -18,6 +18,7 @@ from dsm.system.loop import Loop
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import rank_variables
 from dsm.system.processes.parent_death import kill_on_parent_death
+from dsm.system.processes.pidfd import open_pidfd
 
 #: How many seconds a worker has to exit after SIGTERM before it is killed.
 STOP_S = 1.0
@@ -61,12 +62,12 @@ class ChildProcess(ExitRecord):
         self._popen = popen
         self.pid = popen.pid
         #: A descriptor that becomes readable when the process exits.
-        self.pidfd = os.pidfd_open(popen.pid)
+        self.pidfd = open_pidfd(popen.pid)
 
     def has_ended(self) -> bool:
         """Return whether the process has exited; if so, set `status` and `killed_by`."""
         if self.status is None:
-            ended = os.waitid(os.P_PIDFD, self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            ended = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             if ended is None:
                 return False
             if ended.si_code == os.CLD_EXITED:

@@ -131,17 +131,6 @@ def is_alive(pid: int) -> bool:
     return process_state(pid).letter not in ("", "Z", "X")
 
 
-def open_pidfd(pid: int) -> int:
-    """Return a descriptor that becomes readable when a process exits, or raise `ProcessLookupError`."""
-    try:
-        return os.pidfd_open(pid)
-    except OSError as error:
-        # The id can outlive its process: during reaping, or as the id of a group, session or new thread.
-        if error.errno in (errno.EINVAL, errno.ENOENT):
-            raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH)) from None
-        raise
-
-
 def processes() -> Iterator[int]:
     """Yield the ids of all processes, including zombies."""
     return (int(entry) for entry in os.listdir("/proc") if entry.isdigit())

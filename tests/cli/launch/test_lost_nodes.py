@@ -120,7 +120,8 @@ RANK_1_FINISHES = """
             for array in arrays:
                 array[:] = 1
             raise SystemExit
-        select.select([os.pidfd_open(node.atomic("pid").load())], [], [])
+        from dsm.system.processes.pidfd import open_pidfd
+        select.select([open_pidfd(node.atomic("pid").load())], [], [])
         try:
             lock.acquire()
         except dsm.OwnerDiedError:
