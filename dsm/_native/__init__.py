@@ -181,6 +181,10 @@ class ControlBlock:
         """Tell all workers that the cluster has replicas."""
         lib.dsm_control_block_set_replicated(self._control_block)
 
+    def count_destructions(self, number: int, more: int) -> int:
+        """Add to the counter of destructions that covers a synchronization object, and return the sum."""
+        return int(lib.dsm_control_block_destructions(self._control_block, number, more))
+
     def set_multiple_writers(self, exist: bool) -> None:
         """Tell all workers whether a region has multiple writers."""
         lib.dsm_control_block_set_multiple_writers(self._control_block, exist)

@@ -252,6 +252,8 @@ struct dsm_node_control_block {
   struct dsm_local_barriers local_barriers;
   struct dsm_forecasts forecasts;
   char refusals[DSM_REFUSALS][1024]; /* a ring: why the latest accesses got no memory */
+  /* Counts destroyed synchronization objects by number, so that a worker can tell whether a cached name is valid. */
+  _Atomic uint32_t destructions[DSM_CELLS];
 };
 
 struct dsm_worker_control_block {

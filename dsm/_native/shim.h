@@ -20,6 +20,8 @@ struct dsm_control_block *dsm_control_block_new(int node_fd, int doorbell_fd);
 void dsm_control_block_free(struct dsm_control_block *control_block);
 /* Tell all workers that the cluster has replicas. */
 void dsm_control_block_set_replicated(struct dsm_control_block *control_block);
+/* Add to the counter of destructions that covers a synchronization object, and return the sum. */
+uint32_t dsm_control_block_destructions(struct dsm_control_block *control_block, uint32_t object, uint32_t more);
 /* Tell all workers whether a region has multiple writers. */
 void dsm_control_block_set_multiple_writers(struct dsm_control_block *control_block, int exist);
 /* The caller chooses the worker's number, below DSM_WORKERS. */
@@ -354,6 +356,8 @@ int dsm_worker_lost(void);
 const char *dsm_worker_refusal(uint32_t number);
 /* 1 if the cluster has replicas. */
 int dsm_worker_replicated(void);
+/* See dsm_control_block_destructions. */
+uint32_t dsm_worker_destructions(uint32_t object);
 /* 1 in a forked child until it starts a worker. */
 int dsm_worker_forked(void);
 /* Set the statuses of faults and calls that fail because the manager has died, the region or worker is closed, or no

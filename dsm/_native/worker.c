@@ -200,6 +200,10 @@ int dsm_worker_replicated(void) {
   return load_ordered(&dsm_worker.started) && load_ordered(&dsm_worker.node->replicated);
 }
 
+uint32_t dsm_worker_destructions(uint32_t object) {
+  return load_ordered(&dsm_worker.started) ? load_ordered(&dsm_worker.node->destructions[object % DSM_CELLS]) : 0;
+}
+
 int dsm_worker_lost(void) {
   if (load_ordered(&dsm_worker.started)) dsm_check_manager();
   return load_ordered(&dsm_worker.lost);

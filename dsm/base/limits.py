@@ -18,6 +18,8 @@ MAX_WORKERS_PER_NODE = 256
 SLOTS_PER_WORKER = 256
 #: Maximum length of the name of a region, lock, barrier or atomic, in bytes of UTF-8.
 MAX_NAME_BYTES = 255
+#: A worker keeps this many recently used synchronization objects of each kind open without a handle.
+RECENT_SYNC_OBJECTS = 4096
 #: Maximum number of dimensions of a numpy array.
 MAX_DIMENSIONS = 64
 

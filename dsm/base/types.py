@@ -20,6 +20,8 @@ MAX_UNITS = 2**63 - 1
 JOB_BARRIER = "dsm.job"
 #: Name of the atomic that `Node.acquire` reads and `Node.release` writes.
 FENCE = "dsm.fence"
+#: Synchronization objects of these kinds have a value, so they exist until they are destroyed.
+DESTROYABLE_KINDS = frozenset({"atomic", "event", "semaphore"})
 #: If a condition creates its own lock, the lock's name is this prefix followed by the name of the condition.
 CONDITION_LOCK = "dsm.condition."
 
@@ -163,7 +165,7 @@ class HeapRecord(msgspec.Struct, frozen=True):
 class SyncObject(msgspec.Struct, frozen=True):
     """Describes a synchronization object in the metadata store."""
 
-    #: The object's number, starting at 1.  The cluster never reuses a number.
+    #: The object's number, starting at 1.  Only transient objects reuse numbers, after a billion others.
     object: int
     #: ``"lock"``, ``"rwlock"``, ``"semaphore"``, ``"condition"``, ``"event"``, ``"barrier"`` or ``"atomic"``.
     kind: str
@@ -175,3 +177,9 @@ class SyncObject(msgspec.Struct, frozen=True):
     value: int = 0
     #: True for a semaphore whose units must be released by the process that acquired them.
     bounded: bool = False
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether the cluster forgets the object once it is idle and no worker has it open."""
+        is_of_job = self.kind == "barrier" and self.name.startswith(JOB_BARRIER)
+        return not is_of_job and self.kind not in DESTROYABLE_KINDS

@@ -99,7 +99,7 @@ class Manager:
         pages, release = install_pages(core, replicator)
         residency, memory = install_eviction(core, pages)
         regions, pins, remote, rows = install_arrays(core, job, pages, release, residency)
-        sync = install_sync(core, job, pages, release, residency)
+        sync = install_sync(core, self.role, job, pages, release, residency)
         heaps = install_heaps(core, pages, residency, regions)
         store = install_store(core, pages, heaps, join)
         parts = Parts(core, self.role, pages, residency, pins, remote, rows, sync, heaps, store, ranks)

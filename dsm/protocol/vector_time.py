@@ -96,6 +96,10 @@ class ObjectTimes:
         if time:
             self._for_all = join(self._for_all, time)
 
+    def forget(self, object: int) -> None:
+        """Drop an object's time.  All objects inherit it, including the next one with the same name."""
+        self.join_all(self._times.pop(object, ()))
+
     def of(self, object: int) -> Time:
         """Return the vector time that an acquire of `object` receives; it is empty if there is none yet."""
         time = self._times.get(object, ())

@@ -33,9 +33,9 @@ from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.runtime.deferred import DeferredMethod, DeferredModule
 from dsm.worker.runtime.threads import finishes_elsewhere
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
-from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.locks import HeldLocks
 from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_memory, wait_at_barrier
+from dsm.worker.synchronization.table import ObjectTable
 
 _T = TypeVar("_T")
 
@@ -1182,7 +1182,7 @@ class Node(StoreCalls):
             raise UsageError(f"lock is a {type(lock).__name__}; pass a lock from node.lock(), or None")
         own = lock is None
         lock = self.lock(f"{CONDITION_LOCK}{name}") if lock is None else self.lock(lock.name, lock._timeout)
-        return Condition(self.cluster, self._objects.get("condition", name, lock._number), lock, own)
+        return Condition(self.cluster, self._objects.condition(name, lock._opened), lock, own)
 
     def acquire(self) -> None:
         """Make the writes that other nodes have released visible to this node.
@@ -1419,6 +1419,7 @@ class Node(StoreCalls):
         self._regions.clear()
         self._pins.clear()
         self._held.clear()
+        self._objects.clear()
 
     def __enter__(self) -> Node:
         return self

@@ -232,6 +232,9 @@ class TakeoverWorker:
 class TakeoverCluster:
     """The nodes, a coordinator that never dies, and the facts against which the workers check."""
 
+    #: Nodes that never fail.
+    immortal = frozenset()
+
     def __init__(self, seed):
         self.world = World(seed)
         random = self.random = self.world.random
@@ -285,7 +288,7 @@ class TakeoverCluster:
     def _fail(self, _):
         healthy = self.hosts.keys() - self._doomed
         node = self.nodes[self.random.choice(sorted(healthy))]
-        if not survives(self.group_config, healthy - {node.number}):
+        if node.number in self.immortal or not survives(self.group_config, healthy - {node.number}):
             return
         kind = self.random.choice(("crash", "workers first", "stop too long", "still runs", "stop"))
         self.world.note(What.STOPPED, node.number, more=kind)
@@ -336,7 +339,7 @@ class TakeoverCluster:
             for each in node.sync.describe():
                 if each.holder or each.holders or each.waiting or each.lent >= 0:
                     raise Violation(f"still in use at the end: {each}")
-                if each.object == CELL and not max(self.added, default=-1) < each.value <= self.begun:
+                if each.name == "atomic" and not max(self.added, default=-1) < each.value <= self.begun:
                     raise Violation(f"the atomic is {each.value} after {self.begun} additions")
         for company in self.group_config.companies:
             leader, *backups = (self.nodes[node].sync.replicas.homes for node in company.chain)

@@ -95,6 +95,10 @@ void dsm_control_block_set_replicated(struct dsm_control_block *control_block) {
   store_ordered(&control_block->node->replicated, 1);
 }
 
+uint32_t dsm_control_block_destructions(struct dsm_control_block *control_block, uint32_t object, uint32_t more) {
+  return atomic_fetch_add(&control_block->node->destructions[object % DSM_CELLS], more) + more;
+}
+
 void dsm_control_block_set_multiple_writers(struct dsm_control_block *control_block, int exist) {
   store_relaxed(&control_block->node->has_multiple_writers, exist);
 }

@@ -16,6 +16,8 @@ from dsm.protocol.wire.memory import heaps, mapped_leases
 Answer = Callable[[meta.Reply], None]
 #: These take effect immediately, but are answered only when all nodes have dropped the regions.
 _DESTRUCTIVE = (control.DestroyRegion, heaps.DestroyHeap, mapped_leases.ReleaseLease)
+#: These are safe to execute again.  A stored answer could name an object that has since been destroyed.
+_REPEATABLE = (control.OpenSync, control.CloseSync, control.DestroySync)
 
 
 class AnswerBook:
@@ -46,7 +48,8 @@ class AnswerBook:
         after: int | None = None
 
         def answer(reply: meta.Reply) -> None:
-            if before != (store.version() if after is None else after):
+            has_changed = before != (store.version() if after is None else after)
+            if has_changed and not isinstance(ask.body, _REPEATABLE):
                 self._record(key, reply)
             store.when_durable(lambda: send(reply))
 

@@ -26,6 +26,7 @@ from dsm.manager.coordinator.joining import Admission
 from dsm.manager.coordinator.lease_servers import WorkerId
 from dsm.manager.coordinator.leases import MappedLeases, Regions, refuse_region
 from dsm.manager.coordinator.ranks import JobRanks
+from dsm.manager.coordinator.sync_names import SyncNames
 from dsm.manager.events import countdown
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers import validation
@@ -91,6 +92,7 @@ class Coordinator:
         self._announcer = Announcer(members, store)
         self._answers = AnswerBook(store)
         self.ranks = JobRanks(store, self._announcer, ranks)
+        self.sync_names = SyncNames(store, self._announcer)
         self._roll_call = RollCall(self.ranks, ranks, store.nodes)
         #: Regions that at least one node has yet to add.
         self._announcing = store.records("announcing", dict[int, bool])
@@ -124,7 +126,9 @@ class Coordinator:
             control.RegionReady: self._region_ready,
             control.DestroyRegion: self._destroy_region,
             meta.SwitchRegion: self._switch_region,
-            control.OpenSync: self._open_sync,
+            control.OpenSync: self.sync_names.open,
+            control.CloseSync: self.sync_names.close,
+            control.DestroySync: self.sync_names.destroy,
             heaps.OpenHeap: self._open_heap,
             heaps.FindHeap: self._find_heap,
             heaps.DestroyHeap: self._destroy_heap,
@@ -152,7 +156,8 @@ class Coordinator:
         """Announce this node as the coordinator, and complete or undo what its predecessor had begun."""
         store = self._store
         drops, unannounced = self._announcer.unfinished_drops(), sorted(self._announcing)
-        self._members.expel(sorted(set(range(store.next_node())) - set(store.nodes())))
+        dead = sorted(set(range(store.next_node())) - set(store.nodes()))
+        self.sync_names.take_over(lambda: self._members.expel(dead))
         done = countdown(len(drops) + 1, self._answers.resume)
         self.ranks.announce(done)
         for kind, number in drops:
@@ -225,15 +230,6 @@ class Coordinator:
         if self._store.find_region(body.region).options.starts_single:
             self._switches.begin(body.region)
         answer(meta.Finished())
-
-    def _open_sync(self, _worker: WorkerId, body: control.OpenSync, answer: Answer) -> None:
-        described = self._store.open_sync(body.kind, body.name, body.value, self._store.nodes(), body.bounded)
-        # Announce the object every time, because the acknowledgement proves that its home has it.
-        leaders = {each.number: each.leader for each in self._store.group_config().companies}
-        node = leaders.get(described.home, described.home)
-        self._announcer.announce(
-            MetaKind.SYNC_ADD, lambda: answer(meta.FoundSync(described)), described, nodes=[node]
-        )
 
     def _open_heap(self, _worker: WorkerId, body: heaps.OpenHeap, answer: Answer) -> None:
         answer(heaps.FoundHeap(*self._store.open_heap(body.options, body.given)))
@@ -442,10 +438,12 @@ class Coordinator:
         self.ranks.remove_node(node)
         self._answers.remove_node(node)
         self._roll_call.remove_node(node)
+        self.sync_names.remove_node(node)
 
     def _workers_lost(self, lost: Callable[[WorkerId], bool]) -> None:
         """Destroy the regions that lost workers were filling, and the extents that they owned."""
         self._awaited.remove_workers(lost)
+        self.sync_names.review_kept()
         of_each = {**self._creators, **self._extent_owners}
         for number, worker in of_each.items():
             if lost(worker):

@@ -9,11 +9,13 @@ from dsm.base.limits import ADDRESS_ALIGNMENT
 from dsm.base.settings import Settings
 from dsm.errors import UsageError
 from dsm.manager.coordinator.coordinator import Coordinator
+from dsm.manager.events import Event
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.acceptor import PeerAcceptor
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.rpc import CoordinatorClient
 from dsm.protocol.memory.addresses import largest_region
+from dsm.protocol.sync.forgetting import Forget
 from dsm.protocol.wire import membership as meta
 from dsm.system.loop import Loop
 from dsm.system.processes import proc
@@ -57,6 +59,8 @@ class CoordinatorRole:
         self._ranks = ranks
         #: None while another node is the coordinator.
         self.coordinator: Coordinator | None = None
+        #: The coordinator has a request for the home of some synchronization objects.
+        self.on_forget: Event[Forget] = Event()
         self._settings = settings
         self._metadata = settings.metadata
         self._failover: Failover | None = None
@@ -82,6 +86,7 @@ class CoordinatorRole:
         self.coordinator = Coordinator(
             store, self._members, self._acceptor, self._loop.call_later, self._ranks, *saved[0], spills
         )
+        self.coordinator.sync_names.on_forget.subscribe(self.on_forget)
         self._client.connect_locally(self.coordinator.ask)
         return self.coordinator
 

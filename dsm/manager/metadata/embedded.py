@@ -4,7 +4,7 @@ The metadata is lost when the coordinator exits, unless the subclass `EtcdStore`
 store only records decisions; the coordinator announces them to the nodes once they are durable.
 
 Every method is atomic: it either succeeds completely, or raises an error and changes nothing.  The numbers of
-nodes, regions and objects are never reused.
+nodes, regions and heaps are never reused.
 """
 
 from __future__ import annotations
@@ -60,11 +60,16 @@ CREATE TABLE heaps (
     number INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE NOT NULL, options BLOB NOT NULL
 );
 CREATE TABLE sync (
-    number INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, name TEXT NOT NULL,
+    number INTEGER PRIMARY KEY, kind TEXT NOT NULL, name TEXT NOT NULL,
     home INTEGER NOT NULL, value INTEGER NOT NULL, bounded INTEGER NOT NULL, UNIQUE (kind, name)
 );
+CREATE TABLE sync_counts (is_cyclic INTEGER PRIMARY KEY, count INTEGER NOT NULL);
 CREATE TABLE ranks (rank INTEGER PRIMARY KEY);
 """
+
+#: Synchronization objects have 32-bit numbers, which a lock for each request could use up within days.  So
+#: after `_SHARED_NUMBERS` objects, the transient ones cycle through a range of their own.
+_SHARED_NUMBERS, _CYCLIC_NUMBERS = 1 << 20, range(3 << 30, 1 << 32)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_options = msgspec.msgpack.Decoder(RegionOptions).decode
@@ -407,11 +412,10 @@ class MetadataStore:
                 if not members:
                     raise InternalError("a synchronization object needs a live node as its home")
                 home = self._home_of(kind, name, value, members)
-                cursor = database.execute(
-                    "INSERT INTO sync (kind, name, home, value, bounded) VALUES (?, ?, ?, ?, ?)",
-                    (kind, name, home, value, bounded),
-                )
-                return SyncObject(_inserted(cursor), kind, name, home, value, bounded)
+                fields = kind, name, home, value, bounded
+                number = self._new_sync_number(SyncObject(0, *fields))
+                database.execute("INSERT INTO sync VALUES (?, ?, ?, ?, ?, ?)", (number, *fields))
+                return SyncObject(number, *fields)
         existing = found[0]
         if existing.home not in self._served(members):
             raise _lost(kind, name, existing.home)
@@ -422,6 +426,29 @@ class MetadataStore:
             )
         check_same_sync(existing, value, bounded)
         return existing
+
+    def _new_sync_number(self, new: SyncObject) -> int:
+        counts: dict[int, int] = dict(self._database.execute("SELECT * FROM sync_counts"))
+        is_cyclic = new.is_transient and counts.get(False, 0) >= _SHARED_NUMBERS
+        number = count = counts.get(is_cyclic, 0) + 1
+        if is_cyclic:
+            while self.find_sync(number := _CYCLIC_NUMBERS[count % len(_CYCLIC_NUMBERS)]):
+                count += 1
+        elif number in _CYCLIC_NUMBERS:
+            raise LimitError(
+                f"cannot create {new.kind} {new.name!r}: this cluster has used all {number - 1} numbers for "
+                "atomics, events and semaphores. Start a new cluster"
+            )
+        self._database.execute("REPLACE INTO sync_counts VALUES (?, ?)", (is_cyclic, count))
+        return number
+
+    def find_sync(self, number: int) -> SyncObject | None:
+        """Return the synchronization object with this number, if it exists."""
+        return next(iter(self._objects("number = ?", _fitting(number))), None)
+
+    def delete_sync(self, number: int) -> None:
+        """Delete a synchronization object, which frees its name."""
+        self._database.execute("DELETE FROM sync WHERE number = ?", (number,))
 
     def _home_of(self, kind: str, name: str, value: int, members: tuple[int, ...]) -> int:
         """Choose one of the members as the home of a new object."""

@@ -75,9 +75,16 @@ class PendingCalls:
 
     def add(self, call: SlotCall) -> int:
         """Add a call and return its ticket."""
-        self._last_ticket = ticket = self._last_ticket % 0x7FFF_FFFF + 1  # fast paths use the rest
+        ticket = self.new_ticket()
         self.waiting[ticket] = call
         return ticket
+
+    def new_ticket(self) -> int:
+        """Return an unused ticket.  A busy node runs through all of them while one thread waits for a day."""
+        while True:
+            self._last_ticket = ticket = self._last_ticket % 0x7FFF_FFFF + 1  # fast paths use the rest
+            if ticket not in self.waiting and ticket not in self.withdrawn:
+                return ticket
 
     def find(self, waiter: int) -> int:
         """Return the ticket of the call that a slot is waiting for, or `NO_TICKET`."""

@@ -96,11 +96,20 @@ class Delegation:
         """Register an object that was created or opened on this node."""
         if info.kind == "condition":
             self._evict(info.value)
-            self._with_conditions.add(info.value)
+            if info.value in self._objects or self._home.state(info.value):
+                self._with_conditions.add(info.value)
             self._eligible.pop(info.value, None)
             self._used.discard(info.value)
         elif info.kind in records.KINDS and self.is_running and info.object not in self._with_conditions:
             self._eligible[info.object] = info
+
+    def remove_object(self, number: int) -> None:
+        """Reclaim a closed or dropped object, and forget it if this node has no further part in it."""
+        self._evict(number)
+        if number not in self._objects and self._home.state(number) is None:
+            self._eligible.pop(number, None)
+            self._with_conditions.discard(number)
+            self._used.discard(number)
 
     # -- reclaiming ----------------------------------------------------------------------------------------
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from dsm._native import OP_NO_REPLY
 from dsm.base.types import SyncObject
 from dsm.errors import Status
+from dsm.manager.coordinator.role import CoordinatorRole
 from dsm.manager.core import Core
 from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.pages.driver import PageDriver
@@ -14,6 +16,7 @@ from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.sync.channels import install_channels
 from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
+from dsm.manager.sync.open_objects import OpenObjects
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
 from dsm.manager.sync.steady_releases import SteadyRounds
@@ -27,7 +30,12 @@ from dsm.protocol.wire.membership import MetaKind
 
 
 def install_sync(
-    core: Core, job: Job, pages: PageDriver, release: ReleaseDriver, residency: ResidencyDriver
+    core: Core,
+    role: CoordinatorRole,
+    job: Job,
+    pages: PageDriver,
+    release: ReleaseDriver,
+    residency: ResidencyDriver,
 ) -> Sync:
     """Serve the calls of this node's threads and of other nodes."""
     members, wake = core.members, pages.waiters.wake
@@ -44,13 +52,8 @@ def install_sync(
     )
     _add_fast_paths(core, pages, sync)
     install_channels(core)
-
-    def open_object(session: WorkerSession, number: int, body: control.OpenSync) -> None:
-        def opened(reply: meta.FoundSync) -> None:
-            sync.add_object(reply.object)
-            session.answer(number, control.SyncOpened(reply.object))
-
-        relay(core.coordinator, meta.FoundSync, session, number, body, opened)
+    _add_lifetimes(core, sync)
+    role.on_forget.subscribe(sync.forget)
 
     def cancel(op: int, number: int, slot: int, b: int, c: int, waiter: int, worker: int) -> None:
         """Cancel another call of the same worker; with `b`, only if it is waiting for memory."""
@@ -77,7 +80,6 @@ def install_sync(
         if op >= Op.LOCK_ACQUIRE and op != Op.CANCEL:
             pages.calls.update({op: sync.call, op | OP_NO_REPLY: sync.post})
     pages.calls.update({Op.CANCEL: cancel, OP_GATHERED: sync.barriers.gathered})
-    core.sessions.on(control.OpenSync, open_object)
     core.inbox.families[Family.SYNC] = sync.message
     members.on_announcement(MetaKind.SYNC_ADD, add_object)
     members.on_announcement(MetaKind.RANKS, ranks_missing)
@@ -90,6 +92,35 @@ def install_sync(
         event.subscribe(lambda it: sync.remove_worker(it.worker, it.rank, died=not it.left))
     core.on_tick.subscribe(sync.expire_calls)
     return sync
+
+
+def _add_lifetimes(core: Core, sync: Sync) -> None:
+    objects = OpenObjects(sync, core.coordinator.ask, core.loop.call_later)
+    destructions = core.control_block.count_destructions
+
+    def open_object(session: WorkerSession, number: int, body: control.OpenSync) -> None:
+        def replied(reply: meta.Reply) -> None:
+            if isinstance(reply, meta.FoundSync):
+                session.answer(number, control.SyncOpened(reply.object, destructions(reply.object.object, 0)))
+            else:
+                session.refuse(number, reply)
+
+        objects.open(session.worker, body, replied)
+
+    def close_objects(session: WorkerSession, number: int, body: control.CloseSync) -> None:
+        core.loop.dispatch_posted()  # the worker's last releases come first
+        objects.close(session.worker, body.numbers)
+        session.answer(number, control.Done())
+
+    def destroy_object(number: int, done: Callable[[], None]) -> None:
+        destructions(number, 1)
+        objects.destroy(number, done)
+
+    core.sessions.on(control.OpenSync, open_object)
+    core.sessions.on(control.CloseSync, close_objects)
+    core.sessions.on(control.DestroySync, partial(relay, core.coordinator, meta.Finished))
+    core.sessions.on_gone.subscribe(lambda it: objects.remove_worker(it.worker))
+    core.members.on_announcement(MetaKind.SYNC_DROP, destroy_object)
 
 
 def _add_fast_paths(core: Core, pages: PageDriver, sync: Sync) -> None:

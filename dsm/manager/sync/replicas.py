@@ -125,6 +125,8 @@ class SyncReplicas:
         payload = _NUMBERS.pack(company, call.serial, call.received)
         if call.created is not None:
             payload += msgspec.msgpack.encode(call.created)
+        elif call.kind == SyncKind.FORGET:
+            payload += self._ordering.payload(leader, call.time, len(payload) + len(call.value) + 4)
         elif call.time:
             payload += self._ordering.call_payload(leader)
         payload, flags = append_values(payload, NUMBERED, call.value)
@@ -138,7 +140,8 @@ class SyncReplicas:
         if flags & NUMBERED:
             company, call.serial, call.received, payload = _split(payload)
         if kind != SyncKind.CREATE:
-            call.time = self._ordering.read_call(node, payload)
+            read = self._ordering.read_reply if kind == SyncKind.FORGET else self._ordering.read_call
+            call.time = read(node, payload)  # the sender of a FORGET has not acquired its time
             self.serve(company, call)
             return
         try:

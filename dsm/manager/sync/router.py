@@ -34,6 +34,7 @@ from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.replicas import NUMBERED, SyncReplicas, check_object
 from dsm.manager.sync.tree_barriers import TreeBarriers
 from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.sync.forgetting import Forget, decode_numbers, forget
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.sync.machine import HomeCall
 from dsm.protocol.sync.state import Description, Reply
@@ -62,7 +63,7 @@ WITHDRAW_S = 0.5
 _SYNC = int(Family.SYNC)
 _OPS = frozenset(int(op) for op in Op if op >= Op.LOCK_ACQUIRE)
 _CANCEL, _REPLY, _REMOVE_WORKER = int(Op.CANCEL), int(SyncKind.REPLY), int(SyncKind.REMOVE_WORKER)
-_PROCEED = int(SyncKind.PROCEED)
+_PROCEED, _FORGET = int(SyncKind.PROCEED), int(SyncKind.FORGET)
 _RECALL, _RETURN = int(SyncKind.RECALL), int(SyncKind.RETURN)
 #: Operand `a` of a REPLY that lends the lock.
 _LENT = 1
@@ -119,8 +120,12 @@ class Sync:
         self.reach = reach or links.get
         self._wake = wake
         self._call_later = call_later
-        #: Objects that workers of this node have opened, including those whose home has died.
+        #: Objects that workers of this node have open, including those whose home has died.
         self.objects: dict[int, SyncObject] = {}
+        #: The homes of all objects that were ever open here.  A worker can hold a lock that it has closed.
+        self._homes: set[int] = set()
+        #: Unanswered FORGETs by ticket.
+        self._forgets: dict[int, Forget] = {}
         self.delegation = Delegation(node, self.objects, self.home, self.lending.locks, self.calls, ordering)
         #: Number of one-way calls that are still waiting for a memory release, by the object that they
         #: release.
@@ -153,6 +158,7 @@ class Sync:
             _REPLY: self._receive_reply,
             _REMOVE_WORKER: self._receive_remove_worker,
             _RECALL: self._receive_recall,
+            _FORGET: self._receive_forget,
         }
 
     def start(self, local_barriers: LocalBarriers) -> None:
@@ -172,7 +178,7 @@ class Sync:
         self.delegation.stop()
         self.barriers.stop()
         self._is_replicated = True
-        calls = (*_OPS, _RETURN, _REMOVE_WORKER, SyncKind.CREATE)
+        calls = (*_OPS, _RETURN, _REMOVE_WORKER, _FORGET, SyncKind.CREATE)
         self._handlers |= dict.fromkeys(calls, self._receive_replicated_call)
         self._handlers |= dict.fromkeys((SyncKind.FLUSH, SyncKind.FLUSHED), self.replicas.receive_flush)
         self.replicas.start(self.home)
@@ -201,7 +207,61 @@ class Sync:
             create = HomeCall(self.node, SyncKind.CREATE, info.object, 0, NO_TICKET, 0, 0, created=info)
             self.replicas.send(info.home, create)
         self.objects[info.object] = info
+        self._homes.add(info.home)
         self.delegation.add_object(info)
+
+    def wind_down(self, numbers: list[int]) -> set[int]:
+        """End the loans of objects that no worker has open; return those that still have a loan or calls."""
+        for number in numbers:
+            self.delegation.reclaim(number)
+            self.lending.recall(number)
+            self.barriers.close(number)
+        called = {call.number for call in (self.calls.waiting | self.calls.withdrawn).values()}
+        return {it for it in numbers if it in called or it in self.lending}
+
+    def remove_object(self, number: int) -> None:
+        """Undo `add_object`.  Later calls for the object end with CLOSED."""
+        self.objects.pop(number, None)
+        self.delegation.remove_object(number)
+        self.barriers.remove_object(number)
+
+    def end_calls(self, number: int) -> None:
+        """End the unanswered calls for an object that was removed."""
+        for ticket, call in self.calls.for_object(number).items():
+            if call.stage is not Stage.ACQUIRING:
+                self._finish(ticket, Status.CLOSED, 0)
+
+    def flush(self, home: int, then: Callable[[], None]) -> None:
+        """Call `then` once a home has executed all calls that this node's workers have made, or is lost."""
+        # A new event, because `then` may run while the caller is still delivering replies.
+        request = Forget(home, lambda _: self._call_later(0, then))
+        self.ordering.after_calls(range(MAX_WORKERS_PER_NODE), partial(self.forget, request))
+
+    def forget(self, request: Forget) -> None:
+        """Send a FORGET."""
+        home, ticket, value = request.home, self.calls.new_ticket(), request.encode()
+        self._forgets[ticket] = request
+        if self._is_replicated:
+            call = HomeCall(self.node, _FORGET, 0, 0, ticket, 0, 0, request.time, value=value)
+            if not self.replicas.send(home, call):
+                self._forgets.pop(ticket).then(None)
+        elif home == self.node:
+            self._serve_forget(home, ticket, request.numbers, request.time)
+        elif self.reach(home) is not None:
+            payload = self.ordering.payload(home, request.time, len(value) + 4)
+            self._send(home, _FORGET, 0, 0, ticket, 0, 0, *append_values(payload, 0, value))
+        else:
+            self._forgets.pop(ticket).then(None)
+
+    def _serve_forget(self, node: int, ticket: int, numbers: tuple[int, ...], inherited: Time) -> None:
+        for number in numbers:
+            self.delegation.reclaim(number)
+            self.barriers.close(number)
+        replies = forget(self.home, self.ordering.times, node, ticket, numbers, inherited)
+        for number in numbers:
+            self.delegation.remove_object(number)
+            self.barriers.remove_object(number)
+        self._deliver(replies)
 
     def describe(self) -> list[Description]:
         """Describe the objects that this node serves."""
@@ -218,7 +278,7 @@ class Sync:
     def call(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
         """Start a call from a worker's thread.  `wake` is called when the call ends."""
         if number not in self.objects:
-            self._wake(waiter, Status.UNKNOWN_NAME, 0)
+            self._wake(waiter, Status.CLOSED, 0)
             return
         self.delegation.reclaim(number)
         call = SlotCall(waiter, number, worker, op, a, b, self.calls.age, c == 1)
@@ -333,7 +393,12 @@ class Sync:
         self.delegation.reclaim(number)
         if number in self.lending and self.lending.serve(op, number, ticket, worker, a, b):
             return
-        home = self.objects[number].home
+        info = self.objects.get(number)
+        if info is None:  # it was destroyed while the call was waiting for a memory release or acquire
+            if op != _CANCEL:
+                self._finish(ticket, Status.CLOSED, 0)
+            return
+        home = info.home
         time_here = () if relaxed else self.ordering.time
         if self._is_replicated:
             call = HomeCall(self.node, op, number, worker, ticket, a, b, time_here, value=value)
@@ -353,7 +418,7 @@ class Sync:
     ) -> None:  # fmt: skip
         """Perform an operation as the object's home; `time_there` is the caller's vector time."""
         self.delegation.reclaim(number)
-        if time_there and (op in RELEASING or op == _RETURN):
+        if time_there and (op in RELEASING or op == _RETURN) and self.home.state(number):
             self.ordering.times.join(number, time_there)
         if op in _BARRIER_OPS:
             self.barriers.admit(
@@ -402,6 +467,9 @@ class Sync:
             self._local_barriers.write_round_buffer(values)
         call = self.calls.waiting.get(ticket)
         known = call or self.calls.withdrawn.get(ticket)
+        if known is None and ticket in self._forgets:  # a reply omits a time that this node has acquired
+            self._forgets.pop(ticket).finish(result, object_time or self.ordering.time)
+            return
         if known is not None and known.stage is Stage.ACQUIRING:
             return  # the reply to a CANCEL sent while the result was in flight; the call is about to finish
         if object_time and call is not None and call.op in ACQUIRING and not call.relaxed:
@@ -449,7 +517,7 @@ class Sync:
     def _announce_removal(self, worker: int, rank: int, died: bool) -> None:
         self.delegation.reclaim_all()
         self.lending.remove_worker(worker, cause_word(Cause.DIED if died else Cause.LEFT, self.node, rank))
-        homes = {info.home for info in self.objects.values()}
+        homes = set(self._homes)
         if self._is_replicated:
             for home in homes:
                 call = HomeCall(self.node, _REMOVE_WORKER, 0, worker, 0, rank, int(died), self.ordering.time)
@@ -470,7 +538,7 @@ class Sync:
         self.ordering.remove_node(node)
         lost = {node}
         if self._is_replicated:
-            homes = {info.home for info in self.objects.values()}
+            homes = self._homes | {request.home for request in self._forgets.values()}
             lost = {home for home in homes if not self.replicas.survives(home)}
         for number, info in self.objects.items():
             if info.home in lost:
@@ -480,8 +548,11 @@ class Sync:
         else:
             self._deliver(self.home.remove_node(node, time.monotonic_ns()))
         for ticket, call in [*self.calls.waiting.items(), *self.calls.withdrawn.items()]:
-            if (home := self.objects[call.number].home) in lost:
+            if call.number in self.objects and (home := self.objects[call.number].home) in lost:
                 self._finish_lost(ticket, home)
+        self._homes -= lost
+        for ticket in [ticket for ticket, request in self._forgets.items() if request.home in lost]:
+            self._forgets.pop(ticket).then(None)
 
     def set_missing_ranks(self, missing: Mapping[int, int]) -> None:
         """Record which ranks of the job have no process, and the node on which each one ran."""
@@ -507,6 +578,10 @@ class Sync:
         time_there = self.ordering.read_call(node, payload)
         self._serve(kind, number, node, ticket, worker, a, b, time_there, value)
 
+    def _receive_forget(self, node: int, fields: Fields, payload: memoryview) -> None:
+        payload, value = split_values(payload, fields[4])
+        self._serve_forget(node, fields[10], decode_numbers(value), self.ordering.read_reply(node, payload))
+
     def _receive_replicated_call(self, node: int, fields: Fields, payload: memoryview) -> None:
         _check_worker(fields[9])
         self.replicas.receive_call(node, fields, payload)
@@ -518,7 +593,8 @@ class Sync:
             return
         self.delegation.reclaim(number)
         call = self.calls.waiting.get(ticket)
-        if call is not None and self.objects[call.number].home != node:
+        asked = self.objects.get(call.number) if call else self._forgets.get(ticket)
+        if asked is not None and asked.home != node:
             raise WireError(f"node {node} replied to a call that was sent to another node")
         payload, values = split_values(payload, flags)
         object_time = self.ordering.read_reply(node, payload)
@@ -544,7 +620,7 @@ class Sync:
 
     def _receive_recall(self, node: int, fields: Fields, payload: memoryview) -> None:
         number = fields[8]
-        if not self._is_home(node, number):
+        if number in self.objects and not self._is_home(node, number):  # it may be returned and closed
             raise WireError(f"node {node} cannot recall lock {number}: it is not the lock's home")
         self.delegation.reclaim(number)
         self.lending.recall(number)

@@ -194,12 +194,12 @@ class TreeBarriers:
 
     def _receive_confirmation(self, node: int, fields: Fields, payload: memoryview) -> None:
         number = fields[8]
-        if node not in self._unconfirmed.get(number, ()):
+        if number in self._states and node not in self._unconfirmed.get(number, ()):
             raise WireError(f"node {node} confirmed a recall of barrier {number} that was never sent")
         self._confirm(number, node)
 
     def _confirm(self, number: int, node: int) -> None:
-        self._unconfirmed[number].remove(node)
+        self._unconfirmed.get(number, set()).discard(node)
         if not self._is_recalling(number):
             self._run_delayed(number)
 
@@ -208,13 +208,15 @@ class TreeBarriers:
     def _receive_plan(self, node: int, fields: Fields, payload: memoryview) -> None:
         number, loan = fields[8], fields[11]
         info = self._objects.get(number)
-        if info is None or info.kind != "barrier" or info.home != node:
+        if info is not None and (info.kind != "barrier" or info.home != node):
             raise WireError(f"node {node} cannot lend barrier {number}: it is not the barrier's home")
         self.close(number)
         if not len(payload):
             self._after_resubmissions(
                 partial(self._send, node, SyncKind.PLAN_ENDED, number, 0, 0, loan, 0, b"")
             )
+            return
+        if info is None:  # this node has closed the barrier
             return
         try:
             plan = _decode_plan(payload)
@@ -251,6 +253,15 @@ class TreeBarriers:
                 worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0, value=value
             )
             self._resubmit(call, round is not None)
+
+    def remove_object(self, number: int) -> None:
+        """Forget a barrier that was closed or dropped, if this node has no further part in it."""
+        if not self._is_known(number):
+            for table in (self._loans, self._early, self._unconfirmed, self._resets, self._cancels):
+                table.pop(number, None)
+
+    def _is_known(self, number: int) -> bool:
+        return number in self._objects or number in self._states
 
     def close_all(self) -> None:
         """End all loans in which this node takes part.  Call this before handling a departure."""
@@ -309,7 +320,7 @@ class TreeBarriers:
         _, _, _, kind, _, _, _, _, number, count, value_bytes, loan, round = fields
         middle = count * PARTY_BYTES
         end = middle + value_bytes
-        if end > len(payload) or not (number in self._objects or number in self._states):
+        if end > len(payload):
             raise WireError(f"malformed message for barrier {number}: {count} parties, {len(payload)} bytes")
         # Even the notices in a stale message count, because the sender will not repeat them.
         time_there = self._ordering.read_reply(node, payload[end:])
@@ -319,9 +330,11 @@ class TreeBarriers:
 
     def _take(self, number: int, message: _TreeMessage) -> bool:
         """Apply a message, keep it until its plan arrives, or drop it if it is stale; False if invalid."""
-        if message.loan > self._loans.get(number, 0):
-            early = self._early.setdefault(number, [])
-            early.append(message)
+        if message.loan > self._loans.get(number, 0) and self._is_known(number):
+            # After a node has opened a barrier again, stale messages also look early.
+            early = [*self._early.get(number, ()), message]
+            latest = max(it.loan for it in early)
+            early = self._early[number] = [it for it in early if it.loan == latest]
             return len(early) <= BARRIER_FANOUT
         local_barrier = self._open.get(number)
         if local_barrier is None or local_barrier.loan != message.loan:

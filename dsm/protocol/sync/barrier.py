@@ -129,6 +129,11 @@ class BarrierState(SyncState):
         self._last_reset: tuple[int, int] | None = None
 
     @property
+    def is_idle(self) -> bool:
+        """Whether the barrier is between rounds, and neither broken nor about to break."""
+        return not (self._waiting or self._is_broken or self.doubts)
+
+    @property
     def _counts_living(self) -> bool:
         return self._lost is not None and (self._is_of_ranks or not self._has_other_parties)
 
@@ -253,6 +258,7 @@ class BarrierState(SyncState):
         }
         if lost_member:
             self._streak = 0
+            self._kinds = {member: kind for member, kind in self._kinds.items() if member in members}
         lost_waiter = bool(self._waiting.remove_departed(departure))
         if departure.worker is None:
             self.doubts = {key: cause for key, cause in self.doubts.items() if key[0] != departure.node}

@@ -28,7 +28,6 @@ _CANCEL = int(Op.CANCEL)
 _OK = int(Status.OK)
 _CLOSED = int(Status.CLOSED)
 _TOO_LATE = int(Status.TOO_LATE)
-_UNKNOWN_NAME = int(Status.UNKNOWN_NAME)
 _USAGE = int(Status.USAGE)
 
 #: The objects in the order of their creation, the missing ranks and the lost ranks.
@@ -55,9 +54,6 @@ class SyncHome:
         has_fast_path: Callable[[], bool] = lambda: False,
     ) -> None:
         self._states: dict[int, SyncState] = {}
-        #: The highest number of an object created here.  An object with a lower number and no state was
-        #: dropped.
-        self._highest = 0
         #: Ranks of the job that have no process, and the node on which each one ran.
         self._missing: Mapping[int, int] = {}
         #: Ranks that died with their nodes; None without replicas.
@@ -93,7 +89,6 @@ class SyncHome:
         if info.kind not in self._kinds:
             raise InternalError(f"cannot create {info.name!r}: unknown kind of object {info.kind!r}")
         self._states[number] = self._kinds[info.kind](info)
-        self._highest = max(self._highest, number)
 
     def _new_barrier(self, info: SyncObject) -> SyncState:
         barrier = self.barriers[info.object] = BarrierState(info, self._missing)
@@ -152,14 +147,12 @@ class SyncHome:
         -------
         list of Reply
             May include replies to other calls that were waiting.  If there is no reply to this call, it has
-            to wait.  The status is UNKNOWN_NAME for an object that never had its home here, and CLOSED for
-            one that was dropped.  CANCEL is always answered: with OK, after the reply to the cancelled call,
-            or with TOO_LATE if that call is not waiting here.
+            to wait.  The status is CLOSED for an object that is not here.  CANCEL is always answered:
+            with OK, after the reply to the cancelled call, or with TOO_LATE if that call is not waiting here.
         """
         state = self._states.get(object)
         if state is None:
-            status = _CLOSED if object <= self._highest else _UNKNOWN_NAME
-            return [Reply(node, ticket, status, object=object)]
+            return [Reply(node, ticket, _CLOSED, object=object)]
         handler = state.operations.get(op)
         if handler is not None:
             if value and op == Op.BARRIER_WAIT:

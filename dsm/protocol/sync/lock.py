@@ -282,6 +282,11 @@ class LockState(SyncState):
 
     # -- state -------------------------------------------------------------------------------------------
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the lock is free and at home, and has no conditions or death to report."""
+        return self._owner is None and self._lent_to == NO_NODE and not (self._died or self.conditions)
+
     def plain(self) -> PlainLock | None:
         """Return the state for the fast path; None if the lock is not plain."""
         if self._died or self.conditions or self._lent_to != NO_NODE or self._last_node == NO_NODE:

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from dsm.base.types import SyncObject
+from dsm.protocol.sync.forgetting import decode_numbers, forget
 from dsm.protocol.sync.home import SavedHome, SyncHome
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.vector_time import ObjectTimes, Time
@@ -27,7 +28,7 @@ class HomeCall(msgspec.Struct, array_like=True, tag=0, gc=False):
     """A message from a node to the home of an object."""
 
     node: int
-    #: An `Op`, or RETURN, REMOVE_WORKER or CREATE.
+    #: An `Op`, or RETURN, REMOVE_WORKER, CREATE or FORGET.
     kind: int
     object: int
     worker: int
@@ -42,7 +43,7 @@ class HomeCall(msgspec.Struct, array_like=True, tag=0, gc=False):
     received: int = 0
     #: The object that CREATE creates.
     created: SyncObject | None = None
-    #: The value that a BARRIER_WAIT brings.
+    #: The value that a BARRIER_WAIT brings, or the objects of a FORGET.
     value: bytes = b""
 
 
@@ -152,8 +153,10 @@ class SyncMachine:
             self.times.join_all(call.time)
             replies = self.home.remove_worker(node, call.worker, now, died=call.b != 0, rank=call.a & NO_RANK)
             replies.append(Reply(node, 0))
+        elif kind == SyncKind.FORGET:
+            replies = forget(self.home, self.times, node, call.ticket, decode_numbers(call.value), call.time)
         else:
-            if call.time and (kind in RELEASING or kind == SyncKind.RETURN):
+            if call.time and (kind in RELEASING or kind == SyncKind.RETURN) and self.home.state(call.object):
                 self.times.join(call.object, call.time)
             owner = call.worker, call.a
             replies = self.home.request(

@@ -102,6 +102,11 @@ class RWLockState(SyncState):
             self._writer, self._died, self._cause = None, True, departure.cause
         return self._serve(departure.now)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the lock is free, and has no death to report."""
+        return self._writer is None and not (self._readers or self._died)
+
     def describe(self) -> Description:
         """Describe the lock with its writer or readers."""
         return self._describe(

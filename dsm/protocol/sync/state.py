@@ -108,6 +108,11 @@ class SyncState:
         #: `Reply.object` in the replies of this object.
         self._number = info.object
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether a new object could take the place of this transient one."""
+        return not any(self._queues)
+
     def reply(self, waiter: Waiter, status: int = 0, result: int = 0) -> Reply:
         """Return the reply that ends a call."""
         return Reply(waiter.node, waiter.ticket, status, result, self._number)
@@ -151,6 +156,7 @@ class SyncState:
 
     def close(self) -> list[Reply]:
         """End every waiting call with CLOSED."""
+        self.operations = {}  # its bound methods would keep this object alive until a full collection
         return [self.reply(waiter, _CLOSED) for queue in self._queues for waiter in queue.clear()]
 
     def describe(self) -> Description:

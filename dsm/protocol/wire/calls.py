@@ -250,6 +250,8 @@ class SyncKind(IntEnum):
     #: Home to every node when replication starts, and the answer.  No unnumbered message follows them.
     FLUSH = 6
     FLUSHED = 7
+    #: Node to home, answered by REPLY: see `dsm.protocol.sync.forgetting`.  Its values are the objects (u32).
+    FORGET = 8
     #: Home to node: page = number of a barrier's loan.  The payload is a `BarrierPlan`, or empty (recall).
     PLAN = 12
     #: Child to parent, and parent to child: page = loan, value = round, count = parties of the child's

@@ -174,12 +174,28 @@ class OpenSync(msgspec.Struct, frozen=True, tag=True):
     #: See `SyncObject`.
     value: int = 0
     bounded: bool = False
+    #: Unless this is 0, the request fails with CLOSED if the object with this number has been destroyed.
+    number: int = 0
 
 
 class SyncOpened(msgspec.Struct, frozen=True, tag=True):
     """The requested object, which its home has already created."""
 
     object: SyncObject
+    #: The object's counter in the node control block, which changes before the object is destroyed.
+    destructions: int = 0
+
+
+class CloseSync(msgspec.Struct, frozen=True, tag=True):
+    """Undo one `OpenSync` for each of these transient objects; from a node, undo all.  Answer: `Done`."""
+
+    numbers: list[int]
+
+
+class DestroySync(msgspec.Struct, frozen=True, tag=True):
+    """Destroy an atomic, an event or a semaphore.  Answer: `Done`, once its name is free."""
+
+    number: int
 
 
 class ListNodes(msgspec.Struct, frozen=True, tag=True):
@@ -335,7 +351,7 @@ Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenStore
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
-    | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel
+    | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply

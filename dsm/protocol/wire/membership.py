@@ -24,9 +24,11 @@ from dsm.protocol.coherence.messages import (
 )
 from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.control import (
+    CloseSync,
     CountWorkers,
     CreateRegion,
     DestroyRegion,
+    DestroySync,
     Failed,
     Inventory,
     ListInventory,
@@ -79,6 +81,8 @@ class MetaKind(IntEnum):
     LOST = 12
     #: Coordinator to members: `Ranks`, acknowledged.
     RANKS = 13
+    #: Coordinator to members: close the synchronization object in the header's region field; acknowledged.
+    SYNC_DROP = 16
     #: With etcd, the coordinator or a candidate to its peers: I have lost a member; do you follow me?
     CANVASS = 17
     #: The answer, sent once the canvasser is the lowest member that the sender can reach.
@@ -344,7 +348,7 @@ Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
     | CountWorkers | LocateNode | mapped_leases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
     | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction | CancelDrain | ListInventory
-    | ReserveRank | HostReport | SwitchRegion
+    | ReserveRank | HostReport | SwitchRegion | CloseSync | DestroySync
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress
@@ -385,6 +389,7 @@ PAYLOADS: dict[int, object] = {
     MetaKind.LEAVE: None,
     MetaKind.LOST: None,
     MetaKind.RANKS: Ranks,
+    MetaKind.SYNC_DROP: None,
     MetaKind.CANVASS: None,
     MetaKind.SUPPORT: None,
     MetaKind.HEARTBEAT: None,

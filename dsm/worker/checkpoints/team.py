@@ -17,8 +17,8 @@ from dsm.errors import DSMError, Status, UsageError, error_for, status_of
 from dsm.worker.heaps.heap import HeapTable
 from dsm.worker.heaps.memory import HeapContext
 from dsm.worker.runtime.calls import Watchdog
-from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.objects import Barrier
+from dsm.worker.synchronization.table import ObjectTable
 
 REGION_PREFIX = "dsm.checkpoint."
 #: The region is the first of its cluster.  If it grew, it would take the addresses of saved heaps.

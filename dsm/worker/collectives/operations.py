@@ -24,7 +24,7 @@ from dsm.worker.collectives.reductions import Reduction, describe, fold, operand
 from dsm.worker.collectives.rounds import RanksLostError, Rounds
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.synchronization.contributions import Contribution, LargeArray, LargeObject, WholeObject
-from dsm.worker.synchronization.handle import ObjectTable
+from dsm.worker.synchronization.table import ObjectTable
 
 T = TypeVar("T")
 

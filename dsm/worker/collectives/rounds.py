@@ -30,8 +30,8 @@ from dsm.worker.synchronization.contributions import (
     Value,
     mismatch,
 )
-from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.objects import COLLECTIVE, wait_at_barrier
+from dsm.worker.synchronization.table import ObjectTable
 
 T = TypeVar("T")
 

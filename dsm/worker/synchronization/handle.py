@@ -1,22 +1,22 @@
 """The base class for handles to synchronization objects.
 
-This module also contains the table of objects that this process has opened, and the messages for failed
-calls.  The home of an object decides which thread gets it and when (`dsm.protocol.sync`).
+This module also contains the messages for failed calls.  The home of an object decides which thread gets it
+and when (`dsm.protocol.sync`).
 """
 
 from __future__ import annotations
 
-import functools
-import threading
 from typing import Any
 
-from dsm.base import arguments
-from dsm.base.types import FENCE, SyncObject
-from dsm.errors import Status, UsageError
+from msgspec.structs import astuple
+
+from dsm.base.types import SyncObject
+from dsm.errors import ClosedError, Status
 from dsm.protocol.wire import control
 from dsm.protocol.wire.calls import ACQUIRE_TIMEOUT, NO_RANK, RELEASE_TIMEOUT, Cause, cause_of
 from dsm.worker.runtime import current
-from dsm.worker.runtime.attachment import Attachment
+from dsm.worker.runtime.threads import finishes_elsewhere
+from dsm.worker.synchronization.table import OpenObject
 
 
 class SyncHandle:
@@ -24,25 +24,36 @@ class SyncHandle:
 
     Parameters
     ----------
-    cluster, info
-        The cluster's id and the object's description.
+    cluster, opened
+        The cluster's id and the object.
     """
 
-    def __init__(self, cluster: str, info: SyncObject) -> None:
+    def __init__(self, cluster: str, opened: OpenObject) -> None:
         self._cluster = cluster
-        self._info = info
-        self._number = info.object
-        self._explain = functools.partial(explain, info)
+        self._opened = opened
+
+    @property
+    def _info(self) -> SyncObject:
+        return self._opened.info
+
+    @property
+    def _number(self) -> int:
+        """The number to use in calls.  Fast paths read it from `_opened`, which saves a function call."""
+        return self._opened.number or self._opened.reopen(self._cluster)
+
+    def _explain(self, status: int, result: int) -> str | None:
+        return explain(self._info, status, result)
 
     @property
     def name(self) -> str:
         """Name of the object."""
-        return self._info.name
+        return self._opened.info.name
 
     @property
     def _what(self) -> str:
         """Kind and name of the object, for messages."""
-        return f"{self._info.kind} {self.name!r}"
+        info = self._opened.info
+        return f"{info.kind} {info.name!r}"
 
     def _reference(self, *options: Any) -> tuple[Any, ...]:
         """Return the result of ``__reduce__``; `options` go to the `Node` method that reopens the object."""
@@ -53,60 +64,37 @@ def _reopen(cluster: str, kind: str, name: str, *options: Any) -> Any:
     return getattr(current.attach_to(cluster, f"{kind} {name!r}"), kind)(name, *options)
 
 
-class _ThreadHandles(threading.local):
-    def __init__(self) -> None:
-        #: For each barrier that this thread has passed: its argument `parties`, its handle, its C state,
-        #: and the thread's `calls.pins.held`, which saves a second thread-local lookup.
-        self.barriers: dict[object, tuple[int | None, Any, Any, set[object]]] = {}
+class DestroyableHandle(SyncHandle):
+    """A handle to an object that exists until it is destroyed."""
 
+    @finishes_elsewhere
+    def destroy(self) -> None:
+        """Destroy the object in the whole cluster, and free its name.  Destroying it again has no effect.
 
-class ObjectTable:
-    """Synchronization objects that this process has opened; they live as long as their cluster."""
+        Waiting threads get `ClosedError`.  So do later calls on all existing handles, including pickled ones,
+        even if a new object has the same name.
 
-    def __init__(self, attachment: Attachment) -> None:
-        self._attachment = attachment
-        self._known: dict[tuple[str, str], SyncObject] = {}
-        self.of_thread = _ThreadHandles()
-        #: The ranks that took part in this process's last barrier of all ranks; None if none was absent.
-        self.last_survivors: tuple[int, ...] | None = None
-        #: The same for earlier rounds, by barrier and number of its list of absent ranks.
-        self.survivors: dict[tuple[SyncObject, int], tuple[int, ...]] = {}
-        #: See the fields of these names in `Contribution`.
-        self.serial = self.failures = 0
-
-    def clear(self) -> None:
-        """Forget all objects, because a forked child has to open them again."""
-        self._known.clear()
-        self.of_thread = _ThreadHandles()
-
-    def get(self, kind: str, name: str, value: int = 0, bounded: bool = False) -> SyncObject:
-        """Create or open the object of that kind and name."""
-        if name is None:
-            raise UsageError(f"name of the {kind} is None; pass the same string in every worker")
-        arguments.check_name(name, f"the {kind}")
-        if (kind, name) == ("atomic", FENCE):
-            raise UsageError(
-                f"the name {name!r} is reserved for node.acquire() and node.release(); choose another name"
+        Raises
+        ------
+        ClosedError
+            This process has closed its node.
+        """
+        node = current.current_node()
+        if node is None or node.cluster != self._cluster:
+            raise ClosedError(
+                f"cannot destroy {self._what}: this process has closed its node. Call dsm.attach()"
             )
-        return self._open(kind, name, value, bounded)
+        node._attachment.session.call(control.DestroySync(self._number), control.Done)
 
-    def fence(self) -> SyncObject:
-        """Create or open the atomic behind `Node.acquire` and `Node.release`."""
-        return self._open("atomic", FENCE, 0, False)
-
-    def _open(self, kind: str, name: str, value: int, bounded: bool) -> SyncObject:
-        known, session = self._known.get((kind, name)), self._attachment.session
-        if known is None or session.lost or _conflicts(known, value, bounded):
-            reply, _ = session.call(control.OpenSync(kind, name, value, bounded), control.SyncOpened)
-            known = self._known[kind, name] = reply.object
-        return known
+    def _reference(self, *options: Any) -> tuple[Any, ...]:
+        """Return the result of ``__reduce__``; `options` go to the constructor."""
+        return _find, (type(self), self._cluster, astuple(self._info), *options)
 
 
-def _conflicts(known: SyncObject, value: int, bounded: bool) -> bool:
-    """Whether the arguments conflict with the open object, in which case the coordinator rejects them."""
-    if known.kind in ("semaphore", "condition"):
-        return (known.value, known.bounded) != (value, bounded)
-    return False
+def _find(handle: type[DestroyableHandle], cluster: str, fields: tuple[Any, ...], *options: Any) -> Any:
+    info = SyncObject(*fields)
+    node = current.attach_to(cluster, f"{info.kind} {info.name!r}")
+    return handle(cluster, node._objects.find(info), *options)
 
 
 # -- explanations of failed calls ----------------------------------------------------------------------------

@@ -19,7 +19,6 @@ from typing import Any, ClassVar, SupportsIndex, TypeVar
 from dsm import _native
 from dsm.base import arguments
 from dsm.base.public import public
-from dsm.base.types import SyncObject
 from dsm.base.units import Duration
 from dsm.errors import (
     ClosedError,
@@ -37,6 +36,7 @@ from dsm.protocol.wire.calls import NOTIFY_ALL, Op, notify_word
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization import owners
 from dsm.worker.synchronization.handle import SyncHandle
+from dsm.worker.synchronization.table import OpenObject
 
 T = TypeVar("T")
 
@@ -122,8 +122,8 @@ class RobustLock(SyncHandle):
 
     Parameters
     ----------
-    cluster, info
-        The cluster's id and the lock's description.
+    cluster, opened
+        The cluster's id and the lock.
     held
         The locks that this process holds.
     timeout
@@ -132,8 +132,8 @@ class RobustLock(SyncHandle):
 
     _release_op: ClassVar[Op]
 
-    def __init__(self, cluster: str, info: SyncObject, held: HeldLocks, timeout: float | None) -> None:
-        super().__init__(cluster, info)
+    def __init__(self, cluster: str, opened: OpenObject, held: HeldLocks, timeout: float | None) -> None:
+        super().__init__(cluster, opened)
         self._held = held
         self._timeout = timeout
 
@@ -364,8 +364,8 @@ class Lock(RobustLock):
         UsageError
             If this thread already holds the lock.
         """
-        token = owners.plain_token()
-        if token and timeout is None and (self._number, token) not in self._held.holds:
+        token, number = owners.plain_token(), self._opened.number
+        if token and number and timeout is None and (number, token) not in self._held.holds:
             return self._request(_ACQUIRE, token, None)
         return self._acquire(_ACQUIRE, timeout)
 
@@ -373,7 +373,7 @@ class Lock(RobustLock):
         self, op: Op, token: int, seconds: float | None, stop: calls.Cancellation | None = None
     ) -> bool:
         """Try to get the lock in one call into C (``lock.c``); leave long waits and errors to `_ask`."""
-        number, held = self._number, self._held
+        number, held = self._opened.number or self._number, self._held
         if (held.interrupted and (number, token) in held.interrupted) or not calls.may_acquire():
             return self._ask(op, token, seconds, stop, [])
         wait_ns = _NATIVE_WAIT_NS if seconds is None else int(min(_NATIVE_WAIT_NS, seconds * 1e9))
@@ -394,12 +394,13 @@ class Lock(RobustLock):
             raise
 
     def _release(self, token: int) -> bool:
-        key, holds = (self._number, token), self._held.holds
+        number = self._opened.number
+        key, holds = (number, token), self._held.holds
         if holds.get(key) is _NORMAL:
             try:
                 if holds.pop(key, None) is None:
                     return False
-                if _c_release(self._number, token):
+                if _c_release(number, token):
                     return True
                 holds[key] = _NORMAL
             except BaseException:
@@ -583,8 +584,8 @@ class Condition(SyncHandle):
     ...     filled.notify()
     """
 
-    def __init__(self, cluster: str, info: SyncObject, lock: Lock, own: bool) -> None:
-        super().__init__(cluster, info)
+    def __init__(self, cluster: str, opened: OpenObject, lock: Lock, own: bool) -> None:
+        super().__init__(cluster, opened)
         self._lock = lock
         #: True if the lock was created for this condition.  Such a lock is left out of the condition's
         #: pickle.

@@ -21,8 +21,9 @@ from dsm.worker.discovery.process_tree import multiprocessing_parent
 from dsm.worker.runtime import calls
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.runtime.deferred import DeferredModule
-from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
+from dsm.worker.synchronization.handle import DestroyableHandle, SyncHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
+from dsm.worker.synchronization.table import ObjectTable, OpenObject
 
 if TYPE_CHECKING:
     from dsm.worker.synchronization import contributions
@@ -37,6 +38,8 @@ _party_meet, _call_try = _native.lib.dsm_party_meet, _native.lib.dsm_call_try
 _ADD, _ACQUIRE_UNITS, _RELEASE_UNITS = Op.ATOMIC_ADD, Op.SEMAPHORE_ACQUIRE, Op.SEMAPHORE_RELEASE
 #: A timeout starts after these C calls have waited for up to 10 ms, so timeouts below this skip them.
 _LONG_TIMEOUT_S = 1.0
+#: A thread keeps the C state of this many barriers, which is as many as its node can borrow.
+_THREAD_BARRIERS = 256
 #: `_call_try` returns an unfinished call up to `_LAST_CALL`, or a signed result plus `_RESULT_ZERO`.
 _LAST_CALL, _RESULT_ZERO = 2**32 - 1, 2**63
 
@@ -46,7 +49,7 @@ def _call_briefly(handle: Semaphore | Atomic, op: Op, a: int, b: int, c: int) ->
     outcome: list[int] = []
     try:
         if not calls.pins.held:
-            outcome += starmap(_call_try, ((op, handle._number, a, b, c),))  # cannot be interrupted halfway
+            outcome += starmap(_call_try, ((op, handle._opened.number, a, b, c),))  # cannot be interrupted
             if outcome[0] > _LAST_CALL:
                 return outcome[0] - _RESULT_ZERO
         result = calls.ask(
@@ -66,7 +69,7 @@ def _unfinished(outcome: list[int]) -> list[int] | None:
 
 
 @public
-class Semaphore(SyncHandle):
+class Semaphore(DestroyableHandle):
     """A cluster-wide semaphore from which threads acquire units; `Node.semaphore` returns it.
 
     Waiting threads get their units in order: a thread that wants many units is not overtaken by one that
@@ -81,8 +84,8 @@ class Semaphore(SyncHandle):
     free.  Use this to limit how many processes do something at the same time.
     """
 
-    def __init__(self, cluster: str, info: SyncObject, timeout: float | None) -> None:
-        super().__init__(cluster, info)
+    def __init__(self, cluster: str, opened: OpenObject, timeout: float | None) -> None:
+        super().__init__(cluster, opened)
         self._timeout = timeout
 
     @property
@@ -130,7 +133,7 @@ class Semaphore(SyncHandle):
 
     def _wanted(self, n: SupportsIndex) -> int:
         units = arguments.check_count(n, "n", 1, MAX_UNITS)
-        if self._info.bounded and units > self._info.value:
+        if self._opened.info.bounded and units > self._opened.info.value:
             raise UsageError(
                 f"cannot acquire {units} units of {self._what}: it has only {self._info.value}. Ask for fewer"
             )
@@ -142,7 +145,7 @@ class Semaphore(SyncHandle):
         """Try to get the units in one call into C; leave long waits and errors to `_ask`."""
         if (seconds is not None and seconds < _LONG_TIMEOUT_S) or stop is not None or not calls.may_acquire():
             return self._ask(units, token, seconds, stop, None)
-        request = _ACQUIRE_UNITS, self._number, token, units, 0
+        request = _ACQUIRE_UNITS, self._opened.number, token, units, 0
         outcome: list[int] = []
         try:
             outcome += starmap(_call_try, (request,))  # cannot be interrupted halfway
@@ -229,11 +232,11 @@ class Semaphore(SyncHandle):
         return f"<dsm.Semaphore {self.name!r}{', bounded' * self.bounded}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self._reference(self._info.value, self.bounded, self._timeout)
+        return self._reference(self._timeout)
 
 
 @public
-class Event(SyncHandle):
+class Event(DestroyableHandle):
     """A flag that threads on any node can wait for, like `threading.Event`; `Node.event` returns it.
 
     A thread that finds the event set sees everything that was written before `set`.  If the process that
@@ -303,7 +306,7 @@ class Event(SyncHandle):
 
 
 @public
-class Atomic(SyncHandle):
+class Atomic(DestroyableHandle):
     """A cluster-wide signed 64-bit integer with atomic operations; `Node.atomic` returns it.
 
     Operations are linearizable: each takes effect at a single instant between its call and its return, and
@@ -311,8 +314,8 @@ class Atomic(SyncHandle):
     thread that sees a change of the value sees everything that was written before that change.
     """
 
-    def __init__(self, cluster: str, info: SyncObject, relaxed: bool = False) -> None:
-        super().__init__(cluster, info)
+    def __init__(self, cluster: str, opened: OpenObject, relaxed: bool = False) -> None:
+        super().__init__(cluster, opened)
         self._relaxed = bool(relaxed)
 
     @property
@@ -357,7 +360,7 @@ class Atomic(SyncHandle):
         return f"<dsm.Atomic {self.name!r}{', relaxed' * self._relaxed}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self._reference(0, self._relaxed)
+        return self._reference(self._relaxed)
 
 
 def acquire_memory(fence: SyncObject) -> None:
@@ -377,8 +380,8 @@ class Barrier(SyncHandle):
 
     Parameters
     ----------
-    cluster, info
-        The cluster's id and the barrier's description.
+    cluster, opened
+        The cluster's id and the barrier.
     parties
         What the calling thread stands for.
     objects
@@ -388,9 +391,9 @@ class Barrier(SyncHandle):
     """
 
     def __init__(
-        self, cluster: str, info: SyncObject, parties: Parties, objects: ObjectTable, has_value: bool
+        self, cluster: str, opened: OpenObject, parties: Parties, objects: ObjectTable, has_value: bool
     ) -> None:
-        super().__init__(cluster, info)
+        super().__init__(cluster, opened)
         self._parties = parties
         self._objects = objects
         self._has_value = has_value
@@ -410,7 +413,8 @@ class Barrier(SyncHandle):
         if name is None or has_value:
             # A manually started node may serve jobs of different sizes, so each size gets its own barrier.
             name = JOB_BARRIER if launched else f"{JOB_BARRIER}.{count}"
-        info = objects.get("barrier", name, count)
+        opened = objects.get("barrier", name, count)
+        info = opened.info
         if info.value != count:
             raise UsageError(
                 f"cannot use barrier {info.name!r}: it has {info.value} parties, not {count}. Pass the same "
@@ -422,7 +426,7 @@ class Barrier(SyncHandle):
                 kind = Parties.RANKS
             elif is_default or _stands_for_rank(attachment):
                 kind = Parties.PRESUMED_RANKS
-        return cls(attachment.cluster, info, kind, objects, has_value)
+        return cls(attachment.cluster, opened, kind, objects, has_value)
 
     def wait(self, timeout: float | None, watchdog: calls.Watchdog | None = None) -> int:
         """Wait until all parties have arrived; return the index of this arrival."""
@@ -468,10 +472,10 @@ class Barrier(SyncHandle):
         )  # fmt: skip
         absences, index = divmod(result, 1 << ABSENCES_SHIFT)
         if self._parties:
-            key = self._info, absences
-            if absences and key not in self._objects.survivors:
-                self._objects.survivors[key] = self._fetch_survivors(absences, what)
-            self._objects.last_survivors = self._objects.survivors[key] if absences else None
+            survivors = self._opened.survivors
+            if absences and absences not in survivors:
+                survivors[absences] = self._fetch_survivors(absences, what)
+            self._objects.last_survivors = survivors[absences] if absences else None
         if not self._has_value and (self._objects.failures or index & HAS_VALUES):
             self._forget_collectives()
         if index & HAS_VALUES and not self._has_value:
@@ -528,6 +532,8 @@ def wait_at_barrier(
     party = opened.new_party()
     index = opened.wait(timeout)
     if type(parties) is int or (parties is None and attachment.job_size):  # other counts can change
+        if len(objects.of_thread.barriers) >= _THREAD_BARRIERS:
+            objects.of_thread.barriers.clear()
         objects.of_thread.barriers[name] = parties, opened, party, calls.pins.held
     return index
 

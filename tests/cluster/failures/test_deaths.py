@@ -37,7 +37,7 @@ def kill(process):
 
 
 def home_of(node, kind, name, value=0):
-    return node._objects.get(kind, name, value).home
+    return node._objects.get(kind, name, value).info.home
 
 
 def name_at(node, kind, home, value=0):

@@ -30,7 +30,7 @@ def kill(process):
 def name_at(node, home):
     """Return the name of a lock whose home is that node."""
     names = (f"lock {number}" for number in range(1000))
-    return next(name for name in names if node._objects.get("lock", name, 0).home == home)
+    return next(name for name in names if node._objects.get("lock", name, 0).info.home == home)
 
 
 def use(node, name, times):

@@ -39,7 +39,7 @@ def waits(worker):
 def name_at(node, kind, home, value=0):
     """Return a name for an object of that kind whose home is that node."""
     names = (f"{kind} {number}" for number in range(1000))
-    return next(name for name in names if node._objects.get(kind, name, value).home == home)
+    return next(name for name in names if node._objects.get(kind, name, value).info.home == home)
 
 
 def prepare(node):

@@ -74,12 +74,12 @@ def test_an_operation_of_another_kind_is_refused(kind, own):
         assert home.request(op, 1, 0, 7, (0, 0)) == [Reply(0, 7, Status.USAGE, object=1)]
 
 
-def test_unknown_and_dropped_objects_have_different_statuses():
+def test_unknown_and_dropped_objects_are_closed():
     home = home_with(number=5)
     home.drop(5)
     assert home.drop(5) == []
     assert home.request(Op.ATOMIC_LOAD, 5, 0, 1, (0, 0)) == [Reply(0, 1, Status.CLOSED, object=5)]
-    assert home.request(Op.ATOMIC_LOAD, 6, 0, 2, (0, 0)) == [Reply(0, 2, Status.UNKNOWN_NAME, object=6)]
+    assert home.request(Op.ATOMIC_LOAD, 6, 0, 2, (0, 0)) == [Reply(0, 2, Status.CLOSED, object=6)]
 
 
 def test_creating_an_object_again_keeps_its_state():
