@@ -27,6 +27,7 @@ struct access {
 };
 
 bool dsm_is_attached(uint32_t generation) {
+  fence_acquire(); /* callers validate the rows that they have copied from the control block */
   return dsm_worker_runs() && !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.generation) == generation;
 }
 

@@ -199,6 +199,7 @@ SIGNAL_SAFE static bool copy_part(struct iovec part, char *bounce, bool input) {
     if (region && load_ordered(&region->poisoned_pages) && !pages_are(region, part, DSM_POISONED, 0)) return false;
     if (!dsm_try_copy(input ? part.iov_base : bounce, input ? bounce : part.iov_base, part.iov_len)) return false;
     if (!region) return true;
+    fence_acquire(); /* finish the copy's loads before validating them */
     if (load_ordered(&region->state) != DSM_OPEN) return false;
     if (load_ordered(&region->poisonings) == poisonings) return true;
   }

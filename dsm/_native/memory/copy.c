@@ -55,6 +55,7 @@ static uint64_t copy_front(uint64_t shared, uint8_t *own, uint64_t bytes, bool i
 }
 
 void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store) {
+  fence_release(); /* local workers must see the remote accesses of a thread in its program order */
   for (uint64_t i = 0; i < count; i++, rows += bytes) {
     if (i + 1 < count) __builtin_prefetch((const void *)starts[i + 1]);
     for (uint64_t at = 0; at < bytes;) at += copy_front(starts[i] + at, rows + at, bytes - at, is_store);

@@ -37,6 +37,9 @@
 #define store_release(p, v) atomic_store_explicit((p), (v), memory_order_release)
 #define store_ordered(p, v) atomic_store_explicit((p), (v), memory_order_seq_cst)
 #define add_relaxed(p, v) atomic_fetch_add_explicit((p), (v), memory_order_relaxed)
+/* These two need no instruction on x86-64. */
+#define fence_acquire() atomic_thread_fence(memory_order_acquire)
+#define fence_release() atomic_thread_fence(memory_order_release)
 #define fence_ordered() atomic_thread_fence(memory_order_seq_cst)
 
 SIGNAL_SAFE uint64_t dsm_now(void); /* CLOCK_MONOTONIC in ns */

@@ -133,6 +133,7 @@ SIGNAL_SAFE static int poison_run(const struct run *run, uint32_t state, uint32_
  * either the first call finds a poisoned page, or the second one returns another count.  A region that replaces a
  * closed one continues its count. */
 int64_t dsm_region_poison_count(uint64_t address) {
+  fence_acquire(); /* finish the loads that the caller wants to validate */
   struct dsm_region *region = dsm_registry_find(address);
   if (!region) return -1;
   uint64_t poisonings = load_ordered(&region->poisonings);
@@ -265,7 +266,7 @@ SIGNAL_SAFE void dsm_wait_while_poisoned(void) {
 
 SIGNAL_SAFE static struct error *error_of(uint64_t thread) {
   for (uint32_t i = 0; i < ERRORS; i++) {
-    uint32_t state = load_relaxed(&errors[i].state);
+    uint32_t state = load_acquire(&errors[i].state); /* the previous report here may have named this thread */
     if (state == FREE || state == RAISED || errors[i].report.thread != thread) continue;
     return &errors[i];
   }
