@@ -38,7 +38,7 @@ class Attachment:
     raiser
         Raises an exception in this process when a page fault fails.
     timeout_s
-        Seconds to wait for the manager's answer; by default, until the manager exits.
+        Seconds to wait for the manager's answer, as in `Session.call`; by default, until the manager exits.
 
     Raises
     ------
@@ -48,7 +48,7 @@ class Attachment:
         The manager exited while this process was attaching.
     """
 
-    def __init__(self, place: Place, raiser: Raiser, timeout_s: float = -1) -> None:
+    def __init__(self, place: Place, raiser: Raiser, timeout_s: float | Callable[[], float] = -1) -> None:
         self.place = place
         self.address = place.address
         self.raiser = raiser
@@ -58,7 +58,7 @@ class Attachment:
         self._descriptors: tuple[int, ...] = ()
         self._connect(forked=place.guest, timeout_s=timeout_s)
 
-    def _connect(self, forked: bool, timeout_s: float = -1) -> None:
+    def _connect(self, forked: bool, timeout_s: float | Callable[[], float] = -1) -> None:
         self.session = session.connect(self.address)
         self._watcher = Watcher({self.session.fileno(): self.session.receive})
         try:

@@ -151,7 +151,7 @@ class ManagerSession:
         *,
         arrived: Callable[[R, Descriptors], None] | None = None,
         undo: Callable[[R], Any] | None = None,
-        timeout_s: float = -1,
+        timeout_s: float | Callable[[], float] = -1,
     ) -> tuple[R, Descriptors]:
         """Send a request and wait for its answer.
 
@@ -169,7 +169,8 @@ class ManagerSession:
             Called with a successful answer if this call has been interrupted.  Returns a request that undoes
             what the manager did, or None.
         timeout_s
-            Seconds after which the call raises `TimeoutError`; -1 means no limit.
+            Seconds after which the call raises `TimeoutError`; -1 means no limit.  A function returns the
+            seconds that are left, and is asked again when they have passed.
 
         Returns
         -------
@@ -203,8 +204,13 @@ class ManagerSession:
             )
         return waiting.answer, waiting.descriptors
 
-    def _wait(self, waiting: _Waiting, timeout_s: float) -> None:
+    def _wait(self, waiting: _Waiting, timeout_s: float | Callable[[], float]) -> None:
         """Wait for an answer.  If Python has stopped the watcher at shutdown, read the socket directly."""
+        if callable(timeout_s):
+            while not waiting.answered.acquire(timeout=max(timeout_s(), _SIGNAL_CHECK_S)):
+                if timeout_s() <= 0:
+                    raise TimeoutError
+            return
         slice_s = timeout_s if timeout_s >= 0 else _SIGNAL_CHECK_S
         while not waiting.answered.acquire(timeout=0 if sys.is_finalizing() else slice_s):
             if timeout_s >= 0:
