@@ -13,7 +13,7 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from dsm._native import check, ffi, lib, words
+from dsm._native import check, ffi, lib, table_memory, words
 from dsm.errors import WireError
 
 #: An encoded diff.
@@ -47,13 +47,14 @@ class TwinTable:
         The region's number of pages, and its page size in bytes.
     """
 
-    __slots__ = ("_arguments", "_pages", "_shift", "states", "twins")
+    __slots__ = ("_arguments", "_pages", "_shift", "state_array", "states", "twins")
 
     def __init__(self, frames: int, frames_fd: int, twins: int, pages: int, page_size: int) -> None:
         self.twins = twins
         self._pages = pages
         self._shift = page_size.bit_length() - 1
-        self.states = ffi.new("uint8_t[]", pages)
+        self.state_array = table_memory.allocate(pages, np.uint8)
+        self.states = ffi.from_buffer("uint8_t[]", self.state_array)
         self._arguments = (frames, frames_fd, twins, self.states, pages, self._shift)
 
     def make(self, page: int, count: int, huge: bool = True) -> int:
@@ -99,12 +100,10 @@ class TwinTable:
         """Discard the twins of the pages in `runs`, and return how many were discarded."""
         return check(lib.dsm_twin_end(self.states, self._pages, words(runs), len(runs)), "end twins")
 
-    def release(self) -> None:
-        """Return the memory of all discarded twins to the system."""
-        check(
-            lib.dsm_twin_release(self.twins, self.states, self._pages, self._shift),
-            "free twins",
-        )
+    def release(self, page: int, end: int) -> None:
+        """Return the memory of the discarded twins in [page, end) to the system."""
+        twins = self.twins + (page << self._shift)
+        check(lib.dsm_twin_release(twins, self.states + page, end - page, self._shift), "free twins")
 
 
 class DiffStream:
@@ -199,7 +198,7 @@ class PatchTarget:
 
     def __init__(self, frames: int, frames_fd: int, pages: int, page_size: int) -> None:
         #: For each page, 1 if its frame is known to be backed by memory.
-        self._prepared = bytearray(pages)
+        self._prepared = table_memory.allocate(pages, np.uint8)
         self._page_size = page_size
         shift = page_size.bit_length() - 1
         self._arguments = (frames, frames_fd, pages, shift, ffi.from_buffer("uint8_t[]", self._prepared))
@@ -215,7 +214,7 @@ class PatchTarget:
     def punched(self, low: int, high: int) -> None:
         """Record that a hole was punched in the file from byte `low` to byte `high`."""
         first, end = low // self._page_size, -(-high // self._page_size)
-        self._prepared[first:end] = bytes(end - first)
+        self._prepared[first:end] = 0
 
 
 def select(pages: int, page_size: int, payload: Buffer, runs: Runs) -> bytearray:

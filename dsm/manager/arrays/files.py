@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from dsm.base.types import RegionInfo
 from dsm.errors import Status
 from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
@@ -26,9 +27,12 @@ from dsm.manager.peers.rpc import Fanout
 from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.source_file import SourceReader, copy_bytes, open_regular
 from dsm.manager.workers.session import WorkerSession
+from dsm.protocol.coherence.engine import AnyRegion
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import UNKNOWN
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.release.runs import runs_of
 from dsm.protocol.wire import control, files
 from dsm.protocol.wire.files import FileAnswer, Stripe
 from dsm.protocol.wire.membership import MetaKind
@@ -39,6 +43,10 @@ from dsm.system.processes import proc
 
 #: How often to check whether a process is waiting to write to a loaded file.
 _WATCH_S = 0.1
+#: How often to check whether a region has resumed after a recovery or a switch.
+_PAUSED_S = 0.01
+#: An answer to `FindTouched` searches at most this many stripes, so that its runs fit into one message.
+_SEARCHED_STRIPES = 16384
 _SYNC_FILE_RANGE_WRITE = 2
 
 Reply = Callable[[FileAnswer], None]
@@ -49,12 +57,14 @@ class FileRequests:
 
     def __init__(self, core: Core, pages: PageDriver) -> None:
         self._node = core.members.node
+        self._members = core.members
         self._loop = core.loop
         self._coordinator = core.coordinator
         self._pages = pages
         self._timeout = core.settings.page_timeout
         self._handlers: dict[type, Callable[[Any, Reply], None]] = {
             files.ProbeSource: self._probe,
+            files.FindTouched: self._find_touched,
             files.FindStripes: self._find,
             files.WriteStripes: self._write,
             files.ReadEdge: self._read,
@@ -125,6 +135,30 @@ class FileRequests:
         if isinstance(region, ReleaseRegion):
             current &= region.placement.mine(np.arange(page, end)) & (not region.placement.phase)
         return current
+
+    def _find_touched(self, question: files.FindTouched, reply: Reply) -> None:
+        engine, frames = self._pages.engine, self._pages.frames.get(question.region)
+        if (
+            frames is None
+            or not frames.region.options.starts_as_zeros
+            or self._has_lost_records(frames.region)
+        ):
+            reply(FileAnswer(False))
+        elif engine.regions[question.region].withholds_requests:
+            self._loop.call_later(_PAUSED_S, partial(self._find_touched, question, reply))
+        elif set(question.nodes) != set(
+            self._members.nodes
+        ):  # records may have moved to a node that is not asked
+            reply(FileAnswer(False))
+        else:
+            reply(_touched(engine.regions[question.region], question.first, question.end))
+
+    def _has_lost_records(self, info: RegionInfo) -> bool:
+        """Return whether a page may look untouched because its records died with their nodes."""
+        engine = self._pages.engine
+        if not info.options.replicas:
+            return not engine.dead.isdisjoint(info.members)
+        return any(engine.is_lost(n) for n in engine.dead if n in info.members or n > max(info.members))
 
     def _find(self, question: files.FindStripes, reply: Reply) -> None:
         frames, engine = self._pages.frames.get(question.region), self._pages.engine
@@ -197,6 +231,24 @@ class FileRequests:
             threading.Thread(target=write, name="dsm-save", daemon=True).start()
         except (OSError, RuntimeError):  # no descriptor or thread is left
             finish(0)
+
+
+def _touched(region: AnyRegion, first: int, end: int) -> FileAnswer:
+    """Search a region's records for touched stripes, from `first` towards `end`."""
+    records, step = region.page_records(), max(1, files.STRIPE_BYTES // region.page_size)
+    runs: list[tuple[int, int]] = []
+    left = _SEARCHED_STRIPES
+    for part in sparse.parts(*records):
+        low = max(first, part.start // step)
+        high = min(end, -(-part.stop // step), low + left)
+        if low < high:
+            is_used = np.logical_or.reduce([record[low * step : high * step] != 0 for record in records])
+            stripes = np.flatnonzero(np.logical_or.reduceat(is_used, np.arange(0, len(is_used), step)))
+            runs += map(tuple, runs_of(low + stripes).tolist())
+            left -= high - low
+            if not left:
+                return FileAnswer(True, touched=tuple(runs), end=high)
+    return FileAnswer(True, touched=tuple(runs), end=end)
 
 
 def _write_stripes(question: files.WriteStripes, frames_fd: int) -> None:

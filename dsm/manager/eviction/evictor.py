@@ -37,6 +37,8 @@ class Evictor:
         self._changed = changed
         #: The regions under the budget's control: all of them, or none if everything fits.
         self.gated: dict[int, RegionSections] = {}
+        #: The regions in which an eager heap has locked pages.
+        self.locking: set[int] = set()
         self.budget = Budget(self, 0, timeout_ticks)
         self.offers = PageOffers(pages, self.budget, self.keys, changed)
         #: The error from the last failed attempt to open a section.
@@ -79,7 +81,8 @@ class Evictor:
 
     def pinned(self) -> set[SectionKey]:
         """Return the sections with pages that are pinned, or for which a thread is waiting."""
-        regions = self.gated.values()
+        numbers = self.locking.union(region.number for region in self._pages.engine.awaited_regions())
+        regions = [self.gated[number] for number in numbers if number in self.gated]
         return {key for each in regions for run in each.pins() + each.awaited() for key in each.keys(*run)}
 
     def can_move(self, is_urgent: bool) -> bool:
@@ -102,8 +105,7 @@ class Evictor:
 
     def close(self, batch: SectionBatch) -> None:
         """Unmap sections from all workers (ordering rule 68)."""
-        for twins in self._pages.twins.values():
-            twins.trim()
+        self._pages.twin_memory.trim()
         for region, index in batch.keys:
             self.gated[region].tables.set_section(index, False)
         runs = self._runs(batch.keys)

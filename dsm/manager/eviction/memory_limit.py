@@ -117,6 +117,7 @@ class MemoryWatch:
         members.on(MetaKind.MEMORY_SOURCE, lambda link, _, source: self._heard(link.node, source))
         members.on(MetaKind.MEMORY_SHARERS, lambda link, _, count: self._counted(count), Sender.COORDINATOR)
         members.on_adopted.subscribe(self._members_changed)
+        members.on_node_lost.subscribe(self._forget)
         #: Called after each sample.  A second timer would interrupt the fast path twice as often.
         self.on_sample: Event[[]] = Event()
         self._sample()
@@ -147,6 +148,11 @@ class MemoryWatch:
         if members.node == members.coordinator and members.decided > members.mesh and not members.etcd:
             self._report_sharers()
         self.recount()
+
+    def _forget(self, node: int) -> None:
+        self._told.discard(node)
+        self._sources.pop(node, None)
+        self._reported.pop(node, None)
 
     def _heard(self, node: int, source: MemorySource) -> None:
         self._sources[node] = source

@@ -101,6 +101,7 @@ class ResidencyDriver:
         self._potential += sign * sections.potential
         self._replicated += sign * bool(info.options.replicas)
         self._locked -= sections.locked * info.options.page_size
+        self.evictor.locking.discard(number)
         self.evictor.forget(number)
         self._review()
         if exists:
@@ -208,6 +209,7 @@ class ResidencyDriver:
             if not (is_modest and self._budget.try_open(sections.keys(page, count))):
                 return False
         sections.count_locked(count)
+        self.evictor.locking.add(region)
         self._locked += nbytes
         return True
 
@@ -291,7 +293,7 @@ class ResidencyDriver:
 
     def _overhead(self) -> int:
         pages = self._pages
-        twins = sum(each.resident_bytes for each in pages.twins.values())
+        twins = pages.twin_memory.resident_bytes
         return twins + pages.backup_bytes + sum(link.unread for link in pages.links.values())
 
     # -- running the budget ------------------------------------------------------------------------------

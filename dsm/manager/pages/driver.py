@@ -45,7 +45,7 @@ from dsm.manager.storage.backup_pages import BackupPages
 from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.source_file import SourceReader
 from dsm.manager.storage.spill_maps import SpillDisk
-from dsm.manager.storage.twins import Twins
+from dsm.manager.storage.twins import TwinMemory, Twins
 from dsm.protocol.coherence.base import NodeQueries
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import (
@@ -139,6 +139,7 @@ class PageDriver:
         self.python_events = 0
         #: The twins of `release` regions, which `ReleaseDriver` maintains.
         self.twins: dict[int, Twins] = {}
+        self.twin_memory = TwinMemory()
         #: Callbacks of `when_saved` that are due.
         self._saved: list[Callable[[], None]] = []
         self.access = WorkerAccess(control_block, self._lowered)
@@ -465,7 +466,7 @@ class PageDriver:
             self.backups.free_part()
             if not any(link.sending for link in self.links.values()):  # ordering rule 11
                 self._reclaimer.free(self.gate is not None)
-            if self.backups.deleted or any(frames.freeing for frames in self._reclaimer.closing):
+            if self.backups.deleted or self._reclaimer.has_steps:
                 soon = now + _FREE_PAUSE_NS
                 return soon if deadline is None else min(deadline, soon)
         return deadline

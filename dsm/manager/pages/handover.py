@@ -28,6 +28,7 @@ from dsm.protocol.coherence.adaptive import AdaptiveRegion
 from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.hold import key_of, page_of
 from dsm.protocol.coherence.messages import Flag, Kind, Message
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import INLINE_NODES
 from dsm.protocol.coherence.page_table.states import TABLES, State
 from dsm.protocol.coherence.prefetch import writeahead
@@ -68,9 +69,9 @@ class Reservations:
     def __init__(self, region: AnyRegion, info: RegionInfo) -> None:
         self.region = region
         #: Why each page is reserved, and other notes (fast.h).  Untouched pages need no memory.
-        self.notes = memoryview(np.zeros(info.pages, np.uint8).data)
+        self.notes = memoryview(sparse.zeros(info.pages, np.uint8).data)
         #: The timestamp of the step in which C last dropped each page for another node's write.
-        self.taken = np.zeros(info.pages, np.uint8)
+        self.taken = sparse.zeros(info.pages, np.uint8)
         self._busy: Ranges = set()
         self._pins: list[tuple[int, int, bool]] = []
         table, home = region.table, info.options.home
@@ -111,7 +112,7 @@ class Reservations:
     def update(self) -> None:
         """Reserve the pages that are busy or pinned now, and release the others."""
         region, native = self.region, self.native
-        native.closed = self.has_range_calls()
+        native.closed = self.has_range_calls() or (region.is_claiming and len(region.engine.nodes) <= 1)
         native.is_paused = isinstance(region, SequentialRegion) and region.requester.is_paused
         busy = region.busy_ranges()  # ordering rule 50
         if busy != self._busy:
@@ -455,6 +456,7 @@ class Handover:
                 region.marks.add(each.mark)
         for wait in native.waits[0 : native.wait_count]:
             engine.hold.applied(wait.waiter, now)  # as in `Requester.fault`
+            engine.awaited.add(wait.region)
             waits = engine.regions[wait.region].requester.waiting.setdefault(wait.page, [])
             waits.append(FaultWait(wait.waiter, bool(wait.write), engine.ages, wait.since))
 

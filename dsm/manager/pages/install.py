@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dsm._native import table_memory
 from dsm.base.types import RegionInfo
 from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
@@ -12,6 +13,7 @@ from dsm.manager.pages.release_backups import connect_home_recovery
 from dsm.manager.pages.sequential_backups import connect_backup_batches
 from dsm.manager.pages.switching import SwitchDriver
 from dsm.manager.pages.tracing import TracedPageDriver
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire.header import Family
 from dsm.protocol.wire.membership import MetaKind
@@ -20,6 +22,7 @@ from dsm.protocol.wire.membership import MetaKind
 def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, ReleaseDriver]:
     """Serve faults and coherence messages, and keep the regions that the coordinator announces."""
     members, inbox, call_later = core.members, core.inbox, core.loop.call_later
+    sparse.use_memory(table_memory.allocate, table_memory.accessed)
     pages = (TracedPageDriver if core.is_tracing else PageDriver)(core, replicator)
     release = ReleaseDriver(pages)
     connect_backup_batches(pages)

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import gc
+
 from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Discard
+from dsm.protocol.coherence.page_table import sparse
+
+#: The roles of a region refer to each other, so only a full garbage collection frees its tables.  One runs
+#: when the destroyed regions have this many pages, plus some for each live region, which it must visit.
+_GARBAGE_PAGES, _GARBAGE_PAGES_PER_REGION = 1 << 18, 1 << 12
 
 
 class Reclaimer:
@@ -17,9 +24,17 @@ class Reclaimer:
         self._loans = loans
         #: Regions with enough discarded frames.
         self._due: set[int] = set()
+        #: Region -> the parts that have yet to be searched for discarded frames.
+        self._parts: dict[int, list[slice]] = {}
+        self._garbage_pages = 0
         #: Frames of destroyed regions whose memory has not been freed yet.
         self.closing: list[Frames] = []
         self.has_work = False
+
+    @property
+    def has_steps(self) -> bool:
+        """True if `free` has left work for its next call."""
+        return bool(self._parts) or any(frames.freeing for frames in self.closing)
 
     def discard(self, effect: Discard) -> None:
         """Count frames whose contents are obsolete."""
@@ -29,15 +44,32 @@ class Reclaimer:
 
     def close(self, frames: Frames) -> None:
         """Take the frames of a destroyed region."""
+        self._garbage_pages += frames.region.pages
         self.closing.append(frames)
         self.has_work = True
 
     def free(self, frees_all: bool) -> None:
         """Free the next part; see `Frames.reclaim`.  No socket may be sending from frames."""
-        for number in self._due:
-            if frames := self._frames.get(number):
-                self._loans.recall(frames, 0, frames.region.pages)
-                frames.reclaim(self._engine.regions[number].table.unreachable(), frees_all)
-        self._due.clear()
+        for number in self._due - self._parts.keys():
+            self._due.remove(number)
+            if number in self._frames:
+                self._parts[number] = sparse.parts(self._engine.regions[number].table.states)
+        for number, parts in list(self._parts.items()):
+            if number not in self._frames or not self._reclaim(number, parts, frees_all):
+                del self._parts[number]
         self.closing = [frames for frames in self.closing if not frames.close()]
-        self.has_work = bool(self.closing)
+        if self._garbage_pages >= _GARBAGE_PAGES + _GARBAGE_PAGES_PER_REGION * len(self._frames):
+            self._garbage_pages = 0
+            gc.collect()
+        self.has_work = bool(self.closing or self._parts or self._due)
+
+    def _reclaim(self, number: int, parts: list[slice], frees_all: bool) -> bool:
+        """Search and remove some of a region's parts; return whether any are left."""
+        frames, table, pages = self._frames[number], self._engine.regions[number].table, 0
+        while parts and pages < sparse.PART_PAGES:
+            part = parts.pop()
+            page, count = part.start, part.stop - part.start
+            self._loans.recall(frames, page, count)
+            frames.reclaim(table.unreachable(page, count), frees_all, page)
+            pages += count
+        return bool(parts)

@@ -119,7 +119,7 @@ class ReleaseDriver:
         """Return the twins of a region."""
         twins = self._twins.get(region)
         if twins is None:
-            twins = self._twins[region] = Twins(self._pages.frames[region])
+            twins = self._twins[region] = Twins(self._pages.frames[region], self._pages.twin_memory)
         return twins
 
     # -- effects -----------------------------------------------------------------------------------------

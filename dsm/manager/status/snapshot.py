@@ -28,6 +28,7 @@ from dsm.manager.status.parts import Parts
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.engine import AnyRegion
 from dsm.protocol.coherence.messages import Flag, Kind
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import nodes_in
 from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
@@ -64,7 +65,6 @@ T = TypeVar("T")
 #: Maximum number of pages whose states are counted.  Counting this many takes 10 ms, during which the node
 #: serves no page faults.
 COUNTED_PAGES = 1 << 22
-_CHUNK = 1 << 20
 
 _PAGE_OPS = {
     OP_FAULT_READ: "read",
@@ -289,8 +289,11 @@ class _Lists:
         """Yield every region, with the number of pages on this node.  Count at most `left` pages."""
         for number, kept in sorted(self._engine.regions.items()):
             region = self._pages.frames[number].region
-            left -= region.pages
-            here, exclusive, lost = _count(kept.table) if left >= 0 else (-1, -1, -1)
+            parts = (
+                sparse.parts(kept.table.states, kept.table.owners) if left > 0 else [slice(0, region.pages)]
+            )
+            left -= sum(part.stop - part.start for part in parts)
+            here, exclusive, lost = _count(kept.table, parts) if left >= 0 else (-1, -1, -1)
             yield RegionStatus(
                 number,
                 region.options.name,
@@ -380,13 +383,13 @@ def _directories(region: AnyRegion, low: int, high: int) -> tuple[int, ...]:
     return tuple(sorted({region.placement.directory(page) for page in asked}))
 
 
-def _count(table: PageTable) -> tuple[int, int, int]:
+def _count(table: PageTable, parts: list[slice]) -> tuple[int, int, int]:
     """Return how many pages are present, exclusive to this node, and lost according to its directory."""
     here = exclusive = lost = 0
-    for at in range(0, table.pages, _CHUNK):
-        states = table.states[at : at + _CHUNK]
+    for part in parts:
+        states = table.states[part]
         counts = {state: int(np.count_nonzero(states == state)) for state in READABLE}
         here += sum(counts.values())
         exclusive += sum(counts[state] for state in WRITABLE)
-        lost += int(np.count_nonzero(table.owners[at : at + _CHUNK] >= LOST))
+        lost += int(np.count_nonzero(table.owners[part] >= LOST))
     return here, exclusive, lost

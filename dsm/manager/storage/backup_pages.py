@@ -10,7 +10,6 @@ regions.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import mmap
 import os
@@ -27,6 +26,8 @@ from dsm.errors import LimitError
 from dsm.manager.storage.frames import FREE_BYTES, Frames
 from dsm.manager.storage.source_file import SourceReader
 from dsm.manager.storage.spill_maps import DiskMap, SpillDisk
+from dsm.protocol.coherence.page_table import sparse
+from dsm.protocol.coherence.release.runs import NONE, union
 from dsm.system.files.spill import create_file, punch, write_all
 from dsm.system.libc import libc
 
@@ -39,6 +40,8 @@ class Shelf:
         self._region = region
         self._page_size = region.options.page_size
         self.start, self.end = start, start + region.size
+        #: False if a part of the deleted shelf could not be freed, and still has its contents.
+        self.is_reusable = True
         #: Set if the region was loaded from a file.
         self.source: SourceReader | None = None
         #: The shelf is mapped when it gets its first diff.
@@ -138,12 +141,15 @@ class DiskShelf(Shelf):
         if not self.disk_map.reserved:
             return False
         low = self.start + self.disk_map.reserved.pop()
-        with contextlib.suppress(OSError):  # see `DiskMap.free`
+        try:
             punch(self._fd, low, low + SLAB_BYTES)
+        except OSError:  # see `DiskMap.free`
+            self.is_reusable = False
         return True
 
     def unmap(self) -> None:
         """Remove the mapping."""
+        self.is_reusable &= not self.disk_map.has_overflowed  # a failed write may have left data
         self.disk_map.close()
         super().unmap()
 
@@ -157,7 +163,7 @@ class ShelvedContents(MutableMapping[int, bytes]):
     def __init__(self, shelf: Shelf, region: RegionInfo, delete: Callable[[], None]) -> None:
         self._shelf = shelf
         self._delete = delete
-        self._present = np.zeros(region.pages, np.bool_)
+        self._present = sparse.zeros(region.pages, np.bool_)
         self._count = 0
         self._slab_pages = SLAB_BYTES // region.options.page_size
 
@@ -185,14 +191,15 @@ class ShelvedContents(MutableMapping[int, bytes]):
             self._shelf.free(first, len(slab))
 
     def __iter__(self) -> Iterator[int]:
-        return iter(np.flatnonzero(self._present).tolist())
+        pages: list[int] = sparse.nonzero(self._present).tolist()
+        return iter(pages)
 
     def __len__(self) -> int:
         return self._count
 
     def clear(self) -> None:
         """Delete all pages, and the shelf."""
-        self._present = np.zeros(len(self._present), np.bool_)
+        self._present = sparse.zeros(len(self._present), np.bool_)
         self._count = 0
         self._delete()
 
@@ -215,6 +222,8 @@ class BackupPages:
         #: by then.
         self._fd = create_file("dsm-backups", disk.directory) if disk else -1
         self._end = 0
+        #: The ranges (start, length) of the file that deleted shelves have left empty.
+        self._vacant = NONE
         #: Region -> company -> shelf.
         self._shelves: dict[int, dict[int, Shelf]] = {}
         #: Deleted shelves that still use memory.
@@ -240,12 +249,23 @@ class BackupPages:
         if company not in shelves:
             if self._fd < 0:
                 self._fd = os.memfd_create("dsm-backups", os.MFD_CLOEXEC)
-            place = self._fd, self._end, self._frames[region].region
+            info = self._frames[region].region
+            place = self._fd, self._take_range(info.size + -info.size % SLAB_BYTES), info
             shelf = shelves[company] = DiskShelf(*place, self._disk) if self._disk else Shelf(*place)
             shelf.source = self._frames[region].source
-            self._end = shelf.end + -shelf.end % SLAB_BYTES
-            os.ftruncate(self._fd, self._end)
         return shelves[company]
+
+    def _take_range(self, size: int) -> int:
+        """Return the start of an empty range.  Reusing ranges keeps the file below the maximum length."""
+        fitting = np.flatnonzero(self._vacant[:, 1] >= size)
+        if not len(fitting):
+            os.ftruncate(self._fd, self._end + size)
+            self._end += size
+            return self._end - size
+        start = int(self._vacant[fitting[0], 0])
+        self._vacant[fitting[0]] += size, -size
+        self._vacant = self._vacant[self._vacant[:, 1] > 0]
+        return start
 
     def backup_store_contents(self, region: int, company: int) -> ShelvedContents:
         """Return the storage for a new backup store."""
@@ -264,4 +284,8 @@ class BackupPages:
     def free_part(self) -> None:
         """Free the next part of the deleted shelves.  Parts are small, so that faults are not delayed."""
         while self.deleted and not self.deleted[0].free_part():
-            self.deleted.popleft().unmap()
+            shelf = self.deleted.popleft()
+            shelf.unmap()
+            if shelf.is_reusable:
+                size = shelf.end + -shelf.end % SLAB_BYTES - shelf.start
+                self._vacant = union([self._vacant, np.array([[shelf.start, size]], np.int64)])

@@ -26,6 +26,7 @@ from dsm.manager.storage.huge_pages import gets_huge_pages_unasked
 from dsm.manager.storage.source_file import SourceReader
 from dsm.manager.storage.spill_maps import DiskMap, SpillDisk
 from dsm.protocol.coherence.messages import Runs
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import runs_of
 from dsm.system.files.spill import create_file, punch, write_all
 from dsm.system.libc import libc
@@ -38,6 +39,9 @@ _MEDIUM_RUN_BYTES = 32 * 1024
 _LONG_RUN_BYTES = 256 * 1024
 #: Memory of a destroyed region is freed in portions of this size, so that page faults are not delayed.
 FREE_BYTES = 16 * 1024 * 1024
+#: The holes of a destroyed region are skipped if it is this many times larger than its memory, even if they
+#: may contain memory that was allocated ahead.
+_SPARSE_RATIO = 16
 
 
 class Frames:
@@ -89,7 +93,7 @@ class Frames:
         file = region.options.source
         self.source = SourceReader(file, region.options.nbytes) if file else None
         #: True for the frames that `shed` has freed, and how often it has freed any.
-        self.is_shed = np.zeros(region.pages if file else 0, np.bool_)
+        self.is_shed = sparse.zeros(region.pages if file else 0, np.bool_)
         self.sheddings = 0
 
     def allow_huge_pages(self) -> None:
@@ -300,13 +304,16 @@ class Frames:
         self._discarded += count * self.page_size
         return self._discarded >= RECLAIM_BYTES
 
-    def reclaim(self, states: npt.NDArray[np.uint8], frees_all: bool = True) -> None:
-        """Free the runs of frames whose state is INVALID (0): all, or only those that are worth the time."""
+    def reclaim(self, states: npt.NDArray[np.uint8], frees_all: bool = True, page: int = 0) -> None:
+        """Free the runs of frames whose state is INVALID (0): all, or only those that are worth the time.
+
+        `states` begins at `page`.
+        """
         self._discarded = 0
         # Finding the next hole takes time in proportion to its distance, so later runs reuse the result.
         hole = self.region.size if self.allocates_ahead else 0
         shortest = 1 if frees_all else self._shortest_worth_freeing(states)
-        for low, high in self._obsolete(states, shortest):
+        for low, high in self._obsolete(states, shortest, page):
             if self._disk_map:
                 self._disk_map.free(low, high)
                 continue
@@ -324,12 +331,14 @@ class Frames:
                 self._punch(low, stop)
                 low = stop
 
-    def _obsolete(self, states: npt.NDArray[np.uint8], shortest: int) -> Iterator[tuple[int, int]]:
+    def _obsolete(
+        self, states: npt.NDArray[np.uint8], shortest: int, page: int = 0
+    ) -> Iterator[tuple[int, int]]:
         """Yield the byte ranges of the runs of INVALID pages that have at least `shortest` bytes."""
         size = self.page_size
         # `re` finds a literal prefix faster than a counted repetition.
         for run in re.finditer(bytes(max(1, shortest // size)) + b"\0*", states.data):
-            yield run.start() * size, run.end() * size
+            yield (page + run.start()) * size, (page + run.end()) * size
 
     def _shortest_worth_freeing(self, states: npt.NDArray[np.uint8]) -> int:
         lengths = (high - low for low, high in self._obsolete(states, _MEDIUM_RUN_BYTES))
@@ -376,7 +385,8 @@ class Frames:
     def _free_part(self, free: Callable[[int, int], None]) -> bool:
         """Call ``free(low, high)`` for the next part; return False if the rest fits in one step."""
         low, end = self._freed, self.region.size
-        if end - low > FREE_BYTES and not self.allocates_ahead:
+        skips_holes = not self.allocates_ahead or end - low > _SPARSE_RATIO * self.resident_bytes
+        if end - low > FREE_BYTES and skips_holes:
             try:
                 low = os.lseek(self.frames_fd, low, os.SEEK_DATA)
             except OSError:  # no data follows

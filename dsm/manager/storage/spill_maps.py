@@ -75,6 +75,7 @@ class DiskMap:
         #: The slabs to which workers may write.  They must keep their space.
         self._open: set[int] = set()
         self._overflowing: set[int] = set()
+        self.has_overflowed = False
         self._advice = mmap.MADV_NORMAL
 
     @property
@@ -177,6 +178,7 @@ class DiskMap:
             )
         self._remap(start, mmap.MAP_ANONYMOUS, -1, 0)
         self._overflowing.add(start)
+        self.has_overflowed = True
         self._disk.count_overflow(SLAB_BYTES)
 
     def _end_overflow(self, start: int) -> None:

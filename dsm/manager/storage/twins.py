@@ -19,10 +19,12 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm._native import diffs
+from dsm._native.table_memory import MAP_NORESERVE
 from dsm.base.limits import MAX_DIFF_BYTES, OS_PAGE_BYTES
 from dsm.errors import InternalError, LimitError, WireError
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.messages import Runs
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import Pages, count_of, pages_of
 
 #: Limit for the memory of dropped twins.
@@ -33,10 +35,44 @@ _FRUGAL_KEPT_BYTES = 512 * 1024
 SMALL_BYTES = 256 * 1024
 #: Number of large buffers to keep.  New memory costs about as much as the diff that fills it.
 _SPARE_BUFFERS = 4
-#: `mmap` lacks this constant before Python 3.13.  Its value is the same on every architecture that the shim
-#: supports.
-_MAP_NORESERVE = 0x4000
 _PAGE_NUMBER_BYTES = 8
+
+
+class TwinMemory:
+    """The memory of the twins of all regions.  Its methods visit only the regions that have changed."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[Twins, int] = {}
+        self._total = 0
+        self._unmeasured: set[Twins] = set()
+        self._untrimmed: set[Twins] = set()
+
+    def changed(self, twins: Twins) -> None:
+        """Record that the memory of a region's twins has changed."""
+        self._unmeasured.add(twins)
+        self._untrimmed.add(twins)
+
+    def forget(self, twins: Twins) -> None:
+        """Stop counting the twins of a destroyed region."""
+        self._total -= self._sizes.pop(twins, 0)
+        self._unmeasured.discard(twins)
+        self._untrimmed.discard(twins)
+
+    @property
+    def resident_bytes(self) -> int:
+        """The sum of `Twins.resident_bytes`."""
+        while self._unmeasured:
+            twins = self._unmeasured.pop()
+            before, self._sizes[twins] = self._sizes.get(twins, 0), twins.resident_bytes
+            self._total += self._sizes[twins] - before
+        return self._total
+
+    def trim(self) -> None:
+        """Free the memory that is only kept for reuse."""
+        while self._untrimmed:
+            twins = self._untrimmed.pop()
+            twins.trim()
+            self._unmeasured.add(twins)
 
 
 class Twins:
@@ -46,9 +82,12 @@ class Twins:
     ----------
     frames
         Frames of the region.  Close the twins before the frames.
+    memory
+        Counts the twins of all regions.
     """
 
-    def __init__(self, frames: Frames) -> None:
+    def __init__(self, frames: Frames, memory: TwinMemory | None = None) -> None:
+        self._memory = memory or TwinMemory()
         self._frames = frames
         self._map: mmap.mmap | None = None
         self._table: diffs.TwinTable | None = None
@@ -79,13 +118,13 @@ class Twins:
             return
         self._spares.clear()
         if self._kept:
-            table.release()
-            self._kept = 0
+            self._release(table)
         if not was_frugal:  # huge pages also cover the neighbours of twins
             _advise(self._map, mmap.MADV_NOHUGEPAGE)
-            for exist, low, high in table.split(0, self._frames.region.pages):
-                if not exist:
-                    self._map.madvise(mmap.MADV_DONTNEED, low * size, (high - low) * size)
+            for part in sparse.parts(table.state_array):
+                for exist, low, high in table.split(part.start, part.stop - part.start):
+                    if not exist:
+                        self._map.madvise(mmap.MADV_DONTNEED, low * size, (high - low) * size)
 
     def make(self, page: int, count: int) -> None:
         """Copy frames to new twins.  Workers must not have write access to the pages yet.
@@ -107,6 +146,7 @@ class Twins:
             ) from None
         self._live += count * self._frames.page_size
         self._kept -= reused * self._frames.page_size
+        self._memory.changed(self)
 
     def diff(self, runs: Runs, keep: bool = False, lines: bool = False) -> tuple[list[memoryview], Runs]:
         """Compare frames with their twins.
@@ -242,6 +282,7 @@ class Twins:
     def close(self) -> None:
         """Free all memory."""
         self._table = None
+        self._memory.forget(self)
         self._spares.clear()
         if self._map is not None:
             self._map.close()
@@ -264,11 +305,15 @@ class Twins:
     def _counted(self, owner: npt.NDArray[np.uint8], spare: mmap.mmap | None) -> memoryview:
         """Count a buffer for the lifetime of `owner`, which lives as long as any view of the payload."""
         self._buffered += len(owner)
+        self._memory.changed(self)
         weakref.finalize(owner, self._returned, len(owner), spare)
         return owner.data
 
     def _returned(self, size: int, spare: mmap.mmap | None) -> None:
+        if self._table is None:  # a payload can outlive its region
+            return
         self._buffered -= size
+        self._memory.changed(self)
         if spare is not None and not self._is_frugal:
             self._spares.append(spare)
 
@@ -276,13 +321,18 @@ class Twins:
         ended = table.end(runs) * self._frames.page_size
         self._live -= ended
         self._kept += ended
+        self._memory.changed(self)
         if self._kept > (_FRUGAL_KEPT_BYTES if self._is_frugal else KEPT_BYTES):
-            table.release()
-            self._kept = 0
+            self._release(table)
+
+    def _release(self, table: diffs.TwinTable) -> None:
+        for part in sparse.parts(table.state_array):
+            table.release(part.start, part.stop)
+        self._kept = 0
 
     def _open(self) -> diffs.TwinTable:
         size = self._frames.region.size
-        flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE
+        flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE
         try:
             self._map = mmap.mmap(-1, size, flags)
         except OSError as error:

@@ -17,6 +17,7 @@ from dsm._native import ffi, lib, words
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.sync.local_barriers import LocalBarriers
 from dsm.manager.sync.tree_barriers import TreeBarriers
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.carried.carrier import Group
 from dsm.protocol.coherence.release.carried.sharing import RECENT_ROUNDS
 from dsm.protocol.coherence.release.region import ReleaseRegion
@@ -35,8 +36,8 @@ class _CarriedRegion:
 
     def __init__(self, region: ReleaseRegion, pages: PageDriver) -> None:
         self.region = region
-        self._sent, self._received = np.zeros((2, region.table.pages), np.uint8)
-        self._changed = np.zeros(region.table.pages, np.int64)
+        self._sent, self._received = (sparse.zeros(region.table.pages, np.uint8) for _ in range(2))
+        self._changed = sparse.zeros(region.table.pages, np.int64)
         twins = pages.twins[region.number].table
         arrays = {
             "sent": self._sent,
@@ -76,6 +77,8 @@ class SteadyRounds:
         self._native = lib.dsm_barriers_exchanges(local_barriers.path)
         self._native.fast_path = pages.fast.native
         self._regions: dict[int, _CarriedRegion] = {}
+        #: The regions that C was last given.
+        self._active: list[_CarriedRegion] = []
         #: The carriers' lists of groups that C was last given, and the same groups as a C array.
         self._lists: list[list[Group]] = []
         self._groups: Any = ()
@@ -84,6 +87,7 @@ class SteadyRounds:
         self._adopted: int | None = None
         self._adoptions = 0
         self._paused_period: int | None = None
+        pages.events.on_dropped.subscribe(self._drop_region)
 
     @property
     def _period(self) -> int:
@@ -93,7 +97,7 @@ class SteadyRounds:
 
     def hand_over(self) -> None:
         """Tell C which barriers it may serve during the next wait, and which pages they exchange."""
-        if not (self._fence.regions or self._is_on or self._regions):
+        if not (self._fence.regions or self._is_on):
             return
         active = self._fence.active()
         self._is_on = self._barriers.serve_steady(partial(self._is_steady, active))
@@ -101,15 +105,17 @@ class SteadyRounds:
             self._set_groups(active)
         else:
             self._native.group_count = 0
-        for number in self._regions.keys() - self._fence.regions.keys():
-            del self._regions[number]
+
+    def _drop_region(self, number: int) -> None:
+        self._regions.pop(number, None)
+        self._active = [each for each in self._active if each.region.number != number]
 
     def _is_steady(self, active: list[ReleaseRegion]) -> bool:
         fence = self._fence
         if self._paused_period is not None and self._paused_period == self._period:
             return False
         self._paused_period = None
-        if not fence.is_idle or fence.backup_batch or fence.evictions:
+        if not fence.is_idle or fence.backup_batch or fence.replicated or fence.evictions:
             return False
         return all(region.is_steady and self._has_plain_frames(region.number) for region in active)
 
@@ -126,6 +132,7 @@ class SteadyRounds:
             carried = self._regions[region.number].native
             carried.table = self._pages.fast.regions[region.number].native
             carried.idle_rounds = region.sharing.idle_rounds
+        self._active = [self._regions[region.number] for region in active]
         lists = [region.writer.carrier.groups for region in active]
         if list(map(id, lists)) != list(map(id, self._lists)):
             groups = [
@@ -145,7 +152,7 @@ class SteadyRounds:
         if not self._is_on:
             return
         tree = self._native.tree
-        for carried in self._regions.values():
+        for carried in self._active:
             if carried.native.rounds > bool(tree):  # C has completed a release
                 self._adoptions = 0
             carried.read_log()

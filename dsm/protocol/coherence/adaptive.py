@@ -28,6 +28,7 @@ from dsm.base.limits import CONFLICT_WEIGHT, CONTENTION_LIMIT
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import GUESSED, Flag, Kind, Message, Runs, SwitchWanted
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import UNKNOWN, Rows
 from dsm.protocol.coherence.sequential.bulk import BulkRequest, BulkRequests
 from dsm.protocol.coherence.sequential.region import SequentialRegion
@@ -161,7 +162,7 @@ class AdaptiveRegion(SequentialRegion):
         super().__init__(engine, info)
         self.info = info
         #: For each page, the timestamp that `install` or C last gave it; 0 if neither has.
-        self.timestamps = np.zeros(info.pages, np.uint8)
+        self.timestamps = sparse.zeros(info.pages, np.uint8)
         #: The last interval in which untouched pages arrived, shared with C.
         self.fresh_interval = np.zeros(1, np.uint32).data
         #: The contention and the interval that it belongs to, shared with C.

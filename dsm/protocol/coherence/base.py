@@ -20,6 +20,7 @@ from dsm.base.types import RegionInfo
 from dsm.errors import InternalError
 from dsm.protocol.coherence.hold import HoldTimes, key_of
 from dsm.protocol.coherence.messages import Effect, Level, Message, Raise, Send
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.placement import Placement
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, Rows, rows_of
 from dsm.protocol.coherence.page_table.states import State
@@ -28,6 +29,11 @@ from dsm.protocol.coherence.prefetch.readahead import ReadAhead
 
 #: Kind of a message -> the method that handles it.
 Handlers: TypeAlias = dict[int, Callable[[Message], None]]
+#: A region's only member claims all pages at once up to this size, and otherwise in steps as they are used.
+_CLAIM_ALL_BYTES = 4 << 30
+_CLAIM_STEP_BYTES = 16 << 20
+#: A scan claims this many further steps.
+_CLAIM_STEPS_AHEAD = 7
 
 
 class NodeQueries(NamedTuple):
@@ -83,6 +89,10 @@ class EngineBase(abc.ABC):
         #: Numbers of the regions whose reservations may have changed since the last hand-over to the fast
         #: path.
         self.changed: set[int] = set()
+        #: Numbers of the regions that may have waiting threads or pins.
+        self.awaited: set[int] = set()
+        #: Numbers of the `release` regions that take part in the next round.
+        self.active: set[int] = set()
         self.last_token = 0
         #: The last request number that was assigned.
         self.last_request = 0
@@ -138,6 +148,7 @@ class RegionBase(abc.ABC):
         "hold",
         "inbox",
         "invalidations",
+        "is_claiming",
         "marks",
         "node",
         "number",
@@ -183,6 +194,8 @@ class RegionBase(abc.ABC):
         #: Number of pages that this node has invalidated because another node was writing to them.
         self.invalidations = 0
         self.handlers: Handlers = {}
+        #: True if `claim_around` must precede requests for pages.
+        self.is_claiming = False
 
     @property
     def withholds_requests(self) -> bool:
@@ -193,9 +206,36 @@ class RegionBase(abc.ABC):
         """Return a new page table."""
         return PageTable(pages)
 
-    def raise_all(self) -> None:
-        """Let workers write to every page, because this node is the region's only member."""
-        self.effects.append(Raise(self.number, 0, self.table.pages, int(Level.WRITE)))
+    def page_records(self) -> list[sparse.Table]:
+        """Return the tables that show which pages were touched.  Such a page is not 0 in one of some node."""
+        return [self.table.states, self.table.owners]
+
+    def claim_if_alone(self, info: RegionInfo, is_new: bool = True) -> None:
+        """Avoid faults if this node is the region's only member.  With replicas, it must track its writes."""
+        if info.members == (self.node,) and info.options.starts_as_zeros and not info.options.replicas:
+            self.is_claiming = info.size > _CLAIM_ALL_BYTES
+            if is_new and not self.is_claiming:
+                self._claim(0, info.pages)
+
+    def claim_around(self, page: int, count: int) -> None:
+        """Claim the untouched steps that contain some pages, unless another node has joined."""
+        if len(self.engine.nodes) > 1:
+            self.is_claiming = False
+        if not self.is_claiming or self.withholds_requests or self.busy_ranges():
+            return
+        table, step = self.table, _CLAIM_STEP_BYTES // self.page_size
+        first, end = page - page % step, page + count
+        if first and table.state[first - 1] and not table.state[first]:
+            end += _CLAIM_STEPS_AHEAD * step
+        records = [*self.page_records(), table.copysets.words]
+        for low in range(first, min(end, table.pages), step):
+            if not (table.state[low] or any(record[low : low + step].any() for record in records)):
+                self._claim(low, min(step, table.pages - low))
+
+    def _claim(self, page: int, count: int) -> None:
+        """Let workers write to untouched pages."""
+        self.table.states[page : page + count] = State.EXCLUSIVE
+        self.effects.append(Raise(self.number, page, count, int(Level.WRITE)))
 
     def send(self, node: int, message: Message) -> None:
         """Send a message to a role on another node, or on this one."""

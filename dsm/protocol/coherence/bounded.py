@@ -25,6 +25,7 @@ from dsm.base.limits import EXPIRY_GUARD_PART, READ_RETRY_NS
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase, RegionBase
 from dsm.protocol.coherence.messages import Flag, Kind, Level, LowerRuns, Message, SendPages, SetExpiry
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import Rows
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
@@ -62,7 +63,7 @@ class ExpiryTable(PageTable):
         super().__init__(pages)
         self._now = now
         #: When this node's copy of each page expires, by the engine's clock; 0 if no worker can have a copy.
-        self.expiries = np.zeros(pages, np.uint64)
+        self.expiries = sparse.zeros(pages, np.uint64)
         self.expiry = memoryview(self.expiries.data)
 
     def expire(self, page: int, end: int) -> None:
@@ -89,7 +90,7 @@ class ExpiryTable(PageTable):
         self.expire(page, end)
         return super().present_end(page, end, write)
 
-    def unreachable(self, page: int = 0, count: int | None = None) -> npt.NDArray[np.uint8]:
+    def unreachable(self, page: int, count: int) -> npt.NDArray[np.uint8]:
         """Return the page states, reporting SHARED for pages that a slow worker may still have mapped."""
         return np.where(self.expiries[page:][:count] == 0, self.states[page:][:count], np.uint8(_SHARED))
 

@@ -114,6 +114,7 @@ class Engine(EngineBase):
         region = self.regions.pop(number, None)
         self.held_back.discard(number)
         self.changed.discard(number)
+        self.awaited.discard(number)
         self.fence.drop_region(number)
         if (switch := self.switches.pop(number, None)) and switch.finished < switch.step:
             self.effects.append(StepDone(number, switch.step))
@@ -123,6 +124,13 @@ class Engine(EngineBase):
                 self._drop_backed_up(number)
             self._drain()
             self.fence.advance()
+
+    def awaited_regions(self) -> list[AnyRegion]:
+        """Return the regions with pins, or for which a fault, prefetch, pin or rehoming is waiting."""
+        regions = [self.regions[number] for number in sorted(self.awaited)]
+        regions = [region for region in regions if region.pins or region.requester.has_waits]
+        self.awaited = {region.number for region in regions}
+        return regions
 
     def node_lost(self, node: int, now: int) -> None:
         """Recover from the death of a node.  The cluster has declared it dead, so it sends no more messages.
@@ -152,7 +160,7 @@ class Engine(EngineBase):
         self.ages += 1
         if self.timeout_ticks:
             self.turns.age()
-            for region in self.regions.values():
+            for region in self.awaited_regions():
                 region.requester.expire_waits(self.ages - self.timeout_ticks)
             self._drain()
 
@@ -190,7 +198,10 @@ class Engine(EngineBase):
         """Fetch a page or make it writable for a faulting thread.  Ends with `Wake`."""
         self.now = now
         self.changed.add(region)
+        self.awaited.add(region)
         found, turns = self.regions[region], self.turns
+        if found.is_claiming:
+            found.claim_around(page, 1)
         turns.before_fault(region)
         last_request = self.last_request
         found.requester.fault(page, write, waiter, worker, ip)
@@ -202,15 +213,21 @@ class Engine(EngineBase):
     def prefetch(self, region: int, page: int, count: int, write: bool, waiter: int, now: int) -> None:
         """Fetch pages.  Ends with `Wake` once each has arrived, even if some have since been revoked."""
         self.now = now
-        self.changed.add(region)
-        self.regions[region].requester.bulks.begin(page, count, write, waiter, False)
-        self._drain()
+        self._begin_bulk(self.regions[region], page, count, write, waiter, False)
 
     def pin(self, region: int, page: int, count: int, write: bool, waiter: int, now: int) -> None:
         """Fetch pages and hold them until `unpin`.  `Wake` follows once all are present."""
         self.now = now
-        self.changed.add(region)
-        self.regions[region].requester.bulks.begin(page, count, write, waiter, True)
+        self._begin_bulk(self.regions[region], page, count, write, waiter, True)
+
+    def _begin_bulk(
+        self, region: AnyRegion, page: int, count: int, write: bool, waiter: int, pin: bool
+    ) -> None:
+        self.changed.add(region.number)
+        self.awaited.add(region.number)
+        if region.is_claiming:
+            region.claim_around(page, count)
+        region.requester.bulks.begin(page, count, write, waiter, pin)
         self._drain()
 
     def unpin(self, region: int, page: int, count: int, write: bool, now: int) -> None:
@@ -235,13 +252,14 @@ class Engine(EngineBase):
         else:
             return False
         self.changed.add(region)
+        self.awaited.add(region)
         self._drain()
         return True
 
     def cancel(self, waiter: int, now: int) -> bool:
         """End a wait with `CANCELLED`; return False if `waiter` is not waiting."""
         self.now = now
-        found = any(region.requester.cancel(waiter) for region in self.regions.values())
+        found = any(region.requester.cancel(waiter) for region in self.awaited_regions())
         self._drain()
         return found
 

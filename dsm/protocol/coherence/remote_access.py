@@ -20,6 +20,7 @@ from dsm.errors import Status, WireError
 from dsm.protocol.coherence.adaptive import AdaptiveRegion
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE, State
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 
@@ -96,9 +97,9 @@ class _History:
     def __init__(self, pages: int, page_size: int, room: Callable[[], int]) -> None:
         self._page_size, self._room = page_size, room
         #: 1 + the node that was last asked for each page; 0 if none was.
-        self.owners = np.zeros(pages, np.uint16)
+        self.owners = sparse.zeros(pages, np.uint16)
         #: The weighted uses of each page since it last moved or the counts were reset.
-        self.uses = np.zeros(pages, np.uint8)
+        self.uses = sparse.zeros(pages, np.uint8)
         self._uses_since_check = 0
 
     def count_uses(self, pages: Numbers, is_gated: bool) -> npt.NDArray[np.bool_]:
@@ -115,8 +116,9 @@ class _History:
         self._uses_since_check += new_uses
         if self._uses_since_check > _USES_BETWEEN_CHECKS * len(self.uses):
             self._uses_since_check = 0
-            if np.count_nonzero(self.uses) * self._page_size > self._room():
-                self.uses[:] = 0
+            used = sparse.nonzero(self.uses)
+            if len(used) * self._page_size > self._room():
+                self.uses[used] = 0
 
 
 def _is_within(region: SequentialRegion, offsets: Numbers, size: int) -> bool:
@@ -322,7 +324,8 @@ class RemoteAccess(msgspec.Struct, eq=False):
 
     def _forget_guesses(self, node: int) -> None:
         for history in self._histories.values():
-            history.owners[history.owners == node + 1] = 0
+            pages = sparse.nonzero(history.owners)
+            history.owners[pages[history.owners[pages] == node + 1]] = 0
 
     def drop_region(self, number: int) -> None:
         """Forget a destroyed region."""

@@ -27,6 +27,7 @@ from dsm.errors import WireError
 from dsm.protocol.coherence.adaptive import AdaptiveRegion
 from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import HomeGroup, HomeReport, SendHomeReport, StepDone, SwitchStep
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import Copysets, nodes_in
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
@@ -202,8 +203,9 @@ class RegionSwitch:
                 elif group.home == node and others:
                     new.table.copysets.assign(page, count, others)
         if dead:  # a dead directory has not reported its pages, but an EXCLUSIVE one has no other copy
-            for run in _EXCLUSIVE_RUN.finditer(new.table.state):
-                new.placement.set(run.start(), run.end() - run.start(), node)
+            for part in sparse.parts(new.table.states):
+                for run in _EXCLUSIVE_RUN.finditer(new.table.state, part.start, part.stop):
+                    new.placement.set(run.start(), run.end() - run.start(), node)
 
     def _move_waits(self, new: ReleaseRegion) -> None:
         before, after = self.old.requester, new.requester
@@ -240,12 +242,11 @@ class RegionSwitch:
 
 def _directory_groups(table: PageTable) -> Iterator[HomeGroup]:
     """Yield the touched pages of a directory, grouped by owner and copyset."""
-    for low in range(0, table.pages, _REPORT_PAGES):
-        count = min(_REPORT_PAGES, table.pages - low)
-        if not table.owners[low : low + count].any():
+    for part in sparse.parts(table.owners, most=_REPORT_PAGES):
+        if not table.owners[part].any():
             continue
         groups: dict[tuple[int, int], list[tuple[int, int]]] = defaultdict(list)
-        for run in table.directory_runs(low, count):
+        for run in table.directory_runs(part.start, part.stop - part.start):
             if owner := table.owner[run[0]]:
                 groups[owner, table.copysets.of(run[0])].append(run)
         for (owner, copyset), runs in groups.items():
@@ -256,8 +257,8 @@ def _directory_groups(table: PageTable) -> Iterator[HomeGroup]:
 
 def _advice(table: PageTable, chunk_pages: int) -> Iterator[HomeGroup]:
     """Yield the chunks of a directory whose owners alternate, each with the node that owns most of it."""
-    for low in range(0, table.pages, _REPORT_PAGES):
-        pages = low + np.flatnonzero(table.owners[low : low + _REPORT_PAGES])
+    for part in sparse.parts(table.owners, most=_REPORT_PAGES):
+        pages = part.start + np.flatnonzero(table.owners[part])
         pages = pages[table.owners[pages] < LOST]
         changes = pages[1:][np.diff(table.owners[pages]) != 0]
         for chunk, count in Counter((changes // chunk_pages).tolist()).items():

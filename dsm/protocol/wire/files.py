@@ -34,6 +34,19 @@ class ProbeSource(msgspec.Struct, frozen=True, tag=True):
     source: SourceFile
 
 
+class FindTouched(msgspec.Struct, frozen=True, tag=True):
+    """List the stripes from `first` to `end` of whose use the node has a record.
+
+    A stripe contains zeros if all `nodes` succeed and none lists it.
+    """
+
+    region: int
+    first: Offset
+    end: Offset
+    #: The live nodes, as the worker knows them.
+    nodes: tuple[int, ...]
+
+
 class FindStripes(msgspec.Struct, frozen=True, tag=True):
     """Describe `count` stripes of a region."""
 
@@ -63,7 +76,7 @@ class ReadEdge(msgspec.Struct, frozen=True, tag=True):
     stop: Offset
 
 
-FileQuestion = ProbeSource | FindStripes | WriteStripes | ReadEdge
+FileQuestion = ProbeSource | FindTouched | FindStripes | WriteStripes | ReadEdge
 
 
 class AskAboutFile(msgspec.Struct, frozen=True, tag=True):
@@ -81,3 +94,6 @@ class FileAnswer(msgspec.Struct, frozen=True, tag=True):
     stripes: bytes = b""
     #: For `ReadEdge`.
     data: bytes = b""
+    #: For `FindTouched`: runs (first, count) of stripes, and the stripe at which the node stopped searching.
+    touched: tuple[tuple[Offset, Offset], ...] = ()
+    end: Offset = 0

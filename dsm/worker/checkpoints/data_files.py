@@ -2,15 +2,19 @@
 
 The checksum is a sum over pieces, so it does not depend on how the ranks divide the file.  The header
 shifts the pieces against the file blocks.  If a block spans two shares, the higher rank writes it.
+
+Empty pieces are skipped, except for the first and last of a share, and a formula gives their checksums.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -88,7 +92,7 @@ def write_share(
         return WrittenShare(0, {})
     region, overhang = context.regions.open(number), saved.offset % FILE_BLOCK_BYTES
     first, end = share[0], share[-1] + PIECE_BYTES
-    checksum, borders = 0, {}
+    sums, borders = {}, {}
     with open(path, "r+b", buffering=0) as file:
 
         def write(data: bytes, start: int) -> None:
@@ -104,12 +108,11 @@ def write_share(
         for start, data in _copy_pieces(region, share):
             precedes_border = start + PIECE_BYTES == end < saved.nbytes
             write(data[: PIECE_BYTES - overhang] if precedes_border else data, start)
-            part = _checksum(data, start)
-            checksum += part
+            part = sums[start] = _checksum(data, start)
             if precedes_border or start == first > 0:
                 borders[start] = part
         os.fsync(file.fileno())
-    return WrittenShare(checksum % 2**32, borders)
+    return WrittenShare(_total(sums), borders)
 
 
 def check_borders(path: Path, saved: SavedRegion, borders: dict[int, int]) -> None:
@@ -118,7 +121,7 @@ def check_borders(path: Path, saved: SavedRegion, borders: dict[int, int]) -> No
         return
     with open(path, "rb") as file:  # this host's cache would hide what the server has stored
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-    for start, data in read_share(path, saved, borders):
+    for start, data in _read_pieces(path, saved, borders):
         if _checksum(data, start) != borders[start]:
             raise UsageError(
                 f"{path.name} ({saved.name or saved.heap!r}) does not contain the bytes that were saved. "
@@ -135,12 +138,12 @@ def _copy_range(region: Region, low: int, high: int) -> bytes:
 
 
 def _copy_pieces(region: Region, share: range) -> Iterator[tuple[int, bytes]]:
-    """Yield the offset and contents of each piece.  Skip untouched pages, which a read would allocate."""
+    """Yield the offset and contents of pieces.  Skip untouched pages, which a read would allocate."""
     written = defaultdict(list)
     for low, high in written_ranges(region, share[0], min(share[-1] + PIECE_BYTES, region.size)):
         for start in range(low - low % PIECE_BYTES, high, PIECE_BYTES):
             written[start].append((max(low, start), min(high, start + PIECE_BYTES)))
-    for start in share:
+    for start in sorted({share[0], *written, share[-1]}):
         parts, end = [], start
         for low, high in written.get(start, ()):
             parts.append(bytes(low - end) + _copy_range(region, low, high))
@@ -148,10 +151,32 @@ def _copy_pieces(region: Region, share: range) -> Iterator[tuple[int, bytes]]:
         yield start, b"".join(parts) + _ZEROS[: min(start + PIECE_BYTES, region.size) - end]
 
 
-def read_share(path: Path, saved: SavedRegion, share: Iterable[int]) -> Iterator[tuple[int, bytes]]:
-    """Yield the offset and the contents of each piece."""
+def read_share(path: Path, saved: SavedRegion, share: range) -> Iterator[tuple[int, bytes]]:
+    """Yield the offset and the contents of pieces.  Skip holes, unless they must overwrite a fill value."""
+    return _read_pieces(path, saved, share if saved.fill else _stored_pieces(path, saved, share))
+
+
+def _stored_pieces(path: Path, saved: SavedRegion, share: range) -> Iterator[int]:
+    """Yield the offsets of the first and last piece, and of those between them that may not be holes."""
+    if not share:
+        return
+    start = share[0]
     with open(path, "rb") as file:
-        for start in share:
+        while start < share[-1]:
+            yield start
+            start += PIECE_BYTES
+            try:
+                data = os.lseek(file.fileno(), saved.offset + start, os.SEEK_DATA) - saved.offset
+                start = data - data % PIECE_BYTES
+            except OSError as error:
+                if error.errno == errno.ENXIO:  # no data follows
+                    break
+    yield share[-1]
+
+
+def _read_pieces(path: Path, saved: SavedRegion, starts: Iterable[int]) -> Iterator[tuple[int, bytes]]:
+    with open(path, "rb") as file:
+        for start in starts:
             offset, length = saved.offset + start, min(PIECE_BYTES, saved.nbytes - start)
             is_empty = is_hole(file.fileno(), offset, length)
             yield start, _ZEROS[:length] if is_empty else os.pread(file.fileno(), length, offset)
@@ -180,8 +205,15 @@ def _nonzero_runs(data: bytes, page_size: int) -> list[slice]:
 
 
 def checksum_of(pieces: Iterable[tuple[int, bytes]]) -> int:
-    """Return these pieces' part of the checksum."""
-    return sum(_checksum(data, start) for start, data in pieces) % 2**32
+    """Return a share's part of the checksum, given its pieces from `read_share`."""
+    return _total({start: _checksum(data, start) for start, data in pieces})
+
+
+def _total(sums: dict[int, int]) -> int:
+    """Add the checksums of pieces, by ascending offset, and those of the empty pieces between them."""
+    gaps = pairwise(start // PIECE_BYTES for start in sums)
+    factors = sum(after**2 - (before + 1) ** 2 for before, after in gaps)  # sums of consecutive odd numbers
+    return (sum(sums.values()) + factors * _ZEROS_CRC) % 2**32
 
 
 def _checksum(data: bytes, start: int) -> int:

@@ -15,7 +15,7 @@ import warnings
 from _queue import SimpleQueue  # the program may have its own queue.py
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 import numpy as np
@@ -39,6 +39,8 @@ _PART_BYTES = 16 << 20
 _BUFFER_BYTES = 1 << 20
 #: In place of a node: the caller writes the stripe, or it stays a hole in the file.
 _CALLER, _HOLE = -1, -2
+#: Runs of touched stripes with at most this many between them share their questions.
+_MAX_GAP_STRIPES = 8
 #: Suffixes that make other programs expect something other than a .npy file.
 _OTHER_FORMATS = (
     ".npz", ".zip", ".gz", ".bz2", ".xz", ".zst", ".csv", ".tsv", ".txt", ".json", ".h5", ".hdf5", ".nc",
@@ -218,14 +220,55 @@ def written_ranges(region: Region, low: int, high: int) -> Ranges:
 def _plan(region: Region, low: int, high: int) -> dict[int, Ranges]:
     """Divide a range of a region's bytes into parts (start, stop), by the node that writes them."""
     size = max(files.STRIPE_BYTES, region.page_size)
-    first = low // size
+    first, end = low // size, -(-high // size)
     plan: dict[int, Ranges] = defaultdict(list)
-    for stripe, node in enumerate(_writers(region, first, -(-high // size) - first).tolist(), first):
+
+    def add(node: int, stripe: int, stop: int) -> None:
         parts, start = plan[node], max(low, stripe * size)
         if parts and parts[-1][1] == start:
             start = parts.pop()[0]
-        parts.append((start, min(high, (stripe + 1) * size)))
+        parts.append((start, min(high, stop * size)))
+
+    for begin, count in _touched(region, first, end):
+        if first < begin:
+            add(_HOLE, first, begin)
+        for stripe, node in enumerate(_writers(region, begin, count).tolist(), begin):
+            add(node, stripe, stripe + 1)
+        first = begin + count
+    if first < end:
+        add(_HOLE, first, end)
     return plan
+
+
+def _touched(region: Region, first: int, end: int) -> Ranges:
+    """Return ascending runs (first, count) of stripes.  The other stripes up to `end` contain zeros."""
+    attachment, asked = region._table._attachment, None
+    while end - first > files.MAX_STRIPES and asked != (nodes := attachment.nodes()):
+        with suppress(PageTimeoutError):
+            if (runs := _ask_for_touched(region, first, end, nodes)) is not None:
+                return runs
+        asked = nodes  # ask again only if a node has joined or left meanwhile
+    return [(first, end - first)]
+
+
+def _ask_for_touched(region: Region, first: int, end: int, nodes: tuple[int, ...]) -> Ranges | None:
+    """Combine the nodes' runs of touched stripes; return None if a node cannot list them."""
+    found: Ranges = []
+    for node in nodes:
+        at = first
+        while at < end:
+            answer = ask_node(region._table, node, files.FindTouched(region.number, at, end, nodes))
+            if not answer.ok or answer.end <= at:
+                return None
+            found += answer.touched
+            at = answer.end
+    runs: Ranges = []
+    for start, count in sorted(found):
+        stop = start + count
+        if runs and start <= sum(runs[-1]) + _MAX_GAP_STRIPES:
+            stop, start = max(stop, sum(runs[-1])), runs.pop()[0]
+        runs.append((start, stop - start))
+    return runs
 
 
 def _writers(region: Region, first: int, count: int) -> Array:

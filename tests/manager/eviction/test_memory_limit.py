@@ -55,7 +55,7 @@ def test_only_new_stalls_in_the_pressure_file_count(tmp_path):
     (tmp_path / "memory.current").write_text(str(1500 * MIB))
     (tmp_path / "memory.pressure").write_text("some avg10=0.00 total=70000000")
     memory_limit, timers = using_800(capacity=Capacity(2000 * MIB, str(tmp_path), str(tmp_path))), []
-    members = SimpleNamespace(on=lambda *_: None, on_adopted=Event())
+    members = SimpleNamespace(on=lambda *_: None, on_adopted=Event(), on_node_lost=Event())
     MemoryWatch(memory_limit, members, [], lambda _, call: timers.append(call))
     assert memory_limit.target == 1000 * MIB
     (tmp_path / "memory.pressure").write_text("some avg10=0.00 total=170000000")

@@ -217,7 +217,7 @@ struct dsm_fast {
   struct dsm_fast_record records[256];
   struct dsm_trail trails[256];            /* by worker */
   struct dsm_instruction instructions[64]; /* most recently used first */
-  struct dsm_fast_region *regions[256];    /* a hash table */
+  struct dsm_fast_region *regions[4096];   /* a hash table */
 };
 
 /* Set or clear one bit in the notes of a range of pages (requester.c). */

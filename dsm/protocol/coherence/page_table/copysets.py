@@ -13,6 +13,8 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from dsm.protocol.coherence.page_table import sparse
+
 #: Nodes below this number have their own bit in a word (NODES in fast.c).
 INLINE_NODES: Final = 63
 #: Number of nodes whose bits fit into the `value` of a message.
@@ -20,9 +22,9 @@ NODES_PER_MESSAGE: Final = 64
 MESSAGE_MASK: Final = (1 << NODES_PER_MESSAGE) - 1
 
 _INTERNED: Final = 1 << INLINE_NODES
+#: Limits the unused sets of a large region.
+_MAX_UNSWEPT: Final = 1 << 16
 _BITS = np.array([number.bit_count() for number in range(256)], np.uint8)
-#: Number of pages to process in one step when searching a whole region.
-_SCAN = 1 << 20
 
 _Selection: TypeAlias = slice | npt.NDArray[np.int64]
 
@@ -41,7 +43,7 @@ class Copysets:
 
     def __init__(self, pages: int) -> None:
         #: Callers use the words only to compare copysets, to find empty ones and to clear them.
-        self.words = np.zeros(pages, np.uint64)
+        self.words = sparse.zeros(pages, np.uint64)
         self.word = memoryview(self.words.data)
         #: Key -> interned set, and the reverse.  Keys are never reused.
         self._sets: dict[int, int] = {}
@@ -84,8 +86,8 @@ class Copysets:
     def forget(self, node: int) -> None:
         """Remove a node from all copysets."""
         suspects = np.uint64(_INTERNED | 1 << min(node, INLINE_NODES))
-        for low in range(0, len(self.words), _SCAN):
-            self.remove(np.flatnonzero(self.words[low : low + _SCAN] & suspects) + low, 1 << node)
+        for part in sparse.parts(self.words):
+            self.remove(np.flatnonzero(self.words[part] & suspects) + part.start, 1 << node)
 
     def sizes(self, page: int, count: int) -> npt.NDArray[np.int16]:
         """Return the number of nodes in each copyset of a range."""
@@ -115,11 +117,11 @@ class Copysets:
 
     def _sweep(self) -> None:
         """Drop the sets that no page uses, once there are enough new ones to pay for reading all words."""
-        if len(self._sets) < 2 * self._survivors + 16 + len(self.words) // 256:
+        if len(self._sets) < 2 * self._survivors + 16 + min(len(self.words) // 256, _MAX_UNSWEPT):
             return
         used: set[int] = set()
-        for low in range(0, len(self.words), _SCAN):
-            words = self.words[low : low + _SCAN]
+        for part in sparse.parts(self.words):
+            words = self.words[part]
             keys = words[words >= np.uint64(_INTERNED)]
             used.update(keys[:1].tolist(), keys[1:][keys[1:] != keys[:-1]].tolist())
         self._sets = {key: nodes for key, nodes in self._sets.items() if key in used}

@@ -12,6 +12,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from dsm.protocol.coherence.page_table import sparse
+
 _FULL: Final = 255
 #: A `bytes.translate` table that adds 1 to each byte.
 _NEXT: Final = bytes((byte + 1) % 256 for byte in range(256))
@@ -29,7 +31,7 @@ class PageCounts:
     __slots__ = ("_high", "_low", "_lows")
 
     def __init__(self, pages: int) -> None:
-        self._lows = np.zeros(pages, np.uint8)
+        self._lows = sparse.zeros(pages, np.uint8)
         self._low = memoryview(self._lows.data)
         #: Page -> the number of times its byte has overflowed.
         self._high: dict[int, int] = {}

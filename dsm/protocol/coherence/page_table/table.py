@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm.errors import InternalError
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import Copysets
 from dsm.protocol.coherence.page_table.counts import PageCounts
 from dsm.protocol.coherence.page_table.states import ILLEGAL, MISSING_RUN, PRESENT_RUN, TABLES, State
@@ -23,8 +24,6 @@ from dsm.protocol.coherence.page_table.states import ILLEGAL, MISSING_RUN, PRESE
 LOST: Final = 1 << 14
 #: Event -> array that maps each old state to the new state.
 _ARRAYS: Final = {event: np.frombuffer(table, np.uint8) for event, table in TABLES.items()}
-#: Number of pages to process in one step when searching a whole region.
-_SCAN = 1 << 20
 
 
 class PageTable:
@@ -48,12 +47,11 @@ class PageTable:
         self.pages = pages
         #: Returns the error for an impossible state of a page.
         self.error: Callable[[int, str], InternalError] = lambda page, text: InternalError(text)
-        # np.zeros uses calloc, so the memory for untouched pages is never resident.
         #: `State` of each page on this node.
-        self.states = np.zeros(pages, np.uint8)
+        self.states = sparse.zeros(pages, np.uint8)
         #: Directory: 0 for an untouched page, 1 + n if node n is the page's owner, `LOST` + n if the page was
         #: lost with node n.
-        self.owners = np.zeros(pages, np.uint16)
+        self.owners = sparse.zeros(pages, np.uint16)
         #: Directory: the nodes that may have a copy, which always include the owner.
         self.copysets = Copysets(pages)
         #: Faults of this node's workers that reached the engine.
@@ -127,7 +125,7 @@ class PageTable:
         edges = [0, *cuts.tolist(), count]
         return [(page + a, b - a) for a, b in itertools.pairwise(edges)]
 
-    def unreachable(self, page: int = 0, count: int | None = None) -> npt.NDArray[np.uint8]:
+    def unreachable(self, page: int, count: int) -> npt.NDArray[np.uint8]:
         """Return the states, with INVALID only for pages that no worker can access."""
         return self.states[page:][:count]
 
@@ -139,8 +137,8 @@ class PageTable:
     def owned_by(self, node: int) -> list[tuple[int, int]]:
         """Directory: return the runs of pages that a node owns, as (page, count)."""
         runs: list[tuple[int, int]] = []
-        for low in range(0, self.pages, _SCAN):
-            pages = np.flatnonzero(self.owners[low : low + _SCAN] == node + 1) + low
+        for part in sparse.parts(self.owners):
+            pages = np.flatnonzero(self.owners[part] == node + 1) + part.start
             if len(pages):
                 cuts = np.flatnonzero(np.diff(pages) != 1) + 1
                 runs += [(int(run[0]), len(run)) for run in np.split(pages, cuts)]

@@ -16,6 +16,7 @@ from __future__ import annotations
 import numpy as np
 
 from dsm.protocol.coherence.messages import Discard, Kind, Level, LowerRuns, Message, Raise, Runs
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import HOLDING, State
 from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.release.intervals import Interval
@@ -78,8 +79,8 @@ class Acquirer:
         #: Pages to invalidate once they are no longer pinned.
         self._pinned: Pages | None = None
         #: True for copies that are being evicted, and for those of them that a write notice has named since.
-        self._evicting = np.zeros(region.table.pages, np.bool_)
-        self._noticed = np.zeros(region.table.pages, np.bool_)
+        self._evicting = sparse.zeros(region.table.pages, np.bool_)
+        self._noticed = sparse.zeros(region.table.pages, np.bool_)
         #: Copies from before the death of a node, which the next acquire drops unless they are pinned.
         self.distrusted: Pages | None = None
 
@@ -112,7 +113,7 @@ class Acquirer:
         """Invalidate the copies of these pages.  None means all pages whose home is another node."""
         region = self.region
         table = region.table
-        pages = np.flatnonzero(table.states) if runs is None else pages_of(below(runs, table.pages))
+        pages = sparse.nonzero(table.states) if runs is None else pages_of(below(runs, table.pages))
         if self.distrusted is not None:
             pinned = region.pinned(self.distrusted)
             # Avoid np.union1d, whose first call imports numpy.ma.

@@ -17,14 +17,11 @@ from dsm.protocol.coherence.release.runs import Pages
 class ReleaseBase(RegionBase):
     """One `release` region on one node, without its roles."""
 
-    __slots__ = ("is_active", "replica", "sharing", "sources", "unreleased")
+    __slots__ = ("replica", "sharing", "sources", "unreleased")
 
     has_one_writer = False
     needs_releases = True
     placement: Homes
-    #: If false, rounds skip the region and acquires do not wait for it.  Set it before tracking a page,
-    #: sending a diff or dropping a copy.
-    is_active: bool
     #: None if the region has no replicas.
     replica: RegionReplica | None
     sharing: WriteSharing
@@ -32,6 +29,21 @@ class ReleaseBase(RegionBase):
     sources: npt.NDArray[np.uint16]
     #: The pages to which the manager has added values that it has yet to release.
     unreleased: dict[object, Pages]
+
+    @property
+    def is_active(self) -> bool:
+        """If false, rounds skip the region and acquires do not wait for it.
+
+        Set it before tracking a page, sending a diff or dropping a copy.
+        """
+        return self.number in self.engine.active
+
+    @is_active.setter
+    def is_active(self, is_active: bool) -> None:
+        if is_active:
+            self.engine.active.add(self.number)
+        else:
+            self.engine.active.discard(self.number)
 
     @property
     def withholds_requests(self) -> bool:

@@ -14,11 +14,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-import numpy as np
-
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import Acquired, Released, Runs
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.table import PageTable
 from dsm.protocol.coherence.release.eviction import ReleaseEvictions
 from dsm.protocol.coherence.release.home_table import Phase
@@ -54,6 +53,9 @@ class Fence:
         #: The node's vector time: the intervals of all nodes whose writes this node's workers can see.
         self.time: Time = ()
         self.regions: dict[int, ReleaseRegion] = {}
+        #: Numbers of the regions with replicas, and of those that have distrusted copies.
+        self.replicated: set[int] = set()
+        self._distrusting: set[int] = set()
         self._queue: deque[Ticket] = deque()
         #: The tickets that the current round or acquire will complete.
         self._current: list[Ticket] = []
@@ -86,12 +88,15 @@ class Fence:
         if self._batch_bytes is not None:
             region.limit_diffs(self._batch_bytes)
         if region.replica:
-            region.placement.phase = self._phase
+            self.replicated.add(info.region)
+            region.placement.phase, region.is_active = self._phase, True
         return region
 
     def drop_region(self, number: int) -> None:
         """Forget a region, if it uses release consistency."""
         region = self.regions.pop(number, None)
+        for numbers in (self._engine.active, self.replicated, self._distrusting):
+            numbers.discard(number)
         self.evictions.drop_region(number)
         if region and region.replica:
             region.replica.is_dropped = True
@@ -101,13 +106,14 @@ class Fence:
         self._phase = phase
         for region in self.regions.values():
             if region.replica:
-                region.placement.phase = phase
+                region.placement.phase, region.is_active = phase, True
 
     def distrust_copies(self) -> None:
         """Drop all copies of replicated pages, because a node has died (ordering rule 35)."""
         for region in self.regions.values():
             if region.replica:
-                region.acquirer.distrusted = np.flatnonzero(region.table.states)
+                region.acquirer.distrusted = sparse.nonzero(region.table.states)
+        self._distrusting = set(self.replicated)
         self._queue.append(Ticket(_INTERNAL, ()))
         self._run()
 
@@ -151,7 +157,7 @@ class Fence:
 
     def active(self) -> list[ReleaseRegion]:
         """Return the regions that take part in the next round."""
-        return [region for region in self.regions.values() if region.is_active]
+        return [self.regions[number] for number in sorted(self._engine.active) if number in self.regions]
 
     def _run(self) -> None:
         if self._is_advancing:
@@ -193,11 +199,14 @@ class Fence:
             self.log.skip(self._target)
             return
         intervals = self.log.since(self.time, self._target)
-        named = {number for each in intervals for number in each.pages}
-        for number, region in self.regions.items():
+        named = {number for each in intervals for number in each.pages if number in self.regions}
+        for number in sorted(named | self._distrusting):
+            region = self.regions[number]
             runs = union(map(region.acquirer.take_stale, intervals)) if number in named else NONE
             if len(runs) or region.acquirer.distrusted is not None:
                 region.acquirer.invalidate(runs)
+            if region.acquirer.distrusted is None:
+                self._distrusting.discard(number)
 
     def _saved(self) -> None:
         self._is_saving = False
@@ -211,6 +220,8 @@ class Fence:
             # Carried diffs have an interval of their own (ordering rule 81).
             self._close_interval({it.number: it.writer.carrier.end_round() for it in regions})
             self._close_interval({it.number: it.end_round() for it in regions})
+            # A new set, because iterating over a set takes as long as at its largest.
+            self._engine.active = {it.number for it in regions if it.is_active}
             effects += [
                 Released(ticket.number, self.time) for ticket in current if ticket.number != _INTERNAL
             ]

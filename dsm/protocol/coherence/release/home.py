@@ -201,6 +201,8 @@ class Home:
     def lower(self, page: int, count: int) -> None:
         """Revoke write access to pages before their frames are read."""
         region = self.region
+        if region.replica:
+            region.is_active = True
         region.table.transition("downgrade", page, count)
         self.requester.bulks.rewind(page, count)
         token = region.engine.next_token(region)

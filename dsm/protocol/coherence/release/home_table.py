@@ -22,8 +22,9 @@ import numpy.typing as npt
 from dsm.base.limits import CLAIM_BYTES
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.messages import Runs
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.placement import Placement
-from dsm.protocol.coherence.release.runs import Pages, distinct, pages_of, runs_of
+from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, distinct, pages_of, runs_of
 
 
 class Phase(IntEnum):
@@ -64,7 +65,7 @@ class Homes(Placement):
         self.is_first_touch = region.options.home == "first-touch" and len(region.members) > 1
         self._claim_pages = max(1, CLAIM_BYTES // region.options.page_size)
         #: 1 + the home of each page, or 0 if the placement determines it.
-        self._homes = np.zeros(region.pages, np.uint16)
+        self._homes = sparse.zeros(region.pages, np.uint16)
         self.home = memoryview(self._homes.data)
 
     def directory(self, page: int) -> int:
@@ -142,7 +143,7 @@ class Homes(Placement):
 
     def claimed(self) -> Pages:
         """Return the pages that are known to have been claimed by a first touch."""
-        return np.flatnonzero(self._homes if self.is_first_touch else ())
+        return sparse.nonzero(self._homes) if self.is_first_touch else NO_PAGES
 
     def reset(
         self, leader: Callable[[int], int], dead: Collection[int], is_lost: Callable[[int], bool]
@@ -157,7 +158,7 @@ class Homes(Placement):
         # A dead arbiter may have assigned pages to the lost company, so they must not count as untouched.
         self._members = members if self.is_first_touch and lost is not None else tuple(map(leader, members))
         self._rule = leader(rule) if isinstance(rule, int) else rule
-        self._homes = np.zeros(len(self._homes), np.uint16)
+        self._homes = sparse.zeros(len(self._homes), np.uint16)
         self.home = memoryview(self._homes.data)
         return lost
 

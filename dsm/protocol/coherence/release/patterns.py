@@ -21,6 +21,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from dsm.base.limits import BULK_WINDOW_BYTES, READ_AHEAD_MAX_BYTES, READ_AHEAD_MIN_BYTES
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.release.runs import Pages, gaps_of, merged, runs_of
@@ -79,21 +80,21 @@ class AccessPatterns:
     def __init__(self, region: ReleaseBase, page_size: int) -> None:
         self.region = region
         #: True for pages that were requested again and have not been used since.
-        self.unused = np.zeros(region.table.pages, np.bool_)
+        self.unused = sparse.zeros(region.table.pages, np.bool_)
         #: True for the first page of each piece in which the refetched pages are mapped.
-        self._first = np.zeros(region.table.pages, np.bool_)
+        self._first = sparse.zeros(region.table.pages, np.bool_)
         #: Nonzero for pages that changed when they were last writable.  Each invalidation
         #: counts down, so that a node which has become a reader stops expecting writes.
-        self.written = np.zeros(region.table.pages, np.uint8)
+        self.written = sparse.zeros(region.table.pages, np.uint8)
         #: The same for the time since each page became writable, which may span several comparisons.
-        self._since_opened = np.zeros(region.table.pages, np.uint8)
+        self._since_opened = sparse.zeros(region.table.pages, np.uint8)
         #: True for pages that this node has dropped because only another node kept changing them.
-        self.vacated = np.zeros(region.table.pages, np.bool_)
+        self.vacated = sparse.zeros(region.table.pages, np.bool_)
         #: The engine's interval at the latest fault on such a page, and the number of such faults in it.
         self._vacated_faults = 0, 0
         #: The open interval, counted from 1 to 255, and the interval in which each page last became writable.
         self._timestamp = 1
-        self._timestamps = np.zeros(region.table.pages, np.uint8)
+        self._timestamps = sparse.zeros(region.table.pages, np.uint8)
         self._max_refetch = max(1, BULK_WINDOW_BYTES // page_size)
         self._max_group = max(1, READ_AHEAD_MAX_BYTES // page_size)
         self._min_window = max(1, READ_AHEAD_MIN_BYTES // page_size)

@@ -18,6 +18,7 @@ import numpy as np
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import DIFF_KINDS, Flag, Kind, Message, Runs
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import UNKNOWN, Rows
 from dsm.protocol.coherence.page_table.states import READABLE, State
 from dsm.protocol.coherence.page_table.table import PageTable
@@ -89,9 +90,8 @@ class ReleaseRegion(ReleaseBase):
         super().__init__(engine, info, Homes(engine.node, info), table)
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
-        self.is_active = self.replica is not None
         self.sharing = WriteSharing(info.pages, info.options.page_size)
-        self.sources = np.zeros(info.pages, np.uint16)
+        self.sources = sparse.zeros(info.pages, np.uint16)
         self.unreleased = {}
         patterns = AccessPatterns(self, info.options.page_size)
         self.writer = Writer(self, patterns, self._diff_stored)
@@ -118,9 +118,7 @@ class ReleaseRegion(ReleaseBase):
             self.handlers = {kind: partial(self._unless_stale, each) for kind, each in handlers.items()}
         elif self.is_switched:
             self.handlers |= dict.fromkeys((Kind.DECLINE, Kind.VOID), lambda message: None)
-        elif info.members == (engine.node,) and info.options.starts_as_zeros:
-            self.table.states[:] = State.EXCLUSIVE  # private from the start
-            self.raise_all()
+        self.claim_if_alone(info, is_new=not self.is_switched)
 
     # -- interactions between roles --- --------------------------------------------------------------------
 
@@ -131,7 +129,7 @@ class ReleaseRegion(ReleaseBase):
 
     def end_round(self) -> Runs:
         """Return the write notices of a round (`Writer.end_round`), and deactivate an unused region."""
-        self.is_active = bool(self.replica) or self.writer.has_pages or self.sharing.has_recent_writes
+        self.is_active = self.writer.has_pages or self.sharing.has_recent_writes
         return self.writer.end_round()
 
     def continue_round(self) -> None:
@@ -229,6 +227,13 @@ class ReleaseRegion(ReleaseBase):
     def busy_ranges(self) -> set[tuple[int, int]]:
         """Return the ranges (page, count) of the requests that are queued at the home."""
         return {(part.page, part.count) for parts in self.home.queue.values() for part in parts}
+
+    def page_records(self) -> list[sparse.Table]:
+        """Return the tables that show which pages were touched, including those of the backups."""
+        records = [*super().page_records(), np.asarray(self.placement.home)]
+        for holding in self.replica.holdings.values() if self.replica else ():
+            records += holding.home_claims, holding.shelved
+        return records
 
     def is_late_answer(self, message: Message) -> bool:
         """Return whether a message may answer a request that ended before the switch, and has no effect."""

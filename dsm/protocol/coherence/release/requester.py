@@ -21,6 +21,7 @@ import numpy.typing as npt
 from dsm.errors import Status
 from dsm.protocol.coherence.base import Handlers
 from dsm.protocol.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Runs
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import MESSAGE_MASK
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.base import ReleaseBase
@@ -63,11 +64,11 @@ class ReleaseRequester(Requester):
         self._writer = writer
         self._patterns = patterns
         #: True for each page whose remote home may list this node in the copyset.
-        self.in_copyset = np.zeros(region.table.pages, np.bool_)
+        self.in_copyset = sparse.zeros(region.table.pages, np.bool_)
         #: Numbers of the unanswered requests for homes.
         self.pulls: set[int] = set()
         #: True for pages whose home this node has ever requested.
-        self._pulled = np.zeros(region.table.pages, np.bool_)
+        self._pulled = sparse.zeros(region.table.pages, np.bool_)
         #: Number of further faults to hide from read-ahead.  A worker that initializes its part of an array
         #: faults once per block.  Following that stride would claim the blocks of the next node.
         self._unpredicted = 0
@@ -76,6 +77,11 @@ class ReleaseRequester(Requester):
         self.rehomings = RehomeRequests(region, writer, self.pulls, self.pull)
         #: Number of a request that was passed on -> nodes that passed it on or received it.
         self._forwarded_by: dict[int, set[int]] = {}
+
+    @property
+    def has_waits(self) -> bool:
+        """True while a fault, prefetch, pin or rehoming is waiting."""
+        return super().has_waits or bool(self.rehomings.active)
 
     def handlers(self) -> Handlers:
         """Return the handlers of the home's answers; `DATA` comes through `Engine.received`."""
@@ -459,7 +465,7 @@ class ReleaseRequester(Requester):
 
     def announce_homes(self) -> None:
         """Tell all nodes which homes have moved to this node."""
-        pages = np.flatnonzero(self._pulled)
+        pages = sparse.nonzero(self._pulled)
         for page, count in runs_of(pages[self.region.placement.mine(pages)]).tolist():
             for node in self.region.engine.nodes:
                 self._announce(node, page, count)

@@ -28,6 +28,7 @@ import numpy as np
 
 from dsm.base.limits import SOLE_WRITER_RELEASES
 from dsm.protocol.coherence.messages import DiffPart, Level, LowerRuns, Message, Runs, SendDiff, Twin
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.counts import INCREMENTED
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.base import ReleaseBase
@@ -98,11 +99,11 @@ class Writer:
         self._closing: list[Runs] = []
         #: True for pages whose home is this node but that have a twin, because they became writable as part
         #: of a batch.  With replicas, true for all pages that have a twin.
-        self._twinned = np.zeros(region.table.pages, np.bool_)
+        self._twinned = sparse.zeros(region.table.pages, np.bool_)
         #: How often each page has become writable, and the rounds since then or since its last
         #: change.  The more often a page has become writable, the longer it lingers.
-        self._opened = np.zeros(region.table.pages, np.uint8)
-        self._idle = np.zeros(len(self._opened), np.uint8)
+        self._opened = sparse.zeros(region.table.pages, np.uint8)
+        self._idle = sparse.zeros(len(self._opened), np.uint8)
         #: Token of a `LowerRuns` -> pages to which workers are losing write access for a round.
         self.lowering: dict[int, Pages] = {}
         #: With replicas, a round flushes pages in batches, because a node whose manager stays busy for too
@@ -112,9 +113,9 @@ class Writer:
         #: Diffs in flight, by number.
         self.flushes = Flushes(region, on_stored)
         #: Number of consecutive releases in which only this node has changed each page.
-        self.streaks = np.zeros(region.table.pages, np.uint8)
+        self.streaks = sparse.zeros(region.table.pages, np.uint8)
         #: Nonzero if another node has recently ended a page's streak.  Further write notices count down.
-        self._contested = np.zeros(region.table.pages, np.uint8)
+        self._contested = sparse.zeros(region.table.pages, np.uint8)
         self.updates = Updates(region, self.flushes)
         self.carrier = Carrier(region, self.flushes, self.updates, self._twinned)
 

@@ -17,6 +17,7 @@ from dsm.errors import Status, WireError
 from dsm.protocol.coherence.bounded import BoundedRegion
 from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release import intervals
 from dsm.protocol.coherence.rows.base import (
@@ -101,7 +102,8 @@ class RowRequester:
     def _learn(self, region: AnyRegion, pages: Numbers, node: int) -> None:
         if region.number not in self._guesses:
             width = region.placement.chunk_pages
-            self._guesses[region.number] = np.zeros((region.table.pages // width + 1, width), np.int16)
+            table = sparse.zeros((region.table.pages // width + 1) * width, np.int16)
+            self._guesses[region.number] = table.reshape(-1, width)
         guesses = self._guesses[region.number]
         guesses[pages[guesses.take(pages) == 0] // guesses.shape[1]] = node + 1  # blocks that are new
         guesses.put(pages, node + 1)

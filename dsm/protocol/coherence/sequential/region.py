@@ -43,16 +43,12 @@ class SequentialRegion(RegionBase):
         self.removals = CopyRemovals(self, self.directory)
         self.handlers = self.requester.handlers() | self.directory.handlers() | self.holder.handlers()
         self.handlers |= self.evictor.handlers() | self.removals.handlers()
-        if info.members == (engine.node,) and info.options.starts_as_zeros:
-            self._claim_all()
+        self.claim_if_alone(info)
 
-    def _claim_all(self) -> None:
-        """Take ownership of every page up front to avoid faults, because the region has no other members."""
-        table = self.table
-        table.states[:] = State.EXCLUSIVE
-        table.owners[:] = self.node + 1
-        table.copysets.assign(0, table.pages, 1 << self.node)
-        self.raise_all()
+    def _claim(self, page: int, count: int) -> None:
+        self.table.owners[page : page + count] = self.node + 1
+        self.table.copysets.assign(page, count, 1 << self.node)
+        super()._claim(page, count)
 
     @property
     def deadline(self) -> int | None:

@@ -110,6 +110,11 @@ class Requester:
         #: True while faults wait for this node's turn instead of requesting their pages (`turns`).
         self.is_paused = False
 
+    @property
+    def has_waits(self) -> bool:
+        """True while a fault, prefetch or pin is waiting."""
+        return bool(self.waiting or self.bulks.active)
+
     def handlers(self) -> Handlers:
         """Return the handlers of the directory's answers; `DATA` comes through `Engine.received`."""
         return {
@@ -184,6 +189,8 @@ class Requester:
         """Request the missing pages of some runs, without waiting for them or reading ahead."""
         self.region.engine.changed.add(self.region.number)
         for first, pages in runs.tolist():
+            if self.region.is_claiming and 0 in self.region.table.state[first : first + pages]:
+                self.region.claim_around(first, pages)
             for page, count in self.region.table.missing_runs(first, first + pages, write):
                 self.ask(page, count, write)
 

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 
 from dsm.errors import InternalError, WireError
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import Pages
 from dsm.protocol.replication.pages.timestamps import Timestamps
 from dsm.protocol.replication.replicator import Replicator
@@ -27,7 +28,7 @@ class BackupStore:
     def __init__(self, pages: int, contents: MutableMapping[int, bytes]) -> None:
         self.contents = contents
         #: Nonzero exactly for the pages in `contents`.
-        self.timestamps: Timestamps = np.zeros(pages, np.int64)
+        self.timestamps: Timestamps = sparse.zeros(pages, np.int64)
 
 
 @dataclass
@@ -57,6 +58,8 @@ class BackupStores:
         self.regions: dict[int, StoredRegion] = {}
         #: Company -> region -> page -> contents, for the backup batch that has not ended yet.
         self.staged: dict[int, dict[int, dict[int, bytes]]] = {}
+        #: The size of all stored pages.
+        self.nbytes = 0
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             wire.StagePages: self._stage,
             wire.EndBackupBatch: self._end,
@@ -64,13 +67,10 @@ class BackupStores:
             wire.FreePages: self._free,
         }
 
-    @property
-    def nbytes(self) -> int:
-        """The size of all stored pages."""
-        regions = self.regions.values()
-        return sum(
-            len(it.contents) * each.page_bytes for each in regions for it in each.backup_stores.values()
-        )
+    def drop_region(self, number: int) -> None:
+        """Forget a destroyed region."""
+        region = self.regions.pop(number)
+        self.nbytes -= sum(len(it.contents) for it in region.backup_stores.values()) * region.page_bytes
 
     # -- the leader --------------------------------------------------------------------------------------
 
@@ -151,6 +151,7 @@ class BackupStores:
         self.staged.pop(company, None)
         for region in self.regions.values():
             if backup_store := region.backup_stores.pop(company, None):
+                self.nbytes -= len(backup_store.contents) * region.page_bytes
                 backup_store.contents.clear()
 
     # -- every member ------------------------------------------------------------------------------------
@@ -162,15 +163,19 @@ class BackupStores:
     def _end(self, company: int, change: wire.EndBackupBatch) -> None:
         for number, staged in self.staged.pop(company, {}).items():
             if change.timestamp and number in self.regions:
-                backup_store = self.regions[number].of(company)
-                backup_store.contents.update(staged)
-                backup_store.timestamps[list(staged)] = change.timestamp
+                self._put(self.regions[number], company, staged).timestamps[list(staged)] = change.timestamp
             staged.clear()  # a snapshot may still refer to it
 
     def _store(self, company: int, change: wire.StorePages) -> None:
-        backup_store = self.regions[change.region].of(company)
-        backup_store.contents.update(zip(change.pages, change.contents, strict=True))
-        backup_store.timestamps[change.pages] = change.timestamps
+        contents = dict(zip(change.pages, change.contents, strict=True))
+        self._put(self.regions[change.region], company, contents).timestamps[change.pages] = change.timestamps
+
+    def _put(self, region: StoredRegion, company: int, contents: dict[int, bytes]) -> BackupStore:
+        backup_store = region.of(company)
+        before = len(backup_store.contents)
+        backup_store.contents.update(contents)
+        self.nbytes += (len(backup_store.contents) - before) * region.page_bytes
+        return backup_store
 
     def _free(self, company: int, change: wire.FreePages) -> None:
         backup_store = self.regions[change.region].of(company)
@@ -178,6 +183,7 @@ class BackupStores:
         for page in change.pages:
             if page in backup_store.contents:  # `pop` would read it from the disk
                 del backup_store.contents[page]
+                self.nbytes -= self.regions[change.region].page_bytes
 
 
 def _fits(change: wire.StagePages | wire.StorePages | wire.FreePages, region: StoredRegion) -> bool:

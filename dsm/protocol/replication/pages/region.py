@@ -11,6 +11,7 @@ from dsm.base.limits import MAX_REPLICATED_NODES
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import Message
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.placement import Placement
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.release.runs import Pages
@@ -28,9 +29,6 @@ from dsm.protocol.replication.pages.roles import (
 )
 from dsm.protocol.replication.pages.timestamps import Timestamps
 from dsm.protocol.wire.companies import NO_LEADER, GroupConfig
-
-#: Number of pages to process in one step when searching a whole region.
-_SCAN = 1 << 20
 
 
 class LeaderPlacement(Placement):
@@ -82,8 +80,10 @@ class BackedUpRegion(BackedUpBase):
         self._early: list[Message] = []
         self.reports: list[tuple[int, Pages, Timestamps]] = []
 
-    def _claim_all(self) -> None:
-        """Claim nothing: even a single node must track its writes, because others may join."""
+    def page_records(self) -> list[sparse.Table]:
+        """Return the tables that show which pages were touched, including those of the backups."""
+        stores = self.backup_stores.regions[self.number].backup_stores.values()
+        return [*super().page_records(), *(store.timestamps for store in stores)]
 
     def _led(self) -> set[int]:
         return {
@@ -125,11 +125,11 @@ class BackedUpRegion(BackedUpBase):
         states = self.table.states
         is_valid = np.zeros(256, np.bool_)
         is_valid[list(self.holder.surviving)] = True
-        pages = np.flatnonzero(states)
+        pages = sparse.nonzero(states)
         pages = pages[is_valid[states[pages]]]
         yield pages, np.zeros(len(pages), np.int64)
         for backup_store in self.backup_stores.led(self.number).values():
-            pages = np.flatnonzero(backup_store.timestamps)
+            pages = sparse.nonzero(backup_store.timestamps)
             pages = pages[~is_valid[states[pages]]]
             yield pages, backup_store.timestamps[pages]
 
@@ -139,9 +139,9 @@ class BackedUpRegion(BackedUpBase):
         A valid frame is always current.  Without one, the backup with the highest timestamp is.
         """
         table = self.table
-        used = np.flatnonzero(table.owners)
+        used = sparse.nonzero(table.owners)
         table.owners[used] = table.copysets.words[used] = 0
-        best = np.zeros(table.pages, np.int64)
+        best = sparse.zeros(table.pages, np.int64)
         for node, pages, timestamps in self.reports:
             table.copysets.add(pages[timestamps == 0], 1 << node)
             ranks = np.where(timestamps == 0, np.iinfo(np.int64).max, timestamps)
@@ -170,14 +170,18 @@ class BackedUpRegion(BackedUpBase):
         table = self.table
         inherited = list(self._led() - self._served)
         self._served.update(inherited)
-        for low in range(0, table.pages if inherited else 0, _SCAN):
-            owners = table.owners[low : low + _SCAN]
-            pages = low + (np.arange(len(owners)) if has_losses else np.flatnonzero(owners))
+        if not inherited:
+            return
+        step = sparse.PART_PAGES
+        everything = (slice(low, low + step) for low in range(0, table.pages, step))
+        for part in everything if has_losses else sparse.parts(table.owners):
+            owners = table.owners[part]
+            pages = part.start + (np.arange(len(owners)) if has_losses else np.flatnonzero(owners))
             self.directory.writers[pages[np.isin(self._companies.directories(pages), inherited)]] = writers
 
     def _lose(self, company: int) -> None:
         """Mark pages as lost if their newest backup may have been lost with a company."""
         table, writers = self.table, self.directory.writers
-        pages = np.flatnonzero(writers)
+        pages = sparse.nonzero(writers)
         is_lost = (writers[pages] & np.uint64(1 << company) != 0) & (table.copysets.words[pages] == 0)
         table.owners[pages[is_lost]] = LOST + company

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from dsm.protocol.coherence.base import RegionBase
 from dsm.protocol.coherence.messages import Flag, Kind, Level, Message, Runs, SendContents, WriteFrames
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.sequential.bulk import BulkRequest, BulkRequests
@@ -154,7 +155,7 @@ class BackedUpDirectory(Directory):
     def __init__(self, region: RegionBase) -> None:
         super().__init__(region)
         #: For each page, a bit mask of the companies that may have a backup of it.
-        self.writers = np.zeros(region.table.pages, np.uint64)
+        self.writers = sparse.zeros(region.table.pages, np.uint64)
 
     def _is_stored(self, page: int) -> bool:
         table = self.region.table

@@ -171,7 +171,7 @@ class BackupBatchService:
         if region is None:
             return
         region.is_dropped = True
-        del self.backup_stores.regions[number]
+        self.backup_stores.drop_region(number)
         if not self.regions:
             self._engine.fence.backup_batch = None
         self.batcher.drop_region(region)

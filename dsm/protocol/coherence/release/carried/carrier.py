@@ -23,6 +23,7 @@ from dsm.protocol.coherence.messages import (
     SendPayload,
     SendTwins,
 )
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import nodes_in
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.base import ReleaseBase
@@ -64,7 +65,7 @@ class Carrier:
         self._updates = updates
         self._twinned = twinned
         self.sole = SoleWriters(region.table.pages)
-        self._copies = np.zeros(region.table.pages, np.uint8)
+        self._copies = sparse.zeros(region.table.pages, np.uint8)
         #: The pages that the last round has left writable, and their `_conditions` when they were selected.
         self._pages = NO_PAGES
         self._selected_under = b""

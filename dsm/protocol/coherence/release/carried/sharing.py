@@ -10,6 +10,7 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import Pages
 
 _BLOCK_BYTES = 64 * 1024
@@ -40,14 +41,14 @@ class WriteSharing:
         self.round = 1
         blocks = (pages >> self._shift) + 1
         #: For each block, the last round in which a change by this node, or by another, is still recent.
-        self._own = np.zeros(blocks, np.int64)
-        self._others = np.zeros(blocks, np.int64)
+        self._own = sparse.zeros(blocks, np.int64)
+        self._others = sparse.zeros(blocks, np.int64)
         #: The same for a page that both have changed.
-        self._conflicts = np.zeros(blocks, np.int64)
+        self._conflicts = sparse.zeros(blocks, np.int64)
         #: The highest rounds in `_conflicts` and in `_own`.
         self._last_conflict = self._last_own = 0
         #: True for the pages that the latest round has found changed, and the same pages as lists.
-        self._is_changed = np.zeros(pages, np.bool_)
+        self._is_changed = sparse.zeros(pages, np.bool_)
         self._changed: list[Pages] = []
 
     @property

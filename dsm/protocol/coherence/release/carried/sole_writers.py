@@ -9,6 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from dsm.base.limits import SOLE_WRITER_RELEASES
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.counts import INCREMENTED
 from dsm.protocol.coherence.release.runs import NO_PAGES, Pages
 
@@ -26,9 +27,9 @@ class SoleWriters:
 
     def __init__(self, pages: int) -> None:
         #: How often this node has changed each page since another node last did.
-        self.streaks = np.zeros(pages, np.uint8)
+        self.streaks = sparse.zeros(pages, np.uint8)
         #: The number of batches that each page has been in, and these batches.
-        self._attempts = np.zeros(pages, np.uint8)
+        self._attempts = sparse.zeros(pages, np.uint8)
         self._batches: list[Pages] = []
         #: Rounds since the node began to carry pages, and that number at the latest batch.
         self.age = self._chosen_at = 0

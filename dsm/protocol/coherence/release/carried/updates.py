@@ -11,6 +11,7 @@ import numpy as np
 
 from dsm.base.limits import MAX_UPDATE_BYTES, MAX_UPDATED_COPIES
 from dsm.protocol.coherence.messages import Apply, DiffPart, Kind, Message, Runs, SendPayload
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import nodes_in
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.base import ReleaseBase
@@ -38,7 +39,7 @@ class Updates:
         #: (writer, number of its interval) -> the pages that have been patched, oldest interval first.
         self._patched: dict[tuple[int, int], list[Pages]] = {}
         #: All False between calls.
-        self._scratch = np.zeros(region.table.pages, np.bool_)
+        self._scratch = sparse.zeros(region.table.pages, np.bool_)
 
     # -- the home ------------------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ import numpy.typing as npt
 
 from dsm.errors import WireError
 from dsm.protocol.coherence.messages import Message, Runs
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import Pages, pages_of, runs_of
 
 #: Marks of a home claim: the company is the home; it may have handed the page over; the next home's backups
@@ -91,13 +92,13 @@ class Holding:
 
     def __init__(self, company: int, pages: int) -> None:
         self.company = company
-        self.home_claims = np.zeros(pages, np.uint64)
+        self.home_claims = sparse.zeros(pages, np.uint64)
         #: True for pages whose contents are on the shelf.  The others are fresh, or in the leader's frames.
-        self.shelved = np.zeros(pages, np.bool_)
+        self.shelved = sparse.zeros(pages, np.bool_)
 
     def offered(self) -> Pages:
         """Return the pages whose home claim has the mark `OFFERED`."""
-        pages = np.flatnonzero(self.home_claims)
+        pages = sparse.nonzero(self.home_claims)
         return np.extract(self.home_claims[pages] % GENERATION == OFFERED, pages)
 
     def describe(self, region: int, page: int, actions: npt.NDArray[np.uint8]) -> bytes:

@@ -25,6 +25,7 @@ from dsm.base.limits import MAX_REPLICATED_NODES
 from dsm.errors import WireError
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import HomeClaimReport, WhenSafe
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.home_table import Phase
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.replicas.holdings import (
@@ -61,7 +62,7 @@ class RegionTakeover:
         """Return the home claims of the companies that this node leads, and the known first touches."""
         rows = [(0, 0, page, count) for page, count in runs_of(self.region.placement.claimed()).tolist()]
         for holding in self.replica.led():
-            pages = np.flatnonzero(holding.home_claims)
+            pages = sparse.nonzero(holding.home_claims)
             runs = equal_runs(pages, holding.home_claims[pages])
             rows += [(home_claim, holding.company, page, count) for home_claim, page, count in runs]
         return rows
@@ -78,7 +79,7 @@ class RegionTakeover:
         """Find the home of every page from all reports.  Yields whenever the driver should do other work."""
         region, replica = self.region, self.replica
         homes = region.placement
-        copies = np.flatnonzero(region.table.states)
+        copies = sparse.nonzero(region.table.states)
         copies = copies[~homes.mine(copies)]
         before = homes.directories(copies)
         self._assign(rows)
@@ -102,7 +103,7 @@ class RegionTakeover:
         """Give each page to the company with the highest home claim, unless a lost company may outrank it."""
         engine, homes, companies = self.region.engine, self.region.placement, self.replica.companies
         lost = homes.reset(engine.leader, engine.dead, engine.is_lost)
-        unclaimed = np.zeros(self.region.table.pages, np.bool_)
+        unclaimed = sparse.zeros(self.region.table.pages, np.bool_)
         for home_claim, company, page, count in sorted(set(rows)):
             unclaimed[page : page + count] = not home_claim
             if lost is not None and (not home_claim or home_claim % GENERATION in (OFFERED, GONE)):
@@ -112,7 +113,7 @@ class RegionTakeover:
                 if engine.leader(company) == engine.node:
                     companies[page : page + count] = company + 1
         # Their first touches never became safe, so these pages are fresh.  Any copies need a home.
-        pages = np.flatnonzero(unclaimed)
+        pages = sparse.nonzero(unclaimed)
         homes.set_each(pages, homes.directories(pages))
         for page, count in runs_of(pages[homes.mine(pages)]).tolist():
             self.replica.claim(page, count)

@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from dsm.protocol.coherence.base import Handlers, RegionBase
 from dsm.protocol.coherence.messages import DiffPart, Kind, Level, Message, Raise, Replicate, Runs, WhenSafe
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import READABLE, State
 from dsm.protocol.coherence.release.home_table import Homes
 from dsm.protocol.coherence.release.replicas.holdings import (
@@ -48,9 +49,9 @@ class RegionReplica:
         self._homes = homes
         self.holdings: dict[int, Holding] = {}
         #: For pages whose home is or was this node: 1 + the company, or 0 if the placement determines it.
-        self.companies = np.zeros(region.table.pages, np.uint8)
+        self.companies = sparse.zeros(region.table.pages, np.uint8)
         #: True for pages whose offer is safe.
-        self._movable = np.zeros(region.table.pages, np.bool_)
+        self._movable = sparse.zeros(region.table.pages, np.bool_)
         #: (request, page) -> the `HOME_CLAIM` message that precedes the answer.
         self._arriving: dict[tuple[int, int], Message] = {}
         self._home_recoveries = 0
@@ -98,7 +99,7 @@ class RegionReplica:
 
     def soon(self, step: Callable[[], None]) -> None:
         """Run a step after the driver has handled other events."""
-        self._do(lambda memory: memory.soon(step))
+        self._do(lambda memory: memory.soon(lambda: None if self.is_dropped else step()))
 
     def send(self, node: int, message: Message) -> None:
         """Send the settled contents of pages."""
@@ -202,7 +203,7 @@ class RegionReplica:
         """Forget the moves in progress, and withdraw the offers of pages that are still here."""
         self._home_recoveries += 1
         self._arriving.clear()
-        self._movable = np.zeros(len(self._movable), np.bool_)
+        self._movable = sparse.zeros(len(self._movable), np.bool_)
         for holding in self.led():
             pages = holding.offered()
             self.mark(holding, pages[self.serves(holding, pages)], HELD)
@@ -245,8 +246,8 @@ class RegionReplica:
     def snapshot(self, company: int, memory: PageMemory) -> Iterator[bytes]:
         """Yield changes that rebuild a company's holding.  The driver must have performed all effects."""
         holding, table, chunk = self.holding(company), self._region.table, self._homes.chunk_pages
-        for low in range(0, table.pages, _SCAN):
-            span = slice(low, low + _SCAN)
+        for span in sparse.parts(holding.home_claims, holding.shelved, table.states, most=_SCAN):
+            low = span.start
             used = (holding.home_claims[span] != 0) | holding.shelved[span]
             present = np.flatnonzero(table.states[span])
             used[present[self.serves(holding, present + low)]] = True
