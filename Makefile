@@ -18,6 +18,7 @@ FUZZ_SECONDS ?= 60
 PYTEST_ARGS ?=
 BENCH_ARGS ?= basic
 REVISION ?= HEAD
+MACHINE ?= arm64
 VERSIONS ?= 3.15 3.14 3.13 3.12 3.11
 
 SHIM_SOURCES := $(wildcard $(addprefix dsm/_native/,*.[ch] */*.[ch] */*/*.[ch]) dsm/_native/build_shim.py)
@@ -25,6 +26,8 @@ LINTED := dsm tests examples setup.py
 # Tests of code that depends on details of the interpreter: exceptions, signals, forks and shutdown.
 VERSION_SENSITIVE := $(patsubst %,tests/worker/runtime/test_%.py,errors fork handlers other_threads) tests/worker/compat \
 	tests/cluster/processes/test_exit.py tests/cli/test_internals.py
+MEMORY_TESTS := tests/large/test_cgroup.py tests/machines tests/system/test_capacity.py tests/system/spill \
+	tests/cluster/arrays/test_memory_settings.py
 
 # Variables of the caller must not change what the interpreter in .venv imports.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
@@ -43,10 +46,10 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test slow docs newer versions libraries engines matrix lint scale simulate chaos histories large nfs dashboard fuzz bench compare clean stale
+.PHONY: help setup demo test slow docs newer versions libraries engines matrix lint scale simulate chaos histories large nfs arm cgroup2 wheel dashboard fuzz bench compare clean stale
 
 help:  ## list these commands
-	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
+	@sed -n 's/^\([a-z0-9]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
 	@echo "Variables: PYTHON=$(PYTHON) SIZE=$(SIZE) MODEL=$(MODEL) SEEDS=$(SEEDS) JOBS=$(JOBS) FUZZ_SECONDS=$(FUZZ_SECONDS) CHAOS_SEED= CHAOS_EVENTS=$(CHAOS_EVENTS) PYTEST_ARGS= BENCH_ARGS=$(BENCH_ARGS)"
 
 $(VENV)/.identity: $(STALE)
@@ -151,6 +154,16 @@ large: setup  ## run jobs that are larger than their cgroup (needs 2 GB of memor
 
 nfs: setup  ## save files and checkpoints on NFS 3 and 4.2 with two clients (needs qemu)
 	@tests/nfs/run.sh
+
+arm: setup  ## run the demo and tests on aarch64, for hours (needs qemu): MACHINE=arm64-16k RESUME=1 TESTS=tests/native
+	@$(if $(RESUME)$(TESTS),,tests/machines/vm.sh $(MACHINE) python3 -m dsm run -n 4 --nodes 2 examples/terrain.py --check --size 512)
+	@tests/machines/pytest.sh $(MACHINE) $(or $(TESTS),tests/native tests/cluster) $(PYTEST_ARGS)
+
+cgroup2: setup  ## run the memory tests with cgroup v2, and with strict overcommit (needs qemu)
+	@tests/machines/pytest.sh amd64 $(or $(TESTS),$(MEMORY_TESTS)) $(PYTEST_ARGS)
+
+wheel: setup  ## build a manylinux wheel in dist/, and try it with glibc 2.28 and no compiler (needs micromamba)
+	@tests/packaging/wheel.sh
 
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
 	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/cli/dashboard/test_browser.py $(PYTEST_ARGS)

@@ -1,6 +1,7 @@
 """Finds out how much memory this process's machine or cgroup has, and how short of memory it is.
 
 Both versions of cgroups are supported.  The limit of any ancestor applies too, so the lowest one counts.
+With ``vm.overcommit_memory=2``, the kernel refuses new frames at its commit limit, even if memory is free.
 """
 
 from __future__ import annotations
@@ -27,16 +28,22 @@ class Capacity(NamedTuple):
     proc: str = "/proc"
     #: The machine's swap space; 0 if a cgroup sets `total`.
     swap: int = 0
+    #: With strict overcommit, the bytes that could still be committed when this capacity was found.
+    uncommitted: int | None = None
 
     def share(self, nodes: int, workers: int) -> int:
         """Return the default limit for each of `nodes` nodes that have `workers` workers each."""
         part = (self.total + self.swap) // nodes
+        if self.uncommitted is not None:
+            part = min(part, self.uncommitted // nodes)
         # Forked workers share most of their memory, so the estimate must not use up the whole part.
         return max(part * 9 // 10 - (1 + workers) * PROCESS_BYTES, part // 4)
 
     def available(self) -> int:
         """Return how many bytes are free, or hold cached files that the kernel can drop."""
         machine = _numbers(f"{self.proc}/meminfo").get("MemAvailable", self.total >> 10) << 10
+        if self.uncommitted is not None:
+            machine = min(machine, _uncommitted(self.proc))
         if not self.cgroup:
             return machine
         used = _read(f"{self.cgroup}/memory.current") or _read(f"{self.cgroup}/memory.usage_in_bytes")
@@ -68,7 +75,15 @@ def find_capacity(proc: str = "/proc") -> Capacity:
         if limits and min(limits) <= total:
             total, cgroup = min(limits), directory
     swap = 0 if cgroup else _numbers(f"{proc}/meminfo").get("SwapTotal", 0) << 10
-    return Capacity(total, cgroup, proc, swap)
+    is_strict = _read(f"{proc}/sys/vm/overcommit_memory") == "2"
+    return Capacity(total, cgroup, proc, swap, _uncommitted(proc) if is_strict else None)
+
+
+def _uncommitted(proc: str) -> int:
+    numbers = _numbers(f"{proc}/meminfo")
+    # The kernel withholds up to this much from the processes of ordinary users.
+    reserve = sum(int(_read(f"{proc}/sys/vm/{who}_reserve_kbytes") or 0) for who in ("admin", "user"))
+    return max(0, numbers["CommitLimit"] - numbers["Committed_AS"] - reserve) << 10
 
 
 def memory_cgroups(proc: str = "/proc") -> Iterator[str]:

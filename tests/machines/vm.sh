@@ -1,0 +1,113 @@
+#!/bin/bash
+# Run a command as root in an emulated machine, in a copy of the clone.  Exit with the command's status.
+# usage: vm.sh amd64|arm64|arm64-16k [COMMAND...]     Without a command, only download what the machine needs.
+#
+# The machine runs this host's release of Debian, which is unpacked into .venv, not installed.  It has one
+# processor and no network device, and keeps all files in its memory.  KERNEL names an image to boot instead
+# of Debian's; it cannot load modules.  FILES lists further files of the clone to copy.
+set -euo pipefail
+flavor=$1 arch=${1%%-*} clone=$PWD
+shift
+cache=$clone/.venv/machines/$arch
+python=$clone/.venv/bin/python
+packages='base-files bash coreutils dash e2fsprogs grep hostname iproute2 kmod mount netbase procps python3 sed util-linux'
+case $arch in
+amd64) cpu=x86_64 console=ttyS0 model='-cpu Nehalem' needs=qemu-system-x86 packages+=' nfs-kernel-server' ;;
+# Neoverse N1 is the core of Graviton 2.  Newer ones have pointer authentication, which is slow to emulate.
+arm64) cpu=aarch64 console=ttyAMA0 model='-M virt -cpu neoverse-n1' packages+=' gcc libc6-dev'
+    needs='qemu-system-arm gcc-aarch64-linux-gnu libc6-dev-arm64-cross' ;;
+*) echo "no machine named '$flavor'. Use amd64, arm64 or arm64-16k" >&2 && exit 2 ;;
+esac
+if ! hash "qemu-system-$cpu" "$cpu-linux-gnu-gcc" apt-get cpio xz 2>/dev/null || [ ! -x /usr/bin/python3 ]; then
+    echo "the virtual machine needs Debian and qemu. Run: apt-get install $needs cpio xz-utils python3" >&2
+    exit 1
+fi
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+archive() { cpio --quiet -o -H newc -R 0:0; }
+apt() { # apt-get or apt-cache for an empty system
+    "apt-$1" -o Dir::State="$work" -o Dir::State::status=/dev/null -o Dir::Cache="$work" -o Debug::NoLocking=1 \
+        -o APT::Sandbox::User="$(id -un)" -o APT::Architecture="$arch" -o APT::Architectures="$arch" "${@:2}"
+}
+unpack() { # into a new folder, and change to it
+    mkdir -p "$1"/usr/{bin,sbin,lib,lib64} && cd "$1" && ln -s usr/* .
+    for package in "${@:2}"; do dpkg-deb --fsys-tarfile "$package" | tar -x --keep-directory-symlink; done
+}
+
+download_system() (
+    apt get install -qq --download-only --no-install-recommends $packages libpython3-dev libstdc++6
+    unpack "$work/system" "$work"/archives/*.deb
+    version=$(readlink usr/bin/python3)
+    "$python" -m pip install -qq --no-compile --target "usr/local/lib/$version/dist-packages" --only-binary :all: \
+        --python-version "${version#python}" --platform={manylinux2014,manylinux_2_28}_$cpu \
+        cffi numpy msgspec matplotlib cryptography ml_dtypes pytest pytest-timeout hypothesis
+    rm -rf usr/share/{doc,locale,man} usr/lib/python3*/config-* usr/bin/*lto-dump* usr/lib/gcc/*/*/lto1
+    find usr/local -name tests -prune -exec rm -r {} +
+    /usr/bin/python3 -m compileall -qq -s . -p / ./usr/{,local/}lib/"$version"
+    cp -a usr/include "$cache"
+    find . | archive >../system.cpio && mv ../system.cpio "$cache"
+)
+
+download_kernel() (
+    cd "$work"
+    newest=$(apt cache pkgnames linux-image- | grep -E "[0-9]\.[0-9]+\..*[0-9]-$flavor\$" | sort -V | tail -n 1)
+    apt get download -qq "$newest"
+    unpack kernel "$work"/linux-image-*.deb
+    find usr/lib/modules -name '*.ko*' |
+        grep -vE '/(netfs|fscache|sunrpc|lockd|nfs[^/]*|dns_resolver|ext4|jbd2)/|/(veth|brd|loop|mbcache|crc(16|32c_generic))\.' |
+        xargs rm
+    find usr/lib/modules -name '*.xz' -exec xz -d {} +
+    find usr/lib/modules | archive >"$cache/$flavor.cpio"
+    mv boot/vmlinuz-* "$cache/$flavor.kernel"
+)
+
+if [ ! -e "$cache/$flavor.kernel" ]; then
+    echo "downloading Debian for $flavor into $cache ..."
+    mkdir -p "$cache" "$work"/{lists,archives}/partial
+    apt get update -qq
+    [ -e "$cache/system.cpio" ] || download_system
+    download_kernel
+fi
+(($#)) || exit 0
+
+# Compile the C and the Python code here, because the machine would take minutes.
+copy=$work/root$clone
+mkdir -p "$copy"
+/usr/bin/python3 -m compileall -q dsm tests
+tar -c --exclude '*.so' dsm tests examples docs ./*.md pyproject.toml ${FILES:-} | tar -x -C "$copy"
+shim=$cache/$(find dsm/_native -name '*.[ch]' -o -name build_shim.py | sort | xargs cat | md5sum | cut -c -16).so
+if [ ! -e "$shim" ]; then
+    CC=$cpu-linux-gnu-gcc CFLAGS="-Werror -I$(echo "$cache"/include/python3*) -idirafter $cache/include" \
+        LDFLAGS=-Wl,--no-warn-search-mismatch "$python" "$copy/dsm/_native/build_shim.py"
+    rm -f "$cache"/*.so && mv "$copy"/dsm/_native/*.so "$shim"
+fi
+cp "$shim" "$copy/dsm/_native/_shim.abi3.so"
+
+cat >"$work/root/init" <<END
+#!/bin/bash
+export PATH=/usr/sbin:/usr/bin HOME=/root LANG=C.UTF-8 TMPDIR=/var/tmp PYTHONPATH=${clone@Q} IN_TEST_MACHINE=1
+$(export -p | grep '^declare -x DSM_')
+mount -t proc proc /proc; mount -t sysfs sysfs /sys; mount -t devtmpfs dev /dev; mount -t cgroup2 none /sys/fs/cgroup
+mkdir /dev/shm /dev/pts; mount -t tmpfs shm /dev/shm; mount -t devpts pts /dev/pts; ln -s /proc/self/fd /dev
+echo +memory >/sys/fs/cgroup/cgroup.subtree_control
+echo root:x:0:0::/root:/bin/sh >/etc/passwd; echo 127.0.0.1 localhost >/etc/hosts
+rm -r /var/run; ln -s /run /var; hostname localhost; ip link set lo up; stty -onlcr
+[ -e /dev/ram0 ] || { depmod; modprobe -a brd loop; }
+mkfs.ext4 -q -O ^has_journal,^metadata_csum /dev/ram0; mount -o discard,noinit_itable /dev/ram0 /var/tmp; chmod 1777 /var/tmp
+cd ${clone@Q}; uname -srm
+setsid -w ${*@Q} </dev/null
+echo "exit status \$?"
+stty onlcr # waits until the output is written
+END
+chmod +x "$work/root/init"
+[ ! -d "$work/root/tmp" ] || chmod 1777 "$work/root/tmp"
+(cd "$work/root" && find . | archive) | cat "$cache"/{system,"$flavor"}.cpio - >"$work/initramfs"
+
+# With -icount, the clock counts instructions and skips idle time, so a slow or busy host causes no timeouts.
+"qemu-system-$cpu" $model -m 8G -icount shift=0,sleep=off -nodefaults -display none -serial stdio -no-reboot \
+    -kernel "${KERNEL:-$cache/$flavor.kernel}" -initrd "$work/initramfs" </dev/null \
+    -append "console=$console loglevel=0 panic=-1 mitigations=off norandmaps cryptomgr.notests init_on_alloc=0 \
+        brd.rd_nr=1 brd.rd_size=$((4 << 20))" | tee "$work/console" | sed -u '/^exit status [0-9]*\r*$/,$d'
+status=$(sed -n 's/^exit status \([0-9]*\).*/\1/p' "$work/console")
+exit "${status:-1}"
