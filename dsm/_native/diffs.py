@@ -42,7 +42,7 @@ class TwinTable:
     frames, twins : int
         Addresses of two mappings, each as large as the region.  The caller must keep them mapped.
     frames_fd : int
-        The frames' file, which the caller keeps open.
+        The frames' file, which the caller keeps open.  -1 unless the twins are in a private map.
     pages, page_size : int
         The region's number of pages, and its page size in bytes.
     """
@@ -100,10 +100,10 @@ class TwinTable:
         """Discard the twins of the pages in `runs`, and return how many were discarded."""
         return check(lib.dsm_twin_end(self.states, self._pages, words(runs), len(runs)), "end twins")
 
-    def release(self, page: int, end: int) -> None:
-        """Return the memory of the discarded twins in [page, end) to the system."""
+    def release(self, page: int, end: int, advice: int) -> None:
+        """Return the memory of the discarded twins in [page, end) to the system, with this `madvise`."""
         twins = self.twins + (page << self._shift)
-        check(lib.dsm_twin_release(twins, self.states + page, end - page, self._shift), "free twins")
+        check(lib.dsm_twin_release(twins, self.states + page, end - page, self._shift, advice), "free twins")
 
 
 class DiffStream:

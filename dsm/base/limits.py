@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-#: Size in bytes of an operating system page, which is also the smallest page size of a region.
-OS_PAGE_BYTES = 4096
+import os
+
+#: Smallest page size that a program can ask for, in bytes.
+MIN_PAGE_BYTES = 4096
+#: Size in bytes of an operating system page.  The smaller page sizes are rounded up to it.
+OS_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 #: Largest page size of a region, in bytes.
 MAX_PAGE_BYTES = 2 * 1024 * 1024
 #: Maximum number of nodes in a cluster, including those that have left.
@@ -24,7 +28,7 @@ RECENT_SYNC_OBJECTS = 4096
 MAX_DIMENSIONS = 64
 
 #: The address range for regions.  Linux on x86-64 loads executables below this range and libraries above it,
-#: even with maximum randomization (vm.mmap_rnd_bits=32).
+#: even with maximum randomization (vm.mmap_rnd_bits=32).  On aarch64, it loads both above it.
 ADDRESS_LOW = 0x6600_0000_0000
 ADDRESS_HIGH = 0x6E00_0000_0000
 #: Regions start at multiples of this size (a huge page) and are at least this far apart.

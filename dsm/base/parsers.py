@@ -125,24 +125,24 @@ def memory_size(value: str, what: str) -> int:
 
 def extent_size(value: Any, what: str) -> int:
     """Parse the size by which a heap grows."""
-    if not limits.OS_PAGE_BYTES <= (nbytes := size(value, what)) <= limits.MAX_REGION_BYTES:
-        raise _invalid(value, what, f"{limits.OS_PAGE_BYTES} to {limits.MAX_REGION_BYTES} bytes")
+    if not limits.MIN_PAGE_BYTES <= (nbytes := size(value, what)) <= limits.MAX_REGION_BYTES:
+        raise _invalid(value, what, f"{limits.MIN_PAGE_BYTES} to {limits.MAX_REGION_BYTES} bytes")
     return nbytes
 
 
 def heap_size(value: Any, what: str) -> int:
     """Parse the maximum size of a heap; 0 means no limit."""
-    if 0 < (nbytes := size(value, what)) < limits.OS_PAGE_BYTES or nbytes >= 1 << 63:
-        raise _invalid(value, what, f"at least {limits.OS_PAGE_BYTES} bytes, or 0 for no limit")
+    if 0 < (nbytes := size(value, what)) < limits.MIN_PAGE_BYTES or nbytes >= 1 << 63:
+        raise _invalid(value, what, f"at least {limits.MIN_PAGE_BYTES} bytes, or 0 for no limit")
     return nbytes
 
 
 def page_size(value: Any, what: str) -> int:
-    """Parse the size of a page."""
+    """Parse the size of a page, and round it up to that of an OS page."""
     nbytes = size(value, what)
-    if not limits.OS_PAGE_BYTES <= nbytes <= limits.MAX_PAGE_BYTES or nbytes & (nbytes - 1):
-        raise _invalid(value, what, f"a power of two from {limits.OS_PAGE_BYTES} to {limits.MAX_PAGE_BYTES}")
-    return nbytes
+    if not limits.MIN_PAGE_BYTES <= nbytes <= limits.MAX_PAGE_BYTES or nbytes & (nbytes - 1):
+        raise _invalid(value, what, f"a power of two from {limits.MIN_PAGE_BYTES} to {limits.MAX_PAGE_BYTES}")
+    return max(nbytes, limits.OS_PAGE_BYTES)
 
 
 def address(value: str, what: str) -> int:

@@ -307,7 +307,9 @@ class Settings:
         "DSM_HEAP_MIN_SYSTEM_ALLOC", parsers.extent_size, 16 << 20, "The smallest size by which a heap grows."
     )
     heap_max_bytes = Variable("DSM_HEAP_MAX_BYTES", parsers.heap_size, 0, "The maximum size, or 0 for none.")
-    heap_page_size = Variable("DSM_HEAP_PAGE_SIZE", parsers.page_size, 4096, "The size of a page.")
+    heap_page_size = Variable(
+        "DSM_HEAP_PAGE_SIZE", parsers.page_size, limits.OS_PAGE_BYTES, "The size of a page."
+    )
     heap_consistency = Variable(
         "DSM_HEAP_CONSISTENCY",
         parsers.one_of(limits.HEAP_CONSISTENCIES),

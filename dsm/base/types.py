@@ -4,6 +4,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from dsm.base.limits import OS_PAGE_BYTES
+
 #: Consistency models that a region can use.
 CONSISTENCIES = ("sequential", "release", "bounded")
 #: Rules that assign a home to each page of a region.  `RegionOptions.home` can also be the number of a node.
@@ -80,7 +82,7 @@ class RegionOptions(msgspec.Struct, frozen=True):
 
     nbytes: int
     name: str | None = None
-    page_size: int = 4096
+    page_size: int = OS_PAGE_BYTES
     #: One of `CONSISTENCIES`.
     consistency: str = "sequential"
     #: One of `PLACEMENTS`, or a node's number.

@@ -7,6 +7,7 @@ With ``vm.overcommit_memory=2``, the kernel refuses new frames at its commit lim
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 from collections.abc import Iterator
@@ -75,8 +76,13 @@ def find_capacity(proc: str = "/proc") -> Capacity:
         if limits and min(limits) <= total:
             total, cgroup = min(limits), directory
     swap = 0 if cgroup else _numbers(f"{proc}/meminfo").get("SwapTotal", 0) << 10
-    is_strict = _read(f"{proc}/sys/vm/overcommit_memory") == "2"
-    return Capacity(total, cgroup, proc, swap, _uncommitted(proc) if is_strict else None)
+    return Capacity(total, cgroup, proc, swap, _uncommitted(proc) if overcommit_is_strict(proc) else None)
+
+
+@functools.cache
+def overcommit_is_strict(proc: str = "/proc") -> bool:
+    """Return whether the kernel enforces its commit limit."""
+    return _read(f"{proc}/sys/vm/overcommit_memory") == "2"
 
 
 def _uncommitted(proc: str) -> int:

@@ -279,7 +279,7 @@ class Node(StoreCalls):
         page_size
             How many bytes move between nodes at a time: a power of two from 4096 to ``"2M"``.  Use large
             pages for data that is read or written sequentially, and small pages for data that several nodes
-            write.
+            write.  Sizes below the OS page, which has 16 or 64 KiB on some Arm systems, are rounded up.
         home
             ``"first-touch"``, ``"block"``, ``"cyclic"`` or the number of a node.  This determines the home
             node of each page, which keeps the page's directory entry or, with ``"release"``, its master copy.

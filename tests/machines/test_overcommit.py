@@ -13,12 +13,14 @@ pytestmark = pytest.mark.skipif("IN_TEST_MACHINE" not in os.environ, reason="`ma
 
 WORKLOADS = Path(__file__).parents[1] / "large" / "workloads.py"
 SETTINGS = Path("/proc/sys/vm")
-SPARE_MIB = 768
+SPARE_MIB = 1200
 
 
 @pytest.fixture(autouse=True)
 def _strict_overcommit():
-    (SETTINGS / "overcommit_kbytes").write_text(str((proc.memory()["Committed_AS"] >> 10) + (SPARE_MIB << 10)))
+    (SETTINGS / "overcommit_kbytes").write_text(
+        str((proc.memory()["Committed_AS"] >> 10) + (SPARE_MIB << 10))
+    )
     (SETTINGS / "overcommit_memory").write_text("2")
     yield
     (SETTINGS / "overcommit_memory").write_text("0")
@@ -30,7 +32,7 @@ def run(nodes, *words):
 
 
 def test_nodes_evict_copies_to_stay_below_the_commit_limit():
-    done = run(2, WORKLOADS, "scan", 288)
+    done = run(2, WORKLOADS, "scan", 512)
     assert done.returncode == 0, done.stderr
 
 

@@ -87,3 +87,14 @@ def test_the_default_limit_lets_programs_use_the_machines_swap(tmp_path):
     (tmp_path / "meminfo").write_text(f"SwapTotal: {1 << 40} kB\n")
     capacity = find_capacity(str(tmp_path))
     assert capacity.share(1, 1) > capacity.total
+
+
+def test_strict_overcommit_leaves_only_the_uncommitted_memory(tmp_path):
+    (tmp_path / "sys/vm").mkdir(parents=True)
+    (tmp_path / "sys/vm/overcommit_memory").write_text("2")
+    (tmp_path / "sys/vm/user_reserve_kbytes").write_text(str(10 << 10))
+    write(tmp_path, meminfo=f"CommitLimit: {900 << 10} kB\nCommitted_AS: {90 << 10} kB")
+    found = find(tmp_path, "0::/")
+    assert found.share(2, 1) == Capacity(800 * MIB).share(2, 1)
+    write(tmp_path, meminfo=f"CommitLimit: {900 << 10} kB\nCommitted_AS: {880 << 10} kB")
+    assert found.available() == 10 * MIB

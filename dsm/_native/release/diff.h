@@ -20,8 +20,8 @@ int64_t dsm_twin_make(uint64_t frames, int frames_fd, uint64_t twins, uint8_t *s
 int dsm_twin_check(const uint8_t *states, uint64_t pages, const uint64_t *runs, uint64_t count);
 /* End the twins in the runs and return their number. */
 int64_t dsm_twin_end(uint8_t *states, uint64_t pages, const uint64_t *runs, uint64_t count);
-/* Return the memory of ended twins to the system. */
-int dsm_twin_release(uint64_t twins, uint8_t *states, uint64_t pages, uint32_t page_shift);
+/* Return the memory of ended twins to the system, with this advice for madvise. */
+int dsm_twin_release(uint64_t twins, uint8_t *states, uint64_t pages, uint32_t page_shift, int advice);
 
 enum { DSM_DIFF_KEEP = 1, DSM_DIFF_LINES = 2 };
 

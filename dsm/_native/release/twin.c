@@ -91,7 +91,7 @@ int64_t dsm_twin_end(uint8_t *states, uint64_t pages, const uint64_t *runs, uint
   return ended;
 }
 
-int dsm_twin_release(uint64_t twins, uint8_t *states, uint64_t pages, uint32_t page_shift) {
+int dsm_twin_release(uint64_t twins, uint8_t *states, uint64_t pages, uint32_t page_shift, int advice) {
   for (uint64_t page = 0; page < pages;) {
     uint8_t *first = memchr(states + page, ENDED, pages - page);
     if (!first) break;
@@ -101,7 +101,7 @@ int dsm_twin_release(uint64_t twins, uint8_t *states, uint64_t pages, uint32_t p
     uint8_t *live = memchr(first, LIVE, pages - page);
     uint64_t end = live ? (uint64_t)(live - states) : pages;
     void *start = (void *)(twins + (page << page_shift));
-    if (madvise(start, (end - page) << page_shift, MADV_DONTNEED) != 0) return -errno;
+    if (madvise(start, (end - page) << page_shift, advice) != 0) return -errno;
     madvise(start, (end - page) << page_shift, MADV_NOHUGEPAGE);
     memset(first, NONE, end - page);
     page = end;

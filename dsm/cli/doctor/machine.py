@@ -8,7 +8,6 @@ from __future__ import annotations
 import ctypes
 import errno
 import itertools
-import mmap
 import os
 import platform
 import resource
@@ -74,8 +73,8 @@ def kernel() -> Iterator[Finding]:
         f"{platform.system()} {platform.release()} on {machine}"
         + ("" if supported else ": dsm needs Linux on x86-64 or aarch64"),
     )
-    if mmap.PAGESIZE != limits.OS_PAGE_BYTES:
-        yield Finding(BAD, f"the OS page size is {mmap.PAGESIZE} bytes; dsm needs {limits.OS_PAGE_BYTES}")
+    if limits.OS_PAGE_BYTES > limits.MIN_PAGE_BYTES:
+        yield Finding(NOTE, f"OS pages have {limits.OS_PAGE_BYTES} bytes: a smaller page_size= is rounded up")
     try:
         os.close(os.pidfd_open(os.getpid()))
     except OSError as error:

@@ -21,7 +21,7 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from dsm.base.limits import JOIN_TIMEOUT_S, JOIN_WAIT_S
+from dsm.base.limits import JOIN_TIMEOUT_S, JOIN_WAIT_S, OS_PAGE_BYTES
 from dsm.base.version import mismatch
 from dsm.errors import DSMError, NodeLostError, Status, WireError, error_for, status_of
 from dsm.manager.coordinator.broadcast import MembershipBroadcast
@@ -269,6 +269,11 @@ class Admission:
                 f"the node at {join.address}", join.release, join.byte_order, "the cluster"
             ):
                 raise WireError(f"cannot join: {reason}")
+            if join.os_page_bytes != OS_PAGE_BYTES:
+                raise WireError(
+                    f"cannot join: the node at {join.address} has OS pages of {join.os_page_bytes} bytes, "
+                    f"but the cluster's have {OS_PAGE_BYTES}. Use hosts with the same `getconf PAGESIZE`"
+                )
             node = self._store.add_member(join.address, join.host, joined=False)
         except DSMError as error:
             members.send(link, MetaKind.REPLY, meta.CoordinatorAnswer(Failed(status_of(error), str(error))))

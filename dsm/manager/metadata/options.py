@@ -15,6 +15,7 @@ from dsm.base.limits import (
     MAX_REGION_BYTES,
     MAX_REPLICAS,
     MAX_STALENESS_NS,
+    MIN_PAGE_BYTES,
     MIN_STALENESS_NS,
     OS_PAGE_BYTES,
 )
@@ -188,15 +189,15 @@ def check_heap(options: HeapOptions) -> None:
             known = " or ".join(f'"{each}"' for each in accepted)
             raise UsageError(f'heap "{options.name}" cannot have {field}={_short(value)}; use {known}')
     _check_page_size(options.page_size)
-    if not OS_PAGE_BYTES <= options.min_system_alloc <= MAX_REGION_BYTES:
+    if not MIN_PAGE_BYTES <= options.min_system_alloc <= MAX_REGION_BYTES:
         raise UsageError(
             f'heap "{options.name}" cannot have min_system_alloc={options.min_system_alloc}; use '
-            f"{OS_PAGE_BYTES} to {MAX_REGION_BYTES} bytes"
+            f"{MIN_PAGE_BYTES} to {MAX_REGION_BYTES} bytes"
         )
-    if options.max_bytes and not OS_PAGE_BYTES <= options.max_bytes < 1 << 63:
+    if options.max_bytes and not MIN_PAGE_BYTES <= options.max_bytes < 1 << 63:
         raise UsageError(
             f'heap "{options.name}" cannot have max_bytes={options.max_bytes}; use at least '
-            f"{OS_PAGE_BYTES} bytes, or 0 for no limit"
+            f"{MIN_PAGE_BYTES} bytes, or 0 for no limit"
         )
 
 

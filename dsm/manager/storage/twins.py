@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import os
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -20,12 +21,13 @@ import numpy.typing as npt
 
 from dsm._native import diffs
 from dsm._native.table_memory import MAP_NORESERVE
-from dsm.base.limits import MAX_DIFF_BYTES, OS_PAGE_BYTES
+from dsm.base.limits import MAX_DIFF_BYTES, MIN_PAGE_BYTES
 from dsm.errors import InternalError, LimitError, WireError
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import Pages, count_of, pages_of
+from dsm.system.capacity import overcommit_is_strict
 
 #: Limit for the memory of dropped twins.
 KEPT_BYTES = 64 * 1024 * 1024
@@ -90,6 +92,7 @@ class Twins:
         self._memory = memory or TwinMemory()
         self._frames = frames
         self._map: mmap.mmap | None = None
+        self._free_advice = mmap.MADV_DONTNEED
         self._table: diffs.TwinTable | None = None
         #: Upper bound for the memory of dropped twins; never more than `KEPT_BYTES`.
         self._kept = 0
@@ -124,7 +127,7 @@ class Twins:
             for part in sparse.parts(table.state_array):
                 for exist, low, high in table.split(part.start, part.stop - part.start):
                     if not exist:
-                        self._map.madvise(mmap.MADV_DONTNEED, low * size, (high - low) * size)
+                        self._map.madvise(self._free_advice, low * size, (high - low) * size)
 
     def make(self, page: int, count: int) -> None:
         """Copy frames to new twins.  Workers must not have write access to the pages yet.
@@ -178,7 +181,7 @@ class Twins:
         frames, table = self._frames, self._table_with(runs)
         runs = np.ascontiguousarray(runs)
         pages = count_of(runs)
-        most = pages * (frames.page_size // OS_PAGE_BYTES) * diffs.ENTRY_MAX
+        most = pages * (frames.page_size // MIN_PAGE_BYTES) * diffs.ENTRY_MAX
         comparison = diffs.DiffStream(
             frames.address, table.twins, frames.region.pages, frames.page_size, runs, keep, lines
         )
@@ -327,18 +330,22 @@ class Twins:
 
     def _release(self, table: diffs.TwinTable) -> None:
         for part in sparse.parts(table.state_array):
-            table.release(part.start, part.stop)
+            table.release(part.start, part.stop, self._free_advice)
         self._kept = 0
 
     def _open(self) -> diffs.TwinTable:
         size = self._frames.region.size
         flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE
+        frames_fd = self._frames.direct_fd
         try:
-            self._map = mmap.mmap(-1, size, flags)
+            if overcommit_is_strict():  # the kernel charges a private map in full, but a file page by page
+                self._map, self._free_advice, frames_fd = _map_new_file(size), mmap.MADV_REMOVE, -1
+            else:
+                self._map = mmap.mmap(-1, size, flags)
         except OSError as error:
             raise LimitError(
                 f"cannot reserve {size} bytes for the twins of region {self._frames.region.region}: "
-                f"{error.strerror}. Check vm.overcommit_memory and `ulimit -v`."
+                f"{error.strerror}. Check `ulimit -v` and `ulimit -n`."
             ) from None
         _advise(self._map, mmap.MADV_DONTDUMP)
         _advise(self._map, mmap.MADV_NOHUGEPAGE)  # with huge pages, one twin would take 2 MiB
@@ -346,12 +353,18 @@ class Twins:
         frames = self._frames
         frames.allow_allocating_ahead()
         self._table = diffs.TwinTable(
-            frames.address, frames.direct_fd, address, frames.region.pages, frames.page_size
+            frames.address, frames_fd, address, frames.region.pages, frames.page_size
         )
         return self._table
 
     def _which(self, page: int, count: int) -> str:
         return f"pages {page} to {page + count - 1} of region {self._frames.region.region}"
+
+
+def _map_new_file(size: int) -> mmap.mmap:
+    with open(os.memfd_create("dsm-twins"), "r+b", buffering=0) as file:
+        file.truncate(size)
+        return mmap.mmap(file.fileno(), size)
 
 
 def _advise(memory: mmap.mmap, advice: int) -> None:

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from dsm.base.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES, MESH_NODES
+from dsm.base.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES, MESH_NODES, OS_PAGE_BYTES
 from dsm.base.types import RegionInfo, SyncObject
 from dsm.base.version import RELEASE
 from dsm.protocol.coherence.messages import (
@@ -160,6 +160,8 @@ class Join(msgspec.Struct, frozen=True):
     byte_order: str = sys.byteorder
     #: If `address` has a host name: the same address in numbers, which can be dialed without blocking.
     numeric: str = ""
+    #: Must equal the coordinator's, because a node cannot protect a part of an OS page.
+    os_page_bytes: int = OS_PAGE_BYTES
 
 
 class MemorySource(msgspec.Struct, frozen=True):

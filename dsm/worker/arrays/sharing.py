@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
-from dsm.base.limits import OS_PAGE_BYTES
+from dsm.base.limits import MIN_PAGE_BYTES
 from dsm.base.types import PickledObject, RegionOptions
 from dsm.errors import DSMError, UsageError
 from dsm.worker.arrays import layouts
@@ -93,7 +93,7 @@ class PackedObject:
         for offset, array in self._contents:
             array_in(memory, array.shape, array.dtype, offset)[...] = array
         copied = _load(region)[1] + self._pickler.opaque_bytes
-        if copied > OS_PAGE_BYTES:  # small state, such as a random generator's, is often pickled as an array
+        if copied > MIN_PAGE_BYTES:  # small state, such as a random generator's, is often pickled as an array
             warnings.warn(
                 f"{copied} bytes of the arrays in {region.name!r} are not shared: their classes copy them "
                 "when they are pickled or unpickled. Each worker can read its own copy; to share writes, "

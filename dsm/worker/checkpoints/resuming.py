@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.base.settings import settings
 from dsm.base.types import HeapOptions, RegionOptions
 from dsm.errors import UsageError
@@ -53,6 +54,8 @@ class _Resumption:
 
     def _check(self) -> int:
         manifest = self._manifest = read_manifest(self._checkpoint)
+        for each in manifest.regions + manifest.heaps:  # another host may have saved them
+            each.page_size = max(each.page_size, OS_PAGE_BYTES)
         if self._team.position == 0:
             for index, saved in enumerate(manifest.regions):
                 data_files.check_size(data_path(self._checkpoint, index), saved)

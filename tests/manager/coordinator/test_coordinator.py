@@ -194,9 +194,14 @@ def test_the_region_of_a_lease_is_opened_and_destroyed_by_its_key_alone(coordina
 
 
 @pytest.mark.parametrize(
-    ("fields", "text"), [({"release": "0.1.0"}, "runs dsm 0.1.0"), ({"byte_order": "big"}, "is big-endian")]
+    ("fields", "text"),
+    [
+        ({"release": "0.1.0"}, "runs dsm 0.1.0"),
+        ({"byte_order": "big"}, "is big-endian"),
+        ({"os_page_bytes": 8192}, "has OS pages of 8192 bytes"),
+    ],
 )
-def test_a_node_with_another_version_or_byte_order_is_refused(node, fields, text):
+def test_a_node_with_another_version_byte_order_or_os_page_is_refused(node, fields, text):
     joiner, replies = Link(-1), []
     joiner.send = lambda header, payload: replies.append(meta.decode(MetaKind.REPLY, payload).body)
     node.receive(joiner, MetaKind.JOIN, meta.Join("127.0.0.1:1", **fields))

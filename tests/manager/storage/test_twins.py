@@ -39,8 +39,9 @@ class Side:
         assert self.frames.close()
 
 
-@pytest.fixture
-def side():
+@pytest.fixture(params=[False, True], ids=["private map", "file"])
+def side(request, monkeypatch):
+    monkeypatch.setattr(module, "overcommit_is_strict", lambda: request.param)
     made = []
 
     def make(**options):
