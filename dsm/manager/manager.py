@@ -19,6 +19,7 @@ from dsm.manager.eviction.install import install_eviction
 from dsm.manager.heaps.install import install_heaps
 from dsm.manager.pages.install import install_pages
 from dsm.manager.peers.install import install_peers
+from dsm.manager.peers.watchdog import Watchdog
 from dsm.manager.status.install import install_status
 from dsm.manager.status.parts import Parts
 from dsm.manager.store.install import install_store
@@ -90,8 +91,9 @@ class Manager:
         core = self.core
         loop, members, sessions, client = core.loop, core.members, core.sessions, core.coordinator
 
+        watchdog = Watchdog(loop, members, core.dialer, core.acceptor)
         replicator = install_peers(
-            members, core.inbox, client, loop.call_later, core.settings.failure_timeout
+            members, core.inbox, client, watchdog, loop.call_later, core.settings.failure_timeout
         )
         job = Job(
             sessions, members, client, loop, ranks, core.acceptor.store_key, core.node_fd, core.doorbell_fd

@@ -182,6 +182,13 @@ class Loop:
         due = time.monotonic_ns() + int(seconds * 1e9)
         heapq.heappush(self._timers, (due, self._timer_count, callback))
 
+    def set_timeout(self, seconds: float, expire: Callable[[], None]) -> None:
+        """Like `call_later`, for a peer's deadline.
+
+        A pause of this loop counts for at most half of the time, and the loop polls again before it expires.
+        """
+        self.call_later(seconds / 2, lambda: self.call_later(seconds / 2, lambda: self.call_later(0, expire)))
+
     # -- running -----------------------------------------------------------------------------------------
 
     def drive(self, on_posted: Callable[[list[int]], None], on_round: Callable[[int], int | None]) -> None:

@@ -6,6 +6,7 @@ the others, must then read at least these values.
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import contextmanager
 
@@ -39,10 +40,12 @@ class SurvivingProgram:
         self.heap = node.heap("scratch")
         self.round = 0
 
-    def run(self):
+    def run(self, deadline=math.inf):
         self.node.barrier()
         while not 0 < self.journal["last_round"][0] <= self.round:
             self.round += 1
+            if self.rank == 0 and time.monotonic() > deadline:
+                self.journal["last_round"][0] = self.round
             for step in (self._write, self._read, self._count, self._edit, self._allocate, self.node.barrier):
                 began = time.monotonic()
                 step()
@@ -96,6 +99,6 @@ class SurvivingProgram:
         block.free()
 
 
-def work(node, path):
-    """Run rounds until the journal names the last one; return the living ranks."""
-    return SurvivingProgram(node, path).run()
+def work(node, path, deadline=math.inf):
+    """Run rounds until the journal names the last one, or the deadline passes; return the living ranks."""
+    return SurvivingProgram(node, path).run(deadline)

@@ -20,7 +20,7 @@ enum report { NO_REPORT, ON_TIME, BUSY };
 struct peer {
   int fd;
   _Atomic bool is_connected, was_busy;
-  _Atomic int64_t silence;
+  _Atomic int64_t silence; /* -1 until the first report shows that the peer's thread has its socket */
 };
 
 static struct {
@@ -56,7 +56,7 @@ static void exchange_reports(struct peer *peer, uint8_t report) {
     store_ordered(&peer->silence, 0);
     if (memchr(reports, BUSY, (size_t)count)) store_ordered(&peer->was_busy, true);
   } else if (count < 0 && errno == EAGAIN) {
-    atomic_fetch_add(&peer->silence, 1);
+    if (load_ordered(&peer->silence) >= 0) atomic_fetch_add(&peer->silence, 1);
   } else {
     disconnect(peer);
   }
@@ -92,15 +92,19 @@ int dsm_watchdog_connect(uint32_t node, int fd) {
   pthread_mutex_lock(&watchdog.lock);
   disconnect(peer);
   peer->fd = fd;
-  store_ordered(&peer->silence, 0);
+  store_ordered(&peer->silence, -1);
   store_ordered(&peer->is_connected, fd >= 0);
+  if (fd >= 0 && watchdog.period_ns) exchange_reports(peer, ON_TIME);
   pthread_mutex_unlock(&watchdog.lock);
   return 0;
 }
 
+bool dsm_watchdog_is_connected(uint32_t node) {
+  return node < NODES && load_ordered(&watchdog.peers[node].is_connected);
+}
+
 int64_t dsm_watchdog_silence(uint32_t node) {
-  if (node >= NODES || !load_ordered(&watchdog.peers[node].is_connected)) return -1;
-  return load_ordered(&watchdog.peers[node].silence);
+  return dsm_watchdog_is_connected(node) ? load_ordered(&watchdog.peers[node].silence) : -1;
 }
 
 bool dsm_watchdog_take_busy(uint32_t node) {

@@ -10,7 +10,8 @@ int dsm_watchdog_start(uint64_t period_ns);
 void dsm_watchdog_feed(void);
 /* Close the connection to a node's watchdog, and take over the socket `fd` as the new one unless it is -1. */
 int dsm_watchdog_connect(uint32_t node, int fd);
-/* For how many periods a node's watchdog has been silent; -1 without a connection. */
+_Bool dsm_watchdog_is_connected(uint32_t node);
+/* For how many periods a node's watchdog has been silent; -1 before its first report. */
 int64_t dsm_watchdog_silence(uint32_t node);
 /* Whether a node's watchdog has reported a busy loop since the last call. */
 _Bool dsm_watchdog_take_busy(uint32_t node);

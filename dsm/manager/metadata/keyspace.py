@@ -12,6 +12,7 @@ import os
 import queue
 import socket
 import threading
+import time
 from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Callable
@@ -141,8 +142,12 @@ class Keyspace:
                 client.endpoint = self._client.endpoint
                 with contextlib.suppress(OSError):  # the regular surveys report an outage
                     client.call("lease/keepalive", {"ID": self._lease})
+                    renewal = time.monotonic() + _RENEW_S
                     for _ in client.stream("watch", {"create_request": self._range(REPORTS)}, _RENEW_S):
                         self._post(on_report)
+                        if time.monotonic() > renewal:  # frequent reports would keep the stream open
+                            client.close()
+                            break
 
     def _execute(self, client: EtcdClient, request: EtcdRequest, timeout_s: float | None = None) -> Entries:
         compare: dict[str, Any]

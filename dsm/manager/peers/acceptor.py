@@ -30,6 +30,7 @@ from dsm.protocol.wire.handshake import (
     NONCE_BYTES,
     NodeHandshake,
     StoreHandshake,
+    WatchdogHandshake,
     bound_secret,
 )
 from dsm.protocol.wire.membership import MetaKind
@@ -180,7 +181,7 @@ class PeerAcceptor:
             if self._half_open.get(fd) is half:
                 self._refuse(half, f"it did not authenticate within {HANDSHAKE_TIMEOUT_S:g} s")
 
-        self._loop.call_later(HANDSHAKE_TIMEOUT_S, expire)
+        self._loop.set_timeout(HANDSHAKE_TIMEOUT_S, expire)
 
     def _shake_hands(self, half: _HalfOpen) -> None:
         try:
@@ -224,7 +225,9 @@ class PeerAcceptor:
 
     def _authenticated(self, half: _HalfOpen) -> None:
         if isinstance(half.engine, StoreHandshake):
-            self.services[type(half.engine)](self._tls.unwrap(half.sock) if self._tls else half.sock)
+            if self._tls and not isinstance(half.engine, WatchdogHandshake):  # a bridge would need the loop
+                half.sock = self._tls.unwrap(half.sock)
+            self.services[type(half.engine)](half.sock)
             return
         assert half.engine.peer is not None
         node = half.engine.peer.node
@@ -257,7 +260,7 @@ class PeerAcceptor:
                 if not link.closed:
                     self._reject(link, Status.NODE_LOST, reason, "Start that node again.")
 
-        self._loop.call_later(JOIN_TIMEOUT_S, expire)
+        self._loop.set_timeout(JOIN_TIMEOUT_S, expire)
 
     def cancel_deadline(self, link: Link) -> None:
         """Cancel the deadline of `link`, because the peer has taken its next step in time."""

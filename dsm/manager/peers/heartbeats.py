@@ -1,5 +1,8 @@
 """Notices silent nodes quickly in a cluster with replicas, so that their backups can take over.
 
+The event loop sends heartbeats on the links.  When they stop, the peer's `Watchdog` shows whether it is only
+busy.  A busy node gets more time, but not forever, because it may be in an endless loop.
+
 Silence is counted in ticks, not in seconds.  If this node was stopped too, as after Ctrl-Z, the whole pause
 counts as one tick.
 """
@@ -7,15 +10,35 @@ counts as one tick.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from dsm.base.limits import FAILURE_TIMEOUT_S
 from dsm.manager.peers.messaging import Messenger
+from dsm.manager.peers.watchdog import Watchdog
 from dsm.protocol.replication.planning import survives
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.loop import CallLater
 
 #: Ticks in one timeout.
 TICKS = 10
+#: A node that is busy for this many timeouts without a message is stuck.  By default, that is sooner than
+#: page faults time out.
+BUSY_TIMEOUTS = 15
+
+
+@dataclass(slots=True)
+class _Silence:
+    """The time since a link last received anything."""
+
+    bytes_in: int
+    ticks: int = 0
+    #: The ticks since the peer was last known to be busy.
+    unexplained: int = 0
+
+    @property
+    def weight(self) -> int:
+        """The ticks that count towards the timeout."""
+        return max(self.unexplained, self.ticks // BUSY_TIMEOUTS)
 
 
 class Heartbeats:
@@ -25,6 +48,8 @@ class Heartbeats:
     ----------
     members
         Links, live nodes and companies.
+    watchdog
+        Exchanges reports with the other nodes, even while the loop is busy.
     call_later
         Schedules a callback on the event loop.
     timeout_s
@@ -36,47 +61,71 @@ class Heartbeats:
     def __init__(
         self,
         members: Messenger,
+        watchdog: Watchdog,
         call_later: CallLater,
         timeout_s: float,
         is_essential: Callable[[int], bool],
     ) -> None:
         self._members = members
+        self._watchdog = watchdog
         self._call_later = call_later
         self._timeout_s = timeout_s
         self._is_essential = is_essential
-        #: Node -> the bytes received from it, and the number of ticks since that number last changed.
-        self._heard: dict[int, tuple[int, int]] = {}
+        # Other nodes may use the default timeout, so a longer one must not make heartbeats rarer.
+        self._period_s = min(timeout_s or FAILURE_TIMEOUT_S, FAILURE_TIMEOUT_S) / TICKS
+        self._silences: dict[int, _Silence] = {}
         members.on(MetaKind.HEARTBEAT, lambda link, request, body: None)
+
+    def start(self) -> None:
+        """Start the watchdog and the ticks."""
+        self._watchdog.start(self._period_s)
+        self.tick()
 
     def tick(self) -> None:
         """Send heartbeats and check for silence, then schedule the next tick."""
-        # Other nodes may use the default timeout, so a longer one must not make heartbeats rarer.
-        period_s = min(self._timeout_s or FAILURE_TIMEOUT_S, FAILURE_TIMEOUT_S) / TICKS
-        self._call_later(period_s, self.tick)
+        self._call_later(self._period_s, self.tick)
+        self._watchdog.feed()
         members = self._members
-        heard, self._heard = self._heard, {}
-        for node in members.links.keys() & members.nodes:
-            link = members.links[node]
+        links = {node: members.links[node] for node in members.links.keys() & members.nodes}
+        for link in links.values():
             if not link.sending:
                 members.send(link, MetaKind.HEARTBEAT)
-            count, ticks = heard.get(node, (-1, 0))
-            self._heard[node] = link.traffic.bytes_in, ticks + 1 if count == link.traffic.bytes_in else 0
+        self._silences = {node: self._measure(node, link.traffic.bytes_in) for node, link in links.items()}
         if self._timeout_s:
-            self._drop_silent(round(self._timeout_s / period_s))
+            self._drop_silent(round(self._timeout_s / self._period_s))
+
+    def _measure(self, node: int, bytes_in: int) -> _Silence:
+        silence, is_busy = self._silences.get(node), self._watchdog.take_busy(node)
+        if silence is None or silence.bytes_in != bytes_in:
+            return _Silence(bytes_in)
+        silence.ticks += 1
+        unreported = self._watchdog.silence(node)
+        if is_busy or unreported < 0:  # a node that has just joined may be too busy to connect its watchdog
+            silence.unexplained = 0
+        else:
+            silence.unexplained += 1
+        # The watchdog keeps counting while this loop is busy.  But the first tick after such work may come
+        # before the link is read.
+        if silence.ticks > 1:
+            silence.unexplained = max(silence.unexplained, unreported)
+        return silence
 
     def _drop_silent(self, limit: int) -> None:
         """Close the links to silent nodes, provided that the other nodes can take over all their data."""
         members = self._members
-        silent = [node for node, (_, ticks) in self._heard.items() if ticks >= limit]
+        silent = [node for node, silence in self._silences.items() if silence.weight >= limit]
         if not silent:
             return
         # Nodes that failed together reach the limit a few ticks apart, so half of it makes a node suspect.
-        healthy = {members.node} | {node for node, (_, ticks) in self._heard.items() if ticks < limit // 2}
+        healthy = {members.node} | {
+            node for node, silence in self._silences.items() if silence.weight < limit // 2
+        }
         suspects = set(members.nodes) - healthy
         if any(map(self._is_essential, suspects)) or not survives(members.group_config, healthy):
             return
         for node in silent:
             if node in members.links:
-                members.links[node].lose(
-                    f"it has been silent for {self._timeout_s:g} s (DSM_FAILURE_TIMEOUT)"
-                )
+                state = f"silent for {self._timeout_s:g}"
+                if self._silences[node].unexplained < limit:
+                    state = f"stuck for {self._timeout_s * BUSY_TIMEOUTS:g}"
+                members.links[node].lose(f"it has been {state} s (DSM_FAILURE_TIMEOUT)")

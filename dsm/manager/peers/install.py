@@ -9,6 +9,7 @@ from dsm.manager.peers.heartbeats import Heartbeats
 from dsm.manager.peers.link import Inbox, Link
 from dsm.manager.peers.messaging import Messenger
 from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.manager.peers.watchdog import Watchdog
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.companies import ChainMessage
@@ -20,7 +21,12 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def install_peers(
-    members: Messenger, inbox: Inbox, client: CoordinatorClient, call_later: CallLater, timeout_s: float
+    members: Messenger,
+    inbox: Inbox,
+    client: CoordinatorClient,
+    watchdog: Watchdog,
+    call_later: CallLater,
+    timeout_s: float,
 ) -> Replicator:
     """Watch for silent peers, and return a replicator that uses the links.  `Heartbeats` uses `timeout_s`."""
 
@@ -46,11 +52,13 @@ def install_peers(
         call_later(PEER_SILENCE_S / 3, check_silence)
 
     call_later(PEER_SILENCE_S / 3, check_silence)
-    heartbeats = Heartbeats(members, call_later, timeout_s, lambda node: node == 0 and not members.etcd)
+    heartbeats = Heartbeats(
+        members, watchdog, call_later, timeout_s, lambda node: node == 0 and not members.etcd
+    )
     replicator = Replicator(members.node, send, report_filled)
     inbox.families[_CHAIN] = receive
     replicator.on_enabled.append(_reuse_large_buffers)
-    replicator.on_enabled.append(heartbeats.tick)
+    replicator.on_enabled.append(heartbeats.start)
     return replicator
 
 

@@ -419,6 +419,16 @@ class ChannelHandshake(StoreHandshake):
     server_name = "the other rank's node"
 
 
+class WatchdogHandshake(StoreHandshake):
+    """One end of a connection between the watchdog threads of two managers."""
+
+    magic = b"DSMW"
+    client_label = b"dsm watchdog: client\0"
+    server_label = b"dsm watchdog: server\0"
+    protocol = "dsm's watchdog protocol"
+    server_name = "the other node"
+
+
 class Peer(NamedTuple):
     """Identity of the node at the other end."""
 

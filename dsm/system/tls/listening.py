@@ -53,7 +53,7 @@ class TlsAcceptor(msgspec.Struct, eq=False):
         self._callers[caller] = self._shake_hands(caller)
         self._loop.watch(caller.fd, lambda _: self._advance(caller))
         late = f"it did not complete the TLS handshake within {HANDSHAKE_TIMEOUT_S:g} s"
-        self._loop.call_later(HANDSHAKE_TIMEOUT_S, lambda: self._refuse(caller, late))
+        self._loop.set_timeout(HANDSHAKE_TIMEOUT_S, lambda: self._refuse(caller, late))
 
     def unwrap(self, sock: socket.socket) -> socket.socket:
         """Return a local socket that carries the plain bytes of an accepted connection."""

@@ -4,21 +4,24 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsm.manager.peers.heartbeats import TICKS, Heartbeats
+from dsm.manager.peers.heartbeats import BUSY_TIMEOUTS, TICKS, Heartbeats
 from dsm.manager.peers.link import Traffic
 from dsm.protocol.wire.companies import Company, GroupConfig
 
 RING = GroupConfig(1, tuple(Company(node, node, backups=((node + 1) % 4,)) for node in range(4)))
 
 
-def dropped_by_node_1(silent, ticks, timeout_s=1.0):
+def dropped_by_node_1(silent, ticks, timeout_s=1.0, is_busy=False, unreported=0):
+    watchdog = SimpleNamespace(feed=lambda: None, silence=lambda _: unreported, take_busy=lambda _: is_busy)
     dropped = set()
     links = {
         node: SimpleNamespace(sending=True, traffic=Traffic(), lose=lambda _, node=node: dropped.add(node))
         for node in (0, 2, 3)
     }
     members = SimpleNamespace(node=1, nodes=[0, 1, 2, 3], links=links, group_config=RING, on=lambda *_: None)
-    heartbeats = Heartbeats(members, lambda *_: None, timeout_s, is_essential=lambda node: node == 0)
+    heartbeats = Heartbeats(
+        members, watchdog, lambda *_: None, timeout_s, is_essential=lambda node: node == 0
+    )
     for _ in range(1 + ticks):
         for node in links.keys() - silent:
             links[node].traffic.bytes_in += 1
@@ -38,3 +41,14 @@ def test_nodes_that_cannot_be_replaced_are_awaited(silent):
 
 def test_a_timeout_of_zero_drops_no_node():
     assert dropped_by_node_1({2}, 5 * TICKS, timeout_s=0) == set()
+
+
+@pytest.mark.parametrize("state", [{"is_busy": True}, {"unreported": -1}], ids=["busy", "not yet watched"])
+def test_a_node_that_may_be_working_gets_more_time(state):
+    assert dropped_by_node_1({2}, BUSY_TIMEOUTS * TICKS - 1, **state) == set()
+    assert dropped_by_node_1({2}, BUSY_TIMEOUTS * TICKS, **state) == {2}
+
+
+def test_silence_during_long_work_counts_once_the_links_have_been_read():
+    assert dropped_by_node_1({2}, 1, unreported=TICKS) == set()
+    assert dropped_by_node_1({2}, 2, unreported=TICKS) == {2}
