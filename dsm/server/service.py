@@ -72,12 +72,12 @@ class Service:
         self._agent: ObjectAgent | None = None
         self.calls = LoopCalls(self._loop)
         self.context = ServerContext(self._loop, self.leases, memory)
+        self._log = LimitedLog(logger.warning, self._loop.call_later)
         self._tls = None
         if tls:
             from dsm.system.tls.listening import TlsAcceptor
 
-            log = LimitedLog(logger.warning, self._loop.call_later)
-            self._tls = TlsAcceptor(self._loop, tls, LeaseHandshake, log, self._accept)
+            self._tls = TlsAcceptor(self._loop, tls, LeaseHandshake, self._log, self._accept)
         for listener in listeners:
             self._loop.accept(listener, self._tls.begin if self._tls else self._accept, self._exhausted)
 
@@ -151,7 +151,7 @@ class Service:
             sock = self._tls.unwrap(sock) if self._tls else sock
             self.begin(sock, name)
         except OSError as error:  # the client has disconnected, or the system cannot watch another descriptor
-            logger.warning("cannot accept a lease client: %s", error.strerror)
+            self._log.warn("refused connections", f"cannot accept a lease client: {error.strerror}")
             sock.close()
 
     def begin(self, sock: socket.socket, name: str) -> ClientConnection:
@@ -167,7 +167,7 @@ class Service:
 
     def _exhausted(self, error: OSError, sock: socket.socket | None) -> None:
         """Reject a client because this process has run out of descriptors."""
-        logger.warning("cannot accept a lease client: %s", error.strerror)
+        self._log.warn("refused connections", f"cannot accept a lease client: {error.strerror}")
         if sock is not None and self._tls:
             sock.close()  # a plain refusal would look like a server without TLS
         elif sock is not None:

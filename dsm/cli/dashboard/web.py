@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import logging
 import signal
 import socket
 import threading
@@ -22,9 +23,12 @@ from urllib.parse import urlsplit
 
 import msgspec
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
+from aiohttp.log import server_logger
 from aiohttp.typedefs import Handler
 from prometheus_client import generate_latest
 
+from dsm.cli.dashboard.connections import HttpConnections
 from dsm.cli.dashboard.metrics import OverviewCollector
 from dsm.cli.dashboard.model import HttpMessage, MapQuery, PageTableQuery
 from dsm.cli.dashboard.monitor import ClusterMonitor
@@ -72,19 +76,23 @@ class DashboardSite:
         self._monitor = monitor
         self._hosts = {host.lower() for host in hosts}
         self._actions = asyncio.Semaphore(_MAX_ACTIONS)
+        self._connections = HttpConnections()
 
     async def serve(self, listener: socket.socket, started: Callable[[], None]) -> None:
         """Serve until SIGINT or SIGTERM."""
         stop = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        server_logger.addFilter(_is_own_error)
         runner = web.AppRunner(self._application(), access_log=None, shutdown_timeout=1)
         await runner.setup()
+        assert runner.server is not None
+        accepting = asyncio.create_task(self._connections.accept(listener, runner.server))
         try:
-            await web.SockSite(runner, listener).start()
             started()
             await stop.wait()
         finally:
+            accepting.cancel()
             await runner.cleanup()
 
     def _application(self) -> web.Application:
@@ -108,7 +116,11 @@ class DashboardSite:
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             self._check_site(request)
-            response = await handler(request)
+            await request.read()  # the client's deadline also covers the body
+            if request.transport is None:
+                raise ConnectionResetError("the client has disconnected")
+            with self._connections.answering(request.transport):
+                response = await handler(request)
         except web.HTTPException as error:
             response = _json(HttpMessage(error.text or error.reason), error.status)
         except tuple(_STATUSES) as error:
@@ -155,6 +167,11 @@ class DashboardSite:
             monitor.drained.add(action.node)
         monitor.expire()
         return _json(HttpMessage(message))
+
+
+def _is_own_error(record: logging.LogRecord) -> bool:
+    """Keep malformed requests, which any client can send, out of the log."""
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
 async def _in_daemon_thread(call: Callable[[], str]) -> str:

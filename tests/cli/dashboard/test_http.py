@@ -1,6 +1,9 @@
 """The dashboard's JSON, metrics and administrative requests, on real clusters."""
 
+import contextlib
 import signal
+import socket
+import subprocess
 import sys
 
 import pytest
@@ -213,3 +216,28 @@ def test_without_the_extra_it_says_what_to_install(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "aiohttp", None)
     assert cli.main(["dashboard"]) == 1
     assert "pip install 'dsm[dashboard]'" in capsys.readouterr().err
+
+
+def test_silent_and_slow_clients_are_dropped_quietly(cluster):
+    program = (
+        "import resource, sys; from dsm import cli; from dsm.cli.dashboard import connections as c; "
+        "c.HANDSHAKE_TIMEOUT_S = c._KEEP_ALIVE_S = 1; resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64)); "
+        "cli.main(sys.argv[1:])"
+    )
+    command = [sys.executable, "-c", program, "dashboard", cluster.managers[0].socket, "--listen", ":0"]
+    get, post = b"GET /api/state HTTP/1.1\r\n", b"POST /api/admin/drain HTTP/1.1\r\nContent-Length: 9\r\n"
+    host = b"Host: localhost\r\n\r\n"
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        with contextlib.ExitStack() as stack:
+            stack.callback(process.terminate)
+            site, clients = programs.DashboardClient(process), []
+            for start in [b"", get, get + host, post + host, get + b"\0\r\n\r\n"] * 20:
+                address = tuple(site.url.split("/")[2].split(":"))
+                clients.append(stack.enter_context(socket.create_connection(address, 30)))
+                clients[-1].sendall(start)
+            assert site.get("/api/state") == "running"
+            for client in clients:
+                with contextlib.suppress(ConnectionResetError):
+                    while client.recv(4096):
+                        pass
+        assert process.stdout.read() == ""
