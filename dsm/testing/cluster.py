@@ -179,7 +179,7 @@ class ManagerProcess:
         os.close(theirs)
         os.close(guard)
         try:
-            self.node, self.socket, self.listen = wait_ready(ready, DEFAULT_TIMEOUT_S)
+            self.node, self.socket, self.listen = wait_ready(ready, self.pid)
         except DSMError as error:
             self.end()
             raise type(error)(f"a manager did not start: {error}") from None

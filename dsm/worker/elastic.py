@@ -30,9 +30,10 @@ from dsm.protocol.wire.monitoring.administration import Administer, DrainNode
 from dsm.system.join_token import JoinToken, start_first, start_joining
 from dsm.system.network.interfaces import find_route
 from dsm.system.processes.manager_process import ManagerStart, claim_address, cluster_address
+from dsm.system.processes.progress import SharedDeadline
 from dsm.system.secret import admin_key
 from dsm.worker.attach import attach
-from dsm.worker.discovery import find_node
+from dsm.worker.discovery import find_node, token_file
 from dsm.worker.discovery.process_tree import Place
 from dsm.worker.runtime import current
 from dsm.worker.runtime.current import current_node
@@ -226,10 +227,11 @@ def _set_defaults(variables: dict[str, str], undo: contextlib.ExitStack) -> None
 
 def _ensure_node(address: str, join_token: JoinToken | None, options: list[str], timeout_s: float) -> None:
     """Wait until this host's node answers.  Start it if no other process is doing so."""
-    deadline, host = time.monotonic() + timeout_s, socket.gethostname()
+    host = socket.gethostname()
+    deadline = SharedDeadline(time.monotonic() + timeout_s, timeout_s, lambda: token_file.local_copy(address))
 
     def left_s() -> float:
-        return max(round(deadline - time.monotonic(), 1), 1.0)
+        return max(round(deadline.left_s(), 1), 1.0)
 
     while not _answers(address, left_s()):
         if join_token is None:
@@ -237,7 +239,7 @@ def _ensure_node(address: str, join_token: JoinToken | None, options: list[str],
                 f"host {host} cannot join: the client attached to a cluster that has no node here. Set up "
                 "dsm.dask.Plugin or dsm.ray.Hook before the first dsm.attach(), or run `dsm node` here"
             )
-        if time.monotonic() + _PAUSE_S > deadline:
+        if not deadline.left_s(-_PAUSE_S):
             raise NodeLostError(
                 f"host {host} did not join the first node at {' or '.join(join_token.addresses)} within "
                 f"{timeout_s:g} s. Run `dsm status` here and on {join_token.host}, or raise DSM_JOIN_TIMEOUT"
@@ -245,7 +247,8 @@ def _ensure_node(address: str, join_token: JoinToken | None, options: list[str],
         # Finding the route first lets all workers of a cut-off host fail together instead of in turn.
         route = find_route(join_token.addresses, os.environ, left_s() * _ROUTE_SHARE)
         if listener := claim_address(address):
-            start_joining(join_token, route, ManagerStart(options, listener, timeout_s=left_s()))
+            with contextlib.closing(deadline):
+                start_joining(join_token, route, ManagerStart(options, listener, deadline=deadline))
         else:
             time.sleep(_PAUSE_S)
 

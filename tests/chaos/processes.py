@@ -59,7 +59,6 @@ def sockets(names: set[str]) -> list[str]:
     return sorted(names & proc.manager_sockets().keys())
 
 
-_START_S = 30.0
 #: With this, the processes of a job can import this package, which is not installed.
 _IMPORTS = {
     "PYTHONPATH": os.pathsep.join(
@@ -161,7 +160,7 @@ class Processes:
             os.close(theirs)
             os.close(guard)
         try:
-            _, socket, listen = wait_ready(ready, _START_S)
+            _, socket, listen = wait_ready(ready, self.managers[-1].pid)
         finally:
             os.close(ready)
         self.sockets.append(socket)

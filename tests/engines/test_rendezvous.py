@@ -337,6 +337,19 @@ def test_no_copy_remains_on_a_host_that_never_attaches(run):
 
 
 @engines_only
+@pytest.mark.parametrize("engine", [slurm, openmpi])
+def test_all_ranks_wait_for_managers_that_start_slowly(run):
+    program = """
+    from dsm.system.processes import manager_process
+    slow = "import runpy, time; any(map((time.time() + 8).__lt__, iter(time.time, 0))); "
+    manager_process.MANAGER_ARGUMENTS = "-c", slow + "runpy.run_module('dsm.manager', run_name='__main__')"
+    node = dsm.attach()
+    node.barrier()
+    say(node.size)"""
+    assert run(program, "env", "DSM_JOIN_TIMEOUT=4", size=4) == ["4"] * 4
+
+
+@engines_only
 @pytest.mark.parametrize("engine", [slurm])
 def test_a_rank_stops_waiting_for_a_node_that_never_answers(run):
     program = """

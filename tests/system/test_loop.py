@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import time
 
 import pytest
 
@@ -112,3 +113,14 @@ def test_a_listener_is_ignored_for_a_while_when_the_reserve_is_spent(loop, liste
         assert loop.run_until(lambda: bool(accepted), 5)
     assert exhausted == [None] and len(rounds) <= 4
     accepted[0].close()
+
+
+def test_an_answer_that_arrives_during_long_work_precedes_its_timeout(loop):
+    events = []
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        loop.watch(ours.fileno(), lambda _: events.append(ours.recv(9)))
+        loop.call_later(0, lambda: (theirs.send(b"answer"), time.sleep(0.01)))
+        loop.set_timeout(0, lambda: events.append("expired"))
+        assert loop.run_until(lambda: len(events) == 2, 30)
+    assert events == [b"answer", "expired"]

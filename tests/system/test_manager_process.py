@@ -4,11 +4,12 @@ import json
 import os
 import subprocess
 import sys
+import time
 
 import pytest
 
 from dsm.errors import LimitError, NodeLostError, Status
-from dsm.system.processes import manager_process
+from dsm.system.processes import manager_process, progress
 from dsm.system.processes.interpreter import PACKAGE_ROOT
 from dsm.system.processes.manager_process import (
     Ready,
@@ -94,12 +95,31 @@ def test_the_message_quotes_the_error_output_of_the_manager(monkeypatch):
         start_private()
 
 
-def test_a_private_manager_must_be_ready_in_time(monkeypatch):
-    monkeypatch.setattr(manager_process, "START_TIMEOUT_S", 0.2)
-    until = "import select; poll = select.poll(); poll.register(fd, 0); poll.poll()"
-    use_manager(monkeypatch, until)
-    with pytest.raises(NodeLostError, match="not ready within"):
+@pytest.mark.parametrize(
+    ("program", "limit", "reason"),
+    [
+        ("import signal; signal.pause()", "STALL_S", "no progress"),
+        ("any(iter(int, 1))", "LONGEST_START_S", "still starting"),
+    ],
+)
+def test_a_manager_that_blocks_or_loops_is_killed(monkeypatch, program, limit, reason):
+    for name, seconds in {"CHECK_S": 0.02, "STALL_S": 0.3, limit: 0.3}.items():
+        monkeypatch.setattr(progress, name, seconds)
+    use_manager(monkeypatch, program)
+    with pytest.raises(NodeLostError, match=reason):
         start_private()
+
+
+def test_progress_restarts_the_timeout_of_other_processes(tmp_path):
+    path = tmp_path / "progress"
+    starter, waiter, late = (progress.SharedDeadline(time.monotonic(), 100, lambda: path) for _ in range(3))
+    assert waiter.left_s() == 0
+    assert progress.StartProgress(os.getpid(), starter).check() == ""
+    assert 50 < waiter.left_s() < 101
+    os.utime(path, (0, time.time() - 101))
+    assert late.left_s() == 0
+    starter.close()
+    assert not path.exists()
 
 
 def test_a_manager_ignores_modules_in_the_working_directory(monkeypatch, tmp_path):

@@ -45,7 +45,7 @@ from dsm.base.settings import settings
 from dsm.cli.launch import tracebacks
 from dsm.cli.launch.hosts.remote import HostGroup, RemoteNode, RemoteWorker
 from dsm.cli.launch.losses import NodeLosses
-from dsm.cli.launch.managers import READY_S, LaunchedManager, ManagerGroup
+from dsm.cli.launch.managers import LaunchedManager, ManagerGroup
 from dsm.cli.launch.signals import Signals
 from dsm.cli.launch.stdio import Cursor, Keyboard, Relay, Sink
 from dsm.system import log
@@ -53,6 +53,7 @@ from dsm.system.loop import Loop
 from dsm.system.processes import children, cpu_binding
 from dsm.system.processes.children import STOP_S, LaunchedWorker, worker_environment
 from dsm.system.processes.manager_process import DRAINED_STATUS, GroupConfigReport, manager_command
+from dsm.system.processes.progress import STALL_S
 
 #: How many seconds workers have to exit on their own after Ctrl-C.
 INTERRUPT_S = 5.0
@@ -172,15 +173,11 @@ class _ProgramRun:
             if self._ending:
                 return
             start()
-            if not self._loop.run_until(lambda: self._ending or not self._managers.late, READY_S):
-                self._fail(
-                    f"the manager of {', '.join(self._managers.late)} was not ready after {READY_S:.0f} s. "
-                    "Check whether its host is overloaded, or set DSM_LOG=debug for details"
-                )
+            self._loop.run_until(lambda: self._ending or not self._managers.is_starting)
         if self._options.replicas and not self._loop.run_until(
-            lambda: self._ending or self._losses.is_protected, READY_S
+            lambda: self._ending or self._losses.is_protected, STALL_S
         ):
-            self._fail(f"the backups were not ready after {READY_S:.0f} s. Run with DSM_LOG=info for details")
+            self._fail(f"the backups were not ready after {STALL_S:.0f} s. Run with DSM_LOG=info for details")
 
     def _start_workers(self) -> None:
         if isinstance(self._managers, HostGroup) and not self._ending:  # hosts join in any order

@@ -21,14 +21,13 @@ from dsm.errors import DSMError
 from dsm.system.etcd.server import PrivateEtcd, provide_etcd
 from dsm.system.log import logger
 from dsm.system.loop import Loop
-from dsm.system.processes import proc
+from dsm.system.processes import proc, progress
 from dsm.system.processes.children import ChildProcess, before_exec, detach
 from dsm.system.processes.manager_process import GroupConfigReport, manager_environment, parse_ready
 from dsm.system.secret import make_secret
 from dsm.system.tls.settings import job_variables
 
-#: How many seconds a manager has to start up and to shut down, respectively.
-READY_S = 30.0
+#: How many seconds a manager has to shut down.
 END_S = 2.0
 #: Maximum length of a ready line.
 _READY_BYTES = 1 << 16
@@ -59,8 +58,7 @@ class LaunchedManager(ChildProcess):
     command, environment
         The manager's command line and environment.
     ready
-        Called with this object when the manager is ready, or when it has reported why it cannot start
-        (`error`).
+        Called with this object when the manager is ready, or when it cannot start (`error`).
     capture
         True to send the manager's output to pipes (`outputs`), False to send it to the launcher's own output.
     report_fd
@@ -118,6 +116,19 @@ class LaunchedManager(ChildProcess):
         #: Descriptors of the manager's standard output and standard error, if they are captured.
         self.outputs = [detach(stream) for stream in (popen.stdout, popen.stderr) if stream]
         loop.watch(self._ready_fd, self._read_ready)
+        self._progress = progress.StartProgress(self.pid)
+        self._awaits_address = "--join-later" in command
+        loop.call_later(progress.CHECK_S, self._check_progress)
+
+    def _check_progress(self) -> None:
+        if self._ready_fd < 0 or self.error:
+            return
+        if not self._awaits_address and (reason := self._progress.check()):
+            self._close_ready()
+            self.error = reason
+            self._ready(self)
+        else:
+            self._loop.call_later(progress.CHECK_S, self._check_progress)
 
     def _read_ready(self, _: int) -> None:
         data = os.read(self._ready_fd, _READY_BYTES)
@@ -137,6 +148,7 @@ class LaunchedManager(ChildProcess):
 
     def send_join_address(self, address: str) -> None:
         """Tell a manager that was started with ``--join-later`` where the first node listens."""
+        self._awaits_address = False
         self._tell(address)
 
     def guard(self, group: int) -> None:
@@ -235,10 +247,10 @@ class ManagerGroup:
         return [manager.pid for manager in self._managers] + ([self._etcd.keeper_pid] if self._etcd else [])
 
     @property
-    def late(self) -> list[str]:
-        """The nodes that are not ready, except those that are waiting for `start_others`."""
+    def is_starting(self) -> bool:
+        """Whether a node is not ready, except those that are waiting for `start_others`."""
         expected = self._managers if self._may_join else self._managers[:1]
-        return [f"node {number}" for number, manager in enumerate(expected) if not manager.socket]
+        return not all(manager.socket for manager in expected)
 
     def start_first(self) -> None:
         """Start all managers.  All but node 0 import their modules, and then wait for its address."""

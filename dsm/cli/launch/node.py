@@ -16,7 +16,7 @@ from pathlib import Path
 
 from dsm.base.settings import settings
 from dsm.base.units import show_bytes
-from dsm.cli.launch.managers import END_S, READY_S, LaunchedManager
+from dsm.cli.launch.managers import END_S, LaunchedManager
 from dsm.cli.launch.options import NODE_FLAGS, add_flags, apply_node_flags
 from dsm.cli.launch.signals import Signals
 from dsm.cli.text import plural
@@ -253,10 +253,6 @@ class _Foreground:
         else:
             print(instructions(manager, self._secret, self._first), flush=True)
 
-    def _check_ready(self) -> None:
-        if not self._manager.socket and self._status is None:
-            self._fail(f"the manager was not ready after {READY_S:.0f} s")
-
     def _fail(self, message: str) -> None:
         print(f"dsm node: {message}", file=sys.stderr)
         self._status = 1
@@ -289,7 +285,6 @@ class _Foreground:
         """Wait until the manager exits, on its own or because of a signal; return the exit status."""
         manager = self._manager
         with self._signals:
-            self._loop.call_later(READY_S, self._check_ready)
             self._loop.run_until(manager.has_ended)
         if manager.status == DRAINED_STATUS:
             print(f"dsm node: node {manager.node} was drained and has left the cluster", file=sys.stderr)

@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -27,6 +26,7 @@ from dsm.protocol.wire import membership as meta
 from dsm.system.loop import Loop
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import HostPlan
+from dsm.system.processes.progress import SharedDeadline
 
 
 class JobHost:
@@ -59,7 +59,8 @@ class JobHost:
         #: The stage of the unanswered report, if it is lingering or exited.
         self._reported = ""
         self._watch_tasks()
-        loop.call_later(max(0, plan.deadline - time.monotonic()), self._time_out)
+        self._deadline = SharedDeadline(plan.deadline, plan.timeout_s, lambda: plan.progress_file)
+        loop.call_later(self._deadline.left_s(), self._time_out)
         loop.call_later(0, lambda: client.ask(-1, meta.HostReport("joined", plan.local_size), self._started))
 
     def admit(self, session: WorkerSession, number: int, answer: Callable[[], None]) -> None:
@@ -72,6 +73,9 @@ class JobHost:
             session.refuse(number, self._outcome)
 
     def _time_out(self) -> None:
+        if self._outcome is None and (left_s := self._deadline.left_s()):
+            self._loop.call_later(left_s, self._time_out)
+            return
         message = (
             f"only {len(self._members.nodes)} of the job's hosts joined in time. Check that a rank on every "
             f"host calls dsm.attach() and can reach this node at {self._members.address}, and that "

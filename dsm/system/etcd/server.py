@@ -20,8 +20,9 @@ from functools import partial
 from dsm.base.settings import Settings
 from dsm.errors import NodeLostError, UsageError
 from dsm.system.processes.interpreter import module_command
-from dsm.system.processes.manager_process import START_TIMEOUT_S, manager_environment
+from dsm.system.processes.manager_process import manager_environment
 from dsm.system.processes.parent_death import kill_on_parent_death
+from dsm.system.processes.progress import STALL_S
 
 #: etcd wants the name of a Unix socket to look like ``host:port``.
 _SOCKET = "client:0"
@@ -162,7 +163,7 @@ def _keep(program: str) -> None:
 def _wait_ready(etcd: subprocess.Popen[bytes], directory: str) -> None:
     from dsm.system.etcd.client import EtcdClient  # only the keeper needs an HTTP client
 
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline = time.monotonic() + STALL_S  # even an etcd that never gets ready seems to make progress
     with contextlib.closing(EtcdClient(_url(directory))) as client:
         while etcd.poll() is None and time.monotonic() < deadline:
             with contextlib.suppress(NodeLostError):

@@ -23,24 +23,24 @@ Most workers find a running node, so the functions that start one import their o
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import select
+import signal
 import socket
 import struct
 import sys
-import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from dsm.base.settings import Settings, settings
 from dsm.errors import DSMError, NodeLostError, error_for, status_of
+from dsm.system.processes import progress
 from dsm.system.processes.interpreter import PACKAGE_ROOT
 
 #: Arguments of the interpreter that runs a manager; `dsm.system.processes.interpreter` explains ``-P``.
 MANAGER_ARGUMENTS: tuple[str, ...] = ("-P", "-m", "dsm.manager")
-#: Seconds within which a private manager must start, even on a busy machine with a slow disk.
-START_TIMEOUT_S = 30.0
 #: Exit status of a manager whose node an administrator has drained.
 DRAINED_STATUS = 76
 #: How much of a private manager's error output a message quotes.
@@ -82,7 +82,8 @@ class ManagerStart(NamedTuple):
     listener: socket.socket | None = None
     #: Further descriptors that the manager inherits.
     descriptors: Sequence[int] = ()
-    timeout_s: float | None = None
+    #: The timeout of the processes that wait for this manager.  Its progress restarts the timeout.
+    deadline: progress.SharedDeadline | None = None
 
 
 class HostPlan(NamedTuple):
@@ -98,6 +99,9 @@ class HostPlan(NamedTuple):
     deadline: float
     #: Files to delete by then.
     join_token_files: Sequence[str]
+    #: The length and the file of the `SharedDeadline`.
+    timeout_s: float
+    progress_file: str
 
 
 def cluster_address(cluster: str) -> str:
@@ -223,30 +227,34 @@ def parse_ready(line: bytes) -> Ready:
     raise error
 
 
-def wait_ready(descriptor: int, timeout_s: float) -> Ready:
-    """Wait for the ready line of a manager.
+def wait_ready(descriptor: int, pid: int, deadline: progress.SharedDeadline | None = None) -> Ready:
+    """Wait for the ready line of a manager, and kill the manager if it stops making progress.
 
     Parameters
     ----------
     descriptor
         Read end of the pipe that the manager got as ``--ready-fd``.
-    timeout_s
-        Seconds to wait.
+    pid
+        The manager's process id.
+    deadline
+        See `ManagerStart`.
 
     Raises
     ------
     NodeLostError
-        The manager ended, or wrote nothing in time.
+        The manager ended, or stopped making progress.
     DSMError
         The error that the manager reported.
     """
-    deadline, line = time.monotonic() + timeout_s, b""
+    start, line = progress.StartProgress(pid, deadline), b""
     poll = select.poll()  # the program may have more open files than `select.select` allows
     poll.register(descriptor, select.POLLIN)
     while b"\n" not in line:
-        left = deadline - time.monotonic()
-        if left <= 0 or not poll.poll(left * 1000):
-            raise NodeLostError(f"it was not ready within {timeout_s:g} s")
+        while not poll.poll(progress.CHECK_S * 1000):
+            if reason := start.check():
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)  # other workers may be waiting in its listen queue
+                raise NodeLostError(reason)
         part = os.read(descriptor, 65536)
         if not part:
             break
@@ -300,12 +308,14 @@ def start_detached(start: ManagerStart, network: Sequence[str], environment: dic
     errors = os.memfd_create("dsm-manager-errors", os.MFD_CLOEXEC)
     try:
         try:
-            _spawn([*command, "--ready-fd", str(ready_write)], environment, [*passed, ready_write], errors)
+            pid = _spawn(
+                [*command, "--ready-fd", str(ready_write)], environment, [*passed, ready_write], errors
+            )
         finally:
             os.close(ready_write)
             if listener is not None:
                 listener.close()  # a fork during the wait must not inherit it
-        return wait_ready(ready, start.timeout_s or START_TIMEOUT_S)
+        return wait_ready(ready, pid, start.deadline)
     except DSMError as error:
         node = f"host {socket.gethostname()} ({' '.join(network)})" if network else "a private node"
         raise type(error)(f"cannot start the manager of {node}: {error}{_quote(errors)}") from None
@@ -314,15 +324,16 @@ def start_detached(start: ManagerStart, network: Sequence[str], environment: dic
         os.close(errors)
 
 
-def _spawn(command: list[str], environment: dict[str, str], passed: list[int], errors: int) -> None:
-    """Start a command through a shell that exits immediately, so that init becomes its parent."""
+def _spawn(command: list[str], environment: dict[str, str], passed: list[int], errors: int) -> int:
+    """Start a command through a shell that exits immediately, so that init adopts it; return its id."""
     import subprocess
 
-    subprocess.run(
-        ["/bin/sh", "-c", '"$@" &', "dsm", *command],
-        stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors, pass_fds=passed,
+    shell = subprocess.run(
+        ["/bin/sh", "-c", '"$@" >/dev/null & echo $!', "dsm", *command],
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, pass_fds=passed,
         start_new_session=True, env=environment, cwd="/", check=True,
     )  # fmt: skip
+    return int(shell.stdout.split()[-1])
 
 
 def _quote(errors: int) -> str:

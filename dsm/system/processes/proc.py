@@ -37,6 +37,11 @@ def process_state(pid: int) -> ProcessState:
     return ProcessState(fields[0].decode(), (int(fields[11]) + int(fields[12])) / _TICKS, int(fields[1]))
 
 
+def work_done(pid: int) -> int:
+    """Return a number that grows when a process computes or loads memory: its clock ticks and page faults."""
+    return sum(map(int, _read(pid, "stat").rpartition(b")")[2].split()[7:15]))
+
+
 def is_exiting(pid: int) -> bool:
     """Return whether a process has begun to exit.  Its sockets close before its parent gets its status."""
     fields = _read(pid, "stat").rpartition(b")")[2].split()

@@ -28,13 +28,13 @@ from dsm.base.settings import settings
 from dsm.errors import NodeLostError, UsageError
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import (
-    START_TIMEOUT_S,
     claim_address,
     cluster_address,
     is_of_outer_job,
     rank_variables,
     start_private,
 )
+from dsm.system.processes.progress import STALL_S
 from dsm.worker.discovery import launchers, process_tree
 from dsm.worker.discovery.process_tree import Place
 from dsm.worker.discovery.rendezvous import Rendezvous
@@ -224,11 +224,11 @@ class _NodeSearch:
         start: Callable[[socket.socket], Attachment | None],
     ) -> Attachment:
         """Attach to one of `places`.  If none is running, try to bind `address` and call `start`."""
-        deadline = time.monotonic() + START_TIMEOUT_S
+        deadline = time.monotonic() + STALL_S
         while not (found := self._first(places())):
             if time.monotonic() > deadline:
                 raise NodeLostError(
-                    f"cannot attach: no manager answered at {address} within {START_TIMEOUT_S:g} s. "
+                    f"cannot attach: no manager answered at {address} within {STALL_S:g} s. "
                     "Use `ss -xap` to find the process that holds this address, or use `dsm run`"
                 )
             listener = claim_address(address)

@@ -18,6 +18,7 @@ import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -28,6 +29,7 @@ from dsm.base.settings import settings
 from dsm.errors import DSMError, NodeLostError, UsageError, error_for, status_of
 from dsm.protocol.wire import control
 from dsm.system.processes.manager_process import HostPlan, ManagerStart, claim_address, peer_of
+from dsm.system.processes.progress import SharedDeadline
 from dsm.worker.discovery import launchers
 from dsm.worker.discovery.process_tree import Place
 from dsm.worker.runtime.attachment import Attachment
@@ -61,8 +63,8 @@ class Rendezvous:
         self._job = job
         self._place = place
         self._began, timeout_s = time.monotonic(), settings.join_timeout
-        self._deadline = self._began + timeout_s
-        self._reach_deadline = self._began + timeout_s * _REACH_SHARE
+        self._deadline = SharedDeadline(self._began + timeout_s, timeout_s, self._progress_file)
+        self._left_to_reach_s = partial(self._deadline.left_s, timeout_s * (_REACH_SHARE - 1))
         channel = settings.rendezvous
         self._uses_file = channel != "launcher"
         #: When to start using the launcher's channel.
@@ -71,6 +73,16 @@ class Rendezvous:
         self._cleanup = contextlib.ExitStack()
         #: Why a channel has failed, to explain a timeout.
         self._problems: dict[str, str] = {}
+
+    def _progress_file(self) -> str:
+        """Return the file through which a host with a slow manager asks the other ranks to wait."""
+        from dsm.worker.discovery import token_file
+
+        try:
+            name = f"{launchers.cluster_wide_name(self._job)} progress"
+        except UsageError:  # a broadcast works without that name
+            name = self._place.address
+        return token_file.local_copy(name) if settings.rendezvous == "launcher" else token_file.path_for(name)
 
     def _bootstrap_delay(self, channel: str | None, timeout_s: float) -> float:
         if not self._job.has_bootstrap_channel:
@@ -101,6 +113,8 @@ class Rendezvous:
             who = f"rank {job.rank} of this {job.command} job on host {socket.gethostname()}"
             reasons = "\n".join([str(error), *self._problems.values()])
             raise error_for(status_of(error), f"cannot attach {who}: {reasons}") from None
+        finally:
+            self._deadline.close()
         if launchers.may_kill_idle_hosts(job) and not self._place.guest:
             try:
                 _native.linger_at_exit(*found.session.call(control.Linger(), control.Done)[1].take(1))
@@ -110,23 +124,23 @@ class Rendezvous:
         return found
 
     def _meet(self, raiser: Raiser, join_token: JoinToken | None) -> Attachment:
-        for _ in self._attempts(self._deadline):
+        for _ in self._attempts(self._deadline.left_s):
             if listener := claim_address(self._place.address):
                 with _sharing_errors(listener):
                     self._start_node(listener, join_token)
             # A connection is refused while the address is bound, but not listening yet.
             with contextlib.suppress(ConnectionRefusedError, TimeoutError):
-                return Attachment(self._place, raiser, _left(self._deadline + _ANSWER_GRACE_S))
+                return Attachment(self._place, raiser, partial(self._deadline.left_s, _ANSWER_GRACE_S))
         raise NodeLostError(
             f"no manager answered at {self._place.address} in time. Check whether the manager, or the rank "
             "that starts it, is stopped or has failed. To wait longer, set DSM_JOIN_TIMEOUT"
         )
 
-    def _attempts(self, deadline: float) -> Iterator[None]:
-        """Yield at least once, and then after growing pauses until `deadline`."""
+    def _attempts(self, left_s: Callable[[], float]) -> Iterator[None]:
+        """Yield at least once, and then after growing pauses while time is left."""
         yield
-        while (now := time.monotonic()) < deadline:
-            time.sleep(min(_SHORTEST_PAUSE_S + (now - self._began) / 50, _LONGEST_PAUSE_S))
+        while left_s() > 0:
+            time.sleep(min(_SHORTEST_PAUSE_S + (time.monotonic() - self._began) / 50, _LONGEST_PAUSE_S))
             yield
 
     def _start_node(self, listener: socket.socket, received: JoinToken | None) -> None:
@@ -155,14 +169,14 @@ class Rendezvous:
             f"time. Check rank 0 for errors. {token_file.ADVICE}. If the hosts attach at very different "
             "times, raise DSM_JOIN_TIMEOUT"
         )
-        for _ in self._attempts(self._deadline):
+        for _ in self._attempts(self._deadline.left_s):
             if join_token := received or self._look_up(path):
-                seconds = min(_ATTEMPT_S, _left(self._reach_deadline))
+                seconds = min(_ATTEMPT_S, max(round(self._left_to_reach_s(), 1), _GRACE_S))
                 try:
                     route = find_route(list(join_token.addresses), os.environ, seconds)
                 except NodeLostError as error:
                     failure = NodeLostError(f"{error} (the first node is on {join_token.host})")
-                    if time.monotonic() >= self._reach_deadline:
+                    if not self._left_to_reach_s():
                         break
                     continue
                 with self._manager(listener, copies) as start:
@@ -175,7 +189,7 @@ class Rendezvous:
 
         self._use_file(lambda: token_file.write(path, join_token))
         if self._bootstrap_time < math.inf:
-            for _ in self._attempts(self._bootstrap_time):
+            for _ in self._attempts(lambda: self._bootstrap_time - time.monotonic()):
                 if self._uses_file and not os.path.exists(path):  # all hosts have joined
                     return
             self._ask_launcher(lambda bootstrap_channel: bootstrap_channel.send(join_token, self._cleanup))
@@ -220,11 +234,12 @@ class Rendezvous:
         assert job.daemon is not None
         # Only Open MPI's daemon outlives the ranks of all hosts, so only there can the node wait for it.
         variable = "" if job.command == "mpirun" else job.rank_variable
-        plan = HostPlan(job.daemon, variable, launchers.local_size(job), self._deadline, files)
+        shared, path, ranks = self._deadline, self._progress_file(), launchers.local_size(job)
+        plan = HostPlan(job.daemon, variable, ranks, shared.deadline, [*files, path], shared.timeout_s, path)
         options = ["--ranks", str(job.size), "--host-plan", msgspec.json.encode(plan).decode()]
         options += ["--rank-variable", job.rank_variable]
         with listener.dup() as copy:
-            yield ManagerStart(options, copy, timeout_s=_left(self._deadline))
+            yield ManagerStart(options, copy, deadline=shared)
 
     def _mpi_world(self) -> Any:
         """Return mpi4py's communicator of all ranks if the join token travels through it, otherwise None."""
@@ -252,7 +267,7 @@ class Rendezvous:
         request = world.Ibcast(buffer, root=0)
         _broadcasts.append((request, buffer))
         while not request.Test():  # MPI makes progress only inside its calls
-            if time.monotonic() > self._deadline:
+            if not self._deadline.left_s():
                 raise failure or NodeLostError(
                     "the MPI broadcast from rank 0 did not complete in time. With mpi4py, all ranks must "
                     "call dsm.attach() together. Otherwise, set DSM_RENDEZVOUS to a directory that all hosts "
@@ -268,10 +283,6 @@ class Rendezvous:
 
 #: Unfinished broadcasts.  MPI cannot cancel them, and may still write to their buffers.
 _broadcasts: list[tuple[object, bytearray]] = []
-
-
-def _left(deadline: float) -> float:
-    return max(round(deadline - time.monotonic(), 1), _GRACE_S)
 
 
 @contextlib.contextmanager

@@ -18,8 +18,9 @@ from dsm.cli.launch import {verb} as verb, managers
 command = [sys.executable, {fake!r}]
 from dsm.cli.launch import job
 for name, value in {settings!r}.items():
-    assert hasattr(job, name)
-    setattr(job, name, value)
+    module = managers.progress if hasattr(managers.progress, name) else job
+    assert hasattr(module, name)
+    setattr(module, name, value)
 for module in (managers, verb, sys.modules.get("dsm.cli.launch.job")):
     if hasattr(module, "manager_command"):
         module.manager_command = lambda: command
@@ -31,7 +32,7 @@ sys.exit(verb.main(sys.argv[1:]))
 def launch(tmp_path):
     """Return a function that starts a verb; `program` is the text of a worker.
 
-    `settings` replaces constants of `dsm.cli.launch.job`.  A time that is longer than any test proves that
+    `settings` replaces constants of `job` or `progress`.  A time that is longer than any test proves that
     the launcher did not act because that time was over.
     """
     started = []

@@ -1,7 +1,7 @@
 """A fake manager: it behaves towards the launcher as a manager does, or fails on request.
 
 FAKE_MANAGER in its environment: ``error`` reports one, ``silent`` exits before it is ready, ``crash`` prints
-a traceback, ``slow`` is never ready, ``deaf`` ignores SIGTERM.
+a traceback, ``slow`` is never ready, ``busy`` computes for a second, ``deaf`` ignores SIGTERM.
 """
 
 import argparse
@@ -12,6 +12,7 @@ import secrets
 import signal
 import socket
 import sys
+import time
 
 from dsm.system.processes.manager_process import wait_for_join_address
 from dsm.system.processes.parent_death import continue_on_parent_death
@@ -40,6 +41,10 @@ if mode == "crash":
 if mode == "slow":
     print("starting", file=sys.stderr, flush=True)
     signal.pause()
+if mode == "busy" and not options.join:
+    end = time.monotonic() + 1
+    while time.monotonic() < end:
+        pass
 if mode == "silent":
     sys.exit(3)
 if (

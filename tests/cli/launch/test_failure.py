@@ -226,11 +226,23 @@ def test_a_signal_while_managers_start(launch):
 
 def test_other_managers_start_with_the_first_but_only_it_is_late(launch):
     run = launch(
-        "-n", 3, "--nodes", 3, program=WAITING, environment={"FAKE_MANAGER": "slow"}, settings={"READY_S": 1}
+        "-n",
+        3,
+        "--nodes",
+        3,
+        program=WAITING,
+        environment={"FAKE_MANAGER": "slow"},
+        settings={"STALL_S": 1, "CHECK_S": 0.1},
     )
     assert run.status() == 1
-    assert "the manager of node 0 was not ready after 1 s" in run.stderr
+    assert "the manager of node 0 did not start: it made no progress for 1 s" in run.stderr
     assert run.stderr.count("starting") == 1
+
+
+def test_a_manager_is_awaited_while_it_makes_progress(launch):
+    short = {"STALL_S": 0.5, "CHECK_S": 0.05}
+    run = launch("-n", 2, "--nodes", 2, program="pass", environment={"FAKE_MANAGER": "busy"}, settings=short)
+    assert run.status() == 0, run.stderr
 
 
 def test_managers_that_are_waiting_to_join_end_with_the_launcher(launch):

@@ -292,9 +292,9 @@ class HostGroup:
         return [node.ssh.pid for node in self._nodes]
 
     @property
-    def late(self) -> list[str]:
-        """The hosts whose managers were started but are not ready."""
-        return [f"host {node.name}" for node in self._nodes[: self._started] if not node.socket]
+    def is_starting(self) -> bool:
+        """Whether a manager was started but is not ready.  Its agent reports if it stalls."""
+        return not all(node.socket for node in self._nodes[: self._started])
 
     def start_first(self) -> None:
         """Log in to all hosts in parallel, and start node 0 on the first one."""
