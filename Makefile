@@ -14,6 +14,8 @@ CHAOS_SEED ?=
 CHAOS_EVENTS ?= 500
 HISTORY_SEED ?=
 HISTORY_RUNS ?= 10
+BUSY_SECONDS ?= 600
+BUSY_ARGS ?=
 FUZZ_SECONDS ?= 60
 PYTEST_ARGS ?=
 BENCH_ARGS ?= basic
@@ -46,7 +48,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test slow docs newer versions libraries engines matrix lint scale simulate chaos histories large nfs arm cgroup2 wheel dashboard fuzz bench compare clean stale
+.PHONY: help setup demo test slow docs newer versions libraries engines matrix lint scale simulate chaos busy old-kernel histories large nfs arm cgroup2 wheel dashboard fuzz bench compare clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z0-9]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -145,6 +147,13 @@ simulate: setup  ## simulate many clusters: MODEL=release SEEDS=0:100 JOBS=2
 chaos: setup  ## kill, stop and disconnect parts of real jobs at random: CHAOS_EVENTS=50 CHAOS_SEED=7
 	@$(BIN)/python -m dsm.testing.chaos --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
 	@PYTHONPATH=tests $(BIN)/python -m survival --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
+
+busy: setup  ## run a job with replicas beside 8 CPU-bound processes: BUSY_SECONDS=600 BUSY_ARGS=--tls
+	@PYTHONPATH=tests $(BIN)/python -m survival.busy --seconds $(BUSY_SECONDS) $(BUSY_ARGS)
+
+old-kernel: setup  ## run the process, failure and launcher tests with only the system calls of Linux 4.18
+	@$(BIN)/python -P tests/helpers/old_kernel.py $(PARALLEL_PYTEST) tests/cluster/processes tests/cluster/failures \
+		tests/cli/launch tests/engines tests/testing $(PYTEST_ARGS)
 
 histories: setup  ## check pages and transactions while processes are killed: HISTORY_RUNS=3 HISTORY_SEED=7
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))

@@ -38,7 +38,7 @@ class Attachment:
     raiser
         Raises an exception in this process when a page fault fails.
     timeout_s
-        Seconds to wait for the manager's answer, as in `Session.call`; by default, until the manager exits.
+        Seconds to wait for the manager's answer, as in `ManagerSession.call`; by default, until it exits.
 
     Raises
     ------
