@@ -6,6 +6,7 @@ all regions.  The replies to other nodes are replicated too, so that a repeated 
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 
@@ -21,6 +22,21 @@ from dsm.protocol.wire.memory import heaps
 
 #: Keys start with the number of a heap, or with this.
 _REPLIES = -1
+
+
+class _NumberSet:
+    """A set of mostly consecutive numbers, whose size depends only on the gaps."""
+
+    def __init__(self) -> None:
+        #: The start and the end of each run, in ascending order.
+        self._bounds: list[int] = []
+
+    def __contains__(self, number: int) -> bool:
+        return bisect(self._bounds, number) % 2 == 1
+
+    def add(self, number: int) -> None:
+        if number not in self:
+            self._bounds = sorted({number, number + 1}.symmetric_difference(self._bounds))
 
 
 class CompanyPools:
@@ -67,7 +83,7 @@ class HeapBackups:
         self._make_pool = make_pool
         self.companies = {replicator.node: CompanyPools()}
         #: Destroyed heaps.  A leader can die before it has deleted their records.
-        self._destroyed: set[int] = set()
+        self._destroyed = _NumberSet()
         self._ledger = Ledger(replicator, Topic.HEAPS, self._records, self._take_over)
         replicator.on_enabled.append(self._enabled)
 

@@ -11,7 +11,7 @@ None of them waits for a node that is lost.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -30,6 +30,22 @@ from dsm.system.loop import CallLater
 T = TypeVar("T")
 _Ask = Callable[[int, meta.WorkerQuestion, Callable[[meta.Reply], None]], None]
 
+
+class RequestNumbers:
+    """Numbers for the header's 32-bit request field, which a busy node runs through within a week."""
+
+    def __init__(self) -> None:
+        #: A reply with a higher number answers no request.
+        self.issued = 0
+
+    def take(self, unanswered: Container[int]) -> int:
+        """Return the next number that is neither 0 nor in use."""
+        while True:
+            self.issued += 1
+            if (number := self.issued & 0xFFFFFFFF) and number not in unanswered:
+                return number
+
+
 # -- the coordinator -------------------------------------------------------------------------------------
 
 
@@ -46,7 +62,7 @@ class CoordinatorClient:
 
     def __init__(self, members: Membership) -> None:
         self._members = members
-        self._numbers = itertools.count(1)
+        self._numbers = RequestNumbers()
         #: Unanswered questions by number, oldest first.
         self._waiting: dict[int, tuple[meta.WorkerQuestion, Callable[[meta.Reply], None]]] = {}
         #: The node that has the unanswered questions.
@@ -75,7 +91,7 @@ class CoordinatorClient:
 
         Calls ``then(reply)`` once, possibly before this returns.
         """
-        number = next(self._numbers)
+        number = self._numbers.take(self._waiting)
         ask = meta.WorkerQuestion(worker, question)
         if self._members.etcd:
             ask = meta.WorkerQuestion(worker, question, number, tuple(self._received))
@@ -108,16 +124,14 @@ class CoordinatorClient:
             raise WireError(
                 f"the coordinator replied to request {number}, which was never sent or was already answered"
             )
-        ask, then = self._waiting.pop(number)
+        ask, then = self._waiting[number]
         if self._members.etcd:
             self._received.append(number)
             self._abandoned.discard(number)
             if isinstance(ask.body, meta.WorkerGone):
-                self._abandoned.update(
-                    each.number
-                    for each, _ in self._waiting.values()
-                    if each.number < number and each.worker == ask.body.worker
-                )
+                earlier = itertools.takewhile(lambda each: each != number, self._waiting)
+                self._abandoned.update(it for it in earlier if self._waiting[it][0].worker == ask.body.worker)
+        del self._waiting[number]
         then(reply)
 
 
@@ -172,8 +186,7 @@ class Fanout(Generic[T]):
         self._kind = question
         self._reply_kind = reply
         self._answer = answer
-        self._numbers = itertools.count(1)
-        self._last_number = 0
+        self._numbers = RequestNumbers()
         self._waiting: dict[int, _Question[T]] = {}
         members.on(question, self._asked)
         members.on(reply, self._replied)
@@ -211,7 +224,7 @@ class Fanout(Generic[T]):
 
     def _begin(self, asked: set[int], body: object, then: Gathered[T], check: Callable[[T], None]) -> int:
         members = self._members
-        number = self._last_number = next(self._numbers) & 0xFFFFFFFF
+        number = self._numbers.take(self._waiting)
         question = _Question(asked, asked.intersection(members.nodes), then, check)
         self._waiting[number] = question
         for node in question.missing - {members.node}:
@@ -246,7 +259,7 @@ class Fanout(Generic[T]):
         node = link.node
         question = self._waiting.get(request)
         if question is None:
-            if not 0 < request <= self._last_number:
+            if not 0 < request <= self._numbers.issued:
                 raise WireError(f"node {node} replied to request {request}, which was never sent")
             return
         if node not in question.asked:
@@ -307,7 +320,7 @@ class Announcer:
         self._store = store
         #: The kind and number of each unfinished `drop`.
         self._drops = store.records("drops", dict[tuple[MetaKind, int], bool])
-        self._requests = 0
+        self._numbers = RequestNumbers()
         #: Request -> the nodes that have yet to acknowledge it, and what to call once all have done so.
         self._waiting: dict[int, tuple[set[int], Callable[[], None]]] = {}
         members.on(MetaKind.ACKNOWLEDGE, lambda link, request, _: self._acknowledged(link.node, request))
@@ -341,8 +354,7 @@ class Announcer:
 
         def send() -> None:
             targets = {*members.nodes, *members.links} if nodes is None else set(nodes)
-            self._requests += 1
-            request = self._requests
+            request = self._numbers.take(self._waiting)
             links = [link for node, link in members.links.items() if node in targets]
             self._waiting[request] = {_SENDING, *targets.intersection(members.nodes)}, done
             if members.node in targets:
@@ -376,7 +388,7 @@ class Announcer:
         return sorted(self._drops, reverse=True)
 
     def _acknowledged(self, node: int, request: int) -> None:
-        if request > self._requests:  # messages that need no acknowledgement have request number 0
+        if request > self._numbers.issued:  # messages that need no acknowledgement have request number 0
             raise WireError(f"node {node} acknowledged request {request}, which was never made")
         if request in self._waiting:
             missing, done = self._waiting[request]

@@ -96,7 +96,7 @@ class Delegation:
         """Register an object that was created or opened on this node."""
         if info.kind == "condition":
             self._evict(info.value)
-            if info.value in self._objects or self._home.state(info.value):
+            if self.is_running and (info.value in self._objects or self._home.state(info.value)):
                 self._with_conditions.add(info.value)
             self._eligible.pop(info.value, None)
             self._used.discard(info.value)

@@ -7,7 +7,7 @@ call carries the vector time of the calling node, and its reply carries the time
 any write notices that the receiver may lack.  As long as no region in the cluster uses
 the multiple-writer protocol, messages carry no times, and calls wait only for backup batches.
 
-A payload consists of a u16 count, that many u32 values (the time), and intervals (see
+A payload consists of a u16 count, that many u32 or u64 values (the time), and intervals (see
 `dsm.protocol.coherence.release.intervals`).
 """
 
@@ -25,6 +25,8 @@ from dsm.protocol.coherence.release.fence import Fence
 from dsm.protocol.vector_time import ObjectTimes, PeerTimes, Time, covers, join
 
 _COUNT = struct.Struct("<H")
+#: Set in the count if the values are u64.  A busy node needs these after some weeks.
+_WIDE = 1 << 15
 #: Room for the numbers that precede the payload in a cluster with replicas.
 _PREFIX_BYTES = 32
 
@@ -164,11 +166,12 @@ class Ordering:
         """Return the object's time from a home's reply; raise `WireError` if it is malformed."""
         if not len(payload):
             return ()
-        count = _COUNT.unpack_from(payload)[0] if len(payload) >= _COUNT.size else -1
-        end = _COUNT.size + 4 * count
+        count = _COUNT.unpack_from(payload)[0] if len(payload) >= _COUNT.size else 0
+        is_wide, count = divmod(count, _WIDE)
+        end = _COUNT.size + (4 << is_wide) * count
         if not 0 < count <= MAX_NODES or len(payload) < end:
             raise WireError(f"malformed vector time: {count} nodes in {len(payload)} bytes")
-        time: Time = struct.unpack_from(f"<{count}I", payload, _COUNT.size)
+        time: Time = struct.unpack_from(f"<{count}{'IQ'[is_wide]}", payload, _COUNT.size)
         notices = intervals.decode(payload[end:])
         self._fence.log.learn(notices)
         if notices:
@@ -181,7 +184,10 @@ class Ordering:
             return b""
         known = join(self._acquired.of(node), self._noticed.of(node))
         notices = intervals.encode(self._fence.log.since(known, time))
-        head = _COUNT.pack(len(time)) + struct.pack(f"<{len(time)}I", *time)
+        try:
+            head = struct.pack(f"<H{len(time)}I", len(time), *time)
+        except struct.error:
+            head = struct.pack(f"<H{len(time)}Q", len(time) | _WIDE, *time)
         if prefix_bytes + len(head) + len(notices) > MAX_NOTICE_BYTES:
             return head  # a receiver without the notices invalidates all its copies
         self._noticed.join(node, time)

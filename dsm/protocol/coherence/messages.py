@@ -225,7 +225,7 @@ class RemoteAnswer(msgspec.Struct, array_like=True):
 
 
 _VectorTime = Annotated[
-    tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], ...], msgspec.Meta(max_length=MAX_NODES)
+    tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)], ...], msgspec.Meta(max_length=MAX_NODES)
 ]
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from dsm.base.limits import FILL_STEP_BYTES
-from dsm.manager.heaps.backups import HeapBackups
+from dsm.manager.heaps.backups import HeapBackups, _NumberSet
 from dsm.protocol.memory.pool import Pool
 from dsm.protocol.replication.ledger import Ledger
 from dsm.protocol.replication.replicator import Replicator
@@ -68,3 +68,11 @@ def test_a_backup_discards_the_unfinished_batch_of_a_dead_leader():
         ledger.apply(0, change)
     ledger.take_over(0)
     assert restored == {("third",): large}
+
+
+def test_consecutive_destroyed_heaps_take_no_room():
+    destroyed = _NumberSet()
+    for number in (5, 3, 4, 4, *range(7, 100)):
+        destroyed.add(number)
+    assert [number for number in range(101) if number not in destroyed] == [0, 1, 2, 6, 100]
+    assert len(destroyed._bounds) == 4

@@ -6,7 +6,7 @@ import pytest
 
 from dsm.errors import WireError
 from dsm.manager.events import Event
-from dsm.manager.peers.rpc import TIMEOUT_S, Fanout
+from dsm.manager.peers.rpc import TIMEOUT_S, Fanout, RequestNumbers
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.monitoring.status import SilentNode
 
@@ -175,3 +175,9 @@ def test_an_answer_of_a_node_that_was_not_asked_is_refused(node):
     node.answer(0, 1, "a")
     node.answer(2, 1, "late")
     assert node.results == [({0: "a"}, [])]
+
+
+def test_request_numbers_wrap_around_those_in_use():
+    numbers = RequestNumbers()
+    numbers.issued = 2**32 - 2
+    assert [numbers.take({1, 3}) for _ in range(3)] == [2**32 - 1, 2, 4]

@@ -24,7 +24,7 @@ from dsm.errors import WireError
 from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.vector_time import Time, at
 
-_HEAD = struct.Struct("<HHI")  # node, regions, number
+_HEAD = struct.Struct("<HHQ")  # node, regions, number
 _PART = struct.Struct("<II")  # region, runs
 _ROW_BYTES = 8  # page u32, count u32
 #: If more nodes than this write, they share the room that this many would have in the log.
