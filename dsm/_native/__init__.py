@@ -390,6 +390,10 @@ class Tables:
         """Open or close a section.  Its pages stay mapped until `unmap`."""
         lib.dsm_set_section(self._tables, section, is_open)
 
+    def set_retired(self, page: int, count: int, is_retired: bool) -> None:
+        """Make the faults on some pages of an arena fail, or work again.  Pages stay mapped until `unmap`."""
+        lib.dsm_set_retired(self._tables, page, count, is_retired)
+
     def unmap(self, runs: npt.NDArray[np.int64]) -> list[tuple[int, int]]:
         """Revoke all access to runs of pages in closed sections.  Returns the same as `lower`."""
         return self._sequences(lib.dsm_revoke(self._tables, words(runs), len(runs), NONE, self._awaited))

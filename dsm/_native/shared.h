@@ -99,15 +99,22 @@ SIGNAL_SAFE static inline uint64_t dsm_skip_zones(const _Atomic uint8_t *zones, 
 struct dsm_gate {
   _Atomic uint8_t order;       /* a section has 1 << (order - 1) pages; 0: all sections are open */
   _Atomic uint8_t allows_huge; /* scans may ask for huge pages (huge.c) */
+  _Atomic uint8_t has_retired; /* true once a page has been retired */
   _Atomic uint8_t open[];
 };
 #define DSM_GATE_AT(pages, expires) (DSM_ZONES_AT(pages, expires) + DSM_ZONES(pages))
 /* The last `pages` bytes of the file hold a flag for each slab, which is set if it may have a huge page (huge.c). */
-#define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + 2 * (pages))
+#define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + 3 * (pages))
 
 SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t page) {
   uint8_t order = load_ordered(&gate->order);
   return !order || load_ordered(&gate->open[page >> (order - 1) % 64]);
+}
+
+/* After the sections, each page has a flag.  In an arena, the pages of a destroyed region are *retired*: they count as
+ * DSM_NONE, and a fault on one fails. */
+SIGNAL_SAFE static inline _Atomic uint8_t *dsm_retired_flags(struct dsm_gate *gate, uint64_t pages) {
+  return &gate->open[pages];
 }
 
 /* A *slab* is an aligned range of frames with the size of a huge page. */
@@ -115,7 +122,7 @@ SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t 
 
 /* The flags of the slabs, or NULL if scans may not ask for huge pages.  A gated node counts its frames in advance. */
 SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate, uint64_t pages) {
-  return load_relaxed(&gate->allows_huge) && !load_relaxed(&gate->order) ? &gate->open[pages] : NULL;
+  return load_relaxed(&gate->allows_huge) && !load_relaxed(&gate->order) ? &gate->open[2 * pages] : NULL;
 }
 
 /* ---- slots: questions of threads ---- */

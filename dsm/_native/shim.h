@@ -187,6 +187,7 @@ _Bool dsm_end_probe(struct dsm_tables *tables, uint64_t page);
 /* Change and read a region's struct dsm_gate. */
 void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);
+void dsm_set_retired(struct dsm_tables *tables, uint64_t page, uint64_t count, _Bool is_retired);
 _Bool dsm_is_open(struct dsm_tables *tables, uint64_t page);
 void dsm_allow_huge(struct dsm_tables *tables);
 
@@ -377,6 +378,8 @@ int dsm_region_map(uint32_t region, uint64_t address, uint64_t pages, uint32_t p
                    int applied_fd, uint64_t expiry_guard_ns);
 /* Close a region: any access to it is an error from now on.  Its addresses stay reserved. */
 int dsm_region_close(uint32_t region);
+/* Free the addresses of a closed region, which began at `address`.  No thread may access it again. */
+void dsm_region_forget(uint32_t region, uint64_t address, uint64_t bytes);
 /* Map these pages as wanted now.  `pin`: 1 keeps them mapped when memory maps run out, 0 ends that, -1 changes nothing.
  */
 int dsm_region_apply(uint32_t region, uint64_t page, uint64_t count, int pin);

@@ -65,7 +65,7 @@ enum dsm_region_state {
   DSM_OPEN,
   DSM_CLOSING,  /* no thread enters; those inside may still make pages accessible */
   DSM_CLOSED,   /* its addresses are reserved and empty; touching them is an error */
-  DSM_REPLACED, /* another record has its addresses */
+  DSM_REPLACED, /* its addresses are free, or another record has them */
 };
 
 #define DSM_RECENT_REGIONS 1024
@@ -81,7 +81,7 @@ struct dsm_remote_history {
   _Atomic uint64_t samples[DSM_REMOTE_SAMPLES]; /* 0, or 1 + a page of the latest remote rows */
 };
 
-/* A region of this process.  Records are never freed: a handler may use one for as long as it waits. */
+/* A region of this process.  Threads read records without a lock, so they are recycled but never freed (region.c). */
 struct dsm_region {
   uint64_t address;
   uint64_t end; /* the first address after it */
@@ -133,7 +133,7 @@ struct dsm_region {
   _Atomic uint32_t walk_runs;       /* how many short runs in a row were close together */
 
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
-  struct dsm_region *next; /* in its bucket of the index by number */
+  struct dsm_region *next; /* in its bucket of the index by number, or in a list of unused records */
 };
 
 #define DSM_PASSING_RUNS 32
@@ -167,6 +167,10 @@ struct dsm_worker {
   _Atomic uint32_t status_lost;
   _Atomic uint32_t status_closed;
   _Atomic uint32_t status_limit;
+
+  /* region.c: lists of records, under dsm_lock */
+  struct dsm_region *forgotten; /* no longer in the registry, but threads may still have pointers to them */
+  struct dsm_region *spare;     /* ready for new regions */
 
   /* expiry.c */
   _Atomic uint64_t next_expiry;          /* the earliest expiry of a page that is mapped or about to be */
@@ -233,6 +237,7 @@ SIGNAL_SAFE void dsm_leave_and_unblock(struct dsm_region *region, const sigset_t
 struct dsm_region *dsm_registry_before(uint64_t address); /* the last that ends at or before `address` */
 struct dsm_region *dsm_registry_number(uint32_t number);
 struct dsm_region *dsm_region_record(uint32_t number, uint64_t address, uint64_t end, uint32_t page_shift);
+void dsm_region_recycle(struct dsm_region *region);
 int dsm_registry_reserve(uint32_t more); /* make room for this many additional records */
 /* Replace records.  The first one in `added` is a new region; the others are what remains of those in `removed`. */
 void dsm_registry_change(struct dsm_region *const *removed, uint32_t removed_count, struct dsm_region *const *added,
@@ -301,6 +306,11 @@ static inline bool dsm_is_missing(struct dsm_region *region, uint64_t page, bool
   return (load_relaxed(&region->wanted[page]) & DSM_LEVEL) < (write ? DSM_WRITE : DSM_READ);
 }
 
+SIGNAL_SAFE static inline bool dsm_is_retired(struct dsm_region *region, uint64_t page) {
+  if (!load_ordered(&region->gate->has_retired)) return false;
+  return load_ordered(&dsm_retired_flags(region->gate, region->pages)[page]);
+}
+
 SIGNAL_SAFE uint8_t dsm_page_lock(struct dsm_region *region, uint64_t page); /* returns its byte without DSM_LOCKED */
 SIGNAL_SAFE void dsm_page_unlock(struct dsm_region *region, uint64_t page, uint8_t applied);
 /* The wanted level of a page; DSM_NONE if it expired by `now`. */
@@ -350,6 +360,7 @@ void dsm_follow_hint(struct dsm_region *region, uint64_t page);
 /* Both may leave signals blocked; the caller restores `mask`. */
 void dsm_drop_passing(bool is_barrier, struct dsm_lazy_mask *mask); /* before a call that releases memory */
 void dsm_map_passing(bool is_barrier, struct dsm_lazy_mask *mask);  /* after a grant */
+bool dsm_prune_passing(void); /* remove the runs of closed regions; false if another thread is using the list */
 /* Call this before running a command for these pages of a region that was entered. */
 SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count);
 /* The worker writes to the region again.  `is_penalized`: widening may have caused this fault. */
@@ -401,6 +412,7 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
                             ucontext_t *context);
 /* The status of this thread's error that Python has yet to raise; 0 if there is none. */
 SIGNAL_SAFE uint32_t dsm_thread_error(uint32_t *peer);
+bool dsm_has_errors(void);   /* true while any error may refer to a region */
 void dsm_poison_retry(void); /* restore pages for which there were no memory maps before */
 void dsm_poison_reset(void); /* in a forked child */
 
@@ -499,6 +511,7 @@ void dsm_redirect(const struct dsm_redirection *table);
 /* ---- region.c ---- */
 
 void dsm_close_all(uint32_t status); /* under dsm_lock */
+void dsm_recycle_forgotten(void);    /* for the service thread */
 /* dsm_region_apply for a region that was entered. */
 int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int pin);
 

@@ -36,6 +36,16 @@ ADDRESS_ALIGNMENT = 2 * 1024 * 1024
 #: Maximum size of a region in bytes: half of the range, because each cluster places its first region at a
 #: random address in the lower half.
 MAX_REGION_BYTES = (ADDRESS_HIGH - ADDRESS_LOW) // 2 - 2 * ADDRESS_ALIGNMENT
+#: Maximum number of regions that a cluster can ever create; a number must fit into a message's header.
+MAX_REGIONS = 2**32 - 1
+#: Regions of up to this many bytes share arenas, once so many with their consistency have their own files.
+MAX_PACKED_BYTES, UNPACKED_REGIONS = 256 * 1024, 128
+#: Sizes in bytes of the first and the largest arena for one kind of region.
+MIN_ARENA_BYTES, MAX_ARENA_BYTES = 4 << 20, 256 << 20
+#: How often a worker that has stale views checks whether they are gone, in seconds.
+STALE_VIEW_CHECK_S = 0.2
+#: How many seconds a new region that does not fit waits for the addresses of destroyed ones.
+ADDRESS_WAIT_S = 5.0
 
 #: Size in bytes of a block of pages that share an arbiter.  A request never crosses the end of a block.
 DIRECTORY_BLOCK_BYTES = 1024 * 1024

@@ -11,8 +11,8 @@ CONSISTENCIES = ("sequential", "release", "bounded")
 #: Rules that assign a home to each page of a region.  `RegionOptions.home` can also be the number of a node.
 PLACEMENTS = ("first-touch", "block", "cyclic")
 #: What a region holds: an array or raw memory that the program created, an extent of a heap's pool, a single
-#: block, or a lease.
-USES = ("array", "extent", "block", "lease")
+#: block, a lease, or packed regions.
+USES = ("array", "extent", "block", "lease", "arena")
 #: Maximum number of parties of a barrier.
 MAX_PARTIES = 2**31 - 1
 #: Maximum number of units of a semaphore.
@@ -116,7 +116,7 @@ class RegionOptions(msgspec.Struct, frozen=True):
         return not self.fill and self.source is None
 
 
-class RegionInfo(msgspec.Struct, frozen=True):
+class RegionInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """Describes a region in the metadata store and in all processes of the cluster."""
 
     #: The region's number, starting at 1.  The cluster never reuses a number.
@@ -126,6 +126,8 @@ class RegionInfo(msgspec.Struct, frozen=True):
     address: int
     #: Nodes that can be the home of the region's pages: those that were alive when the region was created.
     members: tuple[int, ...]
+    #: For a packed region, the number of the arena that has its pages; otherwise 0.
+    arena: int = 0
 
     @property
     def pages(self) -> int:
@@ -136,6 +138,15 @@ class RegionInfo(msgspec.Struct, frozen=True):
     def size(self) -> int:
         """Size in bytes, rounded up to whole pages."""
         return self.pages * self.options.page_size
+
+
+class RetiredRegion(msgspec.Struct, frozen=True):
+    """A destroyed region whose addresses are not free yet.  The fields are those of its `RegionInfo`."""
+
+    region: int
+    address: Offset
+    size: Offset
+    arena: int
 
 
 class HeapOptions(msgspec.Struct, frozen=True):

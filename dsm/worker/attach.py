@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from dsm.base.public import public
 from dsm.base.settings import CHECKPOINT_VARIABLES, settings
 from dsm.errors import DSMError, LimitError, UsageError
+from dsm.system.processes import fork_lock
 from dsm.worker.compat import exit_status, numpy_subscripts, picklers
 from dsm.worker.discovery import find_node, process_tree
 from dsm.worker.node import Node
@@ -99,6 +100,7 @@ def attach() -> Node:
                 _prepare()
                 node = Node(find_node.join(_current_raiser()))
                 try:
+                    node._regions.views.inherit()
                     _start_checkpoints(node)
                 except BaseException:
                     node._close(failed=True)
@@ -155,7 +157,10 @@ def _prepare() -> None:
     deferred.install()
     picklers.install(_reduce)
     exit_status.install()
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(
+        before=_before_fork, after_in_parent=fork_lock.leave_to_child, after_in_child=_after_fork
+    )
+    os.register_at_fork(after_in_child=fork_lock.release)
 
 
 def _reduce(what: object) -> object:
@@ -168,6 +173,11 @@ def _current_raiser() -> Raiser:
     if _raiser is None:
         _raiser = Raiser()
     return _raiser
+
+
+def _before_fork() -> None:
+    if node := current_node():
+        node._attachment.before_fork()
 
 
 def _after_fork() -> None:

@@ -622,6 +622,8 @@ class Node(StoreCalls):
         else:
             found = paging.region_of(what, self._regions) if isinstance(what, np.ndarray) else None
             if found is None:
+                if isinstance(what, np.ndarray):
+                    paging.check_not_stale(what, "destroy")
                 raise UsageError(
                     f"cannot destroy this {type(what).__name__}: it is not in an open dsm region. "
                     "Pass a name, an array from node.array(), or a Region"
@@ -850,7 +852,9 @@ class Node(StoreCalls):
         asked = page_table.chosen(nodes, self.node_id, self.nodes)
         if pages is None:
             return np.empty(0, page_table.COLUMNS)
-        return self._gather_rows(pages, asked, only_homes=False)
+        table = self._gather_rows(pages, asked, only_homes=False)
+        table["page"] -= paging.first_page(array, self._regions)
+        return table
 
     def _gather_rows(
         self, pages: paging.PageRange, asked: tuple[int, ...], *, only_homes: bool

@@ -256,7 +256,7 @@ def seeds() -> Iterator[bytes]:
         2: meta.Welcome(1, 2, "00" * 16, 4, [meta.Member(0, "a:1")], [region]),
         4: meta.Members(3, [0, 1], 2),
         5: meta.WorkerQuestion(3, control.CreateRegion(options)),
-        6: meta.CoordinatorAnswer(meta.FoundRegions([region])),
+        6: meta.CoordinatorAnswer(control.RegionList([region])),
         7: region,
         9: SyncObject(1, "lock", "l", 1, 0),
         13: meta.Ranks({3: 1}),

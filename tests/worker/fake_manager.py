@@ -302,6 +302,16 @@ class Manager:
     def CountWorkers(self, session, number, body):
         self.answer(session, number, control.WorkerCount(len(self.workers)))
 
+    def AwaitRetired(self, session, number, body):
+        """This manager never reuses addresses."""
+
+    KeepViews = AwaitRetired
+
+    def InheritViews(self, session, number, body):
+        self.answer(session, number, control.Done())
+
+    AwaitAddresses = InheritViews
+
     def ListNodes(self, session, number, body):
         self.answer(session, number, control.NodeList([0]))
 

@@ -30,6 +30,7 @@ SIGNAL_SAFE static uint64_t next_to_lower(struct dsm_region *region, uint64_t pa
       uint64_t wanted = __atomic_load_n((const uint64_t *)(const void *)(region->wanted + page), __ATOMIC_SEQ_CST);
       /* Levels are nested sets of bits. */
       if (region->expiries || load_ordered(&region->gate->order)) wanted = 0; /* it may be expired or closed */
+      if (load_ordered(&region->gate->has_retired)) wanted = 0;
       if (!(word & MAPPED_BITS & ~(wanted & LEVEL_BITS))) {
         page += 8;
         continue;

@@ -137,7 +137,7 @@ SIGNAL_SAFE static void abandon_copy(void) {
 
 /* ---- mapping the page ---- */
 
-enum outcome { MAPPED, NOT_WANTED, CLOSED, NO_MAPS };
+enum outcome { MAPPED, NOT_WANTED, RETIRED, CLOSED, NO_MAPS };
 
 enum scan { NO_SCAN, SCAN_OF_FRAMES, SCAN_OF_HOLES }; /* a hole has no frame yet */
 
@@ -185,7 +185,7 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   uint8_t level = dsm_wanted_level(region, page, now);
   if ((level & need) != need) {
     dsm_page_unlock(region, page, load_relaxed(&region->applied[page]));
-    return NOT_WANTED;
+    return dsm_is_retired(region, page) ? RETIRED : NOT_WANTED;
   }
   need |= applied & level & DSM_LEVEL; /* another thread may have pinned the page for writing meanwhile */
   uint64_t first = page, end = page + 1;
@@ -224,6 +224,7 @@ SIGNAL_SAFE static void fail(const struct fault *fault, uint32_t status, uint32_
 }
 
 SIGNAL_SAFE static void finish(const struct fault *fault, enum outcome outcome) {
+  if (outcome == RETIRED) fail(fault, load_relaxed(&dsm_worker.status_closed), 0);
   if (outcome == CLOSED) fail(fault, load_relaxed(&fault->region->status), 0);
   if (outcome != NO_MAPS) return;
   abandon_copy();

@@ -27,7 +27,7 @@ SIGNAL_SAFE void dsm_page_unlock(struct dsm_region *region, uint64_t page, uint8
 }
 
 SIGNAL_SAFE uint8_t dsm_wanted_level(struct dsm_region *region, uint64_t page, uint64_t now) {
-  if (!dsm_gate_is_open(region->gate, page)) return DSM_NONE;
+  if (!dsm_gate_is_open(region->gate, page) || dsm_is_retired(region, page)) return DSM_NONE;
   uint8_t level = load_ordered(&region->wanted[page]) & DSM_LEVEL;
   if (level == DSM_READ && region->expiries && load_ordered(&region->expiries[page]) <= now) return DSM_NONE;
   return level;

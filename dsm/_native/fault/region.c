@@ -4,9 +4,10 @@
  * The shadow is always inaccessible.  Poisoned pages are restored from it, so the descriptor of the frames can be
  * closed.
  *
- * The addresses of a closed region stay reserved.  Only a later region of ours may use them.  There are gaps between
- * regions.  When the regions on both sides of a gap are closed, the gap is reserved too (a bridge), and the kernel
- * merges all three maps.  So a program can create and destroy regions indefinitely without running out of maps.
+ * The addresses of a closed region stay reserved until Python has no view of it, and *forgets* it.  Only a later region
+ * of ours may use them meanwhile.  There are gaps between regions.  When the regions on both sides of a gap are closed,
+ * the gap is reserved too (a bridge), and the kernel merges all three maps.  So a program can keep any number of stale
+ * views without running out of maps.
  */
 #include "worker.h"
 
@@ -192,7 +193,7 @@ static int map_locked(struct dsm_region *region, int frames_fd, int wanted_fd, i
   if (result == 0) result = take_addresses(region, frames_fd, &change);
   if (result < 0) {
     unmap_helpers(region);
-    for (uint32_t i = 1; i < change.added_count; i++) free(change.added[i]); /* no other thread has seen them */
+    for (uint32_t i = 1; i < change.added_count; i++) dsm_region_recycle(change.added[i]);
     free(change.removed);
     return result;
   }
@@ -210,15 +211,17 @@ int dsm_region_map(uint32_t number, uint64_t address, uint64_t pages, uint32_t p
   if (page_shift < 12 || page_shift > 21 || UINT64_C(1) << page_shift < dsm_worker.os_page) return -EINVAL;
   uint64_t page_bytes = UINT64_C(1) << page_shift;
   if (pages == 0 || address == 0 || address % page_bytes || pages > (UINT64_C(1) << 47) >> page_shift) return -EINVAL;
-  struct dsm_region *region = dsm_region_record(number, address, address + (pages << page_shift), page_shift);
-  if (!region) return -ENOMEM;
-  region->expiry_guard_ns = expiry_guard_ns;
   sigset_t old;
   dsm_lock(&old);
-  int result = map_locked(region, frames_fd, wanted_fd, applied_fd);
+  struct dsm_region *region = dsm_region_record(number, address, address + (pages << page_shift), page_shift);
+  int result = -ENOMEM;
+  if (region) {
+    region->expiry_guard_ns = expiry_guard_ns;
+    result = map_locked(region, frames_fd, wanted_fd, applied_fd);
+    if (result < 0) dsm_region_recycle(region);
+  }
   if (result == 0 && expiry_guard_ns) dsm_expiry_raise_priority();
   dsm_unlock(&old);
-  if (result < 0) free(region);
   if (result == 0) dsm_filter_cover(address, address + (pages << page_shift));
   return result;
 }
@@ -266,6 +269,47 @@ int dsm_region_close(uint32_t number) {
   }
   dsm_unlock(&old);
   return region ? 0 : -ENOENT;
+}
+
+/* ---- forgetting closed regions ---- */
+
+static void forget_locked(struct dsm_region *region) {
+  set_state(region, DSM_REPLACED);
+  if (munmap((void *)region->address, region->end - region->address) != 0) { /* no map is left for the split */
+    set_state(region, DSM_CLOSED);
+    return;
+  }
+  break_bridges(region->address, region->end + 1);
+  dsm_registry_change(&region, 1, NULL, 0);
+  region->next = dsm_worker.forgotten;
+  dsm_worker.forgotten = region;
+}
+
+/* Regions of another cluster may have replaced parts of it. */
+void dsm_region_forget(uint32_t number, uint64_t address, uint64_t bytes) {
+  sigset_t old;
+  dsm_lock(&old);
+  struct dsm_region *region = dsm_registry_next(address);
+  for (; region && region->end <= address + bytes; region = dsm_registry_next(region->end)) {
+    if (region->number == number && load_ordered(&region->state) == DSM_CLOSED) forget_locked(region);
+  }
+  dsm_unlock(&old);
+}
+
+/* A thread that accesses a region has a view of it, so the region is not forgotten meanwhile.  The only other users of
+ * records are the calling thread and the four below.  Once each has been idle, none has a forgotten record. */
+void dsm_recycle_forgotten(void) {
+  sigset_t old;
+  dsm_lock(&old);
+  fence_ordered();
+  bool is_safe = dsm_worker.forgotten && !load_ordered(&dsm_worker.merging) &&
+                 load_ordered(&dsm_worker.commands_unlocked) && !dsm_has_errors() && dsm_prune_passing();
+  while (is_safe && dsm_worker.forgotten) {
+    struct dsm_region *region = dsm_worker.forgotten;
+    dsm_worker.forgotten = region->next;
+    dsm_region_recycle(region);
+  }
+  dsm_unlock(&old);
 }
 
 /* ---- mapping pages as wanted ---- */

@@ -30,8 +30,12 @@ void dsm_unlock(const sigset_t *old) {
 }
 
 struct dsm_region *dsm_region_record(uint32_t number, uint64_t address, uint64_t end, uint32_t page_shift) {
-  struct dsm_region *region = aligned_alloc(64, (sizeof *region + 63) / 64 * 64);
-  if (!region) return NULL;
+  struct dsm_region *region = dsm_worker.spare;
+  if (region) {
+    dsm_worker.spare = region->next;
+  } else if (!(region = aligned_alloc(64, (sizeof *region + 63) / 64 * 64))) {
+    return NULL;
+  }
   memset(region, 0, sizeof *region);
   region->number = number;
   region->address = address;
@@ -39,6 +43,11 @@ struct dsm_region *dsm_region_record(uint32_t number, uint64_t address, uint64_t
   region->page_shift = page_shift;
   region->pages = (end - address) >> page_shift;
   return region;
+}
+
+void dsm_region_recycle(struct dsm_region *region) {
+  region->next = dsm_worker.spare;
+  dsm_worker.spare = region;
 }
 
 /* A thread that changes the state stores it and then waits until `busy` is zero (set_state in region.c).  So either
@@ -83,7 +92,7 @@ SIGNAL_SAFE static uint32_t first_ending_after(struct table *table, uint32_t cou
 
 /* This spins while another thread changes the table.  That thread has every signal blocked, so a handler never waits
  * for the thread that it interrupted. */
-SIGNAL_SAFE struct dsm_region *dsm_registry_next(uint64_t address) {
+SIGNAL_SAFE static struct dsm_region *search(uint64_t address, uint64_t latest_start) {
   for (;;) {
     uint32_t before = load_acquire(&sequence);
     struct table *table = load_acquire(&current);
@@ -92,6 +101,7 @@ SIGNAL_SAFE struct dsm_region *dsm_registry_next(uint64_t address) {
       uint32_t count = load_relaxed(&table->count);
       uint32_t index = first_ending_after(table, count, address);
       struct dsm_region *found = index < count ? load_relaxed(&table->records[index]) : NULL;
+      if (found && found->address > latest_start) found = NULL;
       atomic_thread_fence(memory_order_acquire);
       if (load_relaxed(&sequence) == before) return found;
     }
@@ -99,10 +109,8 @@ SIGNAL_SAFE struct dsm_region *dsm_registry_next(uint64_t address) {
   }
 }
 
-SIGNAL_SAFE struct dsm_region *dsm_registry_find(uint64_t address) {
-  struct dsm_region *region = dsm_registry_next(address);
-  return region && region->address <= address ? region : NULL;
-}
+SIGNAL_SAFE struct dsm_region *dsm_registry_next(uint64_t address) { return search(address, UINT64_MAX); }
+SIGNAL_SAFE struct dsm_region *dsm_registry_find(uint64_t address) { return search(address, address); }
 
 struct dsm_region *dsm_registry_before(uint64_t address) {
   struct table *table = load_relaxed(&current);
@@ -151,6 +159,7 @@ static void unindex_number(struct dsm_region *region) {
   struct dsm_region **link = &buckets[region->number % BUCKETS];
   while (*link && *link != region) link = &(*link)->next;
   if (*link) *link = region->next;
+  atomic_compare_exchange_strong(&dsm_worker.recent_regions[region->number % DSM_RECENT_REGIONS], &region, NULL);
 }
 
 /* ---- changes, under dsm_lock ---- */

@@ -138,6 +138,7 @@ static int post_rows(const struct access *access, uint64_t *next, uint32_t *coun
   uint32_t status = 0;
   if (!dsm_block_and_enter(region, &mask)) return -1;
   bool is_refused = load_ordered(&region->refusal) || !dsm_is_attached(access->generation);
+  is_refused |= dsm_is_retired(region, (access->starts[0] - region->address) >> region->page_shift);
   *count = is_refused ? 0 : list_absent(access, next);
   int slot = *count ? dsm_slot_take(&status) : -1;
   const uint64_t abc[3] = {dsm_worker.control_block->remote.offsets[0] >> region->page_shift, *count, access->bytes};

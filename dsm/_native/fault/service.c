@@ -9,7 +9,7 @@
  *   - When the manager has died, it closes every region.  Other nodes may own the pages by then, and threads that do
  *     not fault would continue to write to them.
  *   - Once a second, it installs our signal handlers again if they were replaced, restores poisoned pages for
- *     which there were no memory maps before, and refills the reserve of maps.
+ *     which there were no memory maps before, refills the reserve of maps, and recycles the records of regions.
  */
 #include "system/priority.h"
 #include "worker.h"
@@ -113,6 +113,7 @@ static void *serve(void *unused) {
       dsm_chain_check();
       dsm_poison_retry();
       dsm_maps_reserve();
+      dsm_recycle_forgotten();
       now = last_upkeep = dsm_now();
     }
     /* With a short slice, polling would delay the worker. */

@@ -161,6 +161,12 @@ void dsm_set_section(struct dsm_tables *tables, uint64_t section, bool open) {
   if (section < tables->pages) store_ordered(&tables->gate->open[section], open);
 }
 
+void dsm_set_retired(struct dsm_tables *tables, uint64_t page, uint64_t count, bool is_retired) {
+  _Atomic uint8_t *flags = dsm_retired_flags(tables->gate, tables->pages);
+  if (is_retired) store_ordered(&tables->gate->has_retired, true);
+  for (; count && page < tables->pages; count--) store_ordered(&flags[page++], is_retired);
+}
+
 bool dsm_is_open(struct dsm_tables *tables, uint64_t page) { return dsm_gate_is_open(tables->gate, page); }
 
 void dsm_allow_huge(struct dsm_tables *tables) { store_relaxed(&tables->gate->allows_huge, true); }

@@ -180,6 +180,18 @@ void dsm_drop_passing(bool is_barrier, struct dsm_lazy_mask *mask) {
 
 void dsm_map_passing(bool is_barrier, struct dsm_lazy_mask *mask) { change_passing(AT_GRANT, is_barrier, mask); }
 
+bool dsm_prune_passing(void) {
+  if (atomic_exchange(&dsm_worker.passing_locked, 1)) return false;
+  uint32_t kept = 0;
+  for (uint32_t i = 0; i < load_relaxed(&dsm_worker.passing_count); i++) {
+    struct dsm_passing run = dsm_worker.passing[i];
+    if (load_ordered(&run.region->state) == DSM_OPEN) dsm_worker.passing[kept++] = run;
+  }
+  store_relaxed(&dsm_worker.passing_count, kept);
+  store_release(&dsm_worker.passing_locked, 0);
+  return true;
+}
+
 /* ---- widened downgrades ---- */
 
 SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count) {

@@ -93,6 +93,9 @@ static uint32_t serve(struct batch *batch) {
   if (!region || !dsm_block_and_enter(region, &mask)) return load_relaxed(&dsm_worker.status_closed);
   uint32_t status = batch->adds ? load_ordered(&region->refusal) : 0;
   uint64_t address = region->address;
+  if (dsm_is_retired(region, (batch->call->starts[0] - address) >> region->page_shift)) {
+    status = load_relaxed(&dsm_worker.status_closed);
+  }
   cut(batch);
   dsm_leave_and_unblock(region, &mask);
   if (!status && batch->posted) status = ask_manager(batch);

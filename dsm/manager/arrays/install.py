@@ -9,6 +9,7 @@ from dsm.manager.arrays.leases import LeaseRequests
 from dsm.manager.arrays.pins import RangeCalls
 from dsm.manager.arrays.regions import RegionRequests
 from dsm.manager.arrays.remote_access import RemoteDriver
+from dsm.manager.arrays.retirement import RetirementDriver
 from dsm.manager.arrays.rows import RowDriver
 from dsm.manager.core import Core
 from dsm.manager.eviction.residency import ResidencyDriver
@@ -27,7 +28,7 @@ def install_arrays(
 ) -> tuple[RegionRequests, RangeCalls, RemoteAccess, RowRequester]:
     """Answer the requests, and return the parts that other features use."""
     sessions, members = core.sessions, core.members
-    regions = RegionRequests(core, pages)
+    regions = RegionRequests(core, pages, RetirementDriver(core, pages))
     FileRequests(core, pages)
 
     leases = LeaseRequests(core, pages, regions)

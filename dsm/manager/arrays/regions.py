@@ -10,9 +10,9 @@ import os
 from collections.abc import Callable
 from functools import partial
 
-from dsm.base.limits import MAX_CONTROL_BYTES
 from dsm.base.types import RegionInfo
 from dsm.errors import Status
+from dsm.manager.arrays.retirement import RetirementDriver
 from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.storage.resources import shortage
@@ -20,16 +20,14 @@ from dsm.manager.workers.session import WorkerSession, relay
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 
-#: Maximum size in bytes of the list of regions in one answer.  The worker requests the rest separately.
-_LIST_BYTES = MAX_CONTROL_BYTES // 2
-
 
 class RegionRequests:
     """Answers requests about regions."""
 
-    def __init__(self, core: Core, pages: PageDriver) -> None:
+    def __init__(self, core: Core, pages: PageDriver, retirement: RetirementDriver) -> None:
         self._coordinator = core.coordinator
         self._pages = pages
+        self._retirement = retirement
         #: Use of a region -> ``prepare(region, then)``, which runs before its creator gets a new region.
         self.preparers: dict[str, Callable[[RegionInfo, Callable[[], None]], None]] = {}
         core.sessions.on(control.CreateRegion, self._open)
@@ -37,7 +35,8 @@ class RegionRequests:
         core.sessions.on(control.RegionReady, self._change)
         core.sessions.on(control.DestroyRegion, self._change)
         core.sessions.on(control.CloseRegion, self._close)
-        core.sessions.on(control.ListRegions, self._list)
+        core.sessions.on(control.ListRegions, partial(relay, core.coordinator, control.RegionList))
+        core.sessions.on(control.AwaitAddresses, partial(relay, core.coordinator, meta.Finished))
         core.sessions.on(control.ListInventory, partial(relay, core.coordinator, control.Inventory))
 
     def _open(
@@ -47,7 +46,9 @@ class RegionRequests:
             region, created = reply.region, reply.created
 
             def send() -> None:
-                if not self.send_region(session, number, region, control.Opened(region, created)):
+                arena = self._open_bin(region)
+                answer = control.Opened(region, created, arena, reply.is_unfilled)
+                if not self.send_region(session, number, arena or region, answer):
                     why = f"region {region.region} was destroyed while it was being opened; try again"
                     session.fail(number, Status.CLOSED, why)
 
@@ -57,6 +58,15 @@ class RegionRequests:
                 send()
 
         relay(self._coordinator, meta.KnownRegion, session, number, body, opened)
+
+    def _open_bin(self, region: RegionInfo) -> RegionInfo | None:
+        """If a region is packed, let workers access its pages, and return its arena."""
+        frames = self._pages.frames.get(region.arena)
+        if frames is None:
+            return None
+        page = (region.address - frames.region.address) // frames.page_size
+        self._pages.access.tables[region.arena].set_retired(page, region.pages, False)
+        return frames.region
 
     def send_region(
         self, session: WorkerSession, number: int, region: RegionInfo, body: control.Reply
@@ -76,6 +86,7 @@ class RegionRequests:
             )
             session.fail(number, Status.USAGE, why)
             return True
+        self._retirement.add_viewer(session, region.region)
         if access.is_mapped(region.region, session.worker):
             # The worker already has the descriptors, and the manager keeps reading its applied table.
             session.answer(number, body)
@@ -97,7 +108,11 @@ class RegionRequests:
     ) -> None:
         ask = partial(relay, self._coordinator, meta.Finished, session, number, body)
         self._pages.engine.fence.count_synchronization()  # other nodes wait until the region is filled
-        frames = self._pages.frames.get(body.region) if isinstance(body, control.RegionReady) else None
+        frames = (
+            self._pages.frames.get(body.arena or body.region)
+            if isinstance(body, control.RegionReady)
+            else None
+        )
         if frames and frames.region.options.replicas and frames.region.options.use != "block":
             # The initial contents must survive their creator.  A heap's block has none.
             self._pages.when_saved(ask)
@@ -107,16 +122,3 @@ class RegionRequests:
     def _close(self, session: WorkerSession, number: int, body: control.CloseRegion) -> None:
         self._pages.access.unmap_region(body.region, session.worker)
         session.answer(number, control.Done())
-
-    def _list(self, session: WorkerSession, number: int, body: control.ListRegions) -> None:
-        def listed(reply: meta.FoundRegions) -> None:
-            regions, size = [], 0
-            for region in reply.regions:
-                if region.region > body.after:
-                    size += len(control.encode(region))
-                    if size > _LIST_BYTES:
-                        break
-                    regions.append(region)
-            session.answer(number, control.RegionList(regions, more=size > _LIST_BYTES))
-
-        relay(self._coordinator, meta.FoundRegions, session, number, meta.ListNamed(), listed)

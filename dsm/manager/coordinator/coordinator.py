@@ -12,12 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import takewhile
 from typing import Any, get_args
 
 from msgspec.structs import replace
 
 from dsm.base.limits import MAX_CONTROL_BYTES
-from dsm.base.types import RegionInfo, RegionOptions
+from dsm.base.types import RegionInfo, RegionOptions, RetiredRegion
 from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
 from dsm.manager.coordinator.answers import Answer, AnswerBook
 from dsm.manager.coordinator.awaited_regions import AwaitedRegions
@@ -26,6 +27,7 @@ from dsm.manager.coordinator.joining import Admission
 from dsm.manager.coordinator.lease_servers import WorkerId
 from dsm.manager.coordinator.leases import MappedLeases, Regions, refuse_region
 from dsm.manager.coordinator.ranks import JobRanks
+from dsm.manager.coordinator.retirement import Retirement
 from dsm.manager.coordinator.sync_names import SyncNames
 from dsm.manager.events import countdown
 from dsm.manager.metadata.embedded import MetadataStore
@@ -100,6 +102,7 @@ class Coordinator:
         self._creators = store.records("creators", dict[int, WorkerId])
         #: Region that cannot be opened yet -> the callbacks that answer the workers waiting to open it.
         self._unready: dict[int, list[Answer]] = {number: [] for number in self._creators}
+        self._retirement = Retirement(store, self._announcer, call_later)
         self._awaited = AwaitedRegions(call_later)
         #: Extent without a heap -> the worker that allocates blocks in it.  The extent is destroyed when that
         #: worker exits.
@@ -145,7 +148,8 @@ class Coordinator:
             administration.CancelDrain: self._cancel_drain,
             administration.EndLease: self._end_lease,
             control.ListInventory: self._list_inventory,
-            meta.ListNamed: self._list_named,
+            control.ListRegions: self._list_named,
+            control.AwaitAddresses: self._await_addresses,
             control.LocateNode: self._locate,
             control.CountWorkers: self._count_workers,
             **dict.fromkeys(get_args(mapped_leases.CoordinatorRequest), self.leases.ask),
@@ -156,14 +160,18 @@ class Coordinator:
         """Announce this node as the coordinator, and complete or undo what its predecessor had begun."""
         store = self._store
         drops, unannounced = self._announcer.unfinished_drops(), sorted(self._announcing)
+        retired = list(store.retired_regions())
         dead = sorted(set(range(store.next_node())) - set(store.nodes()))
         self.sync_names.take_over(lambda: self._members.expel(dead))
-        done = countdown(len(drops) + 1, self._answers.resume)
+        done = countdown(len(drops) + len(retired) + 1, self._answers.resume)
         self.ranks.announce(done)
         for kind, number in drops:
             self._announcer.drop(kind, number, done)
-        for number in unannounced:
-            self._destroy(number, lambda: None)
+        for region in retired:
+            self._retirement.begin(region, done)
+        for number in reversed(unannounced):  # an arena ends with its last region
+            if store.has_region(number):
+                self._destroy(number, lambda: None)
 
     def close(self) -> None:
         """Close the metadata store."""
@@ -176,13 +184,21 @@ class Coordinator:
 
         The reply is `Failed` if the request is refused.
         """
-        self._answers.execute(node, ask, partial(self._handle, node, ask), answer)
+
+        def send(reply: meta.Reply) -> None:
+            # A repeated answer can be out of date, and nodes cannot tell that for a packed region.
+            region = reply.region if isinstance(reply, meta.KnownRegion) else None
+            if region and region.arena and not self._store.has_region(region.region):
+                reply = _destroyed(region)
+            answer(reply)
+
+        self._answers.execute(node, ask, partial(self._handle, node, ask), send)
 
     def _handle(self, node: int, ask: meta.WorkerQuestion, answer: Answer) -> None:
         try:
             self._questions[type(ask.body)]((node, ask.worker), ask.body, answer)
         except DSMError as error:
-            answer(control.Failed(status_of(error), str(error)))
+            answer(_refusal(error))
 
     def _asked(self, link: Any, request: int, ask: meta.WorkerQuestion) -> None:
         validation.question(ask)
@@ -216,6 +232,8 @@ class Coordinator:
         region = self._store.find_region(body.key)
         if self._creators.get(region.region) != worker:
             refuse_region(region.options)
+        if region.options.use == "arena":
+            raise UsageError(f"cannot destroy region {region.region}: it holds other arrays. Destroy those")
         if body.unless_protected and region.options.writer is not None:
             raise NotPermittedError(f"cannot destroy {body.key!r}: only rank {region.options.writer} may")
         if worker[1] >= 0 and region.options.use == "extent" and region.options.heap is not None:
@@ -225,6 +243,9 @@ class Coordinator:
                 "heap.destroy()."
             )
         self._destroy(region.region, lambda: answer(meta.Finished()))
+
+    def _await_addresses(self, _worker: WorkerId, body: control.AwaitAddresses, answer: Answer) -> None:
+        self._retirement.when_room(body.nbytes, lambda: answer(meta.Finished()))
 
     def _switch_region(self, _worker: WorkerId, body: meta.SwitchRegion, answer: Answer) -> None:
         if self._store.find_region(body.region).options.starts_single:
@@ -272,26 +293,20 @@ class Coordinator:
         self.companies.filled(body.company, body.term)
         answer(meta.Finished())
 
-    def _list_named(self, _worker: WorkerId, _body: meta.ListNamed, answer: Answer) -> None:
-        answer(meta.FoundRegions(self._store.list_regions()))
+    def _list_named(self, _worker: WorkerId, body: control.ListRegions, answer: Answer) -> None:
+        room = _AnswerRoom()
+        regions = list(takewhile(room.fits, self._store.list_regions(after=body.after)))
+        answer(control.RegionList(regions, room.is_full))
 
     def _list_inventory(self, _worker: WorkerId, after: control.ListInventory, answer: Answer) -> None:
-        store, size, more = self._store, 0, False
-
-        def fits(item: object) -> bool:
-            nonlocal size, more
-            is_first = not size
-            size += len(control.encode(item))
-            more = size > MAX_CONTROL_BYTES // 2 and not is_first
-            return not more
-
-        regions = [it for it in store.list_regions(named_only=False) if it.options.name or it.options.heap]
-        regions = [it for it in regions if it.region > after.region and fits(it)]
+        store, room = self._store, _AnswerRoom()
+        fits, later = room.fits, store.list_regions(named_only=False, after=after.region)
+        regions = list(takewhile(fits, (it for it in later if it.options.name or it.options.heap)))
         records = [it for it in store.list_heaps() if it.number > after.heap and fits(it)]
         atomics = [
             it for it in store.list_sync() if it.kind == "atomic" and it.object > after.atomic and fits(it)
         ]
-        answer(control.Inventory(regions, records, atomics, more))
+        answer(control.Inventory(regions, records, atomics, room.is_full))
 
     def _locate(self, _worker: WorkerId, body: control.LocateNode, answer: Answer) -> None:
         live = {each.node: each.address for each in self._store.members() if each.node in self._members.nodes}
@@ -349,11 +364,20 @@ class Coordinator:
             self._when_ready(region, answer)
             return
         number = region.region
+        if not ready or (region.arena and not self._store.has_region(number, ready=True)):
+            self._creators[number] = creator
+        if options.use == "extent" and options.heap is None:
+            self._extent_owners[number] = creator
+        self._announce(region, answer)
+
+    def _announce(self, region: RegionInfo, answer: Answer) -> None:
+        """Answer the creator of a region once every node has added it, or its arena."""
+        number = region.region
 
         def announced() -> None:
             if number in self._announcing:
                 del self._announcing[number]
-                answer(meta.KnownRegion(region, True))
+                answer(meta.KnownRegion(region, True, bool(region.arena) and number in self._creators))
                 self._settle(number)
             else:
                 answer(_destroyed(region))
@@ -363,19 +387,28 @@ class Coordinator:
             replicas = region.options.replicas if number in self._announcing else 0
             self.companies.require(replicas or 0, announced)
 
-        def failed(error: DSMError) -> None:
-            if number in self._announcing:
-                self._store.destroy_region(number)
+        def failed(reply: control.Failed) -> None:
+            if number in self._announcing:  # no node has added it, so its addresses are free at once
+                self._store.free_region(_retired(self._store.destroy_region(number)))
             for waiting in (answer, *self._forget(number)):
-                waiting(control.Failed(status_of(error), str(error)))
+                waiting(reply)
+
+        def arena_settled(reply: meta.Reply) -> None:
+            if isinstance(reply, control.Failed):
+                failed(reply)
+            else:
+                announced()
 
         self._unready[number] = []
         self._announcing[number] = True
-        if not ready:
-            self._creators[number] = creator
-        if options.use == "extent" and options.heap is None:
-            self._extent_owners[number] = creator
-        self._announcer.announce(MetaKind.REGION_ADD, added, region, failed=failed)
+        if not region.arena:
+            self._announcer.announce(
+                MetaKind.REGION_ADD, added, region, failed=lambda error: failed(_refusal(error))
+            )
+        elif self._store.count_packed(region.arena, most=2) == 1:  # an arena is never empty, so it is new
+            self._announce(self._store.find_region(region.arena), arena_settled)
+        else:
+            self._when_ready(self._store.find_region(region.arena), arena_settled)
 
     def _is_ready(self, name: str) -> bool:
         try:
@@ -413,7 +446,9 @@ class Coordinator:
         self._switches.forget(number)
         for answer in self._forget(number):
             answer(_destroyed(region))
-        self._announcer.drop(MetaKind.REGION_DROP, number, done)
+        self._retirement.begin(_retired(region), done)
+        if region.arena and not self._store.count_packed(region.arena, most=1):
+            self._destroy(region.arena, lambda: None)
 
     def _announce_step(self, region: int, step: SwitchStep, done: Callable[[], None]) -> None:
         # An announcement stops waiting for a dead node just before the other nodes learn of the death.
@@ -448,6 +483,28 @@ class Coordinator:
         for number, worker in of_each.items():
             if lost(worker):
                 self._destroy(number, lambda: None)
+
+
+class _AnswerRoom:
+    """Limits the size of a list in an answer.  The worker requests the rest separately."""
+
+    def __init__(self) -> None:
+        self._bytes = 0
+        self.is_full = False
+
+    def fits(self, item: object) -> bool:
+        is_first = not self._bytes
+        self._bytes += len(control.encode(item))
+        self.is_full = self._bytes > MAX_CONTROL_BYTES // 2 and not is_first
+        return not self.is_full
+
+
+def _retired(region: RegionInfo) -> RetiredRegion:
+    return RetiredRegion(region.region, region.address, region.size, region.arena)
+
+
+def _refusal(error: DSMError) -> control.Failed:
+    return control.Failed(status_of(error), str(error))
 
 
 def _destroyed(region: RegionInfo) -> control.Failed:

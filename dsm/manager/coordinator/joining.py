@@ -287,7 +287,7 @@ class Admission:
             live = [meta.Member(each, members.addresses.get(each, "")) for each in self._store.nodes()]
         else:
             live = [meta.Member(m.node, m.address) for m in self._store.members() if m.node != node]
-        regions = self._store.list_regions(named_only=False)
+        regions = self._store.unpacked_regions()
         welcome = meta.Welcome(node, self._store.epoch(), members.cluster.hex(), self._ranks, live, regions)
         welcome = replace(welcome, mesh=members.mesh, is_sparse=is_sparse)
         ranks = meta.Ranks(dict(self._missing()))

@@ -17,8 +17,24 @@ from typing import TypeVar
 
 import msgspec
 
-from dsm.base.limits import ADDRESS_HIGH, ADDRESS_LOW, MAX_NODES, MAX_REPLICATED_NODES
-from dsm.base.types import FENCE, JOB_BARRIER, HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
+from dsm.base.limits import (
+    ADDRESS_HIGH,
+    ADDRESS_LOW,
+    MAX_NODES,
+    MAX_REGIONS,
+    MAX_REPLICATED_NODES,
+    UNPACKED_REGIONS,
+)
+from dsm.base.types import (
+    FENCE,
+    JOB_BARRIER,
+    HeapOptions,
+    HeapRecord,
+    RegionInfo,
+    RegionOptions,
+    RetiredRegion,
+    SyncObject,
+)
 from dsm.base.units import show_bytes
 from dsm.errors import (
     BrokenBarrierError,
@@ -41,6 +57,7 @@ from dsm.manager.metadata.options import (
     check_sync,
 )
 from dsm.protocol.memory.addresses import AddressRange
+from dsm.protocol.memory.arenas import OpenArenas, is_packable
 from dsm.protocol.wire.companies import GroupConfig
 
 # AUTOINCREMENT never reuses the number of a deleted row.
@@ -53,7 +70,12 @@ CREATE TABLE members (
 CREATE TABLE regions (
     number INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, options BLOB NOT NULL,
     address INTEGER NOT NULL, members BLOB NOT NULL, ready INTEGER NOT NULL,
-    heap INTEGER, size INTEGER NOT NULL, home INTEGER
+    heap INTEGER, size INTEGER NOT NULL, home INTEGER, arena INTEGER NOT NULL,
+    packable TEXT -- the consistency of a region that could be packed
+);
+CREATE INDEX arenas_regions ON regions (arena, packable);
+CREATE TABLE retired (
+    number INTEGER PRIMARY KEY, address INTEGER NOT NULL, size INTEGER NOT NULL, arena INTEGER NOT NULL
 );
 CREATE INDEX heaps_regions ON regions (heap);
 CREATE TABLE heaps (
@@ -109,6 +131,7 @@ class MetadataStore:
         self._ranks = ranks
         self._group_config = GroupConfig()
         self._addresses = AddressRange(address_low, address_high)
+        self._arenas = OpenArenas()
         self._database = sqlite3.connect(":memory:", isolation_level=None)
         self._database.executescript(_SCHEMA)
 
@@ -169,7 +192,7 @@ class MetadataStore:
 
     def _has_replicas(self) -> bool:
         # The group configuration gets its replicas only after the first replicated region has been announced.
-        regions = self.list_regions(named_only=False)
+        regions = self.unpacked_regions()
         return bool(self._group_config.replicas) or any(region.options.replicas for region in regions)
 
     def mark_joined(self, node: int) -> None:
@@ -224,6 +247,7 @@ class MetadataStore:
             Live nodes, which become the directory nodes of the region.
         ready
             False if the creator has yet to fill the region.  Call `mark_ready` once the region is filled.
+            A packed region is also unready if its bin does not have the right contents.
         address
             Where a new region must start; 0 for anywhere.
 
@@ -249,7 +273,7 @@ class MetadataStore:
         """
         if options.name is not None:
             check_name("region", options.name)
-        with self._transaction() as database:
+        with self._transaction():
             if options.name is not None and (found := self._regions("name = ?", options.name)):
                 existing = found[0]  # accept the region's home even if that node has died
                 check_same(existing.options, check_options(options, (*members, *existing.members)))
@@ -263,16 +287,45 @@ class MetadataStore:
                     f"cluster since it was started, and the limit with replicas is {MAX_REPLICATED_NODES}. "
                     "Use checkpoints instead, or a smaller cluster"
                 )
-            size = RegionInfo(0, options, 0, members).size
-            heap = None if options.heap is None else self._room(options.heap, size)
-            address = self._addresses.place(address, size) if address else self._addresses.allocate(size)
-            home = options.home if isinstance(options.home, int) else None
-            cursor = database.execute(
-                "INSERT INTO regions (name, options, address, members, ready, heap, size, home) "
-                "VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                (options.name, _encode(options), address, _encode(members), ready, heap, size, home),
+            latest = self._number("SELECT ifnull(max(seq), 0) FROM sqlite_sequence WHERE name = 'regions'")
+            if latest + 2 > MAX_REGIONS:  # it may also need an arena
+                raise LimitError(
+                    f"cannot create another region: this cluster has used its {MAX_REGIONS} region numbers. "
+                    "Start a new cluster, and reuse arrays or allocate them from a heap"
+                )
+            if address or not self._should_pack(options):
+                return self._insert_region(options, members, ready, address), True
+            arena, address, is_zeroed = self._arenas.allocate(
+                options, self.epoch(), lambda of_arena: self._insert_region(of_arena, members)
             )
-            return RegionInfo(_inserted(cursor), options, address, members), True
+            ready = ready and is_zeroed and options.starts_as_zeros
+            return self._insert_region(options, members, ready, address, arena), True
+
+    def _should_pack(self, options: RegionOptions) -> bool:
+        query = "SELECT count(*) FROM regions WHERE arena = 0 AND packable = ?"
+        return is_packable(options) and self._number(query, options.consistency) >= UNPACKED_REGIONS
+
+    def _insert_region(
+        self,
+        options: RegionOptions,
+        members: tuple[int, ...],
+        ready: bool = True,
+        address: int = 0,
+        arena: int = 0,
+    ) -> RegionInfo:
+        size = RegionInfo(0, options, 0, members).size
+        heap = None if options.heap is None else self._room(options.heap, size)
+        if not arena:
+            address = self._addresses.place(address, size) if address else self._addresses.allocate(size)
+        home = options.home if isinstance(options.home, int) else None
+        packable = options.consistency if is_packable(options) else None
+        row = options.name, _encode(options), address, _encode(members), ready, heap, size, home
+        cursor = self._database.execute(
+            "INSERT INTO regions (name, options, address, members, ready, heap, size, home, arena, packable) "
+            "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            (*row, arena, packable),
+        )
+        return RegionInfo(_inserted(cursor), options, address, members, arena)
 
     def find_region(self, key: str | int) -> RegionInfo:
         """Return a region by name or number; raise `UnknownNameError` if there is none."""
@@ -281,6 +334,18 @@ class MetadataStore:
             raise _unknown(key)
         return found[0]
 
+    def has_region(self, number: int, ready: bool = False) -> bool:
+        """Return whether a region exists and, with `ready`, has been filled."""
+        return bool(
+            self._number("SELECT count(*) FROM regions WHERE number = ? AND ready >= ?", number, ready)
+        )
+
+    def count_packed(self, arena: int, most: int) -> int:
+        """Count the regions in an arena, up to `most`."""
+        return self._number(
+            "SELECT count(*) FROM (SELECT 1 FROM regions WHERE arena = ? LIMIT ?)", arena, most
+        )
+
     def mark_ready(self, number: int) -> None:
         """Record that the creator of a region has filled it."""
         cursor = self._database.execute("UPDATE regions SET ready = 1 WHERE number = ?", (_fitting(number),))
@@ -288,18 +353,42 @@ class MetadataStore:
             raise _unknown(number)
 
     def destroy_region(self, key: str | int) -> RegionInfo:
-        """Delete a region and return it.  Its name can be reused, but its addresses cannot."""
+        """Delete a region and return it.  It loses its name, but keeps its addresses until `free_region`."""
         with self._transaction() as database:
             region = self.find_region(key)
             database.execute("DELETE FROM regions WHERE number = ?", (region.region,))
+            retired = region.region, region.address, region.size, region.arena
+            database.execute("INSERT INTO retired VALUES (?, ?, ?, ?)", retired)
+        self._arenas.discard(region.region)
         return region
 
-    def list_regions(self, named_only: bool = True) -> list[RegionInfo]:
-        """Return the regions in the order of their creation.
+    def retired_regions(self) -> Iterator[RetiredRegion]:
+        """Yield the destroyed regions that still have their addresses."""
+        return (RetiredRegion(*row) for row in self._select("* FROM retired", "1", ()))
 
-        With `named_only`, return only regions that a user can open: those that are named and ready.
+    def free_region(self, region: RetiredRegion) -> None:
+        """Let new regions use the addresses of a destroyed one."""
+        self._database.execute("DELETE FROM retired WHERE number = ?", (region.region,))
+        if region.arena:
+            self._arenas.free(region.arena, region.address)
+        else:
+            self._addresses.free(region.address, region.size)
+
+    def awaits_addresses(self, size: int) -> bool:
+        """Return whether a region of `size` bytes does not fit, but may once retired regions are freed."""
+        return not self._addresses.make_room(size) and any(self.retired_regions())
+
+    def unpacked_regions(self) -> list[RegionInfo]:
+        """Return the regions that every node has, in the order of their creation."""
+        return self._regions("arena = 0")
+
+    def list_regions(self, named_only: bool = True, after: int = 0) -> Iterator[RegionInfo]:
+        """Yield the regions with numbers above `after`, in the order of their creation.
+
+        With `named_only`, yield only regions that a user can open: those that are named and ready.
         """
-        return self._regions("name IS NOT NULL AND ready" if named_only else "1")
+        condition = "name IS NOT NULL AND ready" if named_only else "1"
+        return self._iterate_regions(f"number > ? AND {condition}", _fitting(after))
 
     # -- heaps -------------------------------------------------------------------------------------------
 
@@ -518,8 +607,8 @@ class MetadataStore:
             raise
         database.execute("COMMIT")
 
-    def _number(self, query: str) -> int:
-        value = self._database.execute(query).fetchone()[0]
+    def _number(self, query: str, *values: str | int) -> int:
+        value = self._database.execute(query, values).fetchone()[0]
         assert isinstance(value, int)
         return value
 
@@ -527,11 +616,12 @@ class MetadataStore:
         return self._database.execute(f"SELECT {source} WHERE {condition} ORDER BY number", values)
 
     def _regions(self, condition: str, *values: str | int) -> list[RegionInfo]:
-        rows = self._select("number, options, address, members FROM regions", condition, values)
-        return [
-            RegionInfo(number, _decode_options(options), address, _decode_members(members))
-            for number, options, address, members in rows
-        ]
+        return list(self._iterate_regions(condition, *values))
+
+    def _iterate_regions(self, condition: str, *values: str | int) -> Iterator[RegionInfo]:
+        rows = self._select("number, options, address, members, arena FROM regions", condition, values)
+        for number, options, address, members, arena in rows:
+            yield RegionInfo(number, _decode_options(options), address, _decode_members(members), arena)
 
     def _heaps(self, condition: str, *values: str | int) -> list[HeapRecord]:
         rows = self._select("number, options FROM heaps", condition, values)

@@ -95,7 +95,7 @@ class EtcdStore(MetadataStore):
     def _counters(self) -> tuple[Any, ...]:
         addresses = self._addresses
         numbers = self._database.execute("SELECT * FROM sqlite_sequence").fetchall()
-        return self._ranks, (addresses.low, addresses.high, addresses.used), numbers
+        return self._ranks, (addresses.low, addresses.high), numbers
 
     def _collect(self) -> tuple[tuple[int, ...], Changes]:
         values = {key: read() for key, read in self._changed.items()}
@@ -115,6 +115,9 @@ class EtcdStore(MetadataStore):
             for table in tables:
                 for row in map(msgpack.decode, below(f"{table}/", data).values()):
                     database.execute(f"INSERT INTO {table} VALUES ({', '.join('?' * len(row))})", row)
+        for table in ("regions", "retired"):
+            for address, size in database.execute(f"SELECT address, size FROM {table} WHERE arena = 0"):
+                self._addresses.place(address, size)
 
 
 class _WatchedMapping(MutableMapping[Key, Value]):

@@ -374,7 +374,7 @@ class Announcer:
         self._store.when_durable(send)
 
     def drop(self, kind: MetaKind, number: int, done: Callable[[], None]) -> None:
-        """Announce the end of a region or heap.  If this coordinator dies, its successor finishes that."""
+        """Announce the end of a heap.  If this coordinator dies, its successor finishes that."""
 
         def dropped() -> None:
             del self._drops[kind, number]
@@ -384,8 +384,8 @@ class Announcer:
         self.announce(kind, dropped, number=number)
 
     def unfinished_drops(self) -> list[tuple[MetaKind, int]]:
-        """Return the drops that a node has yet to acknowledge, heaps before regions."""
-        return sorted(self._drops, reverse=True)
+        """Return the drops that a node has yet to acknowledge."""
+        return sorted(self._drops)
 
     def _acknowledged(self, node: int, request: int) -> None:
         if request > self._numbers.issued:  # messages that need no acknowledgement have request number 0

@@ -1,18 +1,24 @@
 """Allocates addresses to regions from the cluster's range.
 
-Regions follow one another, each starting at a multiple of `ADDRESS_ALIGNMENT`.  A gap of that size stays free
-before the first region, between any two regions, and after the last one, so an access past the end of an
-array traps instead of reaching the next array.  Addresses are never reused: a worker that still holds an
-array of a destroyed region must get an error there, not another region's data.
+Each region starts at a multiple of `ADDRESS_ALIGNMENT`.  A gap of that size stays free before each region and
+at the end of the range, so an access past the end of an array traps instead of reaching the next array.
+
+A region gets the lowest hole that fits, which keeps the top of the range free for large ones.  The latest
+freed addresses wait in a quarantine, so that a dangling raw pointer usually traps too.
 """
 
 from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
 
 from dsm.base.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW
 from dsm.errors import InternalError, LimitError, UsageError
 
 #: Free bytes before each region and after the last one.
 GUARD_BYTES = ADDRESS_ALIGNMENT
+#: The quarantine holds at most this many regions, and this part of the range.
+QUARANTINED_REGIONS, _QUARANTINED_PART = 1024, 64
 
 
 def largest_region(low: int, high: int) -> int:
@@ -21,14 +27,12 @@ def largest_region(low: int, high: int) -> int:
 
 
 class AddressRange:
-    """A range of addresses that is allocated to regions from the low end upwards.
+    """A range of addresses and its unallocated parts.
 
     Parameters
     ----------
     low, high
         First address, and the address after the last one; multiples of `ADDRESS_ALIGNMENT`.
-    used
-        Addresses below this one are already allocated (default: none).
 
     Raises
     ------
@@ -36,7 +40,7 @@ class AddressRange:
         The bounds are not aligned, or not in order.
     """
 
-    def __init__(self, low: int = ADDRESS_LOW, high: int = ADDRESS_HIGH, used: int | None = None) -> None:
+    def __init__(self, low: int = ADDRESS_LOW, high: int = ADDRESS_HIGH) -> None:
         if low % ADDRESS_ALIGNMENT or high % ADDRESS_ALIGNMENT or not 0 < low < high < 1 << 63:
             raise UsageError(
                 f"invalid address range DSM_ADDRESS_LOW={low:#x} and DSM_ADDRESS_HIGH={high:#x}: both must "
@@ -45,13 +49,24 @@ class AddressRange:
             )
         self.low = low
         self.high = high
-        #: End of the last region, rounded up; `low` if there are no regions.
-        self.used = low if used is None else used
+        #: Free ranges (start, end) in ascending order, of which no two are adjacent.
+        self._holes = [(low, high - GUARD_BYTES)]
+        #: Free ranges that are used only if nothing else fits, oldest first, and their total size.
+        self._quarantine: deque[tuple[int, int]] = deque()
+        self._quarantined_bytes = 0
+
+    def make_room(self, size: int) -> bool:
+        """End as much of the quarantine as a region of `size` bytes needs; return whether it fits."""
+        while self._first_fit(size) is None:
+            if not self._quarantine:
+                return False
+            self._end_oldest_quarantine()
+        return True
 
     @property
     def largest(self) -> int:
-        """Size in bytes of the largest region that still fits."""
-        return largest_region(self.used, self.high)
+        """Size in bytes of the largest region that fits outside the quarantine."""
+        return max([0, *(end - start - GUARD_BYTES for start, end in self._holes)])
 
     def allocate(self, size: int) -> int:
         """Allocate `size` bytes to a region and return their address.
@@ -59,19 +74,19 @@ class AddressRange:
         Raises
         ------
         LimitError
-            The rest of the range is too small; nothing was allocated.
+            No free range is long enough; nothing was allocated.
         """
         if size < 1:
             raise InternalError(f"cannot allocate {size} bytes of addresses")
-        if size > self.largest:
+        self.make_room(size)
+        address = self._first_fit(size)
+        if address is None:
             raise LimitError(
-                f"cannot allocate {size} bytes of addresses: only {self.largest} are left in the range "
-                f"{self.low:#x} to {self.high:#x}, and addresses of destroyed regions are not reused. Start "
-                "a new cluster, or set DSM_ADDRESS_LOW and DSM_ADDRESS_HIGH to a wider range on every node"
+                f"cannot allocate {size} bytes of addresses: only {self.largest} are left in one piece in "
+                f"the range {self.low:#x} to {self.high:#x}. Destroy arrays and delete their views in all "
+                "workers, or set DSM_ADDRESS_LOW and DSM_ADDRESS_HIGH to a wider range on every node"
             )
-        address = self.used + GUARD_BYTES
-        self.used = address + -(-size // ADDRESS_ALIGNMENT) * ADDRESS_ALIGNMENT
-        return address
+        return self.place(address, size)
 
     def place(self, address: int, size: int) -> int:
         """Allocate `size` bytes at a given address, and return it.  The range grows downwards if necessary.
@@ -79,15 +94,53 @@ class AddressRange:
         Raises
         ------
         LimitError
-            The bytes are neither below nor above all earlier allocations, or lie beyond the range's end.
+            The addresses are in use, or lie beyond the range's end.
         """
-        end = address + -(-size // ADDRESS_ALIGNMENT) * ADDRESS_ALIGNMENT
-        is_below, is_above = address > GUARD_BYTES and end <= self.low, self.used < address < end < self.high
-        if address % ADDRESS_ALIGNMENT or not (is_below or is_above):
+        start, end = _extent(address, size)
+        is_valid = start > 0 and not address % ADDRESS_ALIGNMENT
+        if is_valid and start < self.low:
+            self._add_hole(start, self.low)
+            self.low = start
+        index = bisect_left(self._holes, (start + 1,)) - 1
+        if not is_valid or index < 0 or self._holes[index][1] < end:
             raise LimitError(
-                f"cannot restore a heap at {address:#x}: this cluster has used {self.low:#x} to "
-                f"{self.used:#x}, and its addresses end at {self.high:#x}. Restart the nodes with "
-                "DSM_CHECKPOINT set, and with the address range of the job that saved the checkpoint"
+                f"cannot restore a heap at {address:#x}: these addresses are in use, or outside the range "
+                f"{self.low:#x} to {self.high:#x}. Restart the nodes with DSM_CHECKPOINT set, and with the "
+                "address range of the job that saved the checkpoint"
             )
-        self.low, self.used = min(self.low, address - GUARD_BYTES), max(self.used, end)
+        low, high = self._holes[index]
+        self._holes[index : index + 1] = [rest for rest in ((low, start), (end, high)) if rest[0] < rest[1]]
         return address
+
+    def free(self, address: int, size: int) -> None:
+        """Free the addresses of a region that no process can reach."""
+        start, end = _extent(address, size)
+        self._quarantine.append((start, end))
+        self._quarantined_bytes += end - start
+        most_bytes = (self.high - self.low) // _QUARANTINED_PART
+        while len(self._quarantine) > QUARANTINED_REGIONS or self._quarantined_bytes > most_bytes:
+            self._end_oldest_quarantine()
+
+    def _first_fit(self, size: int) -> int | None:
+        fitting = (start + GUARD_BYTES for start, end in self._holes if size + GUARD_BYTES <= end - start)
+        return next(fitting, None)
+
+    def _end_oldest_quarantine(self) -> None:
+        start, end = self._quarantine.popleft()
+        self._quarantined_bytes -= end - start
+        self._add_hole(start, end)
+
+    def _add_hole(self, start: int, end: int) -> None:
+        holes = self._holes
+        index = bisect_left(holes, (start,))
+        if index < len(holes) and holes[index][0] == end:
+            end = holes.pop(index)[1]
+        if index and holes[index - 1][1] == start:
+            index -= 1
+            start = holes.pop(index)[0]
+        holes.insert(index, (start, end))
+
+
+def _extent(address: int, size: int) -> tuple[int, int]:
+    """Return the start and end of the addresses that a region occupies, including the gap before it."""
+    return address - GUARD_BYTES, address + -(-size // ADDRESS_ALIGNMENT) * ADDRESS_ALIGNMENT

@@ -112,12 +112,18 @@ class Opened(msgspec.Struct, frozen=True, tag=True):
 
     region: RegionInfo
     created: bool
+    #: For a packed region: the arena, to which the descriptors belong.
+    arena: RegionInfo | None = None
+    #: True if the creator must write the region's `fill` itself, and then send `RegionReady`.
+    is_unfilled: bool = False
 
 
 class RegionReady(msgspec.Struct, frozen=True, tag=True):
     """The creator has written the initial contents of the region.  Answer: `Done`."""
 
     region: int
+    #: See `RegionInfo`.
+    arena: int = 0
 
 
 class CloseRegion(msgspec.Struct, frozen=True, tag=True):
@@ -132,6 +138,43 @@ class DestroyRegion(msgspec.Struct, frozen=True, tag=True):
     key: str | int
     #: True to fail with NOT_PERMITTED if the region has a writer.
     unless_protected: bool = False
+
+
+#: Maximum number of regions in each of the next three messages.
+MAX_LISTED_NUMBERS = 4096
+
+
+class AwaitRetired(msgspec.Struct, frozen=True, tag=True):
+    """Wait until a region that this worker may have views of is destroyed.  Answer: `RegionsRetired`.
+
+    If an earlier request of this type is still waiting, it gets an empty answer.
+    """
+
+    #: Regions from earlier answers of which the worker no longer has any view.
+    unreachable: list[int]
+
+
+class RegionsRetired(msgspec.Struct, frozen=True, tag=True):
+    """These regions were destroyed."""
+
+    regions: list[int]
+
+
+class InheritViews(msgspec.Struct, frozen=True, tag=True):
+    """This worker has views from its parent or from an earlier attachment.  Answer: `Done`."""
+
+    #: An arena stands for all of its packed regions.  An empty list ends a series of these requests.
+    regions: list[int]
+
+
+class KeepViews(msgspec.Struct, frozen=True, tag=True):
+    """This worker is closing its node, but its process and its views remain.  Answer: `Done`."""
+
+
+class AwaitAddresses(msgspec.Struct, frozen=True, tag=True):
+    """Wait briefly if destroyed regions may have the addresses that a new one needs.  Answer: `Done`."""
+
+    nbytes: int
 
 
 class ListRegions(msgspec.Struct, frozen=True, tag=True):
@@ -352,11 +395,12 @@ Request = (
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenStore
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
     | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
+    | AwaitRetired | InheritViews | KeepViews | AwaitAddresses
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
     | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory
-    | mapped_leases.Reply | heaps.WorkerReply | Administered | FileAnswer | NodeWarning
+    | mapped_leases.Reply | heaps.WorkerReply | Administered | FileAnswer | NodeWarning | RegionsRetired
 )  # fmt: skip
 
 

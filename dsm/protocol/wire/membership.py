@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from dsm.base.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES, MESH_NODES, OS_PAGE_BYTES
-from dsm.base.types import RegionInfo, SyncObject
+from dsm.base.types import RegionInfo, RetiredRegion, SyncObject
 from dsm.base.version import RELEASE
 from dsm.protocol.coherence.messages import (
     HomeClaimReport,
@@ -24,6 +24,7 @@ from dsm.protocol.coherence.messages import (
 )
 from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.control import (
+    AwaitAddresses,
     CloseSync,
     CountWorkers,
     CreateRegion,
@@ -32,10 +33,12 @@ from dsm.protocol.wire.control import (
     Failed,
     Inventory,
     ListInventory,
+    ListRegions,
     LocateNode,
     NodeAddress,
     OpenRegion,
     OpenSync,
+    RegionList,
     RegionReady,
     WorkerCount,
 )
@@ -139,6 +142,10 @@ class MetaKind(IntEnum):
     ASK_ROWS = 55
     #: The answer: `RowAnswer`.
     ROWS = 56
+    #: Coordinator to members: like REGION_DROP, for the packed region in `RetiredRegion`.
+    PACKED_DROP = 60
+    #: Coordinator to members: acknowledge once no process has a view of the destroyed region in the header.
+    VACATE = 61
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -305,27 +312,19 @@ class Ranks(msgspec.Struct, frozen=True):
     missing: dict[int, int]
 
 
-class KnownRegion(msgspec.Struct, frozen=True, tag=True):
+class KnownRegion(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
     """A region that every node has added."""
 
     region: RegionInfo
     created: bool
+    #: See `control.Opened`.
+    is_unfilled: bool = False
 
 
 class FoundSync(msgspec.Struct, frozen=True, tag=True):
     """A synchronization object that its home has created."""
 
     object: SyncObject
-
-
-class FoundRegions(msgspec.Struct, frozen=True, tag=True):
-    """The named regions that can be opened."""
-
-    regions: list[RegionInfo]
-
-
-class ListNamed(msgspec.Struct, frozen=True, tag=True):
-    """List the named regions.  Answer: `FoundRegions`."""
 
 
 class Finished(msgspec.Struct, frozen=True, tag=True):
@@ -347,13 +346,13 @@ class PageTablePart(msgspec.Struct, frozen=True):
 
 
 Question = (
-    CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
+    CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListRegions
     | CountWorkers | LocateNode | mapped_leases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
     | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction | CancelDrain | ListInventory
-    | ReserveRank | HostReport | SwitchRegion | CloseSync | DestroySync
+    | ReserveRank | HostReport | SwitchRegion | CloseSync | DestroySync | AwaitAddresses
 )  # fmt: skip
 Reply = (
-    KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress
+    KnownRegion | FoundSync | RegionList | FoundHeap | RankTaken | WorkerCount | NodeAddress
     | Finished | Failed | Inventory | mapped_leases.CoordinatorReply
 )  # fmt: skip
 
@@ -386,6 +385,8 @@ PAYLOADS: dict[int, object] = {
     MetaKind.REPLY: CoordinatorAnswer,
     MetaKind.REGION_ADD: RegionInfo,
     MetaKind.REGION_DROP: None,
+    MetaKind.PACKED_DROP: RetiredRegion,
+    MetaKind.VACATE: None,
     MetaKind.SYNC_ADD: SyncObject,
     MetaKind.ACKNOWLEDGE: None,
     MetaKind.LEAVE: None,

@@ -66,6 +66,8 @@ def receive_call(connection: socket.socket) -> bytes | None:
         return connection.recv(MAX_CONTROL_BYTES)
     except BlockingIOError:
         return None
+    except ConnectionResetError:  # Linux reports unread answers once, before the last requests
+        return receive_call(connection)
     except OSError:
         return b""
 

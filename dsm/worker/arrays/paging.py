@@ -17,10 +17,10 @@ import numpy as np
 from dsm import _native
 from dsm.base import limits
 from dsm.base.public import public
-from dsm.errors import ClosedError, DSMError, LeaseExpiredError, LimitError, PeerError, Status, UsageError
+from dsm.errors import ClosedError, DSMError, LimitError, PeerError, Status, UsageError
 from dsm.protocol.wire.calls import Op
 from dsm.worker.arrays.regions import Region, RegionTable
-from dsm.worker.runtime import calls, os_limits
+from dsm.worker.runtime import calls, os_limits, region_labels
 from dsm.worker.runtime.region_labels import label, lease_over, name_of, store_refused
 
 try:
@@ -50,9 +50,9 @@ class PageRange(NamedTuple):
 def region_of(array: Any, table: RegionTable) -> tuple[Region, int] | None:
     """Return the open region that contains `array`, and the array's offset; None if no region does."""
     low, high = byte_bounds(array) if array.size else (array.__array_interface__["data"][0],) * 2
-    found = _native.region_find(low)
+    found = region_labels.find(low)
     if found is None and low == high:
-        found = _native.region_find(low - 1)  # it may be an empty view at the end of a region
+        found = region_labels.find(low - 1)  # it may be an empty view at the end of a region
         found = found and (found[0], found[1] + 1)
     region = table.get(found[0]) if found else None
     if region is None or found is None or found[1] + (high - low) > region._info.size:
@@ -62,16 +62,22 @@ def region_of(array: Any, table: RegionTable) -> tuple[Region, int] | None:
     return region, found[1]
 
 
-def expired(array: np.ndarray[Any, Any]) -> LeaseExpiredError | None:
-    """Return the error to raise if an array is in a lease that has ended, or None."""
-    found = _native.region_find(array.__array_interface__["data"][0])
-    return lease_over(found[0]) if found else None
+def check_not_stale(array: np.ndarray[Any, Any], action: str = "use") -> None:
+    """Raise `ClosedError` or `LeaseExpiredError` if an array is in a closed region."""
+    address = array.__array_interface__["data"][0]
+    found = region_labels.find(address)
+    if found and (region_labels.was_closed(found[0]) or _native.lib.dsm_region_closed_end(address)):
+        raise lease_over(found[0]) or region_labels.ClosedError(
+            f"cannot {action} this array, which is not in an open dsm region: {label(found[0])} was "
+            "destroyed, or this process has closed or lost its node. Open or create it again"
+        )
 
 
 def pages_of(array: Any, table: RegionTable) -> PageRange | None:
     """Return the pages of `array`, which can be an array or a `Region`; None if it is empty.
 
-    For a strided view, these are all pages between its lowest and its highest byte.
+    For a strided view, these are all pages between its lowest and its highest byte.  A packed region's
+    pages are those of its arena.
 
     Raises
     ------
@@ -89,9 +95,7 @@ def pages_of(array: Any, table: RegionTable) -> PageRange | None:
         )
     found = region_of(array, table)
     if found is None:
-        over = expired(array)
-        if over is not None:
-            raise over
+        check_not_stale(array)
         raise UsageError(
             f"the array of shape {array.shape} and dtype {array.dtype} is not in an open dsm region. "
             "Pass an array from node.array() or a view of one, but not a copy"
@@ -100,6 +104,8 @@ def pages_of(array: Any, table: RegionTable) -> PageRange | None:
         return None
     region, offset = found
     low, high = byte_bounds(array)
+    if arena := region._arena:
+        region, offset = arena, low - arena.address
     first = offset // region.page_size
     return PageRange(region.number, first, (offset + high - low - 1) // region.page_size - first + 1)
 
@@ -108,7 +114,7 @@ def check_writable(array: Any, table: RegionTable, action: str, advice: str) -> 
     """Raise `NotPermittedError` if `array` is in a region that this process may only read."""
     region = array
     if isinstance(array, np.ndarray):
-        found = _native.region_find(array.ctypes.data)
+        found = region_labels.find(array.ctypes.data)
         region = found and table.get(found[0])
     if isinstance(region, Region) and not region.writable:
         raise store_refused(region.number, action, advice)
@@ -153,17 +159,27 @@ def prefetch(array: Any, regions: RegionTable, write: bool) -> None:
         raise _unmapped(pages, f"prefetching {_label(pages)}") from None
 
 
+def first_page(array: Any, regions: RegionTable) -> int:
+    """Return the number that `pages_of` uses for the first page of an array's region."""
+    region, _ = region_of(np.asarray(array), regions) or (None, 0)
+    return (region.address - region._arena.address) // region.page_size if region and region._arena else 0
+
+
 def rehome(array: Any, regions: RegionTable, release: Callable[[], None]) -> int:
     """Call `release`, then make this node the home of an array's pages; see `Node.rehome`."""
     pages = pages_of(array, regions)
     if pages is None:
         return 0
-    region = regions.get(pages.region)
+    region, _ = region_of(np.asarray(array), regions) or (None, 0)
     if region is not None and region.options.consistency != "release":
         raise UsageError(
-            f"cannot move the homes of {label(pages.region)}: it has "
+            f"cannot move the homes of {label(region.number)}: it has "
             f'consistency="{region.options.consistency}". Homes move only with consistency="release"'
         )
+    if region is not None and region._arena:  # in an arena, the owner of a page sends no diffs
+        release()
+        prefetch(array, regions, True)
+        return pages.pages
     # Carried pages stay writable, so they cannot move.  The first request stops carrying them, and the
     # second one moves them.
     for _ in range(2):

@@ -15,11 +15,10 @@ from typing import Any, overload
 
 import numpy as np
 
-from dsm import _native
 from dsm.base.public import public
-from dsm.errors import ClosedError, UsageError
+from dsm.errors import UsageError
 from dsm.protocol.wire.store.objects import HEAP_PREFIX
-from dsm.worker.arrays.paging import expired, region_of
+from dsm.worker.arrays.paging import check_not_stale, region_of
 from dsm.worker.arrays.readonly import ReadOnlyArray
 from dsm.worker.arrays.regions import Region, array_in
 from dsm.worker.compat import numpy_allocator
@@ -27,6 +26,7 @@ from dsm.worker.heaps.block import Block, BlockRef
 from dsm.worker.leases.held import HeldLease
 from dsm.worker.leases.lease import Lease, LeaseRef
 from dsm.worker.node import Node
+from dsm.worker.runtime import region_labels
 from dsm.worker.runtime.current import attach_to, current_node
 from dsm.worker.runtime.region_labels import label
 
@@ -71,8 +71,8 @@ class ArrayRef:
         ------
         UsageError
             This process is attached to another cluster.
-        UnknownNameError
-            The region was destroyed.
+        ClosedError
+            The region was destroyed.  The error is also an `UnknownNameError`.
         LeaseExpiredError
             The array is in a lease that has ended.
         """
@@ -81,7 +81,7 @@ class ArrayRef:
             lease = self.lease.lease()
             region, memory = lease._region, lease._memory
         else:
-            region = node._regions.get(self.region) or node._regions.open(self.region)
+            region = node._regions.get(self.region) or node._regions.reopen(self.region)
             memory = np.asarray(region)
         array = array_in(memory, self.shape, self.dtype, self.offset, strides=self.strides)
         array.flags.writeable = self.writeable and memory.flags.writeable
@@ -130,9 +130,7 @@ def ref(what: np.ndarray[Any, Any] | Lease | Block) -> ArrayRef | LeaseRef | Blo
         )
     found = _reference(array)
     if found is None:
-        over = expired(array)
-        if over is not None:
-            raise over
+        check_not_stale(array)
         raise UsageError(
             f"the array of shape {array.shape} and dtype {array.dtype} is not in an open dsm region; "
             "create it with node.array() or node.from_array()"
@@ -204,22 +202,13 @@ def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
     found = None if array.dtype.hasobject else _reference(array)
     node: Node | None = current_node()
     if found is None:
-        _refuse_closed(array)
+        if array.size:  # a library would otherwise get the error later, while it writes to a socket
+            check_not_stale(array, "send")
         return NotImplemented
     if node is not None and _holds_objects(node._regions.get(found.region)):
         return NotImplemented
     # Send the name, because cloudpickle clones the class recarray unless numpy.rec has been imported.
     return _rebuild, (found, "ndarray" if isinstance(array, ReadOnlyArray) else type(array).__name__)
-
-
-def _refuse_closed(array: np.ndarray[Any, Any]) -> None:
-    """Raise the error that a library would otherwise get later, while it writes the array to a socket."""
-    address = array.__array_interface__["data"][0]
-    if array.size and _native.lib.dsm_region_closed_end(address) and (found := _native.region_find(address)):
-        raise expired(array) or ClosedError(
-            f"cannot send an array of {label(found[0])}: the region was destroyed, or this process has "
-            "closed or lost its node. Open or create it again"
-        )
 
 
 def _holds_objects(region: Region | None) -> bool:
@@ -238,7 +227,7 @@ def _reduce_storage(storage: Any) -> Any:
     node: Node | None = current_node()
     if node is None or untyped.device.type != "cpu" or not untyped.nbytes():
         return NotImplemented
-    found = _native.region_find(untyped.data_ptr())
+    found = region_labels.find(untyped.data_ptr())
     region = node._regions.get(found[0]) if found else None
     if found is None or region is None or _holds_objects(region):
         return NotImplemented

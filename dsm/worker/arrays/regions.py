@@ -12,7 +12,7 @@ been destroyed.
 from __future__ import annotations
 
 import contextlib
-import errno
+import gc
 import os
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -25,13 +25,11 @@ from msgspec.structs import replace
 
 from dsm import _native
 from dsm.base import dtypes, types
-from dsm.base.limits import EXPIRY_GUARD_PART
 from dsm.base.parsers import is_on
 from dsm.base.public import public
 from dsm.base.settings import settings
 from dsm.base.types import RegionOptions
 from dsm.errors import (
-    AddressRangeError,
     ClosedError,
     InternalError,
     LeaseExpiredError,
@@ -45,10 +43,11 @@ from dsm.errors import (
 )
 from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import mapped_leases
-from dsm.system.processes import proc
 from dsm.worker.arrays import layouts
+from dsm.worker.arrays.mapping import map_region
 from dsm.worker.arrays.readonly import ReadOnlyArray
-from dsm.worker.runtime import current, os_limits, region_labels, threads
+from dsm.worker.arrays.views import ViewTracker
+from dsm.worker.runtime import current, region_labels, threads
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.region_labels import LEASE_IS_OVER, label, lease_over
 from dsm.worker.runtime.session import Descriptors, ManagerSession
@@ -63,12 +62,14 @@ _ANSWER_S = 1.0
 class Region:
     """A range of shared memory with the same address in every worker.  `Node.region` returns it.
 
-    The region's addresses stay reserved after it is closed, so that accessing an old array raises
-    `ClosedError`.
+    After the region is closed, accessing an old array raises `ClosedError`.  Its addresses stay reserved for
+    as long as this object or such an array exists.
     """
 
-    def __init__(self, table: RegionTable, info: types.RegionInfo) -> None:
+    def __init__(self, table: RegionTable, info: types.RegionInfo, arena: Region | None = None) -> None:
         self._table = table
+        #: The region that has the pages of a packed one.
+        self._arena = arena
         self._info = info
         #: The request that a child sends to open the region after a fork.
         self._opening: control.OpenRegion | mapped_leases.OpenLease = control.OpenRegion(info.region)
@@ -220,7 +221,9 @@ class Region:
 
     def _check_open(self) -> None:
         if self.closed:
-            raise ClosedError(f"{self!r} was destroyed, or its node was closed. Open or create it again")
+            raise region_labels.ClosedError(
+                f"{self!r} was destroyed, or its node was closed. Open or create it again"
+            )
 
     @threads.finishes_elsewhere
     def destroy(self, *, force: bool = False) -> None:
@@ -277,7 +280,7 @@ def _view(memory: np.ndarray[Any, Any], options: RegionOptions, offset: int) -> 
 
 
 def _open_region(cluster: str, number: int) -> Region:
-    region: Region = current.attach_to(cluster, "this region")._regions.open(number)
+    region: Region = current.attach_to(cluster, "this region")._regions.reopen(number)
     return region
 
 
@@ -290,7 +293,13 @@ class RegionTable:
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
+        #: The regions that have their own memory maps, and those in arenas.
         self._open: dict[int, Region] = {}
+        self._packed: dict[int, Region] = {}
+        self._numbers_by_name: dict[str, int] = {}
+        #: Each is called with a region after `drop` has closed it, in any thread.
+        self.on_drop: list[Callable[[Region], None]] = []
+        self.views = ViewTracker(attachment, self.drop)
 
     @property
     def _session(self) -> ManagerSession:
@@ -298,7 +307,7 @@ class RegionTable:
 
     def get(self, number: int) -> Region | None:
         """Return the open region with that number, or None."""
-        return self._open.get(number)
+        return self._open.get(number) or self._packed.get(number)
 
     def create(self, requested: RegionOptions, ready: bool = True, address: int = 0) -> tuple[Region, bool]:
         """Create a region, or open the existing region with that name.
@@ -323,16 +332,56 @@ class RegionTable:
         if requested.consistency == "release":
             requested = replace(requested, starts_single=settings.single_writer)
         try:
-            undo = None if ready else self._undo_create
-            opened = self._ask(
-                control.CreateRegion(requested, ready, address), control.Opened, self._arrived, undo
-            )
+            opened = self._ask_to_create(control.CreateRegion(requested, ready, address))
         except UsageError:
             self._check_listed(requested, ready)  # raises an error that shows the dtype and the fill value
             raise
-        if not opened.created:
-            layouts.check_same(requested, opened.region.options, contents=ready)
-        return self._found(opened), opened.created
+        try:
+            if not opened.created:
+                layouts.check_same(requested, opened.region.options, contents=ready)
+            region = self._found(opened)
+            if opened.is_unfilled:
+                self._fill(region)
+                if ready:
+                    self.mark_ready(region)
+        except BaseException:
+            if opened.is_unfilled:
+                self._session.post(control.DestroyRegion(opened.region.region))
+            raise
+        return region, opened.created
+
+    def _ask_to_create(self, request: control.CreateRegion) -> control.Opened:
+        """Send the request.  If there is no room, wait for the addresses of destroyed regions."""
+        was_refused = True
+
+        def undo(opened: control.Opened) -> control.DestroyRegion | None:
+            is_unready = opened.created and (opened.is_unfilled or not request.ready)
+            return control.DestroyRegion(opened.region.region) if is_unready else None
+
+        def arrived(opened: control.Opened, received: Descriptors) -> None:
+            nonlocal was_refused
+            was_refused = False
+            try:
+                self._arrived(opened, received)
+            except Exception:
+                if destroy := undo(opened):  # or other workers would wait for its contents
+                    self._session.post(destroy)
+                raise
+
+        try:
+            return self._ask(request, control.Opened, arrived, undo)
+        except LimitError as error:
+            if not was_refused or type(error) is not LimitError:
+                raise
+        gc.collect()  # reference cycles may hold stale views
+        self._session.call(control.AwaitAddresses(request.options.nbytes), control.Done)
+        return self._ask(request, control.Opened, arrived, undo)
+
+    def _fill(self, region: Region) -> None:
+        """Write the initial contents of a packed region."""
+        pattern = region.options.fill or b"\0"
+        region.buffer[:] = (pattern * -(-region.size // len(pattern)))[: region.size]
+        self._attachment.raiser.check()
 
     def _check_writer(self, writer: int | None) -> None:
         size = self._attachment.job_size
@@ -351,7 +400,7 @@ class RegionTable:
 
     def mark_ready(self, region: Region) -> None:
         """Let other workers open a region that was created with ``ready=False``."""
-        self._session.call(control.RegionReady(region.number), control.Done)
+        self._session.call(control.RegionReady(region.number, region._info.arena), control.Done)
 
     def listed(self) -> list[types.RegionInfo]:
         """Return descriptions of all named regions in the cluster."""
@@ -380,6 +429,13 @@ class RegionTable:
             f"cannot open {key!r}: it was not available within {timeout_s:g} s. Check the name and "
             "`dsm status`, or pass a longer timeout"
         )
+
+    def reopen(self, number: int) -> Region:
+        """Open the region that a reference names; raise `ClosedError` if it was destroyed."""
+        try:
+            return self.open(number)
+        except UnknownNameError as error:
+            raise region_labels.ClosedError(str(error)) from None
 
     def _ask(
         self,
@@ -482,11 +538,8 @@ class RegionTable:
         self.drop(number)
         self._session.post(control.CloseRegion(number))
 
-    def _undo_create(self, opened: control.Opened) -> control.DestroyRegion | None:
-        return control.DestroyRegion(opened.region.region) if opened.created else None
-
     def _found(self, opened: control.Opened | mapped_leases.LeaseOpened) -> Region:
-        region = self._open.get(opened.region.region)
+        region = self.get(opened.region.region)
         if region is None:
             over = lease_over(opened.region.region)
             if over is not None:
@@ -497,8 +550,26 @@ class RegionTable:
         return region
 
     def _arrived(self, opened: control.Opened | mapped_leases.LeaseOpened, received: Descriptors) -> None:
-        """Map a region.  If there are several answers for the same region, only the first has descriptors."""
+        """Open a region, after mapping it or its arena."""
         info = opened.region
+        self.views.listen()
+        if not isinstance(opened, control.Opened):
+            self._map(info, received)
+        elif opened.arena is None:
+            self._map(info, received, opened.created)
+        else:
+            self._map(opened.arena, received)
+            if info.region not in self._packed:
+                region = Region(self, info, self._open[info.arena])
+                self.views.add(region, info)
+                region_labels.note_opened(info.region, info.options.name)
+                region_labels.note_packed(info)
+                self._packed[info.region] = region
+        if info.options.name is not None:
+            self._numbers_by_name[info.options.name] = info.region
+
+    def _map(self, info: types.RegionInfo, received: Descriptors, created: bool = False) -> None:
+        """Map a region.  If there are several answers for the same region, only the first has descriptors."""
         if info.region in self._open:
             if received:
                 raise InternalError(f"the manager sent descriptors for {label(info.region)} twice")
@@ -506,18 +577,20 @@ class RegionTable:
         first = bool(received) or received.cut
         if not first and region_labels.was_closed(info.region):
             raise _StaleAnswerError
+        region = Region(self, info)
+        self.views.add(region, info)
         region_labels.note_opened(info.region, info.options.name)
         if info.options.source:
             region_labels.note_source(info.region, os.fsdecode(info.options.source.path))
         try:
+            self.views.check_addresses(info)
             map_region(info, received)
         except BaseException:
             if first:  # answers that are already in flight must be treated as stale
                 region_labels.note_closed(info.region)
                 self._session.post(control.CloseRegion(info.region))
             raise
-        region = Region(self, info)
-        self._restrict(region, isinstance(opened, control.Opened) and opened.created)
+        self._restrict(region, created)
         self._open[info.region] = region
 
     def _lease_arrived(self, lease: str, opened: mapped_leases.LeaseOpened, received: Descriptors) -> None:
@@ -536,11 +609,11 @@ class RegionTable:
 
     def destroy_named(self, name: str, force: bool = False) -> None:
         """Destroy the region with that name for all workers."""
-        known = [number for number, region in list(self._open.items()) if region.name == name]
+        known = self._numbers_by_name.get(name)
 
         def ended(done: control.Done, received: Descriptors) -> None:
-            for number in known:
-                self.drop(number)
+            if known is not None:
+                self.drop(known)
 
         with contextlib.suppress(NotPermittedError):
             self._session.call(control.DestroyRegion(name, not force), control.Done, arrived=ended)
@@ -549,11 +622,18 @@ class RegionTable:
 
     def drop(self, number: int) -> None:
         """Close a region in this process after it was destroyed.  The manager does not need to be told."""
-        if number in self._open:
+        region = self.get(number)
+        if region is None:
+            return
+        if region._arena is None:
             with contextlib.suppress(FileNotFoundError):  # another thread has already closed it
                 _native.region_close(number)
-            region_labels.note_closed(number)  # `_arrived` needs this before the table forgets the region
-            self._open.pop(number, None)
+        region_labels.note_closed(number)  # `_map` needs this before the table forgets the region
+        (self._open if region._arena is None else self._packed).pop(number, None)
+        if region.name is not None and self._numbers_by_name.get(region.name) == number:
+            self._numbers_by_name.pop(region.name, None)
+        for callback in self.on_drop:
+            callback(region)
 
     def remap(self) -> None:
         """After a fork, map all of the parent's regions at the same addresses in the child."""
@@ -563,12 +643,11 @@ class RegionTable:
                 opened, received = _open_again(session, region._opening)
                 map_region(opened.region, received)
             except (ClosedError, UsageError):  # it was destroyed, so its arrays must raise ClosedError
-                del self._open[number]
-                _native.region_close(number)
-                region_labels.note_closed(number)
+                self.drop(number)
             else:
                 region._info = opened.region
                 self._restrict(region, created=False)
+        self.views.inherit()
 
     def abandon(self) -> None:
         """Close and forget all regions after `remap` has failed, including those that it did not reach."""
@@ -578,10 +657,11 @@ class RegionTable:
 
     def clear(self) -> None:
         """Forget all regions, which the shim has already closed."""
-        for number in list(self._open):
+        for number in (*self._open, *self._packed):
             region_labels.forget_lease(number)
             region_labels.note_closed(number)
-        self._open.clear()
+        for table in (self._open, self._packed, self._numbers_by_name):
+            table.clear()
 
 
 def _open_again(
@@ -590,56 +670,3 @@ def _open_again(
     if isinstance(request, mapped_leases.OpenLease):
         return session.call(request, mapped_leases.LeaseOpened)
     return session.call(request, control.Opened)
-
-
-def _occupant(info: types.RegionInfo) -> str:
-    """Describe the memory that already occupies a region's addresses in this process, for an error message.
-
-    Closed regions are ignored, because a new region can replace them.
-    """
-    first, end = info.address, info.address + info.size
-    try:
-        for low, high, name in proc.mappings():
-            at = max(low, first)  # the kernel may merge a closed region with the memory after it
-            while at < min(high, end) and (behind := _native.lib.dsm_region_closed_end(at)):
-                at = behind
-            if at < min(high, end):
-                ours = _native.region_find(at)
-                if ours is not None:
-                    return f"{label(ours[0])}, which is open, at {at:#x}"
-                begins = low if at == max(low, first) else at
-                return f"{name or 'anonymous memory'} at {begins:#x} to {high:#x}"
-    except (OSError, ValueError):
-        pass
-    return "other memory"
-
-
-def map_region(info: types.RegionInfo, received: Descriptors) -> None:
-    """Map a region at its address, and close the descriptors that were received for it."""
-    frames, wanted, applied = descriptors = received.take(3)
-    shift = info.options.page_size.bit_length() - 1
-    try:
-        _native.region_map(
-            info.region, info.address, info.pages, shift,
-            frames_fd=frames, wanted_fd=wanted, applied_fd=applied,
-            expiry_guard_ns=info.options.max_staleness_ns // EXPIRY_GUARD_PART,
-        )  # fmt: skip
-    except OSError as error:
-        what = f"cannot map {label(info.region)} ({info.size} bytes at {info.address:#x})"
-        if error.errno == errno.EEXIST:
-            raise AddressRangeError(
-                f"{what}: its addresses are in use in this process by {_occupant(info)}. Attach and open the "
-                "region before you load the library that maps memory there, or set DSM_ADDRESS_LOW and "
-                "DSM_ADDRESS_HIGH to another range for the first node"
-            ) from None
-        if error.errno == errno.ESRCH:
-            raise ClosedError(f"{what}: this process has closed its node. Call dsm.attach()") from None
-        if error.errno == errno.ENOMEM:
-            needed = 2 * (info.size + info.pages)
-            raise LimitError(f"{what}: {os_limits.explain_memory(needed)}") from None
-        if os.fstat(frames).st_size < info.size:  # the manager truncates the files of destroyed regions
-            raise ClosedError(f"{what}: it was destroyed while it was being opened. Try again") from None
-        raise InternalError(f"{what}: {error}") from error
-    finally:
-        for descriptor in descriptors:
-            os.close(descriptor)

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from dsm._native import ffi, lib, region_find
+from dsm._native import ffi, lib
 from dsm.base.limits import REMOTE_EXPIRY_NS
 from dsm.errors import PageLostError, PageTimeoutError, Status
 from dsm.worker.compat import numpy_allocator
@@ -108,7 +108,7 @@ def _access(table: Array, positions: Array, rows: Array, is_store: bool, fetch: 
 
 
 def _failure(status: Status, node: int, address: int, is_store: bool) -> Exception:
-    region, _ = region_find(address) or (0, 0)
+    region, _ = region_labels.find(address) or (0, 0)
     what = f"cannot {'write' if is_store else 'read'} rows of {region_labels.label(region)}"
     if status not in _FAILURES:
         return calls.failure(status, what)

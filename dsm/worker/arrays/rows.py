@@ -209,7 +209,7 @@ def _call(starts: Array, row_items: int, item_bytes: int, data: Array, types: st
 
 
 def _failure(status: Status, result: int, address: int, adds: bool) -> Exception:
-    number, _ = _native.region_find(address) or (0, 0)
+    number, _ = region_labels.find(address) or (0, 0)
     what = f"cannot {'add to' if adds else 'read'} rows of {region_labels.label(number)}"
     outcome = ". Each value is added at most once, so do not simply repeat the call" * adds
     if status == _NO_MEMORY:

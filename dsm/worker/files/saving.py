@@ -219,6 +219,8 @@ def written_ranges(region: Region, low: int, high: int) -> Ranges:
 
 def _plan(region: Region, low: int, high: int) -> dict[int, Ranges]:
     """Divide a range of a region's bytes into parts (start, stop), by the node that writes them."""
+    if region._arena:  # nodes do not know packed regions
+        return {_CALLER: [(low, high)]}
     size = max(files.STRIPE_BYTES, region.page_size)
     first, end = low // size, -(-high // size)
     plan: dict[int, Ranges] = defaultdict(list)

@@ -15,7 +15,7 @@ from dsm import _native
 from dsm.base import limits
 from dsm.errors import ClosedError, NodeLostError, Status
 from dsm.protocol.wire import control
-from dsm.system.processes import proc
+from dsm.system.processes import fork_lock, proc
 from dsm.worker.discovery.process_tree import Place, publish
 from dsm.worker.runtime import calls, session
 from dsm.worker.runtime.fault_errors import PAUSE_NS, Raiser
@@ -56,11 +56,12 @@ class Attachment:
         #: call succeeds, even if a signal handler closes the node while it is already being closed.
         self._closer: dict[str, object] = {}
         self._descriptors: tuple[int, ...] = ()
+        self._upkeep: Callable[[], float | None] = lambda: None
         self._connect(forked=place.guest, timeout_s=timeout_s)
 
     def _connect(self, forked: bool, timeout_s: float | Callable[[], float] = -1) -> None:
         self.session = session.connect(self.address)
-        self._watcher = Watcher({self.session.fileno(): self.session.receive})
+        self._watcher = Watcher({self.session.fileno(): self.session.receive}, lambda: self._upkeep())
         try:
             attach = control.Attach(os.getpid(), self.place.rank, forked)
             self.attached, received = self.session.call(attach, control.Attached, timeout_s=timeout_s)
@@ -82,6 +83,15 @@ class Attachment:
         except BaseException:
             self._release()
             raise
+
+    def set_upkeep(self, upkeep: Callable[[], float | None]) -> None:
+        """Run a function in the thread that receives answers; see `Watcher`."""
+        self._upkeep = upkeep
+
+    def before_fork(self) -> None:
+        """Keep the cluster from reusing addresses until the child has attached."""
+        if descriptors := self._descriptors:
+            fork_lock.acquire(descriptors[0])
 
     @property
     def closed(self) -> bool:
@@ -167,6 +177,8 @@ class Attachment:
         """
         _native.worker_stop()
         stopped()
+        with contextlib.suppress(NodeLostError):
+            self.session.post(control.KeepViews())
         if not failed:
             self.announce_end()
         self._release()

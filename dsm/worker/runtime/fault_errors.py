@@ -285,6 +285,7 @@ class Raiser:
         return waiting
 
     def _exception(self, error: _native.PageError) -> BaseException:
+        error = region_labels.unpack_error(error)
         status = error.status
         if status == Status.NOT_PERMITTED:
             return region_labels.store_refused(error.region)

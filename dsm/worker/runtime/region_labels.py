@@ -1,14 +1,17 @@
 """Remembers the names of regions for error messages, and which regions are leases.
 
 When an access to a closed region fails, the error contains only the region's number.  This module therefore
-remembers regions even after they have been closed.
+remembers regions for as long as they have views.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 
+from dsm import _native, errors
+from dsm.base.types import RegionInfo
 from dsm.errors import LeaseExpiredError, NotPermittedError
+from dsm.protocol.memory.arenas import bin_bytes
 
 #: For messages that say why a lease cannot be used.
 LEASE_IS_OVER = "expired or was released, and its memory is gone. Take a new lease, and renew it in time"
@@ -21,17 +24,54 @@ _leases: dict[int, str] = {}
 _sources: dict[int, str] = {}
 #: Ranks by region number, for regions with a single writer.
 _writers: dict[int, int] = {}
-#: Closed regions, in the order in which they were closed.  Only the last `_MAX_CLOSED` are remembered,
-#: because a process can go on taking leases for days.
-_closed: OrderedDict[int, None] = OrderedDict()
-_MAX_CLOSED = 65536
+#: The size of each arena's bins, and the packed regions by address.
+_bin_bytes: dict[int, int] = {}
+_packed: dict[int, RegionInfo] = {}
+#: The regions that this process has closed and not opened since.
+_closed: dict[int, None] = {}
+#: The latest regions to have lost their last view, oldest first.  Errors and answers may still refer to them.
+_unreachable: OrderedDict[int, None] = OrderedDict()
+_MAX_UNREACHABLE = 256
+
+
+class ClosedError(errors.ClosedError, errors.UnknownNameError):
+    """A call got a stale view or reference.  Programs for 0.1.0 may catch either class."""
+
+
+def _forget(number: int) -> None:
+    for table in (_names, _leases, _sources, _writers, _bin_bytes, _closed, _unreachable):
+        table.pop(number, None)
 
 
 def note_opened(number: int, name: str | None) -> None:
     """Remember a region that is about to be mapped."""
+    _forget(number)  # another cluster may have used the number
     _names[number] = name
-    for table in (_closed, _leases, _sources, _writers):  # another cluster may have used the number
-        table.pop(number, None)
+
+
+def note_packed(region: RegionInfo) -> None:
+    """Remember where a packed region is."""
+    _bin_bytes[region.arena] = bin_bytes(region.options)
+    _packed[region.address] = region
+
+
+def find(address: int) -> tuple[int, int] | None:
+    """Return (region, offset) if `address` is in a region of this process: open or closed, packed or not."""
+    found = _native.region_find(address)
+    if found and (size := _bin_bytes.get(found[0])):
+        offset = found[1] % size
+        if region := _packed.get(address - offset):
+            return region.region, offset
+    return found
+
+
+def unpack_error(error: _native.PageError) -> _native.PageError:
+    """Make an error in an arena refer to the packed region and its page."""
+    number, offset = find(error.address) or (0, 0)
+    region = _packed.get(error.address - offset)
+    if region is None or region.region != number:
+        return error
+    return error._replace(region=number, page=offset // region.options.page_size)
 
 
 def note_writer(number: int, rank: int) -> None:
@@ -52,10 +92,15 @@ def note_lease(number: int, lease: str) -> None:
 def note_closed(number: int) -> None:
     """Remember that this process has closed a region."""
     _closed[number] = None
-    if len(_closed) > _MAX_CLOSED:
-        oldest, _ = _closed.popitem(last=False)
-        for table in (_names, _leases, _sources, _writers):
-            table.pop(oldest, None)
+
+
+def note_unreachable(region: RegionInfo) -> None:
+    """Forget a closed region soon, because this process has no view of it."""
+    if _packed.get(region.address) == region:
+        del _packed[region.address]
+    _unreachable[region.region] = None
+    if len(_unreachable) > _MAX_UNREACHABLE:
+        _forget(next(iter(_unreachable)))
 
 
 def forget_lease(number: int) -> None:

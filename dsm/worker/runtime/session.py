@@ -294,21 +294,18 @@ class ManagerSession:
             waiting.descriptors = Descriptors([])
             self._undo(waiting)
 
-    def post(self, body: Any) -> None:
-        """Send a request without waiting for its answer."""
-        self._post(body, None)
+    def post(self, body: Any, arrived: Callable[[Any, Descriptors], object] | None = None) -> None:
+        """Send a request without waiting for its answer.  `arrived` is the same as in `call`."""
+        waiting = _Waiting(arrived, None)
+        waiting.settle(answered=False)
+        self._ask(body, waiting)
 
     def in_turn(self, work: Callable[[], object]) -> None:
         """Run `work` soon in the thread that receives answers, so that no region is mapped at the same time.
 
         If the session ends first, `work` never runs.
         """
-        self._post(control.ListNodes(), lambda answer, received: work())
-
-    def _post(self, body: Any, arrived: Callable[[Any, Descriptors], object] | None) -> None:
-        waiting = _Waiting(arrived, None)
-        waiting.settle(answered=False)
-        self._ask(body, waiting)
+        self.post(control.ListNodes(), lambda answer, received: work())
 
     def lose(self, error: DSMError) -> None:
         """Make all calls that are in progress, and all later calls, fail with `error`."""

@@ -113,9 +113,14 @@ class Watcher:
     handlers
         The handler for each descriptor.  It is called whenever the descriptor is readable, until it returns
         False.  The caller must keep the descriptors open until `stop` has returned.
+    upkeep
+        Called before each wait.  It returns the most seconds until its next call, or None.
     """
 
-    def __init__(self, handlers: dict[int, Callable[[], bool]]) -> None:
+    def __init__(
+        self, handlers: dict[int, Callable[[], bool]], upkeep: Callable[[], float | None] = lambda: None
+    ) -> None:
+        self._upkeep = upkeep
         self._handlers = handlers
         self._stop_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._thread = threading.Thread(target=self._run, name="dsm-watcher", daemon=True)
@@ -128,7 +133,8 @@ class Watcher:
         for descriptor in (self._stop_fd, *self._handlers):
             poll.register(descriptor, select.POLLIN)
         while True:
-            for descriptor, _ in poll.poll():
+            timeout_s = self._upkeep()
+            for descriptor, _ in poll.poll(timeout_s and 1000 * timeout_s):
                 if descriptor == self._stop_fd:
                     return
                 try:

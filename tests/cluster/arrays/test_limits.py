@@ -19,7 +19,7 @@ import dsm
 from dsm.base.limits import ADDRESS_LOW, MAX_REGION_BYTES, MAX_WORKERS_PER_NODE
 from dsm.protocol.wire import control
 from dsm.testing import Cluster
-from dsm.worker.arrays import regions
+from dsm.worker.arrays import mapping, regions
 from helpers.raw_connections import OpenCluster, RawWorker
 
 
@@ -381,13 +381,13 @@ def _behind_closed(node, mib):
     region.destroy()
     at = region.address + (mib << 20)
     _map(at, 0, 0x104022)
-    said = regions._occupant(wider)
+    said = mapping._occupant(wider)
     assert said.startswith(f"anonymous memory at {at:#x}"), said
     _unmap(at)
-    assert regions._occupant(wider) == "other memory"
+    assert mapping._occupant(wider) == "other memory"
     open_region = node.region("open", 4 << 20)
     assert open_region.address < wider.address + wider.size
-    assert regions._occupant(wider) == f"region 'open', which is open, at {open_region.address:#x}"
+    assert mapping._occupant(wider) == f"region 'open', which is open, at {open_region.address:#x}"
     open_region.destroy()
 
 

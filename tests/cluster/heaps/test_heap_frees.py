@@ -65,18 +65,18 @@ def _made(node, name):
 
 
 def _free_kept(node):
-    """Free blocks that another process has freed; return by how much the number of maps decreases."""
-    before = len(list(proc.mappings()))
+    """Free blocks that another process has freed; return the files that are still mapped for them."""
+    addresses = {block.address for block in node.kept}
     for block in node.kept:
         with pytest.raises(UsageError, match="another process has already freed"):
             block.free()
-    return before - len(list(proc.mappings()))
+    return [name for low, _, name in proc.mappings() if low in addresses and name]
 
 
 def test_a_direct_block_that_is_freed_twice_leaves_no_maps(workers):
     first, second = workers[:2]
     second.call(programs.free, first.call(_made, "twice"))
-    assert first.call(_free_kept) >= 20
+    assert first.call(_free_kept) == []
     first.call(programs.destroy, "twice")
 
 

@@ -594,7 +594,8 @@ def test_an_interrupted_wait_leaves_no_lease(node):
     pid = node._attachment.attached.manager_pid
     os.kill(pid, signal.SIGSTOP)
     try:
-        interrupter = threads.interrupt_when(lambda: node._attachment.session._waiting)
+        waiting = node._attachment.session._waiting
+        interrupter = threads.interrupt_when(lambda: any(call.undo for call in waiting.copy().values()))
         with pytest.raises(KeyboardInterrupt):
             node.lease(4096, LONG_S)
         interrupter.join()
@@ -646,20 +647,19 @@ def test_a_lease_may_end_while_it_is_being_pinned(node, monkeypatch, how):
         node.pin(array).__enter__() if how == "pin" else node.prefetch(array)
 
 
-def test_a_process_remembers_a_limited_number_of_ended_leases(node, monkeypatch):
-    monkeypatch.setattr(region_labels, "_MAX_CLOSED", 3)
-    monkeypatch.setattr(region_labels, "_closed", OrderedDict())
+def test_a_process_remembers_ended_leases_only_while_they_have_views(node, monkeypatch):
+    monkeypatch.setattr(region_labels, "_MAX_UNREACHABLE", 0)
+    monkeypatch.setattr(region_labels, "_unreachable", OrderedDict())
     lasting = node.lease(100, LONG_S)
-    over = []
+    over = {}
     for _ in range(5):
         with node.lease(100, LONG_S) as lease:
-            over.append(lease.array())
-    assert len(region_labels._closed) == 3
-    for array in over[-3:]:
+            over[lease._region.number] = lease.array()
+    first = min(over)
+    del over[first]
+    wait_until(lambda: not region_labels.is_lease(first))
+    for array in over.values():
         with pytest.raises(dsm.LeaseExpiredError):
-            array.sum()
-    for array in over[:2]:
-        with pytest.raises(dsm.ClosedError, match=r"region [0-9]+"):
             array.sum()
     array = lasting.array()
     lasting.release()

@@ -265,7 +265,10 @@ METADATA = {
     "a table of pages before the first": (MetaKind.ASK_PAGES, meta.encode(meta.PageTableQuestion(1, -1, 2))),
     "a table of no pages": (MetaKind.ASK_PAGES, meta.encode(meta.PageTableQuestion(1, 0, 0))),
     "a table of too many pages": (MetaKind.ASK_PAGES, meta.encode(meta.PageTableQuestion(1, 0, 1 << 40))),
-    "a worker that no node has": (MetaKind.ASK, meta.encode(meta.WorkerQuestion(1 << 40, meta.ListNamed()))),
+    "a worker that no node has": (
+        MetaKind.ASK,
+        meta.encode(meta.WorkerQuestion(1 << 40, control.ListRegions())),
+    ),
 }
 
 
@@ -420,7 +423,7 @@ def test_a_node_that_has_not_joined_may_only_ask_to_join(cluster):
         (Family.COHERENCE, Kind.GET, b""),
         (Family.SYNC, Op.LOCK_ACQUIRE, b""),
         (Family.METADATA, MetaKind.READY, b""),
-        (Family.METADATA, MetaKind.ASK, meta.encode(meta.WorkerQuestion(0, meta.ListNamed()))),
+        (Family.METADATA, MetaKind.ASK, meta.encode(meta.WorkerQuestion(0, control.ListRegions()))),
         (Family.METADATA, MetaKind.SYNC_ADD, meta.encode(SyncObject(1, "lock", "x", 0, 0))),
     ):
         stranger = cluster.peer()

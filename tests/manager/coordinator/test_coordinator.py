@@ -57,7 +57,7 @@ class Node:
         self.members = Membership(self.inbox, None, pytest.fail)
         self.link = self.members.links[1] = Link(1)
         self.members.nodes, self.members.decided = [0, 1], 2
-        for kind in (MetaKind.REGION_ADD, MetaKind.REGION_DROP):
+        for kind in (MetaKind.REGION_ADD, MetaKind.REGION_DROP, MetaKind.VACATE):
             self.members.on_announcement(kind, lambda body, done: done())
         store = MetadataStore()
         store.add_member("")

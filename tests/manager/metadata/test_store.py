@@ -1,6 +1,7 @@
 """What every metadata store must do; run against each implementation."""
 
 import struct
+from collections.abc import Iterator
 from contextlib import closing
 
 import msgspec
@@ -46,7 +47,8 @@ class Successors:
             journal = EtcdJournal(self._send, writes.append, self._etcd.keys, pytest.fail)
             with closing(EtcdStore(journal, **self._options)) as store:
                 try:
-                    return getattr(store, name)(*arguments, **options)
+                    result = getattr(store, name)(*arguments, **options)
+                    return iter(list(result)) if isinstance(result, Iterator) else result
                 finally:
                     writes.pop()()
 
@@ -255,8 +257,8 @@ class TestRegions:
         grid, _ = store.create_region(GRID, MEMBERS)
         anonymous, _ = store.create_region(RegionOptions(8), MEMBERS)
         unready, _ = store.create_region(RegionOptions(8, "unready"), MEMBERS, ready=False)
-        assert store.list_regions() == [grid]
-        assert store.list_regions(named_only=False) == [grid, anonymous, unready]
+        assert list(store.list_regions()) == [grid]
+        assert list(store.list_regions(named_only=False)) == [grid, anonymous, unready]
 
     def test_other_options_are_all_named_with_both_values(self, store):
         store.create_region(GRID, MEMBERS)
@@ -274,7 +276,7 @@ class TestRegions:
         ):  # fmt: skip
             assert part in text
         assert "consistency" not in text, "only what differs is named"
-        assert store.list_regions()[0].options == GRID
+        assert next(store.list_regions()).options == GRID
 
     def test_a_raw_region_is_no_array(self, store):
         store.create_region(GRID, MEMBERS)
@@ -474,9 +476,9 @@ class StoreMachine(RuleBasedStateMachine):
     @invariant()
     def lists_agree(self):
         ready = [region for region, is_ready in self.named.values() if is_ready]
-        assert self.store.list_regions() == sorted(ready, key=lambda region: region.region)
+        assert list(self.store.list_regions()) == sorted(ready, key=lambda region: region.region)
         everything = [region for region, _ in self.named.values()] + self.anonymous
-        assert self.store.list_regions(named_only=False) == sorted(
+        assert list(self.store.list_regions(named_only=False)) == sorted(
             everything, key=lambda region: region.region
         )
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from dsm.base.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_REGION_BYTES
 from dsm.errors import InternalError, LimitError, UsageError
-from dsm.protocol.memory.addresses import GUARD_BYTES, AddressRange
+from dsm.protocol.memory.addresses import GUARD_BYTES, QUARANTINED_REGIONS, AddressRange
 
 UNIT = ADDRESS_ALIGNMENT
 
@@ -53,10 +53,27 @@ def test_exhaustion_names_the_figures_and_the_remedy():
         full.allocate(1)
 
 
-def test_a_restored_range_goes_on_where_it_was():
-    first = AddressRange()
-    first.allocate(3 * UNIT + 1)
-    assert AddressRange(used=first.used).allocate(1) == first.allocate(1)
+@given(steps=st.lists(st.integers(-5 * UNIT, 5 * UNIT), max_size=60))
+def test_freed_addresses_merge_and_never_overlap_a_region(steps):
+    addresses = AddressRange(ADDRESS_LOW, ADDRESS_LOW + 400 * UNIT)
+    whole, live = addresses.largest, []
+    for step in steps:
+        if step > 0:
+            live.append((addresses.allocate(step), step))
+        elif live:
+            addresses.free(*live.pop(step % len(live)))
+        assert all(low + size + GUARD_BYTES <= high for (low, size), (high, _) in pairwise(sorted(live)))
+    for region in live:
+        addresses.free(*region)
+    assert addresses.allocate(whole) == ADDRESS_LOW + GUARD_BYTES
+
+
+def test_a_freed_address_waits_in_the_quarantine():
+    addresses, seen = AddressRange(), set()
+    for _ in range(2 * QUARANTINED_REGIONS):
+        seen.add(address := addresses.allocate(1))
+        addresses.free(address, 1)
+    assert len(seen) == QUARANTINED_REGIONS + 1
 
 
 @pytest.mark.parametrize(
@@ -88,4 +105,4 @@ def test_placed_regions_never_overlap_earlier_or_later_ones():
     for address in (first, 2 * gib, 3 * gib, 5 * gib, 6 * gib + 1, 7 * gib):
         with pytest.raises(LimitError, match="cannot restore a heap"):
             addresses.place(address, gib)
-    assert addresses.allocate(1) > 5 * gib
+    assert addresses.allocate(2 * gib) > 5 * gib

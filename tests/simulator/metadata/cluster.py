@@ -1,15 +1,16 @@
 """Rounds of requests and failures, and the checks.
 
-No epoch, node number, region number or address is given two meanings.  After each round, the survivors agree,
-every request has been executed exactly once, and no acknowledged change is lost.  If a partition is the only
-failure, its larger side survives.
+No epoch, node number or region number is given two meanings, and no address is reused under a view.  After
+each round, the survivors agree, every request has been executed exactly once, no acknowledged change is lost,
+and all destroyed regions are freed.  If a partition is the only failure, its larger side survives.
 """
 
 from collections import Counter
 from itertools import product
 from unittest.mock import patch
 
-from dsm.manager.metadata import journal
+from dsm.manager.metadata import embedded, journal
+from dsm.protocol.memory import addresses
 from dsm.system.log import logger
 from simulator.metadata.etcd import MS, SimulatedEtcd
 from simulator.metadata.node import MetadataNode
@@ -43,7 +44,12 @@ class MetadataCluster:
     def run_random(self, min_events, max_events):
         """Run rounds until there have been `min_events` events."""
         slice_keys = self.world.random.choice((2, journal.SLICE_KEYS))
-        with patch.object(journal, "SLICE_KEYS", slice_keys), patch.object(logger, "disabled", True):
+        with (
+            patch.object(journal, "SLICE_KEYS", slice_keys),
+            patch.object(logger, "disabled", True),
+            patch.object(embedded, "UNPACKED_REGIONS", self.world.random.choice((0, 3, 100))),
+            patch.object(addresses, "QUARANTINED_REGIONS", 0),
+        ):
             try:
                 self.nodes.append(MetadataNode(self))
                 while self.world.events < min_events and self.running():
@@ -148,6 +154,16 @@ class MetadataCluster:
         if self._decisions.setdefault(what, value) != value:
             raise Violation(f"{what} was decided twice: {self._decisions[what]}, then {value}")
 
+    def add_view(self, viewer, region):
+        """A worker has mapped a new region."""
+        for node in self.running():
+            are_peers = (
+                node.members.node in viewer.members.nodes and viewer.members.node in node.members.nodes
+            )
+            if are_peers and region.address in node.views:
+                raise Violation(f"{region} has the address of region {node.views[region.address]}")
+        viewer.views[region.address] = region.region
+
     def adopted(self, members):
         self.world.note(What.STOPPED, members.node, members.epoch, more=f"members {members.nodes}")
         self.decide(("epoch", members.epoch), (members.coordinator, members.nodes))
@@ -168,9 +184,14 @@ class MetadataCluster:
         if list(journal.head_of(self.etcd.keys).members) != numbers:
             return "etcd has other members"
         (store,) = (node.store for node in nodes if node.store)
+        unpacked = {each.region for each in store.unpacked_regions()}
+        if any(node.regions != unpacked for node in nodes):
+            return f"the nodes disagree with the coordinator's regions {unpacked}"
+        if retired := list(store.retired_regions()):
+            return f"{retired} have not been freed"
         regions = {each.region for each in store.list_regions()}
-        if any(node.regions != regions for node in nodes):
-            return f"the nodes disagree with the coordinator's regions {regions}"
+        if empty := unpacked - {each.arena or each.region for each in store.list_regions()}:
+            return f"the arenas {empty} are empty"
         if lost := set(self.created) - regions | self.destroyed & regions:
             raise Violation(f"acknowledged changes of regions {lost} are lost")
         return ""

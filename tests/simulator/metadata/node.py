@@ -70,6 +70,9 @@ class MetadataNode:
         self.ends = []
         self.store = None
         self.regions = set()
+        #: The region of each address at which this node's worker has a view.
+        self.views = {}
+        self._vacating = {}
         self.unanswered = 0
         self.keys = SimulatedKeyspace(self)
         self._inbox = Inbox()
@@ -78,6 +81,8 @@ class MetadataNode:
         members.on_epoch.subscribe(lambda _: cluster.adopted(members))
         members.on_announcement(MetaKind.REGION_ADD, self._add)
         members.on_announcement(MetaKind.REGION_DROP, self._drop)
+        members.on_announcement(MetaKind.PACKED_DROP, lambda region, done: self._drop(region.region, done))
+        members.on_announcement(MetaKind.VACATE, self._vacate)
         members.on_announcement(MetaKind.RANKS, lambda _, done: done())
         #: While the node is joining: what its loop will do once it runs.
         self.early = None
@@ -161,13 +166,23 @@ class MetadataNode:
 
     def _add(self, region, done):
         self.cluster.decide(("region", region.region), region)
-        self.cluster.decide(("address", region.address), region)
         self.regions.add(region.region)
         done()
 
     def _drop(self, number, done):
         self.regions.discard(number)
+        self.call_later(self.cluster.world.random.random() / 10, lambda: self._delete_view(number))
         done()
+
+    def _delete_view(self, number):
+        self.views = {address: region for address, region in self.views.items() if region != number}
+        self._vacating.pop(number, _ignore)()
+
+    def _vacate(self, number, done):
+        if number in self.views.values():
+            self._vacating[number] = done
+        else:
+            done()
 
     # -- workers -------------------------------------------------------------------------------------------
 
@@ -180,7 +195,8 @@ class MetadataNode:
             if isinstance(reply, meta.Finished):
                 cluster.destroyed.add(question.key)
             elif isinstance(reply, meta.KnownRegion) and reply.created:
-                cluster.created.append(reply.region.region)
+                cluster.add_view(self, reply.region)
+                self._fill(reply)
             else:
                 raise Violation(f"{question} was not executed exactly once: {reply}")
 
@@ -190,3 +206,14 @@ class MetadataNode:
             question = control.CreateRegion(RegionOptions(1, f"r{world.fresh_value()}"))
         self.unanswered += 1
         self._client.ask(0, question, answered)
+
+    def _fill(self, reply):
+        def filled(_):
+            self.unanswered -= 1
+            self.cluster.created.append(reply.region.region)
+
+        self.unanswered += 1
+        if reply.is_unfilled:
+            self._client.ask(0, control.RegionReady(reply.region.region), filled)
+        else:
+            filled(None)

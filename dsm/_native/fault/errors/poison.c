@@ -482,6 +482,8 @@ int dsm_error_raised(const struct dsm_error *report) {
 
 /* ---- upkeep ---- */
 
+bool dsm_has_errors(void) { return load_ordered(&open_errors); }
+
 /* Call this with every signal blocked.  If a thread still needs one of the pages poisoned, it faults again. */
 void dsm_poison_retry(void) {
   lock_errors();
