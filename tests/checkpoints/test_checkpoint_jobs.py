@@ -263,3 +263,20 @@ def test_a_job_warns_and_saves_on_a_file_system_without_locks(python, tmp_path):
     """
     assert python(*RUN, program=program).stderr.count("its file system has no locks") == 1
     assert read_manifest(tmp_path / "saved/dsm-000001").step == 1
+
+
+@pytest.mark.usefixtures("forked_commands")
+def test_a_huge_sparse_array_with_replicas_is_saved_and_restored_without_reading_it(python):
+    program = """
+        node = dsm.attach()
+        huge = node.array("huge", 2**38 + 1, "u1", page_size=4096)
+        places = [5, 2**36 - 1, 2**37, 3 * 2**36 + 2**21, 2**38]
+        for place in places[node.rank :: node.size]:
+            huge[place] += 1
+        node.step += 1
+        assert node.statistics().memory_used < 64 << 20
+        if node.rank == 0:
+            print(sum(int(huge[place]) for place in places))
+    """
+    assert python(*TWO_NODES, "--replicas", "1", program=program).stdout == "5\n"
+    assert python(*RUN, program=program).stdout == "10\n"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import time
 
 from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.storage.frames import Frames
@@ -11,8 +12,8 @@ from dsm.protocol.coherence.messages import Discard
 from dsm.protocol.coherence.page_table import sparse
 
 #: The roles of a region refer to each other, so only a full garbage collection frees its tables.  One runs
-#: when the destroyed regions have this many pages, plus some for each live region, which it must visit.
-_GARBAGE_PAGES, _GARBAGE_PAGES_PER_REGION = 1 << 18, 1 << 12
+#: when the destroyed regions have this many pages.  A pause of this many times its duration follows.
+_GARBAGE_PAGES, _COLLECTION_PAUSE = 1 << 18, 20
 
 
 class Reclaimer:
@@ -26,7 +27,7 @@ class Reclaimer:
         self._due: set[int] = set()
         #: Region -> the parts that have yet to be searched for discarded frames.
         self._parts: dict[int, list[slice]] = {}
-        self._garbage_pages = 0
+        self._garbage_pages = self._next_collection = 0
         #: Frames of destroyed regions whose memory has not been freed yet.
         self.closing: list[Frames] = []
         self.has_work = False
@@ -58,10 +59,17 @@ class Reclaimer:
             if number not in self._frames or not self._reclaim(number, parts, frees_all):
                 del self._parts[number]
         self.closing = [frames for frames in self.closing if not frames.close()]
-        if self._garbage_pages >= _GARBAGE_PAGES + _GARBAGE_PAGES_PER_REGION * len(self._frames):
-            self._garbage_pages = 0
-            gc.collect()
-        self.has_work = bool(self.closing or self._parts or self._due)
+        if self._garbage_pages >= _GARBAGE_PAGES and time.monotonic_ns() >= self._next_collection:
+            self._collect()
+        self.has_work = (
+            bool(self.closing or self._parts or self._due) or self._garbage_pages >= _GARBAGE_PAGES
+        )
+
+    def _collect(self) -> None:
+        began = time.thread_time_ns()
+        gc.collect()
+        self._garbage_pages = 0
+        self._next_collection = time.monotonic_ns() + _COLLECTION_PAUSE * (time.thread_time_ns() - began)
 
     def _reclaim(self, number: int, parts: list[slice], frees_all: bool) -> bool:
         """Search and remove some of a region's parts; return whether any are left."""

@@ -40,3 +40,14 @@ def test_deleting_a_shelf_frees_only_its_own_memory(backups):
     while backups.deleted:
         backups.free_part()
     assert 0 < backups.resident_bytes == before // 2
+
+
+def test_a_new_shelf_reuses_the_range_of_a_deleted_one_and_is_empty(backups):
+    backups.shelf(0, 1).write(5, b"x" * PAGE)
+    for company in range(1, 20):
+        assert backups.shelf(company, 1).read(5, 1) == bytes(PAGE)
+        backups.shelf(company, 1).write(5, b"x" * PAGE)
+        backups.forget(company - 1, 1)
+        backups.free_part()
+        backups.free_part()
+    assert os.fstat(backups._fd).st_size == 2 << 36

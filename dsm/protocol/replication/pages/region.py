@@ -13,6 +13,7 @@ from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import Message
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.placement import Placement
+from dsm.protocol.coherence.page_table.rows import Rows
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.release.runs import Pages
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor
@@ -76,6 +77,8 @@ class BackedUpRegion(BackedUpBase):
         self.handlers = {kind: partial(self._handle, handler) for kind, handler in self.handlers.items()}
         #: The companies whose directory entries this node has.
         self._served = self._led()
+        #: Company whose directory was inherited after a loss -> a lost company.
+        self._incomplete: dict[int, int] = {}
         #: While paused: messages from nodes that have resumed, and (node, pages, timestamps) as reported.
         self._early: list[Message] = []
         self.reports: list[tuple[int, Pages, Timestamps]] = []
@@ -154,30 +157,43 @@ class BackedUpRegion(BackedUpBase):
             c for c in group_config.companies if c.number in self._members or c.number > max(self._members)
         ]
         lost = [each.number for each in involved if each.leader == NO_LEADER]
-        self._inherit(sum(1 << each.number for each in involved), bool(lost))
+        self._inherit(sum(1 << each.number for each in involved), lost)
         for company in lost:
             self._lose(company)
+        self.mark_lost(0, sparse.PART_PAGES)  # so that `dsm status` counts them, unless the region is large
         self.is_paused = False
         self.inbox.extend(self._early)
         self._early.clear()
         self.retry_waits()
 
-    def _inherit(self, writers: int, has_losses: bool) -> None:
+    def _inherit(self, writers: int, lost: list[int]) -> None:
         """Assume that any company has written the pages whose directory node died.
 
-        After the loss of a company, that includes the pages that look untouched.
+        After the loss of a company, that includes the pages that look untouched (`mark_lost`).
         """
         table = self.table
         inherited = list(self._led() - self._served)
         self._served.update(inherited)
-        if not inherited:
-            return
-        step = sparse.PART_PAGES
-        everything = (slice(low, low + step) for low in range(0, table.pages, step))
-        for part in everything if has_losses else sparse.parts(table.owners):
-            owners = table.owners[part]
-            pages = part.start + (np.arange(len(owners)) if has_losses else np.flatnonzero(owners))
+        if lost:
+            self._incomplete |= dict.fromkeys(inherited, lost[-1])
+        for part in sparse.parts(table.owners) if inherited else ():
+            pages = part.start + np.flatnonzero(table.owners[part])
             self.directory.writers[pages[np.isin(self._companies.directories(pages), inherited)]] = writers
+
+    def mark_lost(self, page: int, count: int) -> None:
+        """Mark pages as lost if they look untouched, but a lost company may have written them."""
+        if self._incomplete:
+            pages = page + np.flatnonzero(self.table.owners[page : page + count] == 0)
+            companies = self._companies.directories(pages)
+            for company, lost in self._incomplete.items():
+                theirs = pages[companies == company]
+                self.table.owners[theirs] = LOST + lost
+                self.directory.writers[theirs] |= np.uint64(1 << lost)
+
+    def rows(self, page: int, count: int) -> Rows:
+        """Return what this node knows about these pages, for the page table that users see."""
+        self.mark_lost(page, count)
+        return super().rows(page, count)
 
     def _lose(self, company: int) -> None:
         """Mark pages as lost if their newest backup may have been lost with a company."""

@@ -7,6 +7,7 @@ only in a backup store.  A FETCH with the flag FRESH makes it hand that page to 
 
 from __future__ import annotations
 
+import abc
 from functools import partial
 
 import numpy as np
@@ -47,6 +48,10 @@ class BackedUpBase(SequentialRegion):
     def withholds_requests(self) -> bool:
         """True while the region is paused."""
         return self.is_paused
+
+    @abc.abstractmethod
+    def mark_lost(self, page: int, count: int) -> None:
+        """Bring the directory entries of a range up to date, before they are used."""
 
     def writable(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
         """Return whether workers may write to each of `pages`, which must be dirty for that."""
@@ -152,10 +157,17 @@ class BackedUpRequester(Requester):
 class BackedUpDirectory(Directory):
     """A directory that restores pages from backup stores."""
 
+    region: BackedUpBase
+
     def __init__(self, region: RegionBase) -> None:
         super().__init__(region)
         #: For each page, a bit mask of the companies that may have a backup of it.
         self.writers = sparse.zeros(region.table.pages, np.uint64)
+
+    def serve(self, message: Message, page: int, count: int) -> None:
+        """Serve a GET."""
+        self.region.mark_lost(page, count)
+        super().serve(message, page, count)
 
     def _is_stored(self, page: int) -> bool:
         table = self.region.table
@@ -163,6 +175,7 @@ class BackedUpDirectory(Directory):
 
     def ahead(self, message: Message) -> None:
         """Serve a read-ahead.  Restored pages move to the requester, so they need a transaction."""
+        self.region.mark_lost(message.page, message.count)
         for page, count in self.uniform_runs(message.page, message.count):
             busy = self.busy.get(page)
             if isinstance(busy, DirectoryTransaction):
