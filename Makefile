@@ -159,7 +159,7 @@ histories: setup  ## check pages and transactions while processes are killed: HI
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
 
 large: setup  ## run jobs that are larger than their cgroup (needs 2 GB of memory and 3 GB of disk space)
-	@DSM_TEST_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/system/spill $(PYTEST_ARGS)
+	@DSM_TEST_LARGE=1 $(BIN)/python -m pytest tests/large tests/cluster/arrays/test_packed.py --timeout 660 -o faulthandler_timeout=720 tests/system/spill $(PYTEST_ARGS)
 
 nfs: setup  ## save files and checkpoints on NFS 3 and 4.2 with two clients (needs qemu)
 	@tests/nfs/run.sh

@@ -297,7 +297,8 @@ void dsm_region_forget(uint32_t number, uint64_t address, uint64_t bytes) {
 }
 
 /* A thread that accesses a region has a view of it, so the region is not forgotten meanwhile.  The only other users of
- * records are the calling thread and the four below.  Once each has been idle, none has a forgotten record. */
+ * records are the calling thread, merges, commands, errors and the passing runs.  Once each has been idle, none has a
+ * forgotten record. */
 void dsm_recycle_forgotten(void) {
   sigset_t old;
   dsm_lock(&old);

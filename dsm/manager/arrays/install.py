@@ -28,7 +28,8 @@ def install_arrays(
 ) -> tuple[RegionRequests, RangeCalls, RemoteAccess, RowRequester]:
     """Answer the requests, and return the parts that other features use."""
     sessions, members = core.sessions, core.members
-    regions = RegionRequests(core, pages, RetirementDriver(core, pages))
+    retirement = RetirementDriver(core, pages)
+    regions = RegionRequests(core, pages, retirement)
     FileRequests(core, pages)
 
     leases = LeaseRequests(core, pages, regions)
@@ -58,5 +59,6 @@ def install_arrays(
     pages.events.on_ending.subscribe(rows.service.requester.forget_guesses)
     members.on_node_lost.subscribe(rows.service.requester.node_lost)
     sessions.removal_delays.append(finish_rows)
+    retirement.delays.append(rows.service.requester.has_late_additions)  # they could reach a reused bin
     core.on_tick.subscribe(rows.service.age)
     return regions, pins, remote.access, rows.service.requester

@@ -17,7 +17,7 @@ from dsm.base.types import RetiredRegion
 from dsm.errors import WireError
 from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.workers.session import WorkerSession
+from dsm.manager.workers.session import WorkerSession, relay
 from dsm.protocol.memory.viewers import RegionViewers, Viewer
 from dsm.protocol.wire import control
 from dsm.protocol.wire.membership import MetaKind
@@ -31,7 +31,9 @@ class RetirementDriver:
         self._pages = pages
         self._call_later = core.loop.call_later
         self._has_timer = False
-        self._node_fd = core.node_fd
+        self._coordinator = core.coordinator
+        #: This node vacates nothing while one of these returns True.
+        self.delays: list[Callable[[], bool]] = [lambda: fork_lock.may_be_held(core.node_fd)]
         self._viewers = RegionViewers()
         self._attached: defaultdict[WorkerSession, Viewer] = defaultdict(Viewer)
         #: The processes that have closed their node, with their ids; 0 in an unrelated PID namespace.
@@ -45,6 +47,7 @@ class RetirementDriver:
         core.members.on_announcement(MetaKind.VACATE, self._vacate)
         core.sessions.on(control.AwaitRetired, self._await)
         core.sessions.on(control.InheritViews, self._inherit)
+        core.sessions.on(control.FindUnguarded, self._find_unguarded)
         core.sessions.on(control.KeepViews, self._keep)
         core.sessions.on_gone.subscribe(self._worker_gone)
 
@@ -78,17 +81,17 @@ class RetirementDriver:
 
     def _acknowledge(self) -> None:
         due = [region for region in self._viewers.unreachable if region in self._vacating]
-        if due and not fork_lock.may_be_held(self._node_fd):
+        if due and not any(delay() for delay in self.delays):
             for region in due:
                 self._viewers.vacate(region)
                 self._vacating.pop(region)()
             due = []
-        if (due or self._detached) and not self._has_timer:
+        if (due or any(self._detached.values())) and not self._has_timer:
             self._has_timer = True
             self._call_later(STALE_VIEW_CHECK_S, self._poll)
 
     def _poll(self) -> None:
-        """Check the processes that have no connection to this node."""
+        """Check the delays, and the processes that have no connection to this node."""
         self._has_timer = False
         self._remove_detached(lambda pid: not os.path.exists(f"/proc/{pid}"))
 
@@ -116,10 +119,21 @@ class RetirementDriver:
             self._remove_detached(lambda pid: pid == session.pid)
         session.answer(number, control.Done())
 
+    def _find_unguarded(self, session: WorkerSession, number: int, body: control.FindUnguarded) -> None:
+        guarded = self._attached[session].regions
+
+        def answer(destroyed: control.RegionsRetired) -> None:
+            session.answer(
+                number, control.RegionsRetired([it for it in destroyed.regions if it not in guarded])
+            )
+
+        relay(self._coordinator, control.RegionsRetired, session, number, body, answer)
+
     def _keep(self, session: WorkerSession, number: int, _body: control.KeepViews) -> None:
         if viewer := self._attached.pop(session, None):
             self._waiting.pop(viewer, None)
-            self._detached[viewer] = session.pid
+            if viewer.regions:
+                self._detached[viewer] = session.pid
             self._acknowledge()
         session.answer(number, control.Done())
 

@@ -39,6 +39,7 @@ from dsm.manager.peers.rpc import Announcer
 from dsm.protocol.coherence.adaptive import can_start_single
 from dsm.protocol.coherence.messages import SwitchStep
 from dsm.protocol.coherence.switch import SwitchSequencer
+from dsm.protocol.memory.arenas import is_packable
 from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
@@ -149,6 +150,7 @@ class Coordinator:
             administration.EndLease: self._end_lease,
             control.ListInventory: self._list_inventory,
             control.ListRegions: self._list_named,
+            control.FindUnguarded: self._find_destroyed,
             control.AwaitAddresses: self._await_addresses,
             control.LocateNode: self._locate,
             control.CountWorkers: self._count_workers,
@@ -189,7 +191,8 @@ class Coordinator:
             # A repeated answer can be out of date, and nodes cannot tell that for a packed region.
             region = reply.region if isinstance(reply, meta.KnownRegion) else None
             if region and region.arena and not self._store.has_region(region.region):
-                reply = _destroyed(region)
+                why = f"region {region.region} was destroyed while it was being opened; try again"
+                reply = control.Failed(Status.CLOSED, why)
             answer(reply)
 
         self._answers.execute(node, ask, partial(self._handle, node, ask), send)
@@ -246,6 +249,9 @@ class Coordinator:
 
     def _await_addresses(self, _worker: WorkerId, body: control.AwaitAddresses, answer: Answer) -> None:
         self._retirement.when_room(body.nbytes, lambda: answer(meta.Finished()))
+
+    def _find_destroyed(self, _worker: WorkerId, body: control.FindUnguarded, answer: Answer) -> None:
+        answer(control.RegionsRetired([it for it in body.regions if not self._store.has_region(it)]))
 
     def _switch_region(self, _worker: WorkerId, body: meta.SwitchRegion, answer: Answer) -> None:
         if self._store.find_region(body.region).options.starts_single:
@@ -357,9 +363,10 @@ class Coordinator:
             options = replace(
                 options, replicas=self._replicas if is_array else self._store.group_config().replicas
             )
+        may_pack = is_packable(options)
         if options.starts_single and not (self._can_switch and can_start_single(options)):
             options = replace(options, starts_single=False)
-        region, created = self._store.create_region(options, self._store.nodes(), ready, address)
+        region, created = self._store.create_region(options, self._store.nodes(), ready, address, may_pack)
         if not created:
             self._when_ready(region, answer)
             return

@@ -57,7 +57,7 @@ from dsm.manager.metadata.options import (
     check_sync,
 )
 from dsm.protocol.memory.addresses import AddressRange
-from dsm.protocol.memory.arenas import OpenArenas, is_packable
+from dsm.protocol.memory.arenas import OpenArenas
 from dsm.protocol.wire.companies import GroupConfig
 
 # AUTOINCREMENT never reuses the number of a deleted row.
@@ -235,7 +235,12 @@ class MetadataStore:
     # -- regions -----------------------------------------------------------------------------------------
 
     def create_region(
-        self, options: RegionOptions, members: tuple[int, ...], ready: bool = True, address: int = 0
+        self,
+        options: RegionOptions,
+        members: tuple[int, ...],
+        ready: bool = True,
+        address: int = 0,
+        may_pack: bool = False,
     ) -> tuple[RegionInfo, bool]:
         """Create a region, or find the existing one with this name.
 
@@ -250,6 +255,8 @@ class MetadataStore:
             A packed region is also unready if its bin does not have the right contents.
         address
             Where a new region must start; 0 for anywhere.
+        may_pack
+            Whether the region may go into an arena.
 
         Returns
         -------
@@ -293,17 +300,17 @@ class MetadataStore:
                     f"cannot create another region: this cluster has used its {MAX_REGIONS} region numbers. "
                     "Start a new cluster, and reuse arrays or allocate them from a heap"
                 )
-            if address or not self._should_pack(options):
-                return self._insert_region(options, members, ready, address), True
+            if address or not (may_pack and self._has_many_unpacked(options.consistency)):
+                return self._insert_region(options, members, ready, address, may_pack=may_pack), True
             arena, address, is_zeroed = self._arenas.allocate(
                 options, self.epoch(), lambda of_arena: self._insert_region(of_arena, members)
             )
             ready = ready and is_zeroed and options.starts_as_zeros
             return self._insert_region(options, members, ready, address, arena), True
 
-    def _should_pack(self, options: RegionOptions) -> bool:
+    def _has_many_unpacked(self, consistency: str) -> bool:
         query = "SELECT count(*) FROM regions WHERE arena = 0 AND packable = ?"
-        return is_packable(options) and self._number(query, options.consistency) >= UNPACKED_REGIONS
+        return self._number(query, consistency) >= UNPACKED_REGIONS
 
     def _insert_region(
         self,
@@ -312,13 +319,14 @@ class MetadataStore:
         ready: bool = True,
         address: int = 0,
         arena: int = 0,
+        may_pack: bool = False,
     ) -> RegionInfo:
         size = RegionInfo(0, options, 0, members).size
         heap = None if options.heap is None else self._room(options.heap, size)
         if not arena:
             address = self._addresses.place(address, size) if address else self._addresses.allocate(size)
         home = options.home if isinstance(options.home, int) else None
-        packable = options.consistency if is_packable(options) else None
+        packable = options.consistency if may_pack else None
         row = options.name, _encode(options), address, _encode(members), ready, heap, size, home
         cursor = self._database.execute(
             "INSERT INTO regions (name, options, address, members, ready, heap, size, home, arena, packable) "
@@ -337,7 +345,9 @@ class MetadataStore:
     def has_region(self, number: int, ready: bool = False) -> bool:
         """Return whether a region exists and, with `ready`, has been filled."""
         return bool(
-            self._number("SELECT count(*) FROM regions WHERE number = ? AND ready >= ?", number, ready)
+            self._number(
+                "SELECT count(*) FROM regions WHERE number = ? AND ready >= ?", _fitting(number), ready
+            )
         )
 
     def count_packed(self, arena: int, most: int) -> int:

@@ -14,11 +14,14 @@ from dsm.base.types import RegionInfo, RegionOptions
 
 
 def is_packable(options: RegionOptions) -> bool:
-    """Return whether a region is small, and needs nothing that applies to all pages of a file."""
+    """Return whether a region is small, and an arena can keep all the promises of its options."""
+    # Otherwise, the program may rely on a released write to survive at its home.
+    may_stay_with_writer = bool(options.replicas) or (options.starts_single and options.home == "first-touch")
     return (
         options.use == "array"
         and options.nbytes <= MAX_PACKED_BYTES
         and options.consistency != "bounded"
+        and (options.consistency != "release" or may_stay_with_writer)
         and options.home not in ("block", "cyclic")
         and options.writer is None
         and options.source is None

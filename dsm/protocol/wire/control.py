@@ -140,7 +140,7 @@ class DestroyRegion(msgspec.Struct, frozen=True, tag=True):
     unless_protected: bool = False
 
 
-#: Maximum number of regions in each of the next three messages.
+#: Maximum number of regions in each of the next four messages.
 MAX_LISTED_NUMBERS = 4096
 
 
@@ -164,6 +164,15 @@ class InheritViews(msgspec.Struct, frozen=True, tag=True):
     """This worker has views from its parent or from an earlier attachment.  Answer: `Done`."""
 
     #: An arena stands for all of its packed regions.  An empty list ends a series of these requests.
+    regions: list[int]
+
+
+class FindUnguarded(msgspec.Struct, frozen=True, tag=True):
+    """Find the packed regions whose bins may be reused under this worker's views.  Answer: `RegionsRetired`.
+
+    The coordinator lists the destroyed ones.  The node removes those that it has yet to vacate.
+    """
+
     regions: list[int]
 
 
@@ -395,7 +404,7 @@ Request = (
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenStore
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
     | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
-    | AwaitRetired | InheritViews | KeepViews | AwaitAddresses
+    | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply

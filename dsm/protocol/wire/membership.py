@@ -31,6 +31,7 @@ from dsm.protocol.wire.control import (
     DestroyRegion,
     DestroySync,
     Failed,
+    FindUnguarded,
     Inventory,
     ListInventory,
     ListRegions,
@@ -40,6 +41,7 @@ from dsm.protocol.wire.control import (
     OpenSync,
     RegionList,
     RegionReady,
+    RegionsRetired,
     WorkerCount,
 )
 from dsm.protocol.wire.files import FileAnswer, FileQuestion
@@ -349,11 +351,11 @@ Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListRegions
     | CountWorkers | LocateNode | mapped_leases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
     | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction | CancelDrain | ListInventory
-    | ReserveRank | HostReport | SwitchRegion | CloseSync | DestroySync | AwaitAddresses
+    | ReserveRank | HostReport | SwitchRegion | CloseSync | DestroySync | AwaitAddresses | FindUnguarded
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | RegionList | FoundHeap | RankTaken | WorkerCount | NodeAddress
-    | Finished | Failed | Inventory | mapped_leases.CoordinatorReply
+    | Finished | Failed | Inventory | RegionsRetired | mapped_leases.CoordinatorReply
 )  # fmt: skip
 
 

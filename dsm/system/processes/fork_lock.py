@@ -21,6 +21,7 @@ def _reopen(fd: int) -> int:
 
 def acquire(node_fd: int) -> None:
     """Take the lock before a fork."""
+    leave_to_child()  # in case Ctrl-C interrupted it after the previous fork
     with contextlib.suppress(OSError):  # without a free descriptor, the child cannot attach either
         lock = _locks[threading.get_ident()] = _reopen(node_fd)
         fcntl.flock(lock, fcntl.LOCK_SH)

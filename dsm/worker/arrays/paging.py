@@ -324,6 +324,8 @@ class Pin:
             raise UsageError("cannot enter the same pin twice. Call node.pin() again to create another one")
         self._thread_pins = calls.pins.held
         if self._pages is not None:
+            if not _native.lib.dsm_worker_lost():  # the manager cannot tell that a packed region is gone
+                check_not_stale(np.asarray(self._array), "pin")
             self._table.hold(self._pages, self._write)
         if self._forbids_acquire:
             self._thread_pins |= {self}  # no call, so Ctrl-C cannot interrupt it

@@ -331,57 +331,49 @@ class RegionTable:
         self._check_writer(requested.writer)
         if requested.consistency == "release":
             requested = replace(requested, starts_single=settings.single_writer)
-        try:
-            opened = self._ask_to_create(control.CreateRegion(requested, ready, address))
-        except UsageError:
-            self._check_listed(requested, ready)  # raises an error that shows the dtype and the fill value
-            raise
-        try:
-            if not opened.created:
-                layouts.check_same(requested, opened.region.options, contents=ready)
-            region = self._found(opened)
-            if opened.is_unfilled:
-                self._fill(region)
-                if ready:
-                    self.mark_ready(region)
-        except BaseException:
-            if opened.is_unfilled:
-                self._session.post(control.DestroyRegion(opened.region.region))
-            raise
-        return region, opened.created
-
-    def _ask_to_create(self, request: control.CreateRegion) -> control.Opened:
-        """Send the request.  If there is no room, wait for the addresses of destroyed regions."""
-        was_refused = True
-
-        def undo(opened: control.Opened) -> control.DestroyRegion | None:
-            is_unready = opened.created and (opened.is_unfilled or not request.ready)
-            return control.DestroyRegion(opened.region.region) if is_unready else None
+        answers: list[control.Opened] = []
 
         def arrived(opened: control.Opened, received: Descriptors) -> None:
-            nonlocal was_refused
-            was_refused = False
-            try:
-                self._arrived(opened, received)
-            except Exception:
-                if destroy := undo(opened):  # or other workers would wait for its contents
-                    self._session.post(destroy)
-                raise
+            answers.append(opened)
+            self._arrived(opened, received)
 
+        def undo(opened: control.Opened) -> control.DestroyRegion | None:
+            is_unready = opened.created and (opened.is_unfilled or not ready)
+            return control.DestroyRegion(opened.region.region) if is_unready else None
+
+        ask = partial(
+            self._ask, control.CreateRegion(requested, ready, address), control.Opened, arrived, undo
+        )
         try:
-            return self._ask(request, control.Opened, arrived, undo)
-        except LimitError as error:
-            if not was_refused or type(error) is not LimitError:
+            opened: control.Opened | None = None
+            try:
+                opened = ask()
+            except UsageError:
+                self._check_listed(requested, ready)  # raises an error that shows the dtype and the fill
                 raise
-        gc.collect()  # reference cycles may hold stale views
-        self._session.call(control.AwaitAddresses(request.options.nbytes), control.Done)
-        return self._ask(request, control.Opened, arrived, undo)
+            except LimitError as error:
+                if answers or type(error) is not LimitError:
+                    raise
+                gc.collect()  # reference cycles may hold stale views
+                self._session.call(control.AwaitAddresses(requested.nbytes), control.Done)
+            opened = opened or ask()
+            return self._finish_creating(requested, opened, ready), opened.created
+        except BaseException:
+            for destroy in filter(None, map(undo, answers)):  # or other workers would wait for its contents
+                self._session.post(destroy)
+            raise
 
-    def _fill(self, region: Region) -> None:
-        """Write the initial contents of a packed region."""
-        pattern = region.options.fill or b"\0"
-        region.buffer[:] = (pattern * -(-region.size // len(pattern)))[: region.size]
-        self._attachment.raiser.check()
+    def _finish_creating(self, requested: RegionOptions, opened: control.Opened, ready: bool) -> Region:
+        if not opened.created:
+            layouts.check_same(requested, opened.region.options, contents=ready)
+        region = self._found(opened)
+        if opened.is_unfilled:
+            pattern = region.options.fill or b"\0"
+            region.buffer[:] = (pattern * -(-region.size // len(pattern)))[: region.size]
+            self._attachment.raiser.check()
+            if ready:
+                self.mark_ready(region)
+        return region
 
     def _check_writer(self, writer: int | None) -> None:
         size = self._attachment.job_size
@@ -647,7 +639,7 @@ class RegionTable:
             else:
                 region._info = opened.region
                 self._restrict(region, created=False)
-        self.views.inherit()
+        self.views.inherit(is_child=True)
 
     def abandon(self) -> None:
         """Close and forget all regions after `remap` has failed, including those that it did not reach."""

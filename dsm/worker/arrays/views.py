@@ -20,6 +20,7 @@ from dsm.base.types import RegionInfo
 from dsm.errors import AddressRangeError, DSMError
 from dsm.protocol.wire import control
 from dsm.protocol.wire.control import MAX_LISTED_NUMBERS
+from dsm.system.log import logger
 from dsm.worker.runtime import region_labels
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.session import Descriptors, ManagerSession
@@ -34,6 +35,11 @@ _collected: deque[weakref.ref[object]] = deque()
 _counts: dict[_Key, int] = {}
 #: Those of the regions that are not packed.
 _reserved: dict[_Key, RegionInfo] = {}
+_has_had_views = False
+
+
+def _batches(numbers: list[int]) -> list[list[int]]:
+    return [numbers[at : at + MAX_LISTED_NUMBERS] for at in range(0, len(numbers), MAX_LISTED_NUMBERS)]
 
 
 class ViewTracker:
@@ -42,7 +48,7 @@ class ViewTracker:
     def __init__(self, attachment: Attachment, drop: Callable[[int], None]) -> None:
         self._attachment = attachment
         self._drop = drop
-        #: The part of `_reserved` that is from earlier attachments, so that this node may not know it.
+        #: The regions of earlier attachments whose addresses this node may not guard.
         self._earlier = dict(_reserved)
         #: The session that has an `AwaitRetired` pending.
         self._listening: ManagerSession | None = None
@@ -51,14 +57,20 @@ class ViewTracker:
         self._unreachable: list[int] = []
         attachment.set_upkeep(self._upkeep)
 
-    def inherit(self) -> None:
+    def inherit(self, is_child: bool = False) -> None:
         """Report the views that this process had before it attached."""
-        if not _counts and not self._earlier:
+        if not _has_had_views:
             return
-        session = self._attachment.session
-        numbers = [number for cluster, number in _reserved.copy() if cluster == self._attachment.cluster]
-        for start in range(0, len(numbers), MAX_LISTED_NUMBERS):
-            session.call(control.InheritViews(numbers[start : start + MAX_LISTED_NUMBERS]), control.Done)
+        session, own = self._attachment.session, self._attachment.cluster
+        for numbers in _batches([number for cluster, number in _reserved.copy() if cluster == own]):
+            session.call(control.InheritViews(numbers), control.Done)
+        if not is_child:  # a child's views were guarded all along
+            packed = {
+                it.region: it for cluster, it in _objects.copy().values() if it.arena and cluster == own
+            }
+            for numbers in _batches(list(packed)):
+                found, _ = session.call(control.FindUnguarded(numbers), control.RegionsRetired)
+                self._earlier.update({(own, number): packed[number] for number in found.regions})
         session.post(control.InheritViews([]), lambda done, received: self.listen())
 
     def listen(self) -> None:
@@ -74,12 +86,14 @@ class ViewTracker:
             if cluster == self._attachment.cluster and number != info.region:
                 raise AddressRangeError(
                     f"cannot map region {info.options.name or info.region!r}: this process still has a view "
-                    f"of {region_labels.label(number)} at its addresses, from a node that it has lost. "
+                    f"of {region_labels.label(number)} at its addresses, from before it attached. "
                     "Delete the old arrays, and try again"
                 )
 
     def add(self, region: object, info: RegionInfo) -> None:
         """Start tracking a new `Region` object."""
+        global _has_had_views
+        _has_had_views = True
         self._collect()  # first, so that the shim can recycle the record of a region that is opened again
         cluster = self._attachment.cluster
         key = cluster, info.region
@@ -97,7 +111,10 @@ class ViewTracker:
 
     def _retired(self, answer: control.RegionsRetired, _: Descriptors) -> None:
         for number in answer.regions:
-            self._drop(number)
+            try:
+                self._drop(number)
+            except Exception:  # no caller would get it
+                logger.exception("cannot close region %d, which was destroyed", number)
             if (self._attachment.cluster, number) in _counts:
                 self._stale.add(number)
             else:

@@ -145,3 +145,37 @@ def test_a_dead_node_spoils_neither_new_arrays_nor_replicated_ones(replicas):
         wait_until(lambda: survivor.call(live_nodes) == (0, 1))
         assert survivor.call(fill_new, "new") == 300
         assert not replicas or survivor.call(fill_new, "old") == 300
+
+
+def attach_elsewhere(node, address):
+    stale = node.open("old")
+    node.destroy("old")
+    node.close()
+    os.environ["DSM_NODE"] = address
+    other = dsm.attach()
+    with pytest.raises(dsm.AddressRangeError, match="view of region 'old'"):
+        other.open("resident")
+    del stale
+    return other.open("resident")[0]
+
+
+def test_an_arena_is_not_mapped_under_a_stale_view_that_its_node_does_not_guard():
+    with Cluster(nodes=2) as cluster:
+        worker = cluster.workers[1]
+        worker.call(use_up_unpacked, ["sequential"])
+        worker.call(fill_new, "old")
+        assert worker.call(attach_elsewhere, cluster.managers[0].socket) == 0
+
+
+def is_packed(node, options):
+    region = node.region(None, 1, **options)
+    region.destroy()
+    return region._arena is not None
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"writer": 0}, {"home": "block"}, {"consistency": "release", "home": 0}],
+)
+def test_an_array_is_not_packed_if_that_would_break_a_promise(packing, options):
+    assert not packing.workers[0].call(is_packed, options)

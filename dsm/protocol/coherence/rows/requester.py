@@ -206,6 +206,11 @@ class RowRequester:
         asked = (each for each in self.asked.values() if not each.round.batch.is_over)
         return tuple(sorted({each.node for each in asked if each.round.batch.waiter == waiter}))
 
+    def has_late_additions(self) -> bool:
+        """Return whether another node may still add values for a call that has failed."""
+        batches = (each.round.batch for each in self.asked.values())
+        return any(batch.is_over and batch.operation.adds for batch in batches)
+
     def node_lost(self, node: int) -> None:
         """Find new routes for the requests to a dead node.  An addition that it may have received fails."""
         self._guesses.clear()
