@@ -14,11 +14,13 @@ from dsm._native import ffi, lib
 from dsm.errors import UsageError
 
 _MASK = (1 << 64) - 1
+#: The file ends with a word for `BlockCache.is_destroyed`.
+_FLAG_BYTES = 8
 
 
 def file_bytes(capacities: Sequence[int], batches: Sequence[int]) -> int:
     """Return the size in bytes of the file for a `BlockCache` with these `capacities` and `batches`."""
-    return int(lib.dsm_cache_bytes(list(capacities), list(batches), len(batches)))
+    return int(lib.dsm_cache_bytes(list(capacities), list(batches), len(batches))) + _FLAG_BYTES
 
 
 class BlockCache:
@@ -53,6 +55,15 @@ class BlockCache:
             raise MemoryError("cannot open the block cache of a heap: out of memory")
         #: The C object, which is freed together with this `BlockCache`.
         self.handle = ffi.gc(handle, lib.dsm_cache_free)
+
+    @property
+    def is_destroyed(self) -> bool:
+        """Whether the heap has been destroyed."""
+        return bool(self.map[-1])
+
+    def mark_destroyed(self) -> None:
+        """Tell the worker that the heap has been destroyed."""
+        self.map[-1] = 1
 
     # -- the worker ------------------------------------------------------------------------------------------
 

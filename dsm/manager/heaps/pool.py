@@ -398,6 +398,7 @@ class NodePool:
         for then in self._extents.close():
             then(closed(self.heap.options.name))
         for cache in self.caches.values():
+            cache.cache.mark_destroyed()
             cache.close()
         self.caches.clear()
 

@@ -23,6 +23,8 @@ from dsm.worker.runtime import current
 
 #: Used as the size class of blocks that do not have one: large blocks, and blocks with their own region.
 NO_CLASS = 255
+#: The usable size of a block that was opened by address, until its pool has been asked.
+UNKNOWN_SIZE = -1
 
 
 class BlockOwner(Protocol):
@@ -34,8 +36,14 @@ class BlockOwner(Protocol):
         """See `Heap.free`."""
 
 
+class _InRegion(msgspec.Struct, eq=False, kw_only=True):
+    #: The block's region, once the block has been used or the region destroyed.  This reference keeps the
+    #: addresses from being reused.
+    _extent: Region | None = None
+
+
 @public
-class Block(msgspec.Struct, eq=False):
+class Block(_InRegion, eq=False):
     """A block of heap memory.  `Heap.alloc` returns it, and other processes open it from a reference.
 
     A block exists until a process frees it, even if the process that allocated it has exited.  Each process
@@ -173,7 +181,10 @@ class Block(msgspec.Struct, eq=False):
 
     def _region(self) -> tuple[Region, int]:
         """Return the region that contains the block, and the block's offset within the region."""
-        return self._heap._memory.region_of(self._place())
+        address, memory = self._place(), self._heap._memory
+        memory.check_open()
+        self._extent, offset = memory.region_of(address)
+        return self._extent, offset
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _open_block, (self.ref(),)
@@ -197,6 +208,8 @@ class PoolBlock(Block, eq=False):
     _home: int
 
     def _usable(self) -> int:
+        if self._size == UNKNOWN_SIZE:
+            self._size = self._heap._memory.usable_size(self._home, self._address, self._nbytes)
         return self._size
 
     def _update(self, ref: BlockRef) -> bool:

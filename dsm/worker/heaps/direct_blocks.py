@@ -1,22 +1,18 @@
 """Direct blocks, which a heap with the "direct" manager allocates.  Each block has its own region.
 
 In an eager heap, a block gets its region when it is allocated; in a lazy heap, when it is first used.  The
-region is destroyed when a process frees the block.  Other processes are not notified, so they check from time
-to time which blocks still exist.
+region is destroyed when a process frees the block.
 """
 
 from __future__ import annotations
 
 from dsm.base.types import RegionOptions
-from dsm.errors import ClosedError, DSMError, UnknownNameError, UsageError
+from dsm.errors import UnknownNameError, UsageError
 from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import heaps
 from dsm.worker.arrays.regions import Region
 from dsm.worker.heaps.block import NO_CLASS, Block, BlockOwner, BlockRef
 from dsm.worker.heaps.memory import HeapMemory
-
-#: When a process has mapped this many direct blocks, it checks for the first time which of them still exist.
-CHECK_AT_LEAST = 256
 
 
 class DirectBlock(Block, eq=False):
@@ -74,9 +70,6 @@ class DirectBlocks:
     def __init__(self, memory: HeapMemory, live: dict[int, Block]) -> None:
         self._memory = memory
         self._live = live
-        #: An upper limit on the number of mapped blocks, and the number at which to check again which of them
-        #: still exist.
-        self._mapped, self._check_at = 0, CHECK_AT_LEAST
 
     def allocate(self, heap: BlockOwner, nbytes: int) -> DirectBlock:
         """Allocate a block.  In a lazy heap, it gets its region when it is first used."""
@@ -93,7 +86,6 @@ class DirectBlocks:
             if block._own is not None:
                 return
             memory.check_open()
-            self.before_mapping()  # do this first, while an interruption cannot leak the region
             options = RegionOptions(
                 nbytes=block._usable(),
                 page_size=memory.options.page_size,
@@ -109,30 +101,6 @@ class DirectBlocks:
             block._unrequested = 0
             self.report_size(block)
             self._live[region.address] = block
-
-    def before_mapping(self) -> None:
-        """If many blocks are mapped, close the regions of those that other processes have freed.
-
-        Checking a block takes one request.  The next check is therefore made only when the number of mapped
-        blocks has doubled since the last one.
-        """
-        self._mapped += 1
-        if self._mapped < self._check_at:
-            return
-        kept, regions = 0, self._memory.context.regions
-        for address, block in list(self._live.items()):
-            if not isinstance(block, DirectBlock) or block._own is None:
-                continue
-            try:
-                regions.open(block._own.number)
-            except (ClosedError, UnknownNameError):
-                self._live.pop(address, None)
-                regions.drop(block._own.number)
-            except DSMError:  # there was no answer, so check this block again next time
-                kept += 1
-            else:
-                kept += 1
-        self._mapped, self._check_at = kept, max(CHECK_AT_LEAST, 2 * kept)
 
     def free(self, block: DirectBlock) -> None:
         """Free a block and destroy its region."""

@@ -13,7 +13,9 @@ single dict operation, and another lock lets only one thread at a time send requ
 
 from __future__ import annotations
 
+import contextlib
 import math
+from bisect import bisect
 from collections.abc import Callable
 from typing import Any
 
@@ -30,23 +32,28 @@ from dsm.errors import (
     ClosedError,
     HeapCorruptionError,
     InternalError,
+    PageLostError,
     PageTimeoutError,
     TooLargeError,
     UnknownNameError,
     UsageError,
 )
-from dsm.protocol.memory.size_classes import BY_STEP, MAX_SMALL_BYTES, class_of
+from dsm.protocol.memory.size_classes import BY_STEP, MAX_SMALL_BYTES, SIZES, STEP_BYTES, class_of
 from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import heaps
 from dsm.protocol.wire.store.objects import HEAP_PREFIX
+from dsm.worker.arrays.regions import Region
 from dsm.worker.heaps import debug as heap_debug
-from dsm.worker.heaps.block import NO_CLASS, Block, BlockRef, PoolBlock
+from dsm.worker.heaps.block import NO_CLASS, UNKNOWN_SIZE, Block, BlockRef, PoolBlock
 from dsm.worker.heaps.direct_blocks import DirectBlock, DirectBlocks
 from dsm.worker.heaps.memory import HeapContext, HeapMemory
 from dsm.worker.heaps.statistics import HeapStatistics, statistics_of
 from dsm.worker.runtime import current
 from dsm.worker.runtime.session import Descriptors
 from dsm.worker.runtime.threads import RequestLock, finishes_elsewhere
+
+#: A heap scans at most this many blocks, on average, for each destroyed extent.
+_SCAN_BLOCKS = 4096
 
 
 def _empty(cache: object, nbytes: int, zero: bool) -> int:
@@ -77,6 +84,8 @@ class Heap:
         self._forget = forget
         #: The blocks that this process can use, by address.
         self._live: dict[int, Block] = {}
+        #: Destroyed extents that may still have entries in `_live`.
+        self._dropped: list[Region] = []
         self._memory = HeapMemory(context, opened, received, self._closed)
         self._direct = DirectBlocks(self._memory, self._live)
         self._use_cache()
@@ -245,6 +254,10 @@ class Heap:
     def block(self, address: int, nbytes: int) -> Block:
         """Return the existing block at an address.  Addresses stay valid when a job resumes.
 
+        Once this process has mapped the memory around the block, this sends no message.  It then checks only
+        that the range is aligned and inside the heap; `free`, `realloc`, `usable_size` and pickling check
+        that a block starts there.  In debug mode, every call checks everything.
+
         Parameters
         ----------
         address, nbytes
@@ -258,26 +271,25 @@ class Heap:
         memory = self._memory
         memory.check_open()
         address, nbytes = arguments.check_count(address, "address", 0, 1 << 47), bytes_of(nbytes, "nbytes")
-        region, usable = memory.find_region(address), -1
-        if region and region.options.use == "extent":
-            home = int(region.options.home)
-            usable = memory.call(
-                heaps.HeapFindBlock(memory.number, home, address), heaps.HeapBlockFound
-            ).usable
-            if self.options.debug:  # the pool assumes that the block is about to be freed
-                memory.call(heaps.HeapGuarded(memory.number, home, address), control.Done)
-        elif region and (region.options.use, region.address) == ("block", address):
-            usable = region.size
-        if region is None or nbytes > usable:
-            raise UsageError(
-                f"heap {self.name!r} has no block of {nbytes} bytes at {address:#x}. Pass the address and "
-                "nbytes of a block that has not been freed"
-            )
+        region = memory.find_region(address)
+        if region is None or address % STEP_BYTES or address + nbytes > region.address + region.size:
+            raise memory.no_block(address, nbytes)
+        home, is_direct = int(region.options.home), region.options.use == "block"
+        if is_direct and address != region.address:
+            raise memory.no_block(address, nbytes)
         known = self._live.get(address)
-        size_class = known._class if known is not None and known._usable() == usable else NO_CLASS
+        usable, size_class = UNKNOWN_SIZE, NO_CLASS if known is None else known._class
+        if self.options.debug:
+            usable = memory.usable_size(home, address, nbytes)
+        elif size_class != NO_CLASS:
+            usable = SIZES[size_class]
+            # Another process may have freed `known`.  A smaller block must not enter the cache in its place.
+            if nbytes > usable or class_of(nbytes) != size_class:
+                usable = memory.usable_size(home, address, nbytes)
+                size_class = size_class if usable == SIZES[size_class] else NO_CLASS
         reference = BlockRef(
-            memory.context.attachment.cluster, memory.number, region.options.home, region.region, address,
-            nbytes, usable, size_class, region.options.use == "block",
+            memory.context.attachment.cluster, memory.number, home, region.number, address, nbytes, usable,
+            size_class, is_direct,
         )  # fmt: skip
         return self._adopt(reference)
 
@@ -434,6 +446,9 @@ class Heap:
             return
         address, memory = block._address, self._memory
         if isinstance(block, PoolBlock):
+            if self._live.get(address) is block:
+                with contextlib.suppress(PageLostError):  # freeing a lost block has no effect
+                    block._usable()  # checks a block that was opened by address
             memory.release_before_free(block._home)
         if not address or self._live.get(address) is not block or self._live.pop(address, None) is not block:
             raise UsageError(
@@ -500,14 +515,11 @@ class Heap:
         """Return the block that `ref` refers to.  Repeated calls return the same `Block` object."""
         memory = self._memory
         memory.check_open()
+        regions = memory.context.regions
+        region = regions.get(ref.region) or regions.reopen(ref.region)  # first, because addresses are reused
         block = self._live.get(ref.address)
         if block is not None and block._update(ref):
             return block
-        if ref.direct:
-            with memory.context.lock:
-                self._direct.before_mapping()
-        regions = memory.context.regions
-        region = regions.get(ref.region) or regions.open(ref.region)
         if ref.direct:
             block = DirectBlock(self, ref.address, ref.nbytes, NO_CLASS, self._direct, region)
         elif ref.node == memory.node and ref.size_class != NO_CLASS:
@@ -540,6 +552,22 @@ class Heap:
         self._live.clear()
         self._forget(self._memory.number)
 
+    def _region_dropped(self, region: Region) -> None:
+        """Forget the blocks of a destroyed region, which other processes have freed."""
+        self._memory.extents.pop(region.number, None)
+        if region.options.use == "block":
+            self._live.pop(region.address, None)
+            return
+        self._dropped.append(region)
+        if len(self._dropped) * _SCAN_BLOCKS < len(self._live):
+            return
+        dropped, self._dropped = sorted(self._dropped, key=lambda it: it.address), []
+        bounds = [bound for it in dropped for bound in (it.address, it.address + it.size)]
+        for address, block in self._live.copy().items():
+            if (position := bisect(bounds, address)) % 2:
+                block._extent = dropped[position // 2]
+                self._live.pop(address, None)
+
     def _renew(self, opened: heaps.HeapOpened, received: Descriptors) -> None:
         """Switch to a new cache in a forked child."""
         self._memory.attach(opened, received)
@@ -557,6 +585,7 @@ class HeapTable:
     def __init__(self, context: HeapContext) -> None:
         self._context = context
         self._open: dict[int, Heap] = {}
+        context.regions.on_drop.append(self._region_dropped)
 
     def open(self, options: HeapOptions, given: tuple[str, ...], prepare: bool = True) -> Heap:
         """Open the heap with the name in `options`, or create it if it does not exist.
@@ -580,11 +609,24 @@ class HeapTable:
         number = opened.heap.number
         heap = self._open.get(number)
         if heap is None:
+            self._close_destroyed()
             heap = self._open[number] = Heap(self._context, opened, received, self._forget)
         return heap
 
     def _forget(self, number: int) -> None:
         self._open.pop(number, None)
+
+    def _close_destroyed(self) -> None:
+        for heap in list(self._open.values()):
+            if heap._memory.cache.is_destroyed:
+                heap._memory.close()
+
+    def _region_dropped(self, region: Region) -> None:
+        if region.options.heap is not None:
+            self._close_destroyed()  # the manager drops a heap before its regions
+            for heap in list(self._open.values()):
+                if heap.name == region.options.heap:
+                    heap._region_dropped(region)
 
     def renew(self) -> None:
         """Give every heap a new cache after a forked child has attached."""

@@ -12,6 +12,7 @@ the manager acknowledges it.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable
 from functools import partial
@@ -21,9 +22,10 @@ import msgspec
 
 from dsm import _native
 from dsm._native import caches
-from dsm.base.types import HeapOptions, RegionInfo
-from dsm.errors import ClosedError, InternalError, UnknownNameError
+from dsm.base.types import HeapOptions
+from dsm.errors import ClosedError, InternalError, UnknownNameError, UsageError
 from dsm.protocol.memory.size_classes import BATCHES, BY_STEP, CAPACITIES, SIZES
+from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import heaps
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.runtime.attachment import Attachment
@@ -79,6 +81,9 @@ class HeapMemory:
         self.closed = False
         #: Number of this node.  After a fork, the child attaches to the same node, so this never changes.
         self.node = context.attachment.node_id
+        #: The extents of this node's pool.  The cache points into them, so they stay here if the heap is
+        #: destroyed, which keeps their addresses from being reused.
+        self.extents: dict[int, Region] = {}
         self.attach(opened, received)
 
     def attach(self, opened: heaps.HeapOpened, received: Descriptors) -> None:
@@ -121,6 +126,7 @@ class HeapMemory:
         """Record that the heap was destroyed or the node was closed."""
         self.closed = True
         self._on_close()
+        self._on_close = lambda: None  # a cycle would keep the cache mapped
 
     def check_open(self) -> None:
         """Raise `ClosedError` if the heap is known to be destroyed, or the node is closed."""
@@ -209,6 +215,22 @@ class HeapMemory:
         """Immediately free a block in a node's pool."""
         self.call(heaps.HeapFree(self.number, node, address, nbytes), heaps.HeapFreed)
 
+    def usable_size(self, node: int, address: int, nbytes: int) -> int:
+        """Ask a pool for the size of a block; raise `UsageError` unless it has one of at least `nbytes`."""
+        usable: int = self.call(heaps.HeapFindBlock(self.number, node, address), heaps.HeapBlockFound).usable
+        if self.options.debug:  # the pool assumes that the block is about to be freed
+            self.call(heaps.HeapGuarded(self.number, node, address), control.Done)
+        if nbytes > usable:
+            raise self.no_block(address, nbytes)
+        return usable
+
+    def no_block(self, address: int, nbytes: int) -> UsageError:
+        """Return the error for a wrong address or size."""
+        return UsageError(
+            f"heap {self.options.name!r} has no block of {nbytes} bytes at {address:#x}. Pass the address "
+            "and nbytes of a block that has not been freed"
+        )
+
     def return_home(self, node: int, address: int, nbytes: int) -> None:
         """Free a small block from another node's pool.  The block is returned later, as part of a batch."""
         with self.context.lock:
@@ -248,6 +270,7 @@ class HeapMemory:
             self._unmapped.update(answer.extents)
         for number in answer.gone:
             self.context.regions.drop(number)
+            self.extents.pop(number, None)
 
     def _map_extents(self) -> None:
         if not self._unmapped:
@@ -255,20 +278,18 @@ class HeapMemory:
         regions = self.context.regions
         with self.context.lock:
             for number in sorted(self._unmapped):
-                try:
-                    if regions.get(number) is None:
-                        regions.open(number)
-                except (ClosedError, UnknownNameError):  # the pool has already dropped it
-                    pass
+                with contextlib.suppress(ClosedError, UnknownNameError):  # the pool has already dropped it
+                    self.extents[number] = regions.get(number) or regions.open(number)
                 self._unmapped.discard(number)
 
-    def find_region(self, address: int) -> RegionInfo | None:
-        """Return the region of this heap that contains an address, even if it is not mapped here."""
-        found = _native.region_find(address)
-        mapped = self.context.regions.get(found[0]) if found else None
-        for region in [mapped._info] if mapped else self.context.attachment.inventory().regions:
-            if region.options.heap == self.options.name and 0 <= address - region.address < region.size:
-                return region
+    def find_region(self, address: int) -> Region | None:
+        """Return the region of this heap that contains an address, after mapping it if necessary."""
+        found, regions = _native.region_find(address), self.context.regions
+        if found and (mapped := regions.get(found[0])):
+            return mapped if mapped.options.heap == self.options.name else None
+        for info in self.context.attachment.inventory().regions:
+            if info.options.heap == self.options.name and 0 <= address - info.address < info.size:
+                return regions.open(info.region)
         return None
 
     def region_of(self, address: int) -> tuple[Region, int]:
@@ -281,7 +302,7 @@ class HeapMemory:
         """
         found = _native.region_find(address)
         region = self.context.regions.get(found[0]) if found else None
-        if region is None or found is None:
+        if region is None or found is None or region.options.heap != self.options.name:
             self.check_open()
             raise ClosedError(
                 f"cannot use the block at {address:#x} of heap {self.options.name!r}: it was freed, and its "

@@ -117,6 +117,8 @@ class _AllocatorThread(threading.Thread):
 #: Held while the thread is being started.
 _starting = threads.RequestLock()
 _thread: _AllocatorThread | None = None
+#: The extents of every heap that was used here.  These arrays have no base that could keep them reserved.
+_extents: list[object] = []
 #: Forks in progress, by thread: the child, and the write end of its pipe.
 _forking: dict[int, tuple[_ForkedChild, int]] = {}
 
@@ -132,6 +134,7 @@ def sharing(open_heap: Callable[[], Heap]) -> Iterator[Heap]:
                 stop()
                 _thread.join()  # its heap is closed, so its remaining jobs fail immediately
             thread = _AllocatorThread(heap)
+            _extents.append(heap._memory.extents)
             try:
                 lib.dsm_numpy_use(heap._memory.cache.handle)
                 thread.start()

@@ -27,7 +27,6 @@ from dsm.store.objects.memory import ObjectMemory
 from dsm.system.network.sockets import authenticate, limit_waits, tune
 from dsm.worker.arrays import paging
 from dsm.worker.arrays.regions import Region, RegionTable
-from dsm.worker.heaps.direct_blocks import CHECK_AT_LEAST
 from dsm.worker.heaps.heap import Heap, HeapTable
 from dsm.worker.runtime import region_labels
 from dsm.worker.runtime.attachment import Attachment
@@ -105,9 +104,6 @@ class ObjectHeaps:
         self._attachment = attachment
         self._regions = regions
         self._heaps = heaps
-        #: The regions that `_open` has opened.  When there are `_check_at` of them, it drops destroyed ones.
-        self._opened: set[int] = set()
-        self._check_at = CHECK_AT_LEAST
 
     def proof(self, session: int) -> bytes:
         """Return the proof that a session belongs to a worker."""
@@ -176,20 +172,8 @@ class ObjectHeaps:
         return self._heaps._context.release if self._region(block).options.replicas else None
 
     def _region(self, block: ObjectBlock) -> Region:
-        return self._regions.get(block.region) or self._open(block.region)
+        return self._regions.get(block.region) or self._regions.open(block.region)
 
     def _view(self, block: ObjectBlock) -> memoryview:
         region = self._region(block)
         return region.buffer[block.address - region.address :][: block.nbytes]
-
-    def _open(self, number: int) -> Region:
-        if len(self._opened) >= self._check_at:
-            for old in list(self._opened):
-                try:
-                    self._regions.open(old)
-                except (ClosedError, UnknownNameError):
-                    self._regions.drop(old)
-                    self._opened.discard(old)
-            self._check_at = max(CHECK_AT_LEAST, 2 * len(self._opened))
-        self._opened.add(number)
-        return self._regions.open(number)

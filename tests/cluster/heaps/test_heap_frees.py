@@ -8,6 +8,7 @@ from dsm.errors import UsageError
 from dsm.system.processes import proc
 from dsm.testing import Cluster
 from helpers import heap_programs as programs
+from helpers.waiting import wait_until
 
 MIB = 1 << 20
 POOLED = {"manager": "pooled"}
@@ -31,7 +32,8 @@ def test_using_a_freed_direct_block_raises(workers):
     assert workers[2].call(programs.use, ref) == 10_000
     workers[0].call(programs.free, [ref])
     assert workers[2].call(programs.use, ref) == "ClosedError"
-    assert workers[2].call(programs.free_again, [ref])[0] == "UsageError"
+    wait_until(lambda: not workers[2].call(_maps, "pages")[1], what="the block is forgotten")
+    assert workers[2].call(programs.free_again, [ref])[0] == "ClosedError"
 
 
 def _maps(node, name):
@@ -50,7 +52,7 @@ def test_direct_blocks_that_others_free_leave_no_maps(workers):
         third.call(programs.free, refs)
         most.append([worker.call(_maps, "passing on") for worker in (first, second, third)])
     for counted in zip(*most, strict=True):
-        assert max(live for _, live in counted) < 256 + 64
+        assert max(live for _, live in counted) <= 1 + 2 * 64
         assert max(maps for maps, _ in counted) < 1600, "512 regions would need 2048 maps"
     assert first.call(programs.read, [kept]) == [b"\x09" * 5000]
     assert first.call(programs.figures, "passing on").in_use == 1

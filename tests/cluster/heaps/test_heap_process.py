@@ -69,29 +69,6 @@ def test_a_block(heap):
     assert block.freed
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt, dsm.LimitError])
-def test_an_error_while_freed_handles_are_checked_loses_no_block(node, monkeypatch, error):
-    """No other process could free the block, because only this one knows it."""
-    heap = node.heap(f"asks {error.__name__}", kind="eager", manager="direct")
-    kept = heap.alloc(100)
-    raised = []
-
-    def ask(number):
-        raised.append(number)
-        raise error
-
-    with monkeypatch.context() as patched:
-        patched.setattr(heap._direct, "_check_at", 1)
-        patched.setattr(node._regions, "open", ask)
-        try:
-            heap.alloc(100).free()
-        except KeyboardInterrupt:
-            assert error is KeyboardInterrupt
-    assert raised and heap.statistics().in_use == 1
-    assert kept.array().sum() == 0
-    heap.destroy()
-
-
 def test_the_representation_of_a_block(heap):
     block = heap.alloc(100)
     if heap.options.manager == "direct":
