@@ -16,6 +16,8 @@ HISTORY_SEED ?=
 HISTORY_RUNS ?= 10
 BUSY_SECONDS ?= 600
 BUSY_ARGS ?=
+SOAK_MINUTES ?= 30
+SOAK_ARGS ?=
 FUZZ_SECONDS ?= 60
 PYTEST_ARGS ?=
 BENCH_ARGS ?= basic
@@ -48,7 +50,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test slow docs newer versions libraries engines matrix lint scale simulate chaos busy old-kernel histories large nfs arm cgroup2 wheel dashboard fuzz bench compare clean stale
+.PHONY: help setup demo test slow docs newer versions libraries engines matrix lint scale simulate chaos soak busy old-kernel histories large nfs arm cgroup2 wheel dashboard fuzz bench compare clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z0-9]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -147,6 +149,9 @@ simulate: setup  ## simulate many clusters: MODEL=release SEEDS=0:100 JOBS=2
 chaos: setup  ## kill, stop and disconnect parts of real jobs at random: CHAOS_EVENTS=50 CHAOS_SEED=7
 	@$(BIN)/python -m dsm.testing.chaos --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
 	@PYTHONPATH=tests $(BIN)/python -m survival --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
+
+soak: setup  ## run a mixed job, and fail if any process grows: SOAK_MINUTES=30 SOAK_ARGS="--replicas 1"
+	@PYTHONPATH=tests $(BIN)/python -m soak --minutes $(SOAK_MINUTES) $(SOAK_ARGS)
 
 busy: setup  ## run a job with replicas beside 8 CPU-bound processes: BUSY_SECONDS=600 BUSY_ARGS=--tls
 	@PYTHONPATH=tests $(BIN)/python -m survival.busy --seconds $(BUSY_SECONDS) $(BUSY_ARGS)

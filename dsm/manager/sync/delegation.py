@@ -110,6 +110,8 @@ class Delegation:
             self._eligible.pop(number, None)
             self._with_conditions.discard(number)
             self._used.discard(number)
+            if self._places.get(number % PLACES) == number:
+                del self._places[number % PLACES]
 
     # -- reclaiming ----------------------------------------------------------------------------------------
 

@@ -12,6 +12,8 @@ from dsm.base import limits
 from dsm.inspection import ask_status
 from dsm.testing import Cluster
 from dsm.worker.synchronization import objects, table
+from helpers.companies import kill_node, wait_protected
+from helpers.etcd import needs_etcd
 from helpers.waiting import wait_until
 
 _serial = itertools.count()
@@ -37,7 +39,7 @@ def evict(node):
 
 
 def described(cluster, name):
-    nodes = ask_status(cluster.managers[0].socket).nodes
+    nodes = ask_status(cluster.managers[-1].socket).nodes
     return [each for node in nodes for each in (*node.objects, *node.lent) if name in each.name]
 
 
@@ -183,3 +185,21 @@ def test_waiters_see_an_event_that_was_set_before_it_was_destroyed(cluster):
     wait_until(lambda: [len(each.waiting) for each in described(cluster, "brief")] == [2])
     cluster.workers[0].call(set_and_destroy)
     assert [each.result() for each in waits] == [True, True]
+
+
+@needs_etcd
+def test_a_new_coordinator_knows_which_nodes_have_an_object_open(multiple_writers):
+    with Cluster(3, replicas=1, metadata="etcd") as cluster:
+        cluster.all(shrink_caches)
+        first, second, third = cluster.workers
+        assert first.call(increment) == 1
+        third.call(use, "lock", "open", "__repr__")
+        third.call(use, "atomic", "old", "store", 5)
+        wait_protected(cluster)
+        kill_node(cluster, 0)
+        wait_protected(cluster)
+        wait_until(lambda: not described(cluster, "guard"))
+        assert second.call(increment) == 2
+        assert third.call(use, "lock", "open", "acquire")
+        second.call(use, "atomic", "old", "destroy")
+        assert third.call(use, "atomic", "old", "load") == 0

@@ -1,0 +1,24 @@
+"""Shrinks bounded caches and histories, which would look like leaks until they are full.
+
+The soak's fork server imports this module, so it applies to all managers and workers.
+"""
+
+import gc
+
+from dsm.base import limits
+from dsm.manager.coordinator import leases
+from dsm.manager.heaps import requests
+from dsm.protocol.coherence.prefetch import planner
+from dsm.protocol.coherence.release.intervals import Log
+from dsm.protocol.memory import addresses
+from dsm.protocol.memory.lease_table import LeaseTable
+from dsm.worker.synchronization import objects
+
+_ENTRIES = 8
+
+limits.RECENT_SYNC_OBJECTS = objects._THREAD_BARRIERS = _ENTRIES
+leases._SAVED_ENDINGS = requests.CLEAN_UP_EACH = _ENTRIES
+addresses.QUARANTINED_REGIONS = planner._MEMORY_GRANTS = 8 * _ENTRIES
+LeaseTable.__init__.__defaults__ = (_ENTRIES,)
+Log.__init__.__defaults__ = 4 * _ENTRIES, limits.LOG_RUNS
+gc.set_threshold(700, 2, 2)  # the same goes for garbage that waits for a full collection
