@@ -53,7 +53,7 @@ endif
 .PHONY: help setup demo test slow docs newer versions libraries engines matrix lint scale simulate chaos soak busy old-kernel histories large nfs arm cgroup2 wheel dashboard fuzz bench compare clean stale
 
 help:  ## list these commands
-	@sed -n 's/^\([a-z0-9]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
+	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
 	@echo "Variables: PYTHON=$(PYTHON) SIZE=$(SIZE) MODEL=$(MODEL) SEEDS=$(SEEDS) JOBS=$(JOBS) FUZZ_SECONDS=$(FUZZ_SECONDS) CHAOS_SEED= CHAOS_EVENTS=$(CHAOS_EVENTS) PYTEST_ARGS= BENCH_ARGS=$(BENCH_ARGS)"
 
 $(VENV)/.identity: $(STALE)

@@ -8,6 +8,7 @@ allocates memory only for pages that have been written to.
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 from typing import TYPE_CHECKING, Any, Final
 
@@ -79,7 +80,9 @@ class ServerMemory:
         ctypes.memset(address, 0, first - address)
         ctypes.memset(last, 0, address + nbytes - last)
         if libc.madvise(first, last - first, _MADV_REMOVE):
-            raise InternalError(f"madvise of leased memory failed: {os.strerror(ctypes.get_errno())}")
+            if ctypes.get_errno() != errno.ENOSYS:  # gVisor cannot return pages
+                raise InternalError(f"madvise of leased memory failed: {os.strerror(ctypes.get_errno())}")
+            ctypes.memset(first, 0, last - first)
 
     def close(self) -> None:
         """Destroy the region."""

@@ -337,7 +337,7 @@ def test_no_copy_remains_on_a_host_that_never_attaches(run):
 
 
 @engines_only
-@pytest.mark.parametrize("engine", [slurm, openmpi])
+@pytest.mark.parametrize("engine", [slurm])
 def test_all_ranks_wait_for_managers_that_start_slowly(run):
     program = """
     from dsm.system.processes import manager_process

@@ -414,7 +414,10 @@ class Link:
         if not self.is_attached:
             return
         self._release()  # an idle link must not keep its last payloads alive
-        queued = fcntl.ioctl(self.sock, termios.TIOCOUTQ, bytes(4))  # SIOCOUTQ: unacknowledged bytes
+        try:
+            queued = fcntl.ioctl(self.sock, termios.TIOCOUTQ, bytes(4))  # SIOCOUTQ: unacknowledged bytes
+        except OSError:  # under gVisor, only TCP's own timeouts apply
+            return
         info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
         retransmits, probes, silent_ms = _TCP_INFO.unpack_from(info)
         if any(queued) and (retransmits or probes > 1) and silent_ms > PEER_SILENCE_S * 1000:

@@ -96,6 +96,8 @@ class Job:
             self._host.remove_join_token()
 
     def _attach(self, session: WorkerSession, number: int, body: control.Attach) -> None:
+        if session.pid == os.getpid():  # gVisor reports the caller as the peer of every socket
+            session.pid = body.pid
         self._sessions.admit(session)
         # A program's main process is rank 0 of 1, even if its pool workers attached first.
         is_main = session.pid == self.owner and not self._ranks

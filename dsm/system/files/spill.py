@@ -25,6 +25,7 @@ _UNSUITABLE = {
     0x2FC12FC1: f"ZFS, {_COPIES}",
     0xCA451A4E: f"bcachefs, {_COPIES}",
 }
+_CLEAR_BYTES = 64 * 1024
 _BTRFS = 0x9123683E
 _FS_IOC_SETFLAGS = 0x40086602
 _FS_NOCOW_FL = 0x00800000
@@ -60,8 +61,16 @@ def is_hole(fd: int, offset: int, length: int) -> bool:
 
 
 def punch(fd: int, low: int, high: int) -> None:
-    """Free a range of bytes, which then reads as zeros."""
-    _fallocate(fd, _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, low, high)
+    """Free a range of bytes, which then reads as zeros.  Under gVisor, this can only clear them."""
+    try:
+        _fallocate(fd, _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, low, high)
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        for at in range(low, high, _CLEAR_BYTES):
+            data = os.pread(fd, min(_CLEAR_BYTES, high - at), at)
+            if data != (zeros := bytes(len(data))):  # writing to a hole would allocate it
+                write_all(fd, memoryview(zeros), at)
 
 
 def write_all(fd: int, data: memoryview, at: int) -> None:
@@ -95,7 +104,7 @@ def _objection(directory: str) -> str | None:
             file.truncate(mmap.PAGESIZE)
             feature = "reserving and freeing space (fallocate)"
             allocate(file.fileno(), 0, mmap.PAGESIZE)
-            punch(file.fileno(), 0, mmap.PAGESIZE)
+            _fallocate(file.fileno(), _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, 0, mmap.PAGESIZE)
             feature = "shared memory maps"
             mmap.mmap(file.fileno(), mmap.PAGESIZE).close()
     except OSError as error:

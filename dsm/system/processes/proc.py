@@ -99,7 +99,9 @@ def in_pid_namespace() -> bool:
 def in_other_network(pid: int) -> bool:
     """Return whether a process is known to be in a different network namespace from this process."""
     with contextlib.suppress(OSError):  # unlike ns/net, this file is visible from other user namespaces
-        return not os.path.samefile(f"/proc/{pid}/net/unix", "/proc/self/net/unix")
+        if not os.path.samefile(f"/proc/{pid}/net/unix", "/proc/self/net/unix"):
+            # Under gVisor, even two paths to the same namespace differ.
+            return os.path.samefile("/proc/thread-self/net/unix", "/proc/self/net/unix")
     return False
 
 
