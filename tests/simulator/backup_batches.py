@@ -176,7 +176,10 @@ class BatchingNode(SimulatedNode):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.service = BackupBatchService(self.engine, self.replicator, self.run)
+        self.service = BackupBatchService(
+            self.engine, self.replicator, self.run, lambda step: self.post((self.run, step))
+        )
+        self.service.recovery.step_pages = 1
         self.service.batcher.batch_bytes = self.world.random.choice((1, 4, 1000)) * _PAGE.size
         self.releasing = 0
         self._ever_pinned: set[tuple[int, int]] = set()

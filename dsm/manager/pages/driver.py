@@ -150,7 +150,8 @@ class PageDriver:
         self.backups = BackupPages(self.frames, self._disk)
         self._backup_batch_bytes = _MAX_BACKUP_BATCH_BYTES
         new_contents = self.backups.backup_store_contents if self._disk else None
-        self.backup_batches = BackupBatchService(self.engine, replicator, self.run, new_contents)
+        self._call_later = core.loop.call_later
+        self.backup_batches = BackupBatchService(self.engine, replicator, self.run, self.soon, new_contents)
         self._unreported = self.backup_batches.recovery.awaited
         #: Epoch of the cluster, which goes into every header.
         self.epoch = 0
@@ -580,6 +581,10 @@ class PageDriver:
         """Run a step of replication in the engine, and carry out its effects."""
         self.engine.run(step, time.monotonic_ns())
         self.perform()
+
+    def soon(self, step: Callable[[], None]) -> None:
+        """Like `run`, but after the loop has handled other events."""
+        self._call_later(0, partial(self.run, step))
 
     def limit_backup_batches(self, memory_limit: int) -> None:
         """Fit a spilling node's backup batches to its limit: they stay in memory until they commit."""

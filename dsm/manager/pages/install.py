@@ -21,12 +21,12 @@ from dsm.protocol.wire.membership import MetaKind
 
 def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, ReleaseDriver]:
     """Serve faults and coherence messages, and keep the regions that the coordinator announces."""
-    members, inbox, call_later = core.members, core.inbox, core.loop.call_later
+    members, inbox = core.members, core.inbox
     sparse.use_memory(table_memory.allocate, table_memory.accessed)
     pages = (TracedPageDriver if core.is_tracing else PageDriver)(core, replicator)
     release = ReleaseDriver(pages)
     connect_backup_batches(pages)
-    connect_home_recovery(members, pages, release, call_later)
+    connect_home_recovery(members, pages, release)
     SwitchDriver(core, pages)
 
     def add_region(region: RegionInfo, done: Callable[[], None]) -> None:

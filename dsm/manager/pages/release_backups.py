@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from dsm._native.diffs import Buffer
@@ -15,26 +14,20 @@ from dsm.protocol.coherence.release.replicas.home_recovery import HomeRecovery
 from dsm.protocol.coherence.release.runs import count_of
 from dsm.protocol.wire.companies import GroupConfig, Topic
 from dsm.protocol.wire.membership import MetaKind
-from dsm.system.loop import CallLater
 
 
-def connect_home_recovery(
-    members: Membership, pages: PageDriver, release: ReleaseDriver, call_later: CallLater
-) -> None:
+def connect_home_recovery(members: Membership, pages: PageDriver, release: ReleaseDriver) -> None:
     """Register a home recovery with the replicator, and exchange its reports over the links."""
 
     def send(node: int, report: HomeClaimReport) -> None:
         if node in members.links:
             members.send(members.links[node], MetaKind.HOME_CLAIMS, report)
 
-    def soon(step: Callable[[], None]) -> None:
-        call_later(0, partial(pages.run, step))
-
     def take_epoch(config: GroupConfig) -> None:
         pages.run(partial(home_recovery.take_epoch, members.epoch, tuple(members.nodes), config.replicas > 0))
 
-    memory = partial(ReplicaMemory, pages, release, soon)
-    home_recovery = HomeRecovery(pages.engine, memory, send, soon)
+    memory = partial(ReplicaMemory, pages, release)
+    home_recovery = HomeRecovery(pages.engine, memory, send, pages.soon)
     members.on(
         MetaKind.HOME_CLAIMS,
         lambda link, _, report: pages.run(partial(home_recovery.receive, link.node, report)),
@@ -47,14 +40,8 @@ def connect_home_recovery(
 class ReplicaMemory:
     """The frames, twins and shelves of one region, as a `PageMemory`."""
 
-    def __init__(
-        self,
-        pages: PageDriver,
-        release: ReleaseDriver,
-        soon: Callable[[Callable[[], None]], None],
-        region: int,
-    ) -> None:
-        self.soon = soon
+    def __init__(self, pages: PageDriver, release: ReleaseDriver, region: int) -> None:
+        self.soon = pages.soon
         self._pages = pages
         self._release = release
         self._region = region

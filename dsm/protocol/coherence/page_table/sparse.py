@@ -9,7 +9,7 @@ they cover the whole table, and searches give the same results.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias, TypeVar
 
 import numpy as np
@@ -26,6 +26,8 @@ PART_PAGES: Final = 1 << 20
 _SHORT_PAGES: Final = 1 << 16
 
 Table: TypeAlias = npt.NDArray[Any]
+#: Long work, which yields a number of pages after handling them.
+Work: TypeAlias = Iterator[int]
 _Entry = TypeVar("_Entry", bound=np.generic)
 
 
@@ -63,6 +65,21 @@ def parts(*tables: Table, most: int = PART_PAGES) -> list[slice]:
     ]
 
 
+def nonzero_parts(table: Table) -> Iterator[Pages]:
+    """Yield the pages whose entry is not 0, one part at a time."""
+    for part in parts(table):
+        yield np.flatnonzero(table[part]) + part.start
+
+
 def nonzero(table: Table) -> Pages:
     """Return the pages whose entry is not 0."""
-    return np.concatenate([NO_PAGES, *(np.flatnonzero(table[part]) + part.start for part in parts(table))])
+    return np.concatenate([NO_PAGES, *nonzero_parts(table)])
+
+
+def advance(work: Work, pages: int = PART_PAGES) -> bool:
+    """Continue until about `pages` pages have been handled; return False if the work is complete."""
+    for handled in work:
+        pages -= handled
+        if pages <= 0:
+            return True
+    return False

@@ -13,7 +13,7 @@ death.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from enum import IntEnum
 
 import numpy as np
@@ -24,7 +24,7 @@ from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.placement import Placement
-from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, distinct, pages_of, runs_of
+from dsm.protocol.coherence.release.runs import Pages, distinct, pages_of, runs_of
 
 
 class Phase(IntEnum):
@@ -141,9 +141,9 @@ class Homes(Placement):
         """Record the home of each of `pages`."""
         self._homes[pages] = homes + 1
 
-    def claimed(self) -> Pages:
-        """Return the pages that are known to have been claimed by a first touch."""
-        return sparse.nonzero(self._homes) if self.is_first_touch else NO_PAGES
+    def claimed(self) -> Iterable[Pages]:
+        """Return the pages that are known to have been claimed by a first touch, in parts."""
+        return sparse.nonzero_parts(self._homes) if self.is_first_touch else ()
 
     def reset(
         self, leader: Callable[[int], int], dead: Collection[int], is_lost: Callable[[int], bool]

@@ -123,27 +123,31 @@ class BackedUpRegion(BackedUpBase):
         self.directory.busy.clear()
         self.holder.postponed.clear()
 
-    def holdings(self) -> Iterator[tuple[Pages, Timestamps]]:
-        """Yield the pages with a valid frame (timestamp 0), then the other pages of each backup store."""
+    def holdings(self) -> Iterator[tuple[Pages, Timestamps, int]]:
+        """Yield the pages with a valid frame (timestamp 0), then the other pages of each backup store.
+
+        Each part comes with the number of pages that were examined for it.
+        """
         states = self.table.states
         is_valid = np.zeros(256, np.bool_)
         is_valid[list(self.holder.surviving)] = True
-        pages = sparse.nonzero(states)
-        pages = pages[is_valid[states[pages]]]
-        yield pages, np.zeros(len(pages), np.int64)
+        for pages in sparse.nonzero_parts(states):
+            valid = pages[is_valid[states[pages]]]
+            yield valid, np.zeros(len(valid), np.int64), len(pages)
         for backup_store in self.backup_stores.led(self.number).values():
-            pages = sparse.nonzero(backup_store.timestamps)
-            pages = pages[~is_valid[states[pages]]]
-            yield pages, backup_store.timestamps[pages]
+            for pages in sparse.nonzero_parts(backup_store.timestamps):
+                stored = pages[~is_valid[states[pages]]]
+                yield stored, backup_store.timestamps[stored], len(pages)
 
-    def rebuild(self, group_config: GroupConfig) -> None:
+    def rebuild(self, group_config: GroupConfig) -> sparse.Work:
         """Rebuild the directory from all reports, and continue.
 
         A valid frame is always current.  Without one, the backup with the highest timestamp is.
         """
         table = self.table
-        used = sparse.nonzero(table.owners)
-        table.owners[used] = table.copysets.words[used] = 0
+        for used in sparse.nonzero_parts(table.owners):
+            table.owners[used] = table.copysets.words[used] = 0
+            yield len(used)
         best = sparse.zeros(table.pages, np.int64)
         for node, pages, timestamps in self.reports:
             table.copysets.add(pages[timestamps == 0], 1 << node)
@@ -151,38 +155,39 @@ class BackedUpRegion(BackedUpBase):
             is_better = ranks > best[pages]
             best[pages[is_better]] = ranks[is_better]
             table.owners[pages[is_better]] = node + 1
+            yield len(pages)
         self.reports.clear()
         # Nodes that died before the region was created have never written to it.
         involved = [
             c for c in group_config.companies if c.number in self._members or c.number > max(self._members)
         ]
         lost = [each.number for each in involved if each.leader == NO_LEADER]
-        self._inherit(sum(1 << each.number for each in involved), lost)
+        yield from self._inherit(sum(1 << each.number for each in involved), lost)
         for company in lost:
             self._lose(company)
-        self.mark_lost(0, sparse.PART_PAGES)  # so that `dsm status` counts them, unless the region is large
         self.is_paused = False
+        self.mark_lost(0, sparse.PART_PAGES)  # so that `dsm status` counts them, unless the region is large
         self.inbox.extend(self._early)
         self._early.clear()
         self.retry_waits()
 
-    def _inherit(self, writers: int, lost: list[int]) -> None:
+    def _inherit(self, writers: int, lost: list[int]) -> sparse.Work:
         """Assume that any company has written the pages whose directory node died.
 
         After the loss of a company, that includes the pages that look untouched (`mark_lost`).
         """
         table = self.table
         inherited = list(self._led() - self._served)
-        self._served.update(inherited)
         if lost:
             self._incomplete |= dict.fromkeys(inherited, lost[-1])
-        for part in sparse.parts(table.owners) if inherited else ():
-            pages = part.start + np.flatnonzero(table.owners[part])
+        for pages in sparse.nonzero_parts(table.owners) if inherited else ():
             self.directory.writers[pages[np.isin(self._companies.directories(pages), inherited)]] = writers
+            yield len(pages)
+        self._served.update(inherited)  # last, because another death may interrupt this
 
     def mark_lost(self, page: int, count: int) -> None:
         """Mark pages as lost if they look untouched, but a lost company may have written them."""
-        if self._incomplete:
+        if self._incomplete and not self.is_paused:
             pages = page + np.flatnonzero(self.table.owners[page : page + count] == 0)
             companies = self._companies.directories(pages)
             for company, lost in self._incomplete.items():

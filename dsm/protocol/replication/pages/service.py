@@ -13,6 +13,7 @@ from dsm.errors import WireError
 from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import SendPageReport, WhenSafe
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import Pages
 from dsm.protocol.replication.pages.backup_store import BackupStores, StoredRegion
 from dsm.protocol.replication.pages.batches import Batcher
@@ -38,6 +39,10 @@ class Recovery(msgspec.Struct, eq=False):
     _replicator: Replicator
     _regions: dict[int, BackedUpRegion]
     _send: Callable[[int, PageReport], None]
+    _soon: Callable[[Callable[[], None]], None]
+    #: After about this many pages, the recovery lets the driver handle other events.
+    step_pages: int = sparse.PART_PAGES
+    _has_begun_report: bool = False
     #: The number of deaths so far, which identifies a recovery.
     _deaths: int = 0
     #: Nodes whose reports are missing; empty outside a recovery.
@@ -66,6 +71,7 @@ class Recovery(msgspec.Struct, eq=False):
         if not self._count_deaths():
             return
         node = self._engine.node
+        self._has_begun_report = False
         self.awaited.clear()
         self.awaited.update(self.nodes)
         for region in self._regions.values():
@@ -85,22 +91,39 @@ class Recovery(msgspec.Struct, eq=False):
     def report(self) -> None:
         """Send this node's holdings, if they are due and can no longer change."""
         here = self._engine.node
-        if here not in self.awaited or self._unsafe:
+        if here not in self.awaited or self._unsafe or self._has_begun_report:
             return
         if any(region.holder.lowering or region.evictor.lowering for region in self._regions.values()):
             return
+        self._has_begun_report = True
         # This node comes last, because its own report may end the recovery and cause new requests.
-        nodes = sorted(self.nodes, key=lambda node: node == here)
-        for region in self._regions.values():
-            for pages, timestamps in region.holdings():
-                if len(pages):
-                    directories = region.placement.directories(pages)
-                    for node in nodes:
-                        theirs = directories == node
-                        for runs in pack_runs(pages[theirs], timestamps[theirs]):
-                            self._send(node, Holdings(self._deaths, region.number, runs))
+        self._continue(self._deaths, self._report_to(sorted(self.nodes, key=lambda node: node == here)))
+
+    def _report_to(self, nodes: list[int]) -> sparse.Work:
+        yield from self._for_each_region(partial(self._report_region, nodes))
         for node in nodes:
             self._send(node, HoldingsEnd(self._deaths))
+
+    def _report_region(self, nodes: list[int], region: BackedUpRegion) -> sparse.Work:
+        for pages, timestamps, examined in region.holdings():
+            if len(pages):
+                directories = region.placement.directories(pages)
+                for node in nodes:
+                    theirs = directories == node
+                    for runs in pack_runs(pages[theirs], timestamps[theirs]):
+                        self._send(node, Holdings(self._deaths, region.number, runs))
+            yield examined
+
+    def _for_each_region(self, work_on: Callable[[BackedUpRegion], sparse.Work]) -> sparse.Work:
+        for region in list(self._regions.values()):
+            work = work_on(region)
+            while not region.is_dropped and (pages := next(work, None)) is not None:
+                yield pages
+
+    def _continue(self, deaths: int, work: sparse.Work) -> None:
+        """Take a step and schedule the next one, unless another death has restarted the recovery."""
+        if deaths == self._deaths and sparse.advance(work, self.step_pages):
+            self._soon(partial(self._continue, deaths, work))
 
     def add_holdings(self, sender: int, report: Holdings) -> None:
         """Keep a part of a node's report."""
@@ -113,8 +136,8 @@ class Recovery(msgspec.Struct, eq=False):
         if report.deaths == self._deaths and sender in self.awaited:
             self.awaited.remove(sender)
             if not self.awaited:
-                for region in self._regions.values():
-                    region.rebuild(self._replicator.group_config)
+                config = self._replicator.group_config
+                self._continue(self._deaths, self._for_each_region(lambda region: region.rebuild(config)))
 
 
 class BackupBatchService:
@@ -126,6 +149,8 @@ class BackupBatchService:
         The service registers itself with both.
     run
         Calls `Engine.run` with a step, and carries out the effects.
+    soon
+        Like `run`, but after the driver has handled other events.
     new_contents
         Returns the storage for a new backup store of a region and a company.  None uses a dict.
     """
@@ -135,6 +160,7 @@ class BackupBatchService:
         engine: Engine,
         replicator: Replicator,
         run: Callable[[Callable[[], None]], None],
+        soon: Callable[[Callable[[], None]], None],
         new_contents: Callable[[int, int], MutableMapping[int, bytes]] | None = None,
     ) -> None:
         self._engine = engine
@@ -143,7 +169,7 @@ class BackupBatchService:
         self.backup_stores = BackupStores(replicator)
         self._new_contents = new_contents or (lambda region, company: {})
         self.batcher = Batcher(engine, self.backup_stores, self._supersede)
-        self.recovery = Recovery(engine, replicator, self.regions, self._send)
+        self.recovery = Recovery(engine, replicator, self.regions, self._send, soon)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             wire.Holdings: self.recovery.add_holdings,
             wire.HoldingsEnd: self.recovery.end_holdings,

@@ -17,7 +17,7 @@ import numpy.typing as npt
 from dsm.errors import WireError
 from dsm.protocol.coherence.messages import Message, Runs
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.release.runs import Pages, pages_of, runs_of
+from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, pages_of, runs_of
 
 #: Marks of a home claim: the company is the home; it may have handed the page over; the next home's backups
 #: have the page.
@@ -98,8 +98,11 @@ class Holding:
 
     def offered(self) -> Pages:
         """Return the pages whose home claim has the mark `OFFERED`."""
-        pages = sparse.nonzero(self.home_claims)
-        return np.extract(self.home_claims[pages] % GENERATION == OFFERED, pages)
+        claims, marks = self.home_claims, GENERATION - 1
+        found = (
+            np.flatnonzero(claims[part] & marks == OFFERED) + part.start for part in sparse.parts(claims)
+        )
+        return np.concatenate([NO_PAGES, *found])
 
     def describe(self, region: int, page: int, actions: npt.NDArray[np.uint8]) -> bytes:
         """Return a change to the pages from `page` on, up to where the replaced pages follow."""

@@ -35,7 +35,7 @@ from dsm.protocol.coherence.release.replicas.holdings import (
     OFFERED,
     PageMemory,
 )
-from dsm.protocol.coherence.release.runs import equal_runs, runs_of
+from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, equal_runs, runs_of
 
 #: Maximum number of rows in one message.
 _REPORT_ROWS = 4096
@@ -58,14 +58,16 @@ class RegionTakeover:
         self.region.requester.abandon_all()
         self.replica.cancel_moves()
 
-    def report(self) -> list[HomeClaimRow]:
-        """Return the home claims of the companies that this node leads, and the known first touches."""
-        rows = [(0, 0, page, count) for page, count in runs_of(self.region.placement.claimed()).tolist()]
+    def report(self, rows: list[HomeClaimRow]) -> sparse.Work:
+        """Add the home claims of the companies that this node leads, and the known first touches."""
+        for pages in self.region.placement.claimed():
+            rows += [(0, 0, page, count) for page, count in runs_of(pages).tolist()]
+            yield len(pages)
         for holding in self.replica.led():
-            pages = sparse.nonzero(holding.home_claims)
-            runs = equal_runs(pages, holding.home_claims[pages])
-            rows += [(home_claim, holding.company, page, count) for home_claim, page, count in runs]
-        return rows
+            for pages in sparse.nonzero_parts(holding.home_claims):
+                runs = equal_runs(pages, holding.home_claims[pages])
+                rows += [(home_claim, holding.company, page, count) for home_claim, page, count in runs]
+                yield len(pages)
 
     def check(self, rows: list[HomeClaimRow]) -> None:
         """Raise `WireError` if another node's report is invalid."""
@@ -79,8 +81,13 @@ class RegionTakeover:
         """Find the home of every page from all reports.  Yields whenever the driver should do other work."""
         region, replica = self.region, self.replica
         homes = region.placement
-        copies = sparse.nonzero(region.table.states)
-        copies = copies[~homes.mine(copies)]
+        found = [NO_PAGES]
+        search = self._find_copies(found)
+        while sparse.advance(search):
+            yield
+            if replica.is_dropped:
+                return
+        copies = np.concatenate(found)
         before = homes.directories(copies)
         self._assign(rows)
         replica.cancel_moves()
@@ -98,6 +105,11 @@ class RegionTakeover:
             homes.set_each(pages, region.node)
             pages = pages[region.table.states[pages] != 0]
             replica.merge(pages, region.writer.flushes.withdraw(pages))
+
+    def _find_copies(self, found: list[Pages]) -> sparse.Work:
+        for pages in sparse.nonzero_parts(self.region.table.states):
+            found.append(pages[~self.region.placement.mine(pages)])
+            yield len(pages)
 
     def _assign(self, rows: list[HomeClaimRow]) -> None:
         """Give each page to the company with the highest home claim, unless a lost company may outrank it."""
@@ -208,11 +220,16 @@ class HomeRecovery(msgspec.Struct, eq=False):
         engine.fence.enter(Phase.COLLECTING)
         for region in self._regions():
             region.suspend()
-        self._later(partial(self._when_safe, self._report))
+        self._later(partial(self._when_safe, partial(self._continue, self._report())))
 
-    def _report(self) -> None:
+    def _continue(self, work: sparse.Work) -> None:
+        if sparse.advance(work):
+            self._later(partial(self._continue, work))
+
+    def _report(self) -> sparse.Work:
         for each in self._regions():
-            rows = each.report()
+            rows: list[HomeClaimRow] = []
+            yield from each.report(rows)
             for low in range(0, len(rows), _REPORT_ROWS):
                 self._tell_all(
                     HomeClaimReport(self._number, each.region.number, rows[low : low + _REPORT_ROWS])
