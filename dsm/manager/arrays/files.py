@@ -146,9 +146,7 @@ class FileRequests:
             reply(FileAnswer(False))
         elif engine.regions[question.region].withholds_requests:
             self._loop.call_later(_PAUSED_S, partial(self._find_touched, question, reply))
-        elif set(question.nodes) != set(
-            self._members.nodes
-        ):  # records may have moved to a node that is not asked
+        elif set(self._members.nodes) - set(question.nodes):  # the worker would miss their records
             reply(FileAnswer(False))
         else:
             reply(_touched(engine.regions[question.region], question.first, question.end))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from dsm._native.diffs import Buffer
@@ -41,7 +42,7 @@ class ReplicaMemory:
     """The frames, twins and shelves of one region, as a `PageMemory`."""
 
     def __init__(self, pages: PageDriver, release: ReleaseDriver, region: int) -> None:
-        self.soon = pages.soon
+        self.soon: Callable[[Callable[[], None]], None] = pages.soon
         self._pages = pages
         self._release = release
         self._region = region
