@@ -118,8 +118,8 @@ class MappedLeases:
         self._by_region: dict[int, bytes] = {}
         #: Bytes of all leases, including those whose regions are being created.
         self.used = 0
-        #: When the timer fires, or None.
-        self._timer_ns: int | None = None
+        #: When each pending timer fires, latest first.  Timers cannot be cancelled, so they are reused.
+        self._timers_ns: list[int] = []
         self.servers = LeaseServers(regions.after)
         self._handlers: dict[type, Handler] = {
             mapped_leases.CreateLease: self._create,
@@ -340,14 +340,13 @@ class MappedLeases:
             return
         now_ns = self._clock_ns()
         due_ns = min(deadline_ms * _MS, now_ns + int(_TIMER_MAX_S * 1e9))
-        if self._timer_ns is not None and self._timer_ns <= due_ns:
+        if self._timers_ns and self._timers_ns[-1] <= due_ns:
             return
-        self._timer_ns = due_ns
+        self._timers_ns.append(due_ns)
 
         def fire() -> None:
-            if self._timer_ns == due_ns:
-                self._timer_ns = None
-                self._reap()
+            self._timers_ns.remove(due_ns)
+            self._reap()
 
         self._regions.after(max(0, due_ns - now_ns) / 1e9, fire)
 

@@ -433,3 +433,14 @@ class _Model(RuleBasedStateMachine):
 
 TestLeases = _Model.TestCase
 TestLeases.settings = settings(max_examples=repeats(100), stateful_step_count=50, deadline=None)
+
+
+def test_short_leases_beside_a_long_one_leave_no_timers():
+    world = World()
+    world.create(1, duration_ms=600_000)
+    for number in range(2, 20):
+        world.create(number, duration_ms=10)
+        world.advance(20)
+    assert len(world.timers) == len(world.regions) == 1
+    world.advance(600_000)
+    assert not world.regions
