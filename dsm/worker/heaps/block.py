@@ -181,8 +181,11 @@ class Block(_InRegion, eq=False):
 
     def _region(self) -> tuple[Region, int]:
         """Return the region that contains the block, and the block's offset within the region."""
-        address, memory = self._place(), self._heap._memory
-        memory.check_open()
+        address, memory, extent = self._place(), self._heap._memory, self._extent
+        if memory.closed:
+            memory.check_open()
+        if extent is not None and not extent.closed:
+            return extent, address - extent.address
         self._extent, offset = memory.region_of(address)
         return self._extent, offset
 
