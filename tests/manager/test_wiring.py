@@ -107,7 +107,7 @@ def test_pages_hear_of_a_lost_node_first_and_heaps_before_the_store(core):
 
 
 def test_the_locks_of_a_departed_worker_are_passed_on_last(core):
-    assert features(core.sessions.on_gone) == ["workers", "pages", "arrays", "arrays", "sync"]
+    assert features(core.sessions.on_gone) == ["workers", "pages", *["arrays"] * 3, "sync", "sync"]
 
 
 def test_pages_know_an_epoch_before_barriers_and_takeovers_use_it(core):

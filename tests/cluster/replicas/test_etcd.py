@@ -112,7 +112,7 @@ def test_the_successor_completes_creations_and_destructions_once(etcd):
             creation = cluster.workers[2].start(add, "new", 1)
             destruction = cluster.workers[3].start(destroy, "old")
             wait_for_key(etcd, "/announcing/")
-            wait_for_key(etcd, "/drops/")
+            wait_for_key(etcd, "/retired/")
             kill_node(cluster, 0)
         assert creation.result() == 1
         destruction.result()
