@@ -103,6 +103,8 @@ class Coordinator:
         self._creators = store.records("creators", dict[int, WorkerId])
         #: Region that cannot be opened yet -> the callbacks that answer the workers waiting to open it.
         self._unready: dict[int, list[Answer]] = {number: [] for number in self._creators}
+        #: Heaps that at least one node has yet to drop.
+        self._dropping_heaps = store.records("dropping-heaps", dict[int, bool])
         self._retirement = Retirement(store, self._announcer, call_later)
         self._awaited = AwaitedRegions(call_later)
         #: Extent without a heap -> the worker that allocates blocks in it.  The extent is destroyed when that
@@ -161,14 +163,14 @@ class Coordinator:
     def take_over(self) -> None:
         """Announce this node as the coordinator, and complete or undo what its predecessor had begun."""
         store = self._store
-        drops, unannounced = self._announcer.unfinished_drops(), sorted(self._announcing)
+        drops, unannounced = sorted(self._dropping_heaps), sorted(self._announcing)
         retired = list(store.retired_regions())
         dead = sorted(set(range(store.next_node())) - set(store.nodes()))
         self.sync_names.take_over(lambda: self._members.expel(dead))
         done = countdown(len(drops) + len(retired) + 1, self._answers.resume)
         self.ranks.announce(done)
-        for kind, number in drops:
-            self._announcer.drop(kind, number, done)
+        for number in drops:
+            self._drop_heap(number, done)
         for region in retired:
             self._retirement.begin(region, done)
         for number in reversed(unannounced):  # an arena ends with its last region
@@ -268,9 +270,17 @@ class Coordinator:
         """Destroy a heap and its regions, after every node has stopped adding regions to it."""
         regions = self._store.destroy_heap(body.heap)
         done = countdown(len(regions) + 1, lambda: answer(meta.Finished()))
-        self._announcer.drop(MetaKind.HEAP_DROP, body.heap, done)
+        self._drop_heap(body.heap, done)
         for region in regions:
             self._destroy(region.region, done)
+
+    def _drop_heap(self, number: int, done: Callable[[], None]) -> None:
+        def dropped() -> None:
+            del self._dropping_heaps[number]
+            done()
+
+        self._dropping_heaps[number] = True
+        self._announcer.announce(MetaKind.HEAP_DROP, dropped, number=number)
 
     def _take_rank(self, worker: WorkerId, body: meta.TakeRank, answer: Answer) -> None:
         self.ranks.take(body.rank, worker, body.forked, answer)

@@ -96,7 +96,7 @@ def _check_page_size(page_size: int) -> None:
     if page_size & (page_size - 1) or not OS_PAGE_BYTES <= page_size <= MAX_PAGE_BYTES:
         raise UsageError(
             f"page_size={page_size} is not a power of two from {OS_PAGE_BYTES} to {MAX_PAGE_BYTES}. "
-            "Use 4096, 16384 or 65536, for example."
+            f"Use {OS_PAGE_BYTES}, {4 * OS_PAGE_BYTES} or {16 * OS_PAGE_BYTES}, for example."
         )
 
 

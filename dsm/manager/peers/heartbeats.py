@@ -31,6 +31,9 @@ class _Silence:
     """The time since a link last received anything."""
 
     bytes_in: int
+    #: The ticks without a report from the peer's watchdog, and those of them that preceded a message.
+    unreported: int
+    excused: int
     ticks: int = 0
     #: The ticks since the peer was last known to be busy.
     unexplained: int = 0
@@ -96,10 +99,11 @@ class Heartbeats:
 
     def _measure(self, node: int, bytes_in: int) -> _Silence:
         silence, is_busy = self._silences.get(node), self._watchdog.take_busy(node)
-        if silence is None or silence.bytes_in != bytes_in:
-            return _Silence(bytes_in)
-        silence.ticks += 1
         unreported = self._watchdog.silence(node)
+        if silence is None or silence.bytes_in != bytes_in:
+            return _Silence(bytes_in, unreported, max(0, silence.unreported) if silence else 0)
+        silence.ticks += 1
+        silence.unreported = unreported
         if is_busy or unreported < 0:  # a node that has just joined may be too busy to connect its watchdog
             silence.unexplained = 0
         else:
@@ -107,7 +111,7 @@ class Heartbeats:
         # The watchdog keeps counting while this loop is busy.  But the first tick after such work may come
         # before the link is read.
         if silence.ticks > 1:
-            silence.unexplained = max(silence.unexplained, unreported)
+            silence.unexplained = max(silence.unexplained, unreported - silence.excused)
         return silence
 
     def _drop_silent(self, limit: int) -> None:

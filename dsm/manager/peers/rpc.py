@@ -318,8 +318,6 @@ class Announcer:
     def __init__(self, members: Membership, store: MetadataStore) -> None:
         self._members = members
         self._store = store
-        #: The kind and number of each unfinished `drop`.
-        self._drops = store.records("drops", dict[tuple[MetaKind, int], bool])
         self._numbers = RequestNumbers()
         #: Request -> the nodes that have yet to acknowledge it, and what to call once all have done so.
         self._waiting: dict[int, tuple[set[int], Callable[[], None]]] = {}
@@ -372,20 +370,6 @@ class Announcer:
             self._acknowledged(_SENDING, request)
 
         self._store.when_durable(send)
-
-    def drop(self, kind: MetaKind, number: int, done: Callable[[], None]) -> None:
-        """Announce the end of a heap.  If this coordinator dies, its successor finishes that."""
-
-        def dropped() -> None:
-            del self._drops[kind, number]
-            done()
-
-        self._drops[kind, number] = True
-        self.announce(kind, dropped, number=number)
-
-    def unfinished_drops(self) -> list[tuple[MetaKind, int]]:
-        """Return the drops that a node has yet to acknowledge."""
-        return sorted(self._drops)
 
     def _acknowledged(self, node: int, request: int) -> None:
         if request > self._numbers.issued:  # messages that need no acknowledgement have request number 0

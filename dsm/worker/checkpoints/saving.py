@@ -6,13 +6,14 @@ read back the borders between them.  Finally, the lowest rank commits the checkp
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 import msgspec
 
 from dsm.base.settings import settings
 from dsm.base.types import FENCE, RegionInfo
-from dsm.errors import PageTimeoutError
+from dsm.errors import ClosedError, PageTimeoutError
 from dsm.protocol.wire.memory import heaps
 from dsm.protocol.wire.store.objects import HEAP_PREFIX
 from dsm.system.files.checkpoint_directory import CheckpointDirectory, data_path
@@ -68,8 +69,9 @@ def _describe(team: Team, manifest: Manifest) -> list[int]:
     """Add the cluster's contents to the manifest; return the numbers of its regions."""
     attachment = team.context.attachment
     inventory = attachment.inventory()
-    for name in (each.name for each in inventory.atomics if each.name != FENCE):
-        manifest.atomics[name] = Atomic(attachment.cluster, team.objects.get("atomic", name), True).load()
+    for atomic in (each for each in inventory.atomics if each.name != FENCE):
+        with contextlib.suppress(ClosedError):  # another thread or process has just destroyed it
+            manifest.atomics[atomic.name] = Atomic(attachment.cluster, team.objects.find(atomic), True).load()
     memories: dict[str | None, HeapMemory] = {}
     for options in (each.options for each in inventory.heaps):
         if options.name != numpy_memory.HEAP_NAME and not options.name.startswith(HEAP_PREFIX):

@@ -256,7 +256,7 @@ class Heap:
 
         Once this process has mapped the memory around the block, this sends no message.  It then checks only
         that the range is aligned and inside the heap; `free`, `realloc`, `usable_size` and pickling check
-        that a block starts there.  In debug mode, every call checks everything.
+        the block, unless this process has already used a small one there.  Debug mode checks every call.
 
         Parameters
         ----------
@@ -275,11 +275,12 @@ class Heap:
         if region is None or address % STEP_BYTES or address + nbytes > region.address + region.size:
             raise memory.no_block(address, nbytes)
         home, is_direct = int(region.options.home), region.options.use == "block"
-        if is_direct and address != region.address:
+        if region.options.use == "lease" or (is_direct and address != region.address):
             raise memory.no_block(address, nbytes)
         known = self._live.get(address)
         usable, size_class = UNKNOWN_SIZE, NO_CLASS if known is None else known._class
-        if self.options.debug:
+        grows_known = isinstance(known, PoolBlock) and size_class == NO_CLASS and nbytes > known._nbytes
+        if self.options.debug or grows_known:
             usable = memory.usable_size(home, address, nbytes)
         elif size_class != NO_CLASS:
             usable = SIZES[size_class]

@@ -60,6 +60,20 @@ def test_a_wrong_address_or_size_cannot_damage_the_heap(four):
     assert four.all(open_wrong_blocks, address) == [1] * 4
 
 
+def open_too_much(node):
+    heap = node.heap("too much")
+    block = heap.alloc(1 << 19)
+    with node.lease(64, 60, heap=heap) as lease:
+        for row in ((block.address, 1 << 20), (lease.array().ctypes.data, 8)):
+            with pytest.raises(dsm.UsageError, match="no block"):
+                heap.block(*row)
+    return block.nbytes
+
+
+def test_opening_neither_grows_a_known_block_nor_accepts_a_lease(four):
+    assert four.workers[0].call(open_too_much) == 1 << 19
+
+
 def open_block(node, name, address, nbytes):
     node.heap(name).block(address, nbytes)
 

@@ -11,7 +11,7 @@ from dsm.protocol.wire.companies import Company, GroupConfig
 RING = GroupConfig(1, tuple(Company(node, node, backups=((node + 1) % 4,)) for node in range(4)))
 
 
-def dropped_by_node_1(silent, ticks, timeout_s=1.0, is_busy=False, unreported=0):
+def dropped_by_node_1(silent, ticks, timeout_s=1.0, is_busy=False, unreported=0, talks_for=0):
     watchdog = SimpleNamespace(feed=lambda: None, silence=lambda _: unreported, take_busy=lambda _: is_busy)
     dropped = set()
     links = {
@@ -22,8 +22,8 @@ def dropped_by_node_1(silent, ticks, timeout_s=1.0, is_busy=False, unreported=0)
     heartbeats = Heartbeats(
         members, watchdog, lambda *_: None, timeout_s, is_essential=lambda node: node == 0
     )
-    for _ in range(1 + ticks):
-        for node in links.keys() - silent:
+    for tick in range(-talks_for, 1 + ticks):
+        for node in links.keys() - silent if tick > 0 else links:
             links[node].traffic.bytes_in += 1
         heartbeats.tick()
     return dropped
@@ -52,3 +52,7 @@ def test_a_node_that_may_be_working_gets_more_time(state):
 def test_silence_during_long_work_counts_once_the_links_have_been_read():
     assert dropped_by_node_1({2}, 1, unreported=TICKS) == set()
     assert dropped_by_node_1({2}, 2, unreported=TICKS) == {2}
+
+
+def test_missing_reports_do_not_count_while_the_link_works():
+    assert dropped_by_node_1({2}, TICKS - 1, unreported=TICKS, talks_for=1) == set()
