@@ -1,9 +1,11 @@
 """Bugs in the election, in the writes to etcd, and in a new coordinator's recovery."""
 
+from unittest.mock import patch
+
 from dsm.manager.coordinator.answers import AnswerBook
+from dsm.manager.coordinator.coordinator import Coordinator
 from dsm.manager.metadata.election import Election
 from dsm.manager.metadata.journal import EtcdJournal
-from dsm.manager.peers.rpc import Announcer
 from simulator.metadata.etcd import SimulatedEtcd
 from simulator.mutants import Mutants
 
@@ -24,10 +26,11 @@ def answer_not_stored(record, book, key, reply):
     """A successor executes a repeated question again."""
 
 
-@mutant(43, breaks=Announcer.unfinished_drops)
-def drop_not_finished(unfinished_drops, announcer):
+@mutant(43, breaks=Coordinator.take_over)
+def drop_not_finished(take_over, coordinator):
     """A successor does not repeat a half-done announcement."""
-    return []
+    with patch.object(coordinator._store, "retired_regions", list):
+        take_over(coordinator)
 
 
 @mutant(44, breaks=SimulatedEtcd.accepts)
