@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from dsm.protocol.coherence.release.carried.sole_writers import SoleWriters
 from dsm.testing import Cluster
 
 SHAPE = (300, 333)
@@ -90,7 +91,7 @@ def _values(node):
 
 def test_a_node_that_has_stopped_writing_gets_no_more_updates(two):
     two.all(_write_columns, "idle", WARM_UP)
-    two.workers[0].call(_write_alone, 20)
+    two.workers[0].call(_write_alone, SoleWriters.min_streak + SoleWriters.max_period // 2)
     assert two.workers[0].call(_write_alone, 10) < 10_000
     assert two.workers[1].call(_values) == {9.1}
 
