@@ -13,9 +13,10 @@ import time
 import numpy as np
 
 import dsm
+from dsm.base.limits import OS_PAGE_BYTES
 
 #: Words of a page.
-WORDS = 512
+WORDS = OS_PAGE_BYTES // 8
 
 
 def stamps(node, bound, pages=4):

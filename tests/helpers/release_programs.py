@@ -9,10 +9,11 @@ import threading
 
 import numpy as np
 
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.errors import UnknownNameError, UsageError
 
-#: Items of 8 bytes in a page of 4 KiB.
-ITEMS = 512
+#: Items of 8 bytes in a page.
+ITEMS = OS_PAGE_BYTES // 8
 
 
 def under(node, protocol, name, program, *arguments):

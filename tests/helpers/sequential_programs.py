@@ -7,8 +7,10 @@ import tempfile
 
 import numpy as np
 
-#: Items of 8 bytes in a page of 4 KiB.
-ITEMS = 512
+from dsm.base.limits import OS_PAGE_BYTES
+
+#: Items of 8 bytes in a page.
+ITEMS = OS_PAGE_BYTES // 8
 
 
 def increment_under_lock(node, rounds):

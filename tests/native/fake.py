@@ -27,7 +27,7 @@ import numpy as np
 from dsm import _native
 from dsm.system.processes.pidfd import open_pidfd
 
-PAGE = 4096
+PAGE = mmap.PAGESIZE
 #: Outside the default range, which the seccomp filters inherited from pytest may cover.
 ADDRESS = 0x6E00_0000_0000
 LOST, CLOSED, LIMIT = 2, 1, 5
@@ -130,6 +130,7 @@ class Node:
     def region(self, pages: int = 64, shift: int = 12, number: int = 1, address: int = 0,
                expires: bool = False) -> Region:  # fmt: skip
         address = address or ADDRESS + number * (1 << 36)
+        shift = max(shift, PAGE.bit_length() - 1)
         self.regions[number] = Region(number, pages, shift, address, self.workers, expires=expires)
         return self.regions[number]
 

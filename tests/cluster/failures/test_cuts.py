@@ -11,7 +11,7 @@ import time
 import pytest
 
 import dsm
-from dsm.base.limits import PAGE_TIMEOUT_S, PEER_SILENCE_S
+from dsm.base.limits import OS_PAGE_BYTES, PAGE_TIMEOUT_S, PEER_SILENCE_S
 from dsm.testing import Cluster, Network
 from dsm.testing.network import why_not
 from helpers import processes, timeouts
@@ -27,7 +27,7 @@ from dsm.testing import Network
 print(*Network(1).hosts, flush=True)
 os.kill(os.getpid(), signal.SIGKILL)
 """
-PAGE = 512  # words
+PAGE = OS_PAGE_BYTES // 8  # words
 #: Enough that every node is the home of some.
 LOCKS = 12
 

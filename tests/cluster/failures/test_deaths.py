@@ -16,6 +16,7 @@ import pytest
 
 import dsm
 from dsm import _native
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.base.types import JOB_BARRIER
 from dsm.testing import Cluster
 from dsm.testing.cluster import ManagerProcess
@@ -24,7 +25,7 @@ from helpers.waiting import wait_until, wait_value
 
 #: Seconds within which a wait must end if it cannot succeed any more.
 SOON_S = 10
-ITEMS = 512
+ITEMS = OS_PAGE_BYTES // 8
 
 
 def kill(process):

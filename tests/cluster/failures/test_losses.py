@@ -8,13 +8,14 @@ import time
 import pytest
 
 import dsm
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.testing import Cluster
 from helpers import processes
 from helpers.waiting import wait_until
 
 #: Seconds within which the workers of a killed manager get an error.
 KNOWN_S = 2.0
-PAGE = 512  # words
+PAGE = OS_PAGE_BYTES // 8  # words
 
 
 def kill(process):

@@ -8,6 +8,7 @@ import time
 import pytest
 
 import dsm
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.testing import Cluster
 from helpers import processes
 from helpers.waiting import wait_until
@@ -15,7 +16,7 @@ from helpers.waiting import wait_until
 DEADLINE_S = 1.0
 #: Seconds after the deadline within which an error must be raised.
 LATE_S = 1.0
-PAGE = 512  # words
+PAGE = OS_PAGE_BYTES // 8  # words
 
 
 @pytest.fixture

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 
 import dsm
-from dsm.base.limits import MAX_ROWS
+from dsm.base.limits import MAX_ROWS, OS_PAGE_BYTES
 from dsm.inspection import ManagerConnection
 from dsm.protocol.coherence.page_table.rows import ROW
 from dsm.protocol.wire.control import GetPages, PageTableRows
 from dsm.testing import Cluster
 from dsm.testing.cluster import WorkerFailed
 
-ITEMS = 512
+ITEMS = OS_PAGE_BYTES // 8
 
 
 def _write_own_pages(node, name, pages):
