@@ -45,5 +45,5 @@ nav:
   - Diagnosis: [troubleshooting.md, page-table.md, dashboard.md]
   - Memory services: [heaps.md, leases.md, pages.md, objects.md]
   - Reference: [api.md, command-line.md, configuration.md, errors.md, limits.md, edge-cases.md, heuristics.md,
-                benchmarks.md, CHANGELOG.md]
+                platforms.md, benchmarks.md, CHANGELOG.md]
   - Internals: [ARCHITECTURE.md, PROTOCOL.md, internals/index.md]

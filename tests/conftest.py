@@ -18,6 +18,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from dsm.base.limits import MIN_PAGE_BYTES, OS_PAGE_BYTES
 from dsm.system.processes import proc
 from dsm.testing.starting import ForkServer
 from helpers import processes, tiers
@@ -60,12 +61,14 @@ def pytest_sessionstart():
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests
 def pytest_collection_modifyitems(items):
-    """Keep the tests of the requested shard, and mark those that `slow.toml` lists."""
+    """Keep the tests of the requested shard, and mark those that `slow.toml` or `small_pages.txt` lists."""
     if shard := os.environ.get("DSM_TEST_SHARD"):
         items[:] = [item for item in items if tiers.is_in_shard(item.nodeid, shard)]
     for item in items:
         if tiers.is_slow(str(item.path).removeprefix(f"{tiers.TESTS}/"), item.name):
             item.add_marker(pytest.mark.slow)
+        if OS_PAGE_BYTES > MIN_PAGE_BYTES and item.nodeid.split("[")[0] in tiers.NEED_SMALL_PAGES:
+            item.add_marker(pytest.mark.skip("assumes pages of 4 KiB"))
 
 
 def pytest_collection_finish():

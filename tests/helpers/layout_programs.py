@@ -5,6 +5,7 @@ import math
 import numpy as np
 
 import dsm
+from dsm.base.limits import OS_PAGE_BYTES
 
 
 def _random(shape, dtype, seed):
@@ -29,7 +30,7 @@ def deal_rows(node, me, size, shape, dtype, options, is_copy):
         a = node.array("x", shape, dtype, fill=fill, align="rows", **options)
     _check_equal(a, initial)
     if a.size:
-        page = options["page_size"]
+        page = max(options["page_size"], OS_PAGE_BYTES)
         assert a.ctypes.data % page == 0 and a.strides[0] == math.ceil(a[:1].nbytes / page) * page
     _barrier(node, size)
     dsm.ref(a).array()[me::size] = final[me::size]

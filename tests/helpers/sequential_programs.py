@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import tempfile
 
@@ -11,6 +12,7 @@ from dsm.base.limits import OS_PAGE_BYTES
 
 #: Items of 8 bytes in a page.
 ITEMS = OS_PAGE_BYTES // 8
+_IS_WEAKLY_ORDERED = os.uname().machine != "x86_64"
 
 
 def increment_under_lock(node, rounds):
@@ -93,16 +95,24 @@ def store_buffering(node, rounds, apart):
     return seen
 
 
+def _keep_order(node):
+    """On Arm, workers that share a node need a fence between two loads, or between two stores."""
+    if _IS_WEAKLY_ORDERED and len(node.nodes) < node.size:
+        node.release()
+
+
 def message_passing(node, rounds, apart):
     """MP: data = 1; flag = 1  ||  wait for flag; r = data."""
     cells = node.array(f"mp {apart}", (rounds, 2, apart), "i8")
     for turn in range(rounds):
         if node.rank == 0:
             cells[turn, 0, 0] = turn + 1
+            _keep_order(node)
             cells[turn, 1, 0] = 1
         elif node.rank == 1:
             while not cells[turn, 1, 0]:
                 pass
+            _keep_order(node)
             assert cells[turn, 0, 0] == turn + 1
     node.barrier()
 
@@ -117,7 +127,9 @@ def independent_reads(node, rounds, apart):
             cells[turn, node.rank, 0] = 1
         else:
             first, second = (0, 1) if node.rank == 2 else (1, 0)
-            seen.append((int(cells[turn, first, 0]), int(cells[turn, second, 0])))
+            value = int(cells[turn, first, 0])
+            _keep_order(node)
+            seen.append((value, int(cells[turn, second, 0])))
     node.barrier()
     return seen
 
@@ -144,6 +156,7 @@ def both_write(node, rounds, apart):
     for turn in range(rounds):
         node.barrier()
         cells[turn, first, 0] = 1
+        _keep_order(node)
         cells[turn, second, 0] = 2
     node.barrier()
     final = [tuple(row) for row in cells[:, :, 0].tolist()]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
 TABLES = tomllib.loads((TESTS / "slow.toml").read_text())
+NEED_SMALL_PAGES = (TESTS / "machines/small_pages.txt").read_text().splitlines()[1:]
 
 
 def is_slow(file, test, tables=TABLES):

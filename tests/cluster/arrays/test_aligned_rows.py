@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 import dsm
+from dsm.base.limits import OS_PAGE_BYTES
 
 pytestmark = pytest.mark.usefixtures("multiple_writers")
 
@@ -31,7 +32,7 @@ def check_fill(node, dtype, fill, options):
     a = node.array("filled", (5, 7), dtype, fill=fill, align="rows", **options)
     expected = np.zeros((5, 7), dtype)
     expected[...] = fill
-    assert np.array_equal(a, expected) and a.strides[0] == 4096
+    assert np.array_equal(a, expected) and a.strides[0] == OS_PAGE_BYTES
     assert a.flags.writeable == (options.get("writer", node.rank) == node.rank)
     with pytest.raises(dsm.UsageError, match="fill"):
         node.array("filled", (5, 7), dtype, align="rows", **options)
@@ -57,7 +58,7 @@ def save_rows(node, model, path):
         node.save(path, a)
         assert np.array_equal(np.load(path), 2 * values)
         info = node.arrays()[model]
-        assert (info.shape, info.align, info.nbytes) == (values.shape, "rows", 4 * 4096)
+        assert (info.shape, info.align, info.nbytes) == (values.shape, "rows", 4 * OS_PAGE_BYTES)
 
 
 @pytest.mark.parametrize("model", MODELS)

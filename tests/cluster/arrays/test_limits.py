@@ -320,12 +320,14 @@ TOO_LITTLE = {
         "open files, as many as RLIMIT_NOFILE allows",
     ),
     "RLIMIT_AS": (
-        "import dsm.worker.attach\nused = int(open('/proc/self/statm').read().split()[0]) * 4096\n"
+        "import dsm.worker.attach\n"
+        "used = int(open('/proc/self/statm').read().split()[0]) * resource.getpagesize()\n"
         "resource.setrlimit(resource.RLIMIT_AS, (used + 4096, -1))",
         "RLIMIT_AS allows",
     ),
     "RLIMIT_DATA": (
-        "import dsm.worker.attach\nused = int(open('/proc/self/statm').read().split()[5]) * 4096\n"
+        "import dsm.worker.attach\n"
+        "used = int(open('/proc/self/statm').read().split()[5]) * resource.getpagesize()\n"
         "resource.setrlimit(resource.RLIMIT_DATA, (used + (1 << 20), -1))",
         "RLIMIT_DATA allows",
     ),

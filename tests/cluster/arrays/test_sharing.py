@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import dsm
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.testing import Cluster
 from helpers.companies import kill_node, wait_protected
 from helpers.etcd import needs_etcd
@@ -78,7 +79,7 @@ def subclasses_keep_their_attributes(node):
 def views_take_no_more_room_than_they_need(node):
     source = [np.ones((1000, 100))[:, 0], np.broadcast_to(np.arange(3), (10**9, 3))]
     column, repeated = node.share("views", source)
-    assert node.region("views").size < 3 * 4096
+    assert node.region("views").size < 3 * OS_PAGE_BYTES
     assert column.sum() == 1000 and repeated[-1].tolist() == [0, 1, 2] and not repeated.flags.writeable
 
 
@@ -131,7 +132,10 @@ def mistakes_are_explained(node):
     for message, call in [
         ("other shapes or dtypes", lambda: node.share("taken", [np.zeros(4)])),
         ("other shapes or dtypes", lambda: node.share("taken", [np.zeros(3, "i8")])),
-        ("page_size 4096, not 8192", lambda: node.share("taken", [np.zeros(3)], page_size=8192)),
+        (
+            f"page_size {OS_PAGE_BYTES}, not 131072",
+            lambda: node.share("taken", [np.zeros(3)], page_size="128K"),
+        ),
         ("a shared list. Use node.open", lambda: node.share("taken", None)),
         ("a shared list", lambda: node.array("taken", 3)),
         ("a shared list", lambda: node.region("taken", node.region("taken").size)),

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.protocol.coherence.release.carried.sole_writers import SoleWriters
 from dsm.testing import Cluster
 
@@ -55,7 +56,7 @@ def _rehome(node):
 
 def test_the_homes_of_carried_pages_can_move(two):
     two.all(_write_columns, "moving", WARM_UP)
-    assert two.workers[1].call(_rehome) == -(-8 * np.prod(SHAPE) // 4096)
+    assert two.workers[1].call(_rehome) == -(-8 * np.prod(SHAPE) // OS_PAGE_BYTES)
     two.all(_write_columns, "moving", WARM_UP)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from dsm.base.limits import OS_PAGE_BYTES
 from helpers import sequential_programs
 
 
@@ -51,7 +52,7 @@ def test_pinned_pages_serve_system_calls(cluster):
 
 def test_prefetched_pages_are_here(two):
     during, afterwards = two.all(sequential_programs.prefetched)[-1]
-    assert during >= 300_000 * 8 // 4096
+    assert during >= 300_000 * 8 // OS_PAGE_BYTES
     assert afterwards == 0
 
 

@@ -10,13 +10,14 @@ import numpy as np
 import pytest
 
 import dsm
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.base.settings import settings
 from dsm.testing import Cluster
 from dsm.testing.cluster import Worker
 from helpers.companies import kill_node
 from helpers.waiting import wait_until
 
-PAGES, ITEMS = 64, 512
+PAGES, ITEMS = 64, OS_PAGE_BYTES // 8
 
 
 def table(node, name="table", **options):

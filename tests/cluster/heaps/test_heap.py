@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.errors import DSMError, InternalError
 from dsm.protocol.wire.memory import heaps
 from dsm.testing import Cluster
@@ -196,7 +197,7 @@ def test_max_bytes_limits_all_nodes_together(workers):
 @pytest.mark.parametrize("manager", ["pooled", "direct"])
 def test_a_small_heap_can_be_used_up_to_its_limit(workers, manager, pages):
     """The limit may be too low for a whole span of blocks."""
-    name, bound = f"small {manager} {pages}", pages * 4096
+    name, bound = f"small {manager} {pages}", pages * OS_PAGE_BYTES
     options = {"manager": manager, "max_bytes": bound}
     for size in (1, 100, bound // 2, bound - 1, bound):
         refs = workers[0].call(programs.allocate, name, [size], 1, options)

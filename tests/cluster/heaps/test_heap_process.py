@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 
 import dsm
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.protocol.wire.memory import heaps
 from dsm.system.processes import proc
 from dsm.testing.cluster import ManagerProcess
@@ -569,7 +570,7 @@ def test_eager_memory_is_allocated_immediately(node, way):
         region, _ = block._region()
     before = node.statistics()
     table = node.page_table(np.asarray(region), nodes="here")
-    assert set(table["owner"]) == {0} and len(table) == MIB // 4096
+    assert set(table["owner"]) == {0} and len(table) == MIB // OS_PAGE_BYTES
     region.buffer[::4096] = bytes(256)
     after = node.statistics()
     assert after.messages_out == before.messages_out

@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.base.settings import settings
 from dsm.testing import Cluster
 
@@ -21,7 +22,7 @@ def cluster():
 
 
 def _rows(node):
-    return node.array("rows", (PAGES, 512), "i8")
+    return node.array("rows", (PAGES, OS_PAGE_BYTES // 8), "i8")
 
 
 def _own(node, start, stop):

@@ -7,6 +7,7 @@ import mmap
 import numpy as np
 import pytest
 
+from dsm.base.limits import OS_PAGE_BYTES
 from dsm.system.libc import libc
 from dsm.testing import Cluster
 
@@ -102,7 +103,7 @@ def test_no_store_faults_after_a_prefetch_for_writing(walk):
 
 
 def _read_around_a_pin(node):
-    array = node.array("pinned", (16, 512))
+    array = node.array("pinned", (16, OS_PAGE_BYTES // 8))
     if node.rank == 1:
         array[:] = 1
     with node.pin(array[12] if node.rank == 1 else array[:0]):

@@ -75,8 +75,10 @@ def test_a_row_contains_the_location_of_its_page(two):
         table = worker.call(_table, "where")
         assert table["page"].tolist() == [page for page in range(6) for _ in range(2)]
         assert table["node"].tolist() == [0, 1] * 6
-        assert (table["address"] == addresses[0] + 4096 * table["page"]).all()
-        assert set(table["size"].tolist()) == {4096} and set(table["model"].tolist()) == {"sequential"}
+        assert (table["address"] == addresses[0] + OS_PAGE_BYTES * table["page"]).all()
+        assert set(table["size"].tolist()) == {OS_PAGE_BYTES} and set(table["model"].tolist()) == {
+            "sequential"
+        }
         assert len(set(table["home"].tolist())) == 1, "all pages of a block have the same directory node"
         assert (table["owner"] == table["page"] % 2).all()
         mine = table["owner"] == table["node"]
