@@ -55,8 +55,8 @@ download_kernel() (
     apt get download -qq "$newest"
     unpack kernel "$work"/linux-image-*.deb
     find usr/lib/modules -name '*.ko*' |
-        grep -vE '/(netfs|fscache|sunrpc|lockd|nfs[^/]*|dns_resolver|ext4|jbd2)/|/(veth|brd|loop|mbcache|crc(16|32c_generic))\.' |
-        xargs rm
+        grep -vE '/(netfs|fscache|sunrpc|lockd|nfs[^/]*|dns_resolver|ext4|jbd2)/' |
+        grep -vE '/(veth|bridge|stp|llc|sch_(netem|tbf)|brd|loop|mbcache|crc(16|32c_generic))\.' | xargs rm
     find usr/lib/modules -name '*.xz' -exec xz -d {} +
     find usr/lib/modules | archive >"$cache/$flavor.cpio"
     mv boot/vmlinuz-* "$cache/$flavor.kernel"
