@@ -4,7 +4,7 @@
 set -euo pipefail
 machine=$1
 shift
-log=.venv/machines/$machine${KERNEL:+-${KERNEL##*/}}.log
+log=.venv/machines/$machine.log
 mkdir -p .venv/machines
 [ -n "${RESUME:-}" ] || rm -f "$log"
 touch "$log"

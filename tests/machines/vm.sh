@@ -3,8 +3,7 @@
 # usage: vm.sh amd64|arm64|arm64-16k [COMMAND...]     Without a command, only download what the machine needs.
 #
 # The machine runs this host's release of Debian, which is unpacked into .venv, not installed.  It has one
-# processor and no network device, and keeps all files in its memory.  KERNEL names an image to boot instead
-# of Debian's; it cannot load modules.  FILES lists further files of the clone to copy.
+# processor and no network device, and keeps all files in its memory.  FILES lists further files to copy.
 set -euo pipefail
 flavor=$1 arch=${1%%-*} clone=$PWD
 shift
@@ -93,12 +92,12 @@ mkdir /dev/shm /dev/pts; mount -t tmpfs shm /dev/shm; mount -t devpts pts /dev/p
 echo +memory >/sys/fs/cgroup/cgroup.subtree_control
 echo root:x:0:0::/root:/bin/sh >/etc/passwd; echo 127.0.0.1 localhost >/etc/hosts
 rm -r /var/run; ln -s /run /var; hostname localhost; ip link set lo up; stty -onlcr
-[ -e /dev/ram0 ] || { depmod; modprobe -a brd loop; }
+depmod; modprobe -a brd loop
 mkfs.ext4 -q -O ^has_journal,^metadata_csum /dev/ram0; mount -o discard,noinit_itable /dev/ram0 /var/tmp; chmod 1777 /var/tmp
 cd ${clone@Q}; uname -srm
 setsid -w ${*@Q} </dev/null
 echo "exit status \$?"
-stty onlcr # waits until the output is written
+stty onlcr # waits until the output is written; the kernel then panics, which ends qemu
 END
 chmod +x "$work/root/init"
 [ ! -d "$work/root/tmp" ] || chmod 1777 "$work/root/tmp"
@@ -106,7 +105,7 @@ chmod +x "$work/root/init"
 
 # With -icount, the clock counts instructions and skips idle time, so a slow or busy host causes no timeouts.
 "qemu-system-$cpu" $model -m 8G -icount shift=0,sleep=off -nodefaults -display none -serial stdio -no-reboot \
-    -kernel "${KERNEL:-$cache/$flavor.kernel}" -initrd "$work/initramfs" </dev/null \
+    -kernel "$cache/$flavor.kernel" -initrd "$work/initramfs" </dev/null \
     -append "console=$console loglevel=0 panic=-1 mitigations=off norandmaps cryptomgr.notests init_on_alloc=0 \
         brd.rd_nr=1 brd.rd_size=$((4 << 20))" | tee "$work/console" | sed -u '/^exit status [0-9]*\r*$/,$d'
 status=$(sed -n 's/^exit status \([0-9]*\).*/\1/p' "$work/console")

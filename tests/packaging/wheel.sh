@@ -2,7 +2,7 @@
 # `make wheel`: build a wheel for glibc 2.28, and run the README's first program with it on a bare system.
 #
 # conda-forge's sysroot has the C library of RHEL 8's clones.  This host's gcc compiles against it.  The bare
-# system consists of that library and conda-forge's Python: it has no compiler, and not even a shell.
+# system consists of that library and conda-forge's Python and shell, so it has no compiler.
 set -euo pipefail
 cpu=$(uname -m) cache=$PWD/.venv/wheel
 sysroot=$cache/python/$cpu-conda-linux-gnu/sysroot
@@ -10,7 +10,7 @@ if [ ! -e "$cache/ready" ]; then
     hash micromamba 2>/dev/null || { echo "cannot download glibc 2.28: micromamba is missing. Install it" >&2 && exit 1; }
     rm -rf "$cache"
     micromamba create -q -y -p "$cache/python" --override-channels -c conda-forge \
-        "sysroot_linux-${cpu#x86_}=2.28" python=3.11 pip libstdcxx
+        "sysroot_linux-${cpu#x86_}=2.28" python=3.11 pip libstdcxx bash
     "$cache/python/bin/python" -m venv "$cache/tools"
     "$cache/tools/bin/pip" install -qq auditwheel patchelf 'setuptools>=77' cffi
     "$cache/tools/bin/pip" download -qq -d "$cache/wheels" --only-binary :all: \
@@ -29,9 +29,10 @@ CC=$compiler LDSHARED="$compiler -shared" CFLAGS='-DNDEBUG -fwrapv -fstack-prote
 root=$work/root
 PATH=$cache/tools/bin:$PATH auditwheel repair --plat "manylinux_2_28_$cpu" --only-plat -w "$root/wheels" "$work"/built/*.whl
 
-mkdir -p "$root"/{proc,dev,tmp,python}
+mkdir -p "$root"/{bin,proc,dev,tmp,python}
 cp -a "$sysroot"/lib{,64} "$cache/wheels" "$root"
 cp -a "$cache"/python/{bin,lib} "$root/python"
+ln -s /python/bin/bash "$root/bin/sh"
 sed -n '/^```python/,/^```$/{/^```$/q;/^```/!p}' README.md >"$root/first.py"
 bare() {
     unshare --map-root-user --mount sh -ec 'mount --rbind /proc "$0/proc"; mount --rbind /dev "$0/dev"

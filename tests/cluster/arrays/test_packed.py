@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import dsm
-from dsm.base.limits import MAX_PACKED_BYTES, UNPACKED_REGIONS
+from dsm.base.limits import MAX_PACKED_BYTES, OS_PAGE_BYTES, UNPACKED_REGIONS
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
 
@@ -110,7 +110,7 @@ def test_a_bin_is_filled_again_and_never_reused_under_a_stale_view(packing, cons
 def use_features(node, nbytes, path):
     values = np.arange(nbytes).astype("u1")
     first, array = (node.from_array(None, values, consistency="release") for _ in range(2))
-    pages = -(-nbytes // 4096)
+    pages = -(-nbytes // OS_PAGE_BYTES)
     assert np.array_equal(pickle.loads(pickle.dumps(dsm.ref(array[::-2]))).array(), values[::-2])
     assert node.page_table(array, "here")["page"].tolist() == list(range(pages))
     assert len(node.home_of(array)) == node.rehome(array) == pages
