@@ -405,7 +405,7 @@ class Coordinator:
             self.companies.require(replicas or 0, announced)
 
         def failed(reply: control.Failed) -> None:
-            if number in self._announcing:  # no node has added it, so its addresses are free at once
+            if number in self._announcing:  # no node has added it, so its addresses are already free
                 self._store.free_region(_retired(self._store.destroy_region(number)))
             for waiting in (answer, *self._forget(number)):
                 waiting(reply)

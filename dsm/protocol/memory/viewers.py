@@ -1,6 +1,6 @@
 """Tracks which processes of a node may have views of a region, which keep its addresses in use.
 
-A process becomes a *viewer* of a region by mapping it.  When the region is retired, each viewer is told.  It
+A process becomes a *viewer* of a region by mapping it.  It is notified when the region is retired, and
 stays a viewer until it exits or reports that its last view is gone.  All viewers of an arena count as viewers
 of its packed regions, so a live packed region needs no entry here.
 """
