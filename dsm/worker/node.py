@@ -626,7 +626,8 @@ class Node(StoreCalls):
                     paging.check_not_stale(what, "destroy")
                 raise UsageError(
                     f"cannot destroy this {type(what).__name__}: it is not in an open dsm region. "
-                    "Pass a name, an array from node.array(), or a Region"
+                    "Pass a name, an array from node.array(), or a Region. Heaps, atomics, events and "
+                    "semaphores have their own destroy()"
                 )
             found[0].destroy(force=force)
 

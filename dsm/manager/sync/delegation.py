@@ -221,10 +221,13 @@ class Delegation:
                 return
         else:
             records.fill(record.waiting, [(self._node, ticket) for ticket in calls])
-        for it in records.items(record.waiting):
-            if it.node == self._node and (call := self._calls.waiting.pop(it.ticket, None)):
-                it.worker, it.slot = call.worker, call.waiter % (1 << SLOT_BITS)
-                it.op, it.a, it.b, it.is_relaxed = call.op, call.a, call.b, call.relaxed
+        local = [it for it in records.items(record.waiting) if it.node == self._node]
+        if any(it.ticket not in calls for it in local):  # C would answer an ended call in another call's slot
+            return
+        for it in local:
+            call = self._calls.waiting.pop(it.ticket)
+            it.worker, it.slot = call.worker, call.waiter % (1 << SLOT_BITS)
+            it.op, it.a, it.b, it.is_relaxed = call.op, call.a, call.b, call.relaxed
         self._take_place(number)
         self._records[number] = record
         lib.dsm_records_set(self._path, number, record)

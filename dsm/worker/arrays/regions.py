@@ -351,6 +351,9 @@ class RegionTable:
             except UsageError:
                 self._check_listed(requested, ready)  # raises an error that shows the dtype and the fill
                 raise
+            except ClosedError:  # its creator was interrupted while filling it, so create it instead
+                if answers or not ready:
+                    raise
             except LimitError as error:
                 if answers or type(error) is not LimitError:
                     raise

@@ -3,6 +3,7 @@
 import itertools
 import os
 import pickle
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
@@ -203,3 +204,28 @@ def test_a_new_coordinator_knows_which_nodes_have_an_object_open(multiple_writer
         assert third.call(use, "lock", "open", "acquire")
         second.call(use, "atomic", "old", "destroy")
         assert third.call(use, "atomic", "old", "load") == 0
+
+
+def load_while_semaphores_are_destroyed(node):
+    constants = {value: node.atomic(f"constant {value}", value) for value in (7, 8, 9)}
+
+    def load_all():
+        for _ in range(10):
+            assert [atomic.load() for atomic in constants.values()] == list(constants)
+
+    with ThreadPoolExecutor(2) as pool:
+        for _ in range(30):
+            semaphore = node.semaphore("doomed", 0)
+            waiter = pool.submit(semaphore.acquire)
+            load_all()
+            node.barrier()
+            destruction = pool.submit(semaphore.destroy) if node.rank == 0 else waiter
+            while not (waiter.done() and destruction.done()):
+                load_all()
+            assert isinstance(waiter.exception(), dsm.ClosedError)
+            node.barrier()
+
+
+def test_the_waiters_of_a_destroyed_object_do_not_disturb_other_calls():
+    with Cluster(3) as cluster:  # without `release` arrays, so that the fast path serves the calls
+        cluster.all(load_while_semaphores_are_destroyed)
