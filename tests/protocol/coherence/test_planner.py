@@ -346,3 +346,11 @@ def test_a_destroyed_region_leaves_neither_runs_nor_a_pause():
     assert planner.runs() and planner.quiet_until
     planner.forget(1)
     assert not planner.runs() and not planner.quiet_until
+
+
+def test_misses_do_not_pile_up_while_regions_come_and_go():
+    planner = Planner()
+    for region in range(1, 50):
+        planner.learn(1, AccessSet.of([Access(region, 0, 1, True)]), NOTHING)
+        planner.forget(region)
+    assert not planner._misses

@@ -328,7 +328,7 @@ class Planner:
         lost_once = self._lost.get(grant, _NOTHING) - new_relays
         contested = (used.with_lengths(1, _CONTESTED_PAGES) & planned) - lost_once
         planned |= relayed.with_reads()
-        if grant >= self._forget_at:
+        if not 0 < self._forget_at - grant <= _MEMORY_GRANTS:  # C counts anew after it has evicted a plan
             self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
             self._forget_misses()
         for timing in due if contested or unused else ():
@@ -351,6 +351,8 @@ class Planner:
         for part in self.plan, self._shared, self._irregular, self._relayed, self._rejected:
             for timing in part:
                 part[timing] -= gone
+        for access in [it for it in self._misses if it.region == region]:
+            del self._misses[access]
 
     def parts(self) -> list[dict[tuple[int, int], AccessSet]]:
         """Return a copy of the plan's accesses, for each `RunKind`."""
