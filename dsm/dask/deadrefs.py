@@ -8,6 +8,7 @@ another worker's result.  This module delivers the error in place of the task or
 from __future__ import annotations
 
 import functools
+import re
 from typing import Any
 
 import distributed.worker
@@ -17,6 +18,9 @@ from distributed.protocol.serialize import ToPickle
 from distributed.scheduler import SchedulerState
 
 from dsm.errors import DSMError
+
+#: The name of one of dsm's exceptions in a traceback.
+_DSM_ERROR = re.compile(r"\bdsm\.[\w.]+Error\b")
 
 
 def guard_tasks() -> None:
@@ -70,7 +74,7 @@ def guard_transfers() -> None:
             return await fetch(rpc, keys, worker, **options)
         except (DSMError, TypeError) as error:
             # The sender's error arrives as text in a TypeError.  Only workers pass `who`.
-            if not options.get("who") or not (isinstance(error, DSMError) or "dsm.errors." in str(error)):
+            if not options.get("who") or not (isinstance(error, DSMError) or _DSM_ERROR.search(str(error))):
                 raise
             rpc.remove(worker)  # on this connection, the sender is still waiting for an acknowledgement
             if len(keys) == 1:
