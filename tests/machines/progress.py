@@ -1,4 +1,4 @@
-"""A pytest plugin for long runs: it prints each result at once, and can resume from that output."""
+"""A pytest plugin for long runs: it prints each result immediately, and can resume from that output."""
 
 import re
 from pathlib import Path

@@ -31,7 +31,7 @@ if node.size == 1:
     except dsm.NodeLostError:
         print("lost")
 """
-#: The first thread exits at once, and the second at the end of the input.
+#: The first thread exits immediately, and the second at the end of the input.
 TWO_THREADS = """
 import ctypes, os, threading
 threading.Thread(target=lambda: os._exit(len(os.read(0, 1)))).start()

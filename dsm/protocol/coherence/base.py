@@ -29,7 +29,7 @@ from dsm.protocol.coherence.prefetch.readahead import ReadAhead
 
 #: Kind of a message -> the method that handles it.
 Handlers: TypeAlias = dict[int, Callable[[Message], None]]
-#: A region's only member claims all pages at once up to this size, and otherwise in steps as they are used.
+#: A region's only member claims all pages at creation up to this size, and otherwise as they are used.
 _CLAIM_ALL_BYTES = 4 << 30
 _CLAIM_STEP_BYTES = 16 << 20
 #: A scan claims this many further steps.

@@ -147,7 +147,7 @@ class SyncHome:
         -------
         list of Reply
             May include replies to other calls that were waiting.  If there is no reply to this call, it has
-            to wait.  The status is CLOSED for an object that is not here.  CANCEL is always answered:
+            to wait.  The status is CLOSED for an unknown object.  CANCEL is always answered:
             with OK, after the reply to the cancelled call, or with TOO_LATE if that call is not waiting here.
         """
         state = self._states.get(object)

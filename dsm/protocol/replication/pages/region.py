@@ -126,7 +126,7 @@ class BackedUpRegion(BackedUpBase):
     def holdings(self) -> Iterator[tuple[Pages, Timestamps, int]]:
         """Yield the pages with a valid frame (timestamp 0), then the other pages of each backup store.
 
-        Each part comes with the number of pages that were examined for it.
+        Each part includes the number of pages that were examined for it.
         """
         states = self.table.states
         is_valid = np.zeros(256, np.bool_)
