@@ -98,9 +98,10 @@ def build_in_place() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         os.chdir(scratch)  # in the root, an old setuptools may fail on pyproject.toml
         built = Path(builder(ROOT).compile(tmpdir=scratch, verbose=False))
-        temporary = HERE / (built.name + ".new")
+        target = HERE / "_shim.abi3.so"  # as setup.py names it, so that neither build hides the other
+        temporary = target.with_suffix(".new")
         shutil.copy2(built, temporary)
-        temporary.replace(HERE / built.name)  # do not overwrite it: a running process may have it mapped
+        temporary.replace(target)  # do not overwrite it: a running process may have it mapped
         os.chdir(ROOT)
 
 
