@@ -21,7 +21,7 @@ from dsm.system.files.checkpoint_manifest import read_manifest
 from dsm.worker.checkpoints.resuming import resume
 from dsm.worker.checkpoints.saving import save
 from dsm.worker.checkpoints.team import Team, TeamError
-from dsm.worker.runtime.calls import Watchdog
+from dsm.worker.runtime.calls import PeriodicCheck
 
 #: Seconds before a rank reports that the first assignment is overdue, here or on other ranks.
 _REMINDER_S = 10.0
@@ -42,8 +42,8 @@ class CheckpointSchedule:
         self._has_steps = False
         self._assigning = threading.Lock()
         self._reminder: threading.Timer | None = None
-        self._watchdog = (
-            Watchdog(self._check_progress, settings.deadlock_s / 4) if settings.deadlock_s else None
+        self._periodic = (
+            PeriodicCheck(self._check_progress, settings.deadlock_s / 4) if settings.deadlock_s else None
         )
 
     def start(self) -> int:
@@ -105,7 +105,7 @@ class CheckpointSchedule:
             self._has_steps = True
             self._remind(_REMINDER_S, f"node.step = {step} is still waiting for other ranks")
         try:
-            arrivals = team.each(lambda: (step, time.monotonic() >= self._due), self._watchdog)
+            arrivals = team.each(lambda: (step, time.monotonic() >= self._due), self._periodic)
         except TeamError:  # a rank has died, so its part of this step may be missing
             return
         except BrokenBarrierError as error:

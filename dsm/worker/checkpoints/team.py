@@ -16,7 +16,7 @@ from dsm.base.types import RegionOptions
 from dsm.errors import DSMError, Status, UsageError, error_for, status_of
 from dsm.worker.heaps.heap import HeapTable
 from dsm.worker.heaps.memory import HeapContext
-from dsm.worker.runtime.calls import Watchdog
+from dsm.worker.runtime.calls import PeriodicCheck
 from dsm.worker.synchronization.objects import Barrier
 from dsm.worker.synchronization.table import ObjectTable
 
@@ -60,10 +60,10 @@ class Team:
         """Run `action` on the lowest rank, and return its result on all ranks; see `each`."""
         return self.each(action if self.position == 0 else lambda: None)[0]
 
-    def each(self, action: Callable[[], object], watchdog: Watchdog | None = None) -> list[Any]:
+    def each(self, action: Callable[[], object], periodic: PeriodicCheck | None = None) -> list[Any]:
         """Run `action` on every rank, and return all results as plain lists, dicts and values.
 
-        `watchdog` runs until all ranks have arrived.
+        `periodic` runs until all ranks have arrived.
 
         Raises
         ------
@@ -78,7 +78,7 @@ class Team:
         except OSError as error:
             advice = "Check that the directory has free space and that every host can access it"
             outcome = Status.USAGE, f"rank {self._rank} got {_printable(error)}. {advice}"
-        gathered = self._gather(msgspec.msgpack.encode(outcome), watchdog)
+        gathered = self._gather(msgspec.msgpack.encode(outcome), periodic)
         outcomes = [msgspec.msgpack.decode(data) for data in gathered]
         for status, result in outcomes:
             if status != Status.OK:
@@ -86,14 +86,14 @@ class Team:
         return [result for _, result in outcomes]
 
     def is_lowest_waiter(self) -> bool:
-        """Return whether no lower rank has arrived in `each`.  Only valid in its watchdog."""
+        """Return whether no lower rank has arrived in `each`.  Only valid in its periodic check."""
         half = self._memory[self._round % 2 * _HALF_BYTES :]
         return all(
             _FIRST.unpack_from(half, rank * _FIRST.size)[0] != self._round for rank in range(self._rank)
         )
 
-    def _gather(self, data: bytes, watchdog: Watchdog | None) -> list[bytearray]:
-        parts = self._exchange(_FIRST.pack(self._round + 1, len(data), data), _FIRST.size, watchdog)
+    def _gather(self, data: bytes, periodic: PeriodicCheck | None) -> list[bytearray]:
+        parts = self._exchange(_FIRST.pack(self._round + 1, len(data), data), _FIRST.size, periodic)
         rounds, lengths, starts = zip(*map(_FIRST.unpack, parts), strict=True)
         for rank, number in zip(self.ranks, rounds, strict=True):
             if number != self._round:
@@ -109,12 +109,12 @@ class Team:
                 result.extend(part[: max(0, length - start)])
         return [result[:length] for result, length in zip(results, lengths, strict=True)]
 
-    def _exchange(self, data: bytes, width: int, watchdog: Watchdog | None = None) -> list[memoryview]:
+    def _exchange(self, data: bytes, width: int, periodic: PeriodicCheck | None = None) -> list[memoryview]:
         self._round += 1
         half = self._memory[self._round % 2 * _HALF_BYTES :]
         half[self._rank * width :][: len(data)] = data
         if self._size > 1:
-            Barrier.open(self.objects, self.context.attachment, None, None).wait(None, watchdog)
+            Barrier.open(self.objects, self.context.attachment, None, None).wait(None, periodic)
             before, self.ranks = self.ranks, self.objects.last_survivors or tuple(range(self._size))
             if self.ranks != before:
                 raise TeamError(Status.NODE_LOST, "a node died during a checkpoint operation")

@@ -73,7 +73,7 @@ Request = tuple[int, int, int, int, int]
 Meaning = Callable[[int, int], str | None]
 
 _MEANING = {
-    Status.CLOSED: "{what}: it was destroyed, or this process has closed its node",
+    Status.CLOSED: "{what}: it was destroyed, or this process has closed its node. Open or create it again",
     Status.NODE_LOST: "{what}: the manager of this node has ended. Start the program again, or call "
     "dsm.attach()",
     Status.PAGE_LOST: "{what}: it was lost with its node. Create it again",
@@ -90,7 +90,7 @@ def ask(
     op: Op, number: int, a: int = 0, b: int = 0, c: int = 0, *, what: str, timeout: float | None = None,
     brief: bool = False, granted: Callable[[int], None] | None = None,
     undo: Callable[[int], Request | None] | None = None, meaning: Meaning | None = None,
-    stop: Cancellation | None = None, begun: list[int] | None = None, watchdog: Watchdog | None = None,
+    stop: Cancellation | None = None, begun: list[int] | None = None, periodic: PeriodicCheck | None = None,
 ) -> int:  # fmt: skip
     """Send a call to the manager and wait for the answer.
 
@@ -118,7 +118,7 @@ def ask(
     begun
         Contains the slot if C code has already posted the call.  If this function raises an exception and
         leaves the slot in the list, the caller must `abandon` the call.
-    watchdog
+    periodic
         Decides when the wait ends, instead of `timeout` and `stop`.
 
     Returns
@@ -151,8 +151,8 @@ def ask(
             call.adopt(begun)
         else:
             call.begin()
-        if watchdog is not None:
-            watchdog.wait(call)
+        if periodic is not None:
+            periodic.wait(call)
         elif not (call.wait(deadline) if stop is None else stop.wait(call, deadline)):
             _in_thread(call.withdraw)
         call.end()
@@ -337,7 +337,7 @@ class Cancellation:
                 self._call.cancel()
 
 
-class Watchdog:
+class PeriodicCheck:
     """Calls `check` in the waiting thread every `period_s` seconds.  An exception from it ends the wait."""
 
     def __init__(self, check: Callable[[], None], period_s: float) -> None:

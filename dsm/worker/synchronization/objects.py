@@ -428,9 +428,9 @@ class Barrier(SyncHandle):
                 kind = Parties.PRESUMED_RANKS
         return cls(attachment.cluster, opened, kind, objects, has_value)
 
-    def wait(self, timeout: float | None, watchdog: calls.Watchdog | None = None) -> int:
+    def wait(self, timeout: float | None, periodic: calls.PeriodicCheck | None = None) -> int:
         """Wait until all parties have arrived; return the index of this arrival."""
-        return self._wait(thread_token(), timeout, watchdog=watchdog)
+        return self._wait(thread_token(), timeout, periodic=periodic)
 
     def finish(self, party: Any, timeout: float | None) -> int:
         """Like `wait`, for the unfinished call of a `struct dsm_party`."""
@@ -463,12 +463,12 @@ class Barrier(SyncHandle):
         timeout: float | None,
         stop: calls.Cancellation | None = None,
         begun: list[int] | None = None,
-        watchdog: calls.Watchdog | None = None,
+        periodic: calls.PeriodicCheck | None = None,
     ) -> int:
         what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
         result = calls.ask(
             Op.BARRIER_WAIT, self._number, token, self._parties, WITH_VALUE * self._has_value, what=what,
-            timeout=timeout, meaning=self._explain, stop=stop, begun=begun, watchdog=watchdog,
+            timeout=timeout, meaning=self._explain, stop=stop, begun=begun, periodic=periodic,
         )  # fmt: skip
         absences, index = divmod(result, 1 << ABSENCES_SHIFT)
         if self._parties:
