@@ -129,6 +129,11 @@ def test_concurrent_calls_give_numpys_result(cluster, alone, case, model, data):
     workers = data.draw(st.permutations(everyone))[: data.draw(st.integers(1, 7))]
     (layout, index, values), name = case, next(_names)
     expected = _view(np.zeros(_BYTES, "u1"), layout)
+    if len(workers) > 1 and expected.dtype.kind in "fc" and values.ndim:
+        # Rounding depends on the order of the additions, unless an item always gets the same value.
+        addends = np.zeros(expected.shape, values.dtype)
+        addends[index] = values
+        values = addends[index]
     with warnings.catch_warnings(action="ignore"):
         for _ in workers:  # some versions of numpy.add.at broadcast incorrectly
             np.add.at(
