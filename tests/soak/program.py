@@ -65,6 +65,23 @@ def arrays(node, turn):
             node.destroy(f"{name} {turn}")
 
 
+def packed_arrays(node, turn):
+    """Create enough small arrays for an arena.  The last one keeps it alive, so that its bins are reused."""
+    names = [f"packed {turn} {number}" for number in range(6)]
+    arrays = [node.array(name, 2, consistency="sequential") for name in names]
+    assert node.region(names[-1])._arena
+    for array in arrays:
+        array[node.rank] += turn
+    _meet(node)
+    assert all((array == turn).all() for array in arrays)
+    _meet(node)
+    if _is_first(node, turn):
+        for name in names[:-1]:
+            node.destroy(name)
+        if turn:
+            node.destroy(f"packed {turn - 1} 5")
+
+
 def sharing(node, turn):
     for array in map(node.open, ("sequential", "release")):
         array[:, node.rank] = turn
@@ -179,4 +196,4 @@ def visit(node):
     heap.destroy()
 
 
-STEPS = (arrays, sharing, heaps, leases, data_objects, pages, locks, atomics, forks)
+STEPS = (arrays, packed_arrays, sharing, heaps, leases, data_objects, pages, locks, atomics, forks)
