@@ -41,8 +41,16 @@ def cluster():
         cluster.works()
 
 
-# -- before authentication
-# ------------------------------------------------------------------------------------
+@pytest.fixture
+def many_files():
+    """Let the test itself open more than the usual 1024 files."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+# -- before authentication ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("garbage", [b"GET / HTTP/1.1\r\n\r\n", bytes(4096)])
@@ -128,7 +136,7 @@ def test_a_handshake_may_break_off_at_every_byte(cluster):
     )
 
 
-def test_thousands_of_half_open_connections_do_not_exhaust_descriptors(cluster):
+def test_thousands_of_half_open_connections_do_not_exhaust_descriptors(cluster, many_files):
     with contextlib.ExitStack() as stack:
         for _ in range(2000):
             stack.enter_context(cluster.connect())
@@ -488,7 +496,7 @@ def test_malformed_requests_of_a_local_process_are_refused(cluster):
     local.close()
 
 
-def test_the_connections_of_local_processes_are_limited(cluster):
+def test_the_connections_of_local_processes_are_limited(cluster, many_files):
     with contextlib.ExitStack() as stack:
         for _ in range(1000):
             stack.enter_context(contextlib.closing(raw_connections.RawWorker(cluster.managers[0].socket)))
