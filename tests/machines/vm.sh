@@ -13,7 +13,7 @@ packages='base-files bash coreutils dash e2fsprogs grep hostname iproute2 kmod m
 case $arch in
 amd64) cpu=x86_64 console=ttyS0 model='-cpu Nehalem' needs=qemu-system-x86 packages+=' nfs-kernel-server' ;;
 # Neoverse N1 is the core of Graviton 2.  Newer ones have pointer authentication, which is slow to emulate.
-arm64) cpu=aarch64 console=ttyAMA0 model='-M virt -cpu neoverse-n1' packages+=' gcc libc6-dev'
+arm64) cpu=aarch64 console=ttyAMA0 model='-M virt -cpu neoverse-n1' packages+=' etcd-server gcc libc6-dev'
     needs='qemu-system-arm gcc-aarch64-linux-gnu libc6-dev-arm64-cross' ;;
 *) echo "no machine named '$flavor'. Use amd64, arm64 or arm64-16k" >&2 && exit 2 ;;
 esac
