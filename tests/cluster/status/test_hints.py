@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import time
 
 import numpy as np
@@ -53,6 +54,8 @@ def hints_of(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("work", [_write_one_page, _write_random_rows])
 def test_the_hint_names_the_array_the_line_and_the_remedy(hints_of, work):
+    if work is _write_one_page and len(os.sched_getaffinity(0)) < 2:
+        pytest.skip("on one processor, these workers rarely fault, so no hint is due")
     [hint] = hints_of(work, 60)
     assert f"array 'table' (file {__file__!r}, line {inspect.getsourcelines(work)[1] + 1})" in hint
     assert 'consistency="release"' in hint and "DSM_HINTS=off" in hint
