@@ -32,7 +32,7 @@ from helpers.waiting import wait_until
 
 
 @pytest.fixture
-def cluster():
+def cluster(many_files):
     with OpenCluster(2) as cluster:
         cluster.works()
         yield cluster
@@ -136,7 +136,7 @@ def test_a_handshake_may_break_off_at_every_byte(cluster):
     )
 
 
-def test_thousands_of_half_open_connections_do_not_exhaust_descriptors(cluster, many_files):
+def test_thousands_of_half_open_connections_do_not_exhaust_descriptors(cluster):
     with contextlib.ExitStack() as stack:
         for _ in range(2000):
             stack.enter_context(cluster.connect())
@@ -496,7 +496,7 @@ def test_malformed_requests_of_a_local_process_are_refused(cluster):
     local.close()
 
 
-def test_the_connections_of_local_processes_are_limited(cluster, many_files):
+def test_the_connections_of_local_processes_are_limited(cluster):
     with contextlib.ExitStack() as stack:
         for _ in range(1000):
             stack.enter_context(contextlib.closing(raw_connections.RawWorker(cluster.managers[0].socket)))
