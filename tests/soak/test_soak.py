@@ -2,11 +2,14 @@
 
 import mmap
 import os
+import time
+from itertools import accumulate, count
+from types import SimpleNamespace
 
 import pytest
 
 from dsm.testing import ForkServer
-from soak import growth
+from soak import growth, job
 from soak.job import MODULES, Soak
 
 _leaked = []
@@ -22,12 +25,14 @@ def test_a_short_soak_shows_no_growth(monkeypatch):
 def leak(node, turn):
     if node.rank == 0:
         _leaked.append((b"x" * 200_000, mmap.mmap(-1, 1), mmap.mmap(-1, 1), os.dup(0)))
-        sum(range(2000 * turn**2))
     else:
         node.array(f"leaked {turn}", 1 << 20, "u1")[:] = 1
 
 
-def test_planted_leaks_are_detected():
+def test_planted_leaks_are_detected(monkeypatch):
+    # Other tests' load would hide a real slowdown.  On this clock, only the step takes longer in each round.
+    clock = accumulate(seconds for turn in count() for seconds in (0, 1, turn))
+    monkeypatch.setattr(job, "time", SimpleNamespace(monotonic=time.monotonic, perf_counter=clock.__next__))
     with Soak() as soak:
         soak.run(0, [leak], rounds=32, visits=False)
         grown = set(soak.report())
