@@ -7,7 +7,7 @@ import random
 import pytest
 
 from dsm.base.types import RegionOptions
-from dsm.errors import UnknownNameError
+from dsm.errors import ClosedError, UnknownNameError
 from dsm.testing import Cluster
 from helpers import heap_programs as programs
 from helpers.waiting import wait_until
@@ -119,7 +119,7 @@ def _extent(node):
 def _is_there(node, number):
     try:
         node._regions.open(number)
-    except UnknownNameError:
+    except (UnknownNameError, ClosedError):  # destroyed before or during the call
         return False
     return True
 
