@@ -24,7 +24,7 @@ SIGNAL_SAFE static char *innermost_frame(void) {
   return at;
 }
 
-SIGNAL_SAFE static void record_stack(struct dsm_sample *sample) {
+SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample) {
   uint32_t used = 0;
   char *frame = innermost_frame();
   for (uint32_t depth = 0; frame && depth < MAX_DEPTH; depth++, frame = pointer_at(frame, layout.previous)) {
@@ -52,7 +52,7 @@ SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write,
     sample->page = page;
     sample->region = region;
     sample->is_write = is_write;
-    record_stack(sample);
+    dsm_record_stack(sample);
   }
   store_release(&control_block->samples_locked, 0);
 }
