@@ -1,0 +1,84 @@
+"""The contents of summary.json, which the dashboard also shows.  Shares are fractions of all ranks' time."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from dsm.protocol.wire.monitoring.profile import Activity
+
+Cause = Literal[
+    "false sharing", "true sharing", "scattered reads", "scattered writes", "one holder", "eviction",
+    "late rank", "contended lock", "frequent calls", "first use", "transfer", "signal", "checkpoint", "file",
+]  # fmt: skip
+ACTIVITY_LABELS: dict[Activity, str] = {
+    "computing": "computing",
+    "pages": "waiting for pages",
+    "barriers": "at barriers",
+    "objects": "at locks and other objects",
+    "memory": "at the memory limit",
+    "checkpoints": "in checkpoints and files",
+}
+
+
+class Finding(msgspec.Struct):
+    """A line that waits, and why.  `seconds` includes `induced_s`, which other ranks lost at barriers."""
+
+    share: float
+    seconds: float
+    induced_s: float
+    #: Empty if the line is unknown.
+    file: str
+    line: int
+    text: str
+    #: Arrays or synchronization objects, the costliest first.
+    targets: list[str]
+    cause: Cause
+    explanation: str
+    #: Empty if there is nothing to gain.
+    remedy: str
+
+
+class RankTimes(msgspec.Struct):
+    """The seconds of one rank, and the latest value that it assigned to `node.step`."""
+
+    rank: int
+    node: int
+    host: str
+    step: int | None
+    seconds: dict[Activity, float]
+
+
+class LineTimes(msgspec.Struct):
+    """The seconds of all ranks at one source line.  Its computing time is estimated from samples."""
+
+    file: str
+    line: int
+    text: str
+    seconds: dict[Activity, float]
+
+
+class ArrayTimes(msgspec.Struct):
+    """The seconds for which all ranks waited for one array."""
+
+    name: str
+    seconds: dict[Activity, float]
+
+
+class Summary(msgspec.Struct):
+    """Where a job's time went.  Findings, lines and arrays are sorted, the costliest first."""
+
+    #: Such as "41.2 s on 4 ranks: 22 % computing, 78 % waiting for pages".
+    headline: str
+    elapsed_s: float
+    #: The sums over all ranks.  Every such dictionary has all activities.
+    seconds: dict[Activity, float]
+    #: True if dsm's share is small.  There are no findings then, and a note states that.
+    is_small: bool
+    notes: list[str]
+    findings: list[Finding]
+    ranks: list[RankTimes]
+    lines: list[LineTimes]
+    arrays: list[ArrayTimes]
+    format: int = 1

@@ -1,0 +1,136 @@
+"""A node's recording of its workers' waits.  Its size does not depend on the length of the job.
+
+Durations are in seconds, and times are Unix times by the clock of the node's host.
+"""
+
+from typing import Literal, get_args
+
+import msgspec
+
+Activity = Literal["computing", "pages", "barriers", "objects", "memory", "checkpoints"]
+ACTIVITIES: tuple[Activity, ...] = get_args(Activity)
+#: What a thread was doing, in the order of `enum dsm_wait_kind`.  Only a manager can tell the last one.
+WaitKind = Literal[
+    "computing", "access", "transfer", "barrier", "collective", "lock", "signal", "call", "checkpoint",
+    "file", "eviction",
+]  # fmt: skip
+WAIT_KINDS: tuple[WaitKind, ...] = get_args(WaitKind)
+ACTIVITY_OF: dict[WaitKind, Activity] = {
+    "computing": "computing",
+    "access": "pages",
+    "transfer": "pages",
+    "barrier": "barriers",
+    "collective": "barriers",
+    "lock": "objects",
+    "signal": "objects",
+    "call": "objects",
+    "checkpoint": "checkpoints",
+    "file": "checkpoints",
+    "eviction": "memory",
+}
+#: An array's pages are divided into at most this many equal cells.
+USAGE_CELLS = 1024
+
+
+class Site(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """A source line, a kind of wait, and its array or object.  Unknown parts are empty."""
+
+    file: str
+    line: int
+    kind: WaitKind
+    target: str
+
+
+class SampledPage(msgspec.Struct, frozen=True, array_like=True):
+    """One rank's faults on a page at one site."""
+
+    #: Identifies the region and the page on all nodes.
+    key: int
+    seconds: float
+    faults: int
+    writes: int
+    #: The lowest offset in the page at which a write faulted.
+    first_written: int
+
+
+class SampledRound(msgspec.Struct, frozen=True, array_like=True):
+    """One rank's part in a round of a barrier."""
+
+    #: Identifies the barrier and the round on all nodes.
+    key: int
+    seconds: float
+    #: How long the rank had waited elsewhere since its previous barrier, and mostly at which site.
+    blocked_s: float
+    blocker: int | None
+
+
+class SiteTotal(msgspec.Struct, omit_defaults=True):
+    """The waits of one rank at one site.  Only the costliest sites have samples."""
+
+    #: Like all numbers of sites, an index into `Recording.sites`.
+    site: int
+    rank: int
+    seconds: float
+    count: int
+    #: The parts of `seconds` for writes, and for fancy indices.
+    write_s: float = 0.0
+    indexed_s: float = 0.0
+    #: Faults that continued no scan, and those of them that went to a lower page.
+    jumps: int = 0
+    backward_jumps: int = 0
+    pages: list[SampledPage] = []
+    rounds: list[SampledRound] = []
+
+
+class RankRecording(msgspec.Struct, omit_defaults=True):
+    """The processes of one rank on one node.  Rank -1 stands for those beyond the limit of ranks."""
+
+    rank: int
+    #: For how long they were recorded, added up, and how much of that they waited for a processor.
+    seconds: float = 0.0
+    runnable_s: float = 0.0
+    step: int | None = None
+    #: The site and the round of a barrier that the rank has reached, but not passed.
+    unfinished: tuple[int, SampledRound] | None = None
+    #: For each bin, a byte for each of `ACTIVITIES`: its share of the bin, in 255ths.
+    timeline: bytes = b""
+
+
+class ArrayRecording(msgspec.Struct):
+    """The parts of an array that a node's workers have mapped or indexed."""
+
+    #: As in `Site.target`.
+    name: str
+    shape: tuple[int, ...] | None
+    nbytes: int
+    pages: int
+    consistency: str
+    #: False for a heap or an arena, whose cells mix several regions or arrays.
+    is_array: bool = True
+    order: str = "C"
+    has_aligned_rows: bool = False
+    has_multiple_writers: bool = False
+    #: A bit for each cell, the lowest first.
+    read: bytes = b""
+    written: bytes = b""
+    #: The time of the first write.
+    written_at: float | None = None
+
+
+class Recording(msgspec.Struct, frozen=True):
+    """Everything that one node has recorded between two times."""
+
+    node: int
+    host: str
+    began: float
+    ended: float
+    ranks: list[RankRecording] = []
+    sites: list[Site] = []
+    #: The source text of each site.
+    texts: list[str] = []
+    totals: list[SiteTotal] = []
+    arrays: list[ArrayRecording] = []
+    #: The length of a bin in the timelines, which start at `began`.
+    bin_s: float = 1.0
+    #: The longest waits: site, rank, seconds after `began`, and duration.
+    waits: list[tuple[int, int, float, float]] = []
