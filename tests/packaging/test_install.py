@@ -156,6 +156,7 @@ def test_a_wheel_builds_from_the_sdist_alone(sources, python, use_compiler, tmp_
     shipped = [sources / "README.md", *sources.glob("docs/**/*.md"), *sources.glob("examples/**/*.*")]
     assert {f"dsm/share/{path.relative_to(sources)}" for path in shipped} <= set(names)
     assert {"dsm/cli/dashboard/static/index.html", "dsm/cli/dashboard/static/main.js"} <= set(names)
+    assert {"dsm/profiling/static/report.html", "dsm/profiling/static/theme.css"} <= set(names)
     assert not [
         name
         for name in names

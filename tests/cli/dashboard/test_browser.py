@@ -1,26 +1,19 @@
 """The dashboard in Chromium.  `make dashboard` also runs it with 10 nodes and 10 million pages."""
 
 import os
-import shutil
 import statistics
 
 import pytest
 
 from dsm.testing import Cluster
 from helpers import dashboards as programs
+from helpers.browsers import checked_browser, find, wait_text
 from helpers.companies import kill_node
 from helpers.dashboards import MARKUP, dashboard
 
 pytest.importorskip("aiohttp")
 pytest.importorskip("prometheus_client")
-webdriver = pytest.importorskip("selenium.webdriver")
-ui = pytest.importorskip("selenium.webdriver.support.ui")
 
-FLAGS = (
-    "headless", "disable-gpu", "disable-quic", "no-first-run", "disable-background-networking",
-    "disable-component-update", "disable-sync", "disable-dev-shm-usage", "no-proxy-server",
-    "host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "window-size=1440,1100",
-)  # fmt: skip
 #: Returns the number of opaque colours in the first map, which is the number of owners.
 COUNT_OWNERS = """
     const canvas = document.querySelector(".map canvas");
@@ -29,40 +22,10 @@ COUNT_OWNERS = """
 """
 
 
-def start_browser(profile):
-    binary, driver = shutil.which("chromium"), shutil.which("chromedriver")
-    if not binary or not driver:
-        pytest.skip("needs chromium and chromedriver: apt-get install chromium chromium-driver")
-    options = webdriver.ChromeOptions()
-    options.binary_location = binary
-    for flag in (*FLAGS, f"user-data-dir={profile}", *(["no-sandbox"] if os.geteuid() == 0 else [])):
-        options.add_argument(f"--{flag}")
-    return webdriver.Chrome(options, webdriver.ChromeService(driver))
-
-
 @pytest.fixture
 def browser(tmp_path):
-    with start_browser(tmp_path) as browser:
+    with checked_browser(tmp_path) as browser:
         yield browser
-        assert [
-            it
-            for it in browser.get_log("browser")
-            if it["source"] in ("javascript", "security") and it["level"] == "SEVERE"
-        ] == []
-
-
-def find(browser, selector):
-    return browser.find_element("css selector", selector)
-
-
-def wait_text(browser, selector, text, meanwhile=lambda: None):
-    def is_shown(_):
-        meanwhile()
-        return text in browser.execute_script(
-            "return document.querySelector(arguments[0])?.innerText ?? ''", selector
-        )
-
-    ui.WebDriverWait(browser, 60, 0.2).until(is_shown, f"{selector} does not show {text!r}")
 
 
 def test_a_job_from_its_start_to_its_end(browser):

@@ -1,0 +1,82 @@
+"""Renders report.html: the files in static/ and the profile as JSON, in one page.
+
+The scripts turn strings only into text nodes.  The page's security policy forbids all other scripts and
+all requests.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from importlib import resources
+from itertools import islice
+from string import Template
+
+from dsm.profiling.bounded import encode, first_within
+from dsm.profiling.model import Summary
+from dsm.profiling.pictures import picture_of
+from dsm.profiling.timelines import MAX_RANKS, Timelines, align
+from dsm.protocol.wire.monitoring.profile import ArrayRecording, Recording
+
+#: Modules without conflicting names, each after those that it imports.
+_SCRIPTS = ("elements.js", "breakdown.js", "timeline.js", "pictures.js", "report.js")
+_STYLES = ("theme.css", "report.css")
+_MAX_TOTAL_BINS = 64_000
+_MAX_ITEMS = 500
+
+
+def render_report(summary: Summary, recordings: Sequence[Recording]) -> bytes:
+    """Return the contents of report.html."""
+    timelines = align(recordings, _MAX_TOTAL_BINS)
+    arrays = _arrays_by_cost(summary, recordings)
+    waits = {it.name: it.seconds for it in summary.arrays}
+    pictures = (
+        {"name": name, "seconds": waits.get(name, {}), "picture": picture_of(nodes) if nodes else None}
+        for name, nodes in arrays.items()
+    )
+    profile = {
+        "headline": summary.headline,
+        "seconds": summary.seconds,
+        "notes": summary.notes,
+        "nodes": len(recordings),
+        "axis": {"began": timelines.began, "bin_s": timelines.bin_s, "bins": timelines.bins},
+        "findings": _excerpt(summary.findings, len(summary.findings), 300_000),
+        "ranks": _excerpt(_ranks(summary, timelines), len(summary.ranks), 2_000_000, MAX_RANKS),
+        "lines": _excerpt(summary.lines, len(summary.lines), 300_000),
+        "arrays": _excerpt(pictures, len(arrays), 1_500_000),
+    }
+    script = re.sub(r"(?m)^import .*\n", "", _read(*_SCRIPTS))
+    digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
+    page = Template(_read("report.html"))
+    return page.substitute(
+        style=_read(*_STYLES), script=script, digest=digest, profile=encode(profile)
+    ).encode()
+
+
+def _read(*names: str) -> str:
+    return "".join((resources.files(__package__) / "static" / name).read_text("utf-8") for name in names)
+
+
+def _excerpt(items: Iterable[object], count: int, max_bytes: int, max_items: int = _MAX_ITEMS) -> object:
+    kept = list(first_within(max_bytes, islice(items, max_items)))
+    return {"items": kept, "left_out": count - len(kept)}
+
+
+def _ranks(summary: Summary, timelines: Timelines) -> Iterator[object]:
+    for it in sorted(summary.ranks, key=lambda it: (it.rank, it.node)):
+        percentages = timelines.percentages.get((it.rank, it.node))
+        yield {"times": it, "series": [] if percentages is None else percentages.T.tolist()}
+
+
+def _arrays_by_cost(
+    summary: Summary, recordings: Sequence[Recording]
+) -> dict[str, dict[int, ArrayRecording]]:
+    """Return each node's recording of each array.  Arrays without waits come last."""
+    arrays: dict[str, dict[int, ArrayRecording]] = defaultdict(dict, {it.name: {} for it in summary.arrays})
+    for recording in recordings:
+        for it in recording.arrays:
+            arrays[it.name][recording.node] = it
+    return arrays

@@ -1,0 +1,78 @@
+// The report's pictures of arrays (dsm/profiling/pictures.py).  The axis that varies slowest in memory forms
+// the rows, and all other axes the columns.  An array in Fortran order is drawn that way and then transposed.
+
+import { percent, timeSpent, waited } from "./breakdown.js";
+import { bytes, clipped, colour, element, number, plural, sum, svg } from "./elements.js";
+import { withTooltip } from "./timeline.js";
+
+const WIDTH = 240, STRIP_HEIGHT = 22, MIN_SIDE = 72, MAX_HEIGHT = 180, MIN_SHARED = 3, LETTER_WIDTH = 7;
+const SMALL_PAGES = 16;
+
+function layoutOf({ shape, order, nbytes, pages }) {
+  const sizes = shape ?? [nbytes], elements = sizes.reduce((a, b) => a * b, 1);
+  const isFortran = order === "F" && sizes.length > 1, slowest = sizes.at(isFortran ? -1 : 0) ?? 1;
+  // Padded rows have no exact column, so a range names only the slowest axis.
+  const range = (start, end) => {
+    const slice = `${Math.floor(start * slowest + 1e-4)}:${Math.ceil(end * slowest - 1e-4)}`;
+    return shape ? `[${isFortran ? "..., " : ""}${slice}]` : `bytes ${slice}`;
+  };
+  if (pages <= SMALL_PAGES || slowest === elements) return { range, rows: 1, width: WIDTH, height: STRIP_HEIGHT };
+  const aspect = (elements / slowest / slowest) ** (isFortran ? -1 : 1);
+  const side = (wanted, most) => Math.round(Math.max(MIN_SIDE, Math.min(most, wanted)));
+  return { range, isFortran, rows: slowest, width: side(MAX_HEIGHT * aspect, WIDTH), height: side(WIDTH / aspect, MAX_HEIGHT) };
+}
+
+// Returns [x, y, width, height] for the end of a part's first row, its whole rows and the start of its last row.
+function boxesOf(start, end, { rows, width, height, isFortran }) {
+  const from = start * rows, to = end * rows, first = Math.ceil(from), last = Math.floor(to);
+  let boxes = [[from % 1, first - 1, first - from, 1], [0, first, 1, last - first], [0, last, to - last, 1]];
+  if (first > last) boxes = [[from % 1, last, to - from, 1]];
+  if (rows > (isFortran ? width : height)) boxes = [[0, from, 1, to - from]];  // a row is thinner than a pixel
+  return boxes.filter(([, , w, h]) => w * h > 1e-6)
+    .map(([x, y, w, h]) => isFortran ? [y / rows, x, h / rows, w] : [x, y / rows, w, h / rows])
+    .map(([x, y, w, h]) => [x * width, y * height, w * width, h * height]);
+}
+
+const nodeList = (count, nodes) => `node${count > 1 ? "s" : ""} ${nodes.join(", ")}${count > nodes.length ? ` and ${count - nodes.length} more` : ""}`;
+
+// Labels identify the nodes without their colours, wherever there is room.
+function partLabel(boxes, count, nodes) {
+  for (const text of [nodeList(count, nodes), count > 1 ? `${count} nodes` : `${nodes[0]}`]) {
+    const width = text.length * LETTER_WIDTH + 6, box = boxes.find(([, , w, h]) => w >= width && h >= 14);
+    if (!box) continue;
+    const x = box[0] + box[2] / 2, y = box[1] + box[3] / 2;
+    return svg("g", { class: "label" }, svg("rect", { x: x - width / 2, y: y - 7, width, height: 14, rx: 4 }), svg("text", { x, y }, text));
+  }
+  return [];
+}
+
+function usageFigure(verb, parts, layout) {
+  const { width, height, range } = layout, labels = [];
+  // Shared parts are drawn last and have a minimum size, so that a single page stays visible.
+  const shapes = [...parts].sort((a, b) => a[2] - b[2]).map(([start, end, count, nodes]) => {
+    const boxes = boxesOf(start, end, layout), least = count > 1 ? MIN_SHARED : 0;
+    const outline = ([x, y, w, h]) => `M${Math.min(x, width - least)} ${Math.min(y, height - least)}h${Math.max(w, least)}v${Math.max(h, least)}h${-Math.max(w, least)}z`;
+    labels.push(partLabel(boxes, count, nodes));
+    const shape = svg("path", { d: boxes.map(outline).join(""), fill: count > 1 ? `url(#shared-${verb})` : colour(nodes[0]) });
+    return withTooltip(shape, () => [element("code", range(start, end)), `${verb} by ${nodeList(count, nodes)}`]);
+  });
+  const shared = sum(parts, ([start, end, count]) => count > 1 ? end - start : 0);
+  const caption = parts.length ? `${verb}${shared ? `, ${percent(shared)} by several nodes` : ""}` : `not ${verb}`;
+  const drawing = svg("svg", { width, viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": caption }, shapes, labels);
+  return element(`figure.${verb}`, drawing, element("figcaption.muted", caption));
+}
+
+export function arrayRow({ name, seconds, picture }) {
+  const cost = waited(seconds) ? `${timeSpent(waited(seconds))} of waiting` : "no waits";
+  const about = element("div", element("div.title", clipped("h3", name), element("span.number", cost)));
+  if (!picture) return element("article.array", about);
+  const { shape, order, nbytes, pages, cells, consistency, written, read } = picture, layout = layoutOf(picture);
+  const facts = [shape?.map(number).join(" × "), order === "F" && "Fortran order", bytes(nbytes), plural(pages, "page"), consistency];
+  about.append(element("div.muted", facts.filter(Boolean).join(" · ")));
+  if (pages > cells && [...written, ...read].some(([, , count]) => count > 1)) {
+    about.append(element("p.muted", `The resolution is ${number(Math.ceil(pages / cells))} pages, so nodes that share a part may use different pages of it.`));
+  }
+  return element("article.array", about, usageFigure("written", written, layout), usageFigure("read", read, layout));
+}
+
+export const soleUsers = ({ picture }) => picture ? [...picture.written, ...picture.read].flatMap(([, , count, nodes]) => count > 1 ? [] : nodes) : [];
