@@ -20,12 +20,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dsm.base.settings import settings
+from dsm.base.text import plural, seconds
 from dsm.base.units import show_bytes
 from dsm.cli.doctor.command import examine
 from dsm.cli.doctor.machine import read, userfaultfd
 from dsm.cli.status.command import describe_silent
 from dsm.cli.status.diagnosis import diagnose
-from dsm.cli.text import plural, seconds
 from dsm.cli.version import versions
 from dsm.errors import DSMError
 from dsm.inspection import find_clusters

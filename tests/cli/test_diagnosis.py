@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from dsm.base.text import join_words, seconds
 from dsm.cli.status.command import render
 from dsm.cli.status.diagnosis import diagnose
-from dsm.cli.text import join_words, seconds
 from dsm.protocol.wire.monitoring.status import (
     ClusterStatus,
     Fencing,

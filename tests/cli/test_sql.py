@@ -14,10 +14,10 @@ import time
 
 import pytest
 
+from dsm.base.text import rows_as_json, rows_as_text
 from dsm.cli import main
 from dsm.cli.sql import schema
 from dsm.cli.sql.database import Database, QueryError
-from dsm.cli.text import rows_as_json, rows_as_text
 from dsm.manager.metadata.options import SYNC_KINDS
 from dsm.protocol.wire.monitoring import status
 from dsm.testing import Cluster, ForkServer

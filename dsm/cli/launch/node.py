@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dsm.base.settings import settings
+from dsm.base.text import plural
 from dsm.base.units import show_bytes
 from dsm.cli.launch.managers import END_S, LaunchedManager
 from dsm.cli.launch.options import NODE_FLAGS, add_flags, apply_node_flags
 from dsm.cli.launch.signals import Signals
-from dsm.cli.text import plural
 from dsm.errors import DSMError, UsageError
 from dsm.inspection import SilentManager, ask_status
 from dsm.protocol.replication.planning import survives

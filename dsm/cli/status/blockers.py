@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from dsm.base.text import join_numbers, seconds
 from dsm.base.types import JOB_BARRIER
-from dsm.cli.text import join_numbers, seconds
 from dsm.protocol.wire.monitoring.status import (
     STOPPED,
     ClusterStatus,

@@ -16,12 +16,12 @@ from typing import Any
 
 import msgspec
 
+from dsm.base.text import join_words, plural, seconds, table
 from dsm.base.types import FENCE, JOB_BARRIER
 from dsm.base.units import show_bytes
 from dsm.cli import arguments
 from dsm.cli.status.blockers import PAGE_WAITS
 from dsm.cli.status.diagnosis import diagnose, resume_advice
-from dsm.cli.text import join_words, plural, seconds, table
 from dsm.errors import DSMError
 from dsm.inspection import (
     LocalClusters,

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping, Sequence
 from typing import TypeVar
 
+from dsm.base.text import join_numbers, join_words, seconds
 from dsm.cli.status.blockers import (
     Blockers,
     BlockingManager,
@@ -19,7 +20,6 @@ from dsm.cli.status.blockers import (
     MissingRank,
     WaitingThread,
 )
-from dsm.cli.text import join_numbers, join_words, seconds
 from dsm.protocol.wire.monitoring.status import STOPPED, ClusterStatus, WorkerStatus
 
 #: Waits shorter than this are normal.

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from dsm.cli.text import table
+from dsm.base.text import table
 
 #: Number of rounds in each measurement.
 ROUNDS = 5

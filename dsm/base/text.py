@@ -1,4 +1,4 @@
-"""Formats durations, lists and tables for the ``dsm`` verbs, as text or JSON."""
+"""Formats durations, lists and tables for commands and reports, as text or JSON."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     rows = list(rows)
     if not rows:
         return ""
-    lines = [[_printable(cell) for cell in line] for line in (head, *rows)]
+    lines = [[printable(cell) for cell in line] for line in (head, *rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
     padded = ([cell.ljust(width) for cell, width in zip(line, widths, strict=True)] for line in lines)
     return "\n".join("  ".join(cells).rstrip() for cells in padded)
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
     """Escape control characters, so that a name chosen by a program cannot control the terminal."""
     return text if text.isprintable() else text.encode("unicode_escape").decode("ascii")
 
