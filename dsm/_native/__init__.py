@@ -294,6 +294,15 @@ class ControlBlock:
             samples.append((region, page, bool(write), data[stack : stack + 4 * words]))
         return samples
 
+    def drain_log(self, worker: int, options: tuple[int, int, int], out: Any) -> bool:
+        """Move a worker's wait log to `out`, and set its ``struct dsm_log_options``; False if it is busy."""
+        return bool(lib.dsm_log_drain(self._control_block, worker, [options], out))
+
+    def step(self, worker: int) -> int | None:
+        """Return the latest value that a worker has assigned to `Node.step`."""
+        step = ffi.new("int64_t *")
+        return step[0] if lib.dsm_worker_step(self._control_block, worker, step) else None
+
 
 def stack_lines(stack: bytes) -> list[tuple[str, int]]:
     """Return the file and line of each frame in a sample's stack, innermost first."""

@@ -33,6 +33,7 @@ HEADERS = (
     "fault/access.h",
     "sync/values.h",
     "rows/rows.h",
+    "profile/waits.h",
 )
 
 

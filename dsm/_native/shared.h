@@ -44,6 +44,7 @@
 #define DSM_SHARED_H
 
 #include "prefetch/forecast.h"
+#include "profile/waits.h"
 #include "rows/rows.h"
 #include "shim.h"
 #include "sync/calls.h"
@@ -160,7 +161,8 @@ struct dsm_slot {
   uint32_t is_withheld;       /* the manager has stored the answer, but the thread must keep waiting */
   _Atomic uint64_t since;     /* when the thread began to wait, for `dsm status`; 0: not yet */
   _Atomic uint64_t mapped_at; /* when the latest fault in this slot ended */
-  uint32_t unused[10];
+  _Atomic uint64_t withheld_at; /* only while the wait log is on; otherwise 0 */
+  uint32_t unused[8];
 };
 _Static_assert(sizeof(struct dsm_slot) == 128, "no two slots share a cache line");
 
@@ -223,15 +225,6 @@ struct dsm_local_barriers {
 /* ---- samples: faults with their source lines (samples.c) ---- */
 
 #define DSM_SAMPLES 16
-#define DSM_STACK_WORDS 1019
-
-struct dsm_sample {
-  uint64_t page;
-  uint32_t region;
-  uint32_t is_write;
-  uint32_t words;
-  uint32_t stack[DSM_STACK_WORDS]; /* each frame, innermost first: line, length of the file name, its characters */
-};
 _Static_assert(sizeof(struct dsm_sample) == 4096, "Python reads samples of this size");
 
 /* ---- cells: cached locks (cell.h) ---- */
@@ -298,6 +291,12 @@ struct dsm_worker_control_block {
   _Atomic uint32_t remote_locked; /* guards `remote` and `rows`; other threads wait on this futex */
   _Alignas(64) struct dsm_remote_area remote;
   _Alignas(64) struct dsm_row_area rows;
+  _Alignas(64) _Atomic bool is_timing; /* set by the manager: fill the log */
+  _Atomic bool is_main_waiting, has_step;
+  _Atomic int64_t step;
+  _Atomic uint32_t arrivals[DSM_LOCAL_BARRIERS]; /* by barrier; always counted, so that ranks agree on round numbers */
+  _Atomic uint32_t log_locked;
+  struct dsm_wait_log log;
 };
 
 /* Make the service thread look for commands. */

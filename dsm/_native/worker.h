@@ -22,11 +22,14 @@
  *   fault/commands.c          revoking access at the manager's command
  *   sync/values.c             the values that travel with a barrier
  *   sync/local_barrier.c      arrivals at tree barriers
+ *   fault/samples.c           the source lines of faults and other waits
+ *   profile/totals.c          samples of pages and rounds
+ *   profile/log.c             adding up waits by source line
+ *   profile/timer.c           timing a thread's waits
  *   fault/slots.c             questions to the manager
  *   prefetch/marks.c          reporting the mark of a page after its next read
  *   fault/errors/interrupt.c  Ctrl-C during a fault
  *   sync/lock.c               acquiring and releasing a lock
- *   fault/samples.c           the source lines of faults, while a dashboard is watching
  *   interpose/subscripts.c    wrappers that let fancy indices announce their pages
  *   fault/handler.c           a page fault, from the signal to the mapped page
  *   interpose/bounce.c        system calls whose buffers are in a region
@@ -419,6 +422,7 @@ void dsm_poison_reset(void); /* in a forked child */
 /* ---- samples.c ---- */
 
 SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample); /* the Python frames of this thread */
+SIGNAL_SAFE uint64_t dsm_hash_stack(void); /* much faster; 0 without frames */
 SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write, uint64_t now);
 
 /* ---- signal_chain.c ---- */

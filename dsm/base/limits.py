@@ -155,6 +155,8 @@ RENDEZVOUS_TIMEOUT_S = 25.0
 MAX_RENDEZVOUS_S = 24 * 3600.0
 #: How many seconds all workers may be blocked while some assign `Node.step` (DSM_DEADLOCK_TIMEOUT).
 DEADLOCK_TIMEOUT_S = 30.0
+#: How long the end of a job waits for its profile.
+PROFILE_TIMEOUT_S = 30.0
 #: Nodes with lower numbers connect to each other when they join.  Other links open on first use.
 MESH_NODES = 64
 #: How many seconds a peer has to complete the handshake.

@@ -22,8 +22,10 @@ D = TypeVar("D")
 
 #: How far dsm forwards a variable: not at all, over ssh, or also from a client of Dask or Ray to its workers.
 HOST, JOB, CLUSTER = range(3)
+#: `dsm run` sets this variable, so that its workers leave the summary of a profile to it.
+LAUNCHER_PRINTS_PROFILE = "DSM_RUN_PRINTS_PROFILE"
 #: Prefixes of the variables that dsm's own processes and tests pass to each other.
-_INTERNAL = ("DSM_SECRET_PEM", "DSM_TEST_")
+_INTERNAL = (LAUNCHER_PRINTS_PROFILE, "DSM_SECRET_PEM", "DSM_TEST_")
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
 #: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000
@@ -260,6 +262,13 @@ class Settings:
         parsers.lenient_switch,
         None,
         "Show a progress bar in `node.save`, `node.load` and `node.tasks`; by default, only on a terminal.",
+    )
+    profile = Variable(
+        "DSM_PROFILE",
+        parsers.path,
+        None,
+        "Print where the time went when the job ends, and write a report to this directory.",
+        flag="--profile DIR",
     )
 
     # Checkpoints

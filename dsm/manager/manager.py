@@ -20,6 +20,7 @@ from dsm.manager.heaps.install import install_heaps
 from dsm.manager.pages.install import install_pages
 from dsm.manager.peers.install import install_peers
 from dsm.manager.peers.watchdog import Watchdog
+from dsm.manager.profile.profiler import NodeProfiler
 from dsm.manager.status.install import install_status
 from dsm.manager.status.parts import Parts
 from dsm.manager.store.install import install_store
@@ -104,7 +105,10 @@ class Manager:
         sync = install_sync(core, self.role, job, pages, release, residency)
         heaps = install_heaps(core, pages, residency, regions)
         store = install_store(core, pages, heaps, join)
-        parts = Parts(core, self.role, pages, residency, pins, remote, rows, sync, heaps, store, ranks)
+        profiler = self._profiler = NodeProfiler(core, pages, residency.evictor, sync, ranks)
+        parts = Parts(
+            core, self.role, pages, residency, pins, remote, rows, sync, heaps, store, profiler, ranks
+        )
         self.administration = install_status(parts, memory)
         self.job, self.pages, self._store = job, pages, store
 
@@ -130,6 +134,7 @@ class Manager:
         finally:
             self.pages.fast.plans.resume_threads()
             self.job.close()
+            self._profiler.close()
             self.core.close()
             self.role.close()
             if self._store is not None:

@@ -101,6 +101,7 @@ def attach() -> Node:
                 node = Node(find_node.join(_current_raiser()))
                 try:
                     node._regions.views.inherit()
+                    node._attachment.start_profile()
                     _start_checkpoints(node)
                 except BaseException:
                     node._close(failed=True)

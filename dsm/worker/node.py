@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
 import numpy as np
 import numpy.typing as npt
 
+from dsm._native import lib
 from dsm.base import arguments, dtypes, masks
 from dsm.base.heap_properties import heap_options
 from dsm.base.parsers import is_on
@@ -32,6 +33,7 @@ from dsm.worker.runtime import current
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.runtime.deferred import DeferredMethod, DeferredModule
 from dsm.worker.runtime.threads import finishes_elsewhere
+from dsm.worker.runtime.timer import Timed
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
 from dsm.worker.synchronization.locks import HeldLocks
 from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_memory, wait_at_barrier
@@ -245,6 +247,7 @@ class Node(StoreCalls):
         if self._on_step:
             self._on_step(step)
         self._step = step
+        lib.dsm_publish_step(step)
 
     # -- arrays and regions ------------------------------------------------------------------------------
 
@@ -489,7 +492,8 @@ class Node(StoreCalls):
                 fill=0, order=header.order, max_staleness=max_staleness, replicas=replicas, writer=writer,
             )  # fmt: skip
 
-        return loading.load_region(self._regions, path, options_for, self.release).whole_array()
+        with Timed("file"):
+            return loading.load_region(self._regions, path, options_for, self.release).whole_array()
 
     def save(self, path: str | os.PathLike[str], array: npt.ArrayLike) -> None:
         """Write an array to a .npy file, replacing an existing file only once the new one is on disk.
@@ -515,7 +519,8 @@ class Node(StoreCalls):
         PageLostError, PageTimeoutError, ClosedError
             A page cannot be read.
         """
-        saving.save(self._regions, path, array, self.release)
+        with Timed("file"):
+            saving.save(self._regions, path, array, self.release)
 
     def open(self, name: str, timeout: Duration | None = 0) -> Any:
         """Return the array or shared object with that name.
@@ -1453,6 +1458,7 @@ class Node(StoreCalls):
             self._regions.remap()
             if used := self._used_features:
                 used.renew()
+            self._attachment.start_profile(is_fork=True)
         except Exception:
             # `Node.close` would also close the features, which may still refer to the parent's resources.
             self._attachment.claim_close()

@@ -20,6 +20,7 @@
  */
 #include "fault/access.h"
 #include "memory/huge.h"
+#include "profile/timer.h"
 #include "worker.h"
 
 #include <setjmp.h>
@@ -132,7 +133,9 @@ SIGNAL_SAFE bool dsm_try_copy(void *to, const void *from, uint64_t bytes) {
 
 /* Does not return if dsm_try_copy caused the fault. */
 SIGNAL_SAFE static void abandon_copy(void) {
-  if (escape) siglongjmp(*escape, 1);
+  if (!escape) return;
+  dsm_timer_abandon();
+  siglongjmp(*escape, 1);
 }
 
 /* ---- mapping the page ---- */
@@ -199,6 +202,7 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   if (level != DSM_NONE && notes & DSM_PROBE) level = dsm_use_piece(region, first, end, level, need);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
+  dsm_timer_mapped(first, end);
   bool is_delayed = level == DSM_READ && notes & DSM_LEAVES;
   if (dsm_take_mark(region, page) && !(is_delayed && dsm_delay_mark(region, page))) *marked = true;
   if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_mapped_planned(region, first, end);
@@ -264,6 +268,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   if (start < load_relaxed(&dsm_worker.control_block->sample_until)) {
     dsm_sample_fault(fault->region->number, fault->page, fault->need == DSM_WRITE, start);
   }
+  dsm_timer_asked();
   dsm_fault_wait((uint32_t)slot, generation, fault->mask, &status, &result);
   bool marked = false;
   enum outcome outcome = MAPPED;
@@ -321,7 +326,9 @@ SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, ucontext_t *context
   if (access == ACCESS_EXECUTE) return false;
   fault.need = access == ACCESS_WRITE ? DSM_WRITE : DSM_READ;
   fault.mask = escape ? NULL : &context->uc_sigmask; /* an abandoned copy raises nothing, so it would lose Ctrl-C */
+  bool is_timed = dsm_is_timing() && dsm_time_access(DSM_WAIT_ACCESS, region, address, access == ACCESS_WRITE);
   serve_fault(&fault);
+  if (is_timed) dsm_timer_stop();
   return true;
 }
 

@@ -4,6 +4,7 @@
  * The rows pass through the worker's control block.  As in a fault, no exception can interrupt the wait, so a store
  * cannot take effect after its thread has moved on (ordering rule 85).
  */
+#include "profile/timer.h"
 #include "worker.h"
 
 #include <time.h>
@@ -175,7 +176,9 @@ uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t byte
   uint32_t generation = load_ordered(&dsm_worker.generation);
   const struct access access = {dsm_registry_find(starts[0]), starts, count, bytes, rows, served, is_store, generation};
   if (!access.region || !dsm_remote_lock(generation)) return DSM_STATUS_CANCELLED;
+  bool is_timed = dsm_time_access(DSM_WAIT_ACCESS, access.region, 0, is_store);
   uint32_t status = access_rows(&access, expiry_ns, node);
   dsm_remote_unlock(generation);
+  if (is_timed) dsm_timer_stop_rows(starts, count);
   return status;
 }

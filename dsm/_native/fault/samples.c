@@ -1,4 +1,4 @@
-/* Samples of page faults with their Python source lines, for the dashboard.
+/* Samples of page faults with their Python source lines, for the dashboard.  The wait log uses the same stacks.
  *
  * While a dashboard is watching, the worker keeps a uniform sample of its faults in its control block (reservoir
  * sampling: Vitter, 1985).  The manager empties the sample each time it answers the dashboard.
@@ -40,6 +40,15 @@ SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample) {
     for (intptr_t i = 0; i < length; i++) sample->stack[used++] = layout.character_of(file, i);
   }
   sample->words = used;
+}
+
+SIGNAL_SAFE uint64_t dsm_hash_stack(void) {
+  uint64_t hash = 0;
+  char *frame = innermost_frame();
+  for (uint32_t depth = 0; frame && depth < MAX_DEPTH; depth++, frame = pointer_at(frame, layout.previous)) {
+    hash = (hash + (uintptr_t)pointer_at(frame, layout.instruction)) * UINT64_C(0x9e3779b97f4a7c15);
+  }
+  return hash;
 }
 
 SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write, uint64_t now) {

@@ -7,6 +7,7 @@
  * may belong to another thread.  A call from before the restart then ends with the status `closed` and does not free
  * the slot.
  */
+#include "profile/timer.h"
 #include "sync/local_barrier.h"
 #include "worker.h"
 
@@ -70,6 +71,7 @@ SIGNAL_SAFE static void fill_slot(uint32_t number, uint32_t op, uint32_t object,
   struct dsm_slot *slot = &dsm_worker.control_block->slots[number];
   store_relaxed(&slot->sleeping, 0);
   store_relaxed(&slot->since, 0);
+  store_relaxed(&slot->withheld_at, 0);
   slot->op = op;
   slot->object = object;
   slot->a = abc[0];
@@ -256,7 +258,10 @@ SIGNAL_SAFE static int wait_at_slot(uint32_t number, uint32_t generation, int64_
     store_ordered(&slot->sleeping, 1);
     fence_ordered();
     int woken = sleep_at(slot, slice);
-    if (woken == -ETIMEDOUT) dsm_check_manager();
+    if (woken == -ETIMEDOUT) {
+      dsm_check_manager();
+      dsm_timer_lap();
+    }
     if (is_over(slot, generation, status, result)) return 1;
     if (once && (woken == -EINTR || (woken == -ETIMEDOUT && slice == SLICE_NS))) return -EINTR;
     if (woken == -EAGAIN) sched_yield(); /* neither posted nor answered: the worker is stopping */
@@ -288,16 +293,24 @@ static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
   return stamp == 0 || stamp == stamp_of(generation);
 }
 
-static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
-  if (op < DSM_OP_CALL) return -EINVAL;
-  if (!dsm_worker_runs()) return -ESRCH;
+static int post_call(uint32_t op, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
   if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(op == DSM_OP_BARRIER_WAIT, mask);
   uint32_t generation = load_ordered(&dsm_worker.generation);
   int slot = take_free_slot();
   if (slot < 0) return slot;
+  if (op == DSM_OP_BARRIER_WAIT) add_relaxed(&dsm_worker.control_block->arrivals[object % DSM_LOCAL_BARRIERS], 1);
   bool is_seated = op == DSM_OP_BARRIER_WAIT && take_seat((uint32_t)slot, object, abc, mask);
   if (!is_seated) dsm_slot_post((uint32_t)slot, op, object, abc, 0);
   return (int)(stamp_of(generation) << STAMP_SHIFT | (uint32_t)slot);
+}
+
+static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
+  if (op < DSM_OP_CALL) return -EINVAL;
+  if (!dsm_worker_runs()) return -ESRCH;
+  bool is_timed = dsm_is_timing() && dsm_time_call(op, object, abc);
+  int call = post_call(op, object, abc, mask);
+  if (is_timed) dsm_timer_stop();
+  return call;
 }
 
 int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
@@ -320,10 +333,14 @@ static int await_call(uint32_t call, int64_t timeout_ns, uint32_t *status, uint6
     *result = 0;
     return 1;
   }
+  const struct dsm_slot *own = dsm_worker.control_block ? &dsm_worker.control_block->slots[slot] : NULL;
+  bool is_timed = own && dsm_is_timing() && dsm_time_call(own->op, own->object, NULL);
   int outcome = wait_at_slot(slot, generation, timeout_ns, true, status, result, mask);
-  if (outcome != 1 || *status || !dsm_worker.control_block) return outcome;
-  uint32_t op = dsm_worker.control_block->slots[slot].op;
-  if (dsm_is_among(op, DSM_WAITING_CALLS)) dsm_map_passing(op == DSM_OP_BARRIER_WAIT, mask);
+  if (!own) return outcome;
+  bool is_granted = outcome == 1 && !*status && dsm_is_among(own->op, DSM_WAITING_CALLS);
+  if (is_granted) dsm_map_passing(own->op == DSM_OP_BARRIER_WAIT, mask);
+  if (dsm_is_timing()) dsm_timer_answered(load_relaxed(&own->withheld_at), is_granted);
+  if (is_timed) dsm_timer_stop();
   return outcome;
 }
 

@@ -510,6 +510,8 @@ void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint
   to->result = result;
   bool is_grant = !status && dsm_is_among(to->op, DSM_WAITING_CALLS);
   to->is_withheld = is_grant && dsm_offer_grant(&control_block->paths, to->object, worker, slot);
+  bool is_timed = to->is_withheld && load_relaxed(&control_block->members[worker].control_block->is_timing);
+  if (is_timed) store_relaxed(&to->withheld_at, dsm_now());
   if (!to->is_withheld) wake(control_block, to);
 }
 

@@ -4,6 +4,7 @@
  * The thread lists the missing pages in its control block, waits for them and maps them.  The manager's side is
  * gather.c.
  */
+#include "profile/timer.h"
 #include "worker.h"
 
 #define REFUSED_SUBSCRIPTS 64 /* after a refusal, so many subscripts must fault before the next attempt */
@@ -98,6 +99,7 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
   uint32_t generation = load_ordered(&dsm_worker.generation);
   if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.control_block->announced_locked, 1)) return false;
   write = write && !load_relaxed(&region->refusal);
+  bool is_timed = dsm_time_access(DSM_WAIT_ACCESS, region, 0, write);
   if (write) dsm_expect_writes(region, count);
   uint32_t idle = load_relaxed(&region->idle_subscripts);
   struct cursor at = {starts, starts + count, bytes, 0};
@@ -112,5 +114,6 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
   }
   if (!write && count > LARGE_RANGES * (region->end - region->address) / dsm_worker.os_page) count_large(region, idle);
   if (load_ordered(&dsm_worker.generation) == generation) store_release(&dsm_worker.control_block->announced_locked, 0);
+  if (is_timed) dsm_timer_stop_rows(starts, count);
   return pages >= DSM_FEWEST_ANNOUNCED;
 }

@@ -2,6 +2,7 @@
  *
  * No Python code runs while a thread holds the control block's area, so signal handlers can make calls too.
  */
+#include "profile/timer.h"
 #include "worker.h"
 
 #include <stdlib.h>
@@ -115,7 +116,9 @@ uint32_t dsm_rows_continue(struct dsm_row_call *call) {
   };
   batch.pieces = malloc(batch.room * sizeof *batch.pieces);
   if (!batch.pieces) return STATUS_NO_MEMORY;
+  bool is_timed = dsm_time_access(DSM_WAIT_TRANSFER, batch.region, 0, batch.adds);
   uint32_t status = serve(&batch);
+  if (is_timed) dsm_timer_stop_rows(call->starts, call->rows);
   free(batch.pieces);
   call->done += batch.items;
   return status;

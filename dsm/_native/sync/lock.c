@@ -3,6 +3,7 @@
  * A thread waits here only briefly.  After that it joins the manager's queue, which provides fairness, timeouts and
  * `dsm status`.  For the same reason, a wake-up that is lost with a dying worker only delays the other threads.
  */
+#include "profile/timer.h"
 #include "sync/cell.h"
 #include "worker.h"
 
@@ -65,8 +66,7 @@ static bool is_attached(bool has_just_answered) {
   return !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.control_block->identity);
 }
 
-int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
-  if (!dsm_worker_runs()) return -ESRCH;
+static int acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
   uint64_t held = held_word(number, token), result;
   if (held && acquire_cell(number, held, (uint64_t)timeout_ns)) {
     if (is_attached(false)) return 0;
@@ -88,6 +88,14 @@ int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
   dsm_call_end((uint32_t)call);
   must_back_off = result;
   return 0;
+}
+
+int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
+  if (!dsm_worker_runs()) return -ESRCH;
+  bool is_timed = dsm_is_timing() && dsm_timer_start(DSM_WAIT_LOCK, number);
+  int result = acquire(number, token, timeout_ns);
+  if (is_timed) dsm_timer_stop();
+  return result;
 }
 
 int dsm_lock_release(uint32_t number, uint64_t token) {

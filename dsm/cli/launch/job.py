@@ -46,6 +46,7 @@ from dsm.cli.launch import tracebacks
 from dsm.cli.launch.hosts.remote import HostGroup, RemoteNode, RemoteWorker
 from dsm.cli.launch.losses import NodeLosses
 from dsm.cli.launch.managers import LaunchedManager, ManagerGroup
+from dsm.cli.launch.profile import end_profile
 from dsm.cli.launch.signals import Signals
 from dsm.cli.launch.stdio import Cursor, Keyboard, Relay, Sink
 from dsm.system import log
@@ -137,6 +138,8 @@ class _ProgramRun:
         self._first_failed: _AnyWorker | _AnyManager | None = None
         #: The first worker that failed and blamed another process.
         self._blaming: _AnyWorker | None = None
+        #: The summary for ``--profile``.
+        self._profile = ""
 
     def run(self) -> int:
         children.become_subreaper(True)
@@ -150,6 +153,7 @@ class _ProgramRun:
             finally:
                 self._end()
             self._flush()
+            self._print_profile()
             self._report()
             for line in self._losses.summary(self._status is None and self._first_failed is None):
                 self._print(line)
@@ -460,7 +464,11 @@ class _ProgramRun:
         children.end_descendants(self._loop, self._managers.pids, self._killed)
         if self._keyboard:
             self._keyboard.close()
+        if isinstance(self._managers, ManagerGroup):
+            self._profile = end_profile(self._loop, self._managers, lambda: self._killed)
         self._managers.end()
+        if isinstance(self._managers, HostGroup):
+            self._profile = "".join(node.profile for node in self._managers)
         for relay in self._relays:
             relay.drain()
             relay.close()
@@ -469,6 +477,12 @@ class _ProgramRun:
                 self._loop.unwatch(worker.pidfd)
                 worker.reap()
         children.reap_all()
+
+    def _print_profile(self) -> None:
+        if self._profile:
+            self._stderr.write(self, self._profile.encode())
+        elif settings.profile and self._workers:
+            self._print("there is no profile: no rank called dsm.attach(), or the first node was lost")
 
     def _report(self) -> None:
         """Repeat the error of the worker that failed first, so that it is the last thing on the screen."""

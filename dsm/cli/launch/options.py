@@ -10,7 +10,8 @@ from dsm.base.settings import CHECKPOINT_VARIABLES, VARIABLES, Settings, Variabl
 from dsm.system.files.spill import check_directory
 
 CHECKPOINT_FLAGS = [VARIABLES[name] for name in CHECKPOINT_VARIABLES]
-NODE_FLAGS = [row for row in VARIABLES.values() if row.flag and row not in CHECKPOINT_FLAGS]
+PROFILE_FLAGS: list[Variable[Any, Any]] = [Settings.profile]
+NODE_FLAGS = [row for row in VARIABLES.values() if row.flag and row not in CHECKPOINT_FLAGS + PROFILE_FLAGS]
 
 
 def add_flags(parser: argparse.ArgumentParser, rows: list[Variable[Any, Any]]) -> None:

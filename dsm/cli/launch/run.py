@@ -8,13 +8,21 @@ import sys
 from collections.abc import Sequence
 
 from dsm.base import limits
-from dsm.base.settings import settings
+from dsm.base.settings import LAUNCHER_PRINTS_PROFILE, settings
 from dsm.cli.arguments import duration
 from dsm.cli.launch import job
 from dsm.cli.launch.hosts import ssh
 from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
-from dsm.cli.launch.options import CHECKPOINT_FLAGS, NODE_FLAGS, add_flags, apply_node_flags, export_flags
+from dsm.cli.launch.options import (
+    CHECKPOINT_FLAGS,
+    NODE_FLAGS,
+    PROFILE_FLAGS,
+    add_flags,
+    apply_node_flags,
+    export_flags,
+)
 from dsm.errors import UsageError
+from dsm.profiling.directory import prepare_directory
 from dsm.system import log
 from dsm.system.secret import read_secret
 
@@ -75,7 +83,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--timeout", type=duration, metavar="T", help="stop everything after T (90, 1h30m) and exit with 124"
     )
-    add_flags(parser, NODE_FLAGS + CHECKPOINT_FLAGS)
+    add_flags(parser, PROFILE_FLAGS + NODE_FLAGS + CHECKPOINT_FLAGS)
     parser.add_argument(
         "--secret-file",
         metavar="F",
@@ -165,6 +173,10 @@ def _check(options: argparse.Namespace) -> None:
         raise UsageError(f"--timeout is {options.timeout}: pass a positive number of seconds")
     apply_node_flags(options, is_local=not options.hosts)
     _check_replicas(options)
+    if not options.program and options.profile:
+        raise UsageError(
+            f"no program: --profile took {options.profile} as its directory. Pass a directory first"
+        )
     if not options.program:
         raise UsageError("no program: pass a script, or -m and a module")
     if not options.module:
@@ -232,6 +244,14 @@ def _apply_checkpoints(options: argparse.Namespace) -> None:
             directory.unlock()
 
 
+def _apply_profile(options: argparse.Namespace) -> None:
+    if options.profile is not None and not options.profile.strip():
+        raise UsageError("--profile is empty: pass a directory")
+    export_flags(options, PROFILE_FLAGS)
+    if directory := settings.profile:
+        os.environ.update({"DSM_PROFILE": prepare_directory(directory), LAUNCHER_PRINTS_PROFILE: "1"})
+
+
 def _read_secret(path: str) -> str:
     secret = read_secret(path, create=True)
     if b"\0" in secret:
@@ -251,6 +271,7 @@ def main(arguments: Sequence[str]) -> int:
         _check(options)
         log.configure(os.environ)
         _apply_checkpoints(options)
+        _apply_profile(options)
         secret = _read_secret(options.secret_file) if options.secret_file else None
     except UsageError as error:
         parser.error(str(error))

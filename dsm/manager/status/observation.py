@@ -6,16 +6,14 @@ The manager only copies numbers.  The dashboard's own process combines them, com
 from __future__ import annotations
 
 import functools
-import os
-import re
 import time
 from collections.abc import Callable
 
 import numpy as np
 import numpy.typing as npt
 
-from dsm._native import stack_lines
 from dsm.manager.peers.rpc import Fanout
+from dsm.manager.profile.source import program_line
 from dsm.manager.status.parts import Parts
 from dsm.manager.status.snapshot import StatusRequests
 from dsm.manager.status.statistics import StatisticsRequests
@@ -32,9 +30,6 @@ from dsm.protocol.wire.monitoring.status import SilentNode
 #: How long workers keep sampling their faults after a question.
 SAMPLING_NS = 30_000_000_000
 _PRESENT = np.array([state in READABLE for state in State], np.uint8)
-_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
-_LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3|^<frozen")
-_NUMPY_OR_DSM = re.compile(rf"/numpy/|^{re.escape(_PACKAGE)}/")
 
 
 class ObservationRequests:
@@ -48,6 +43,7 @@ class ObservationRequests:
         self._engine = parts.pages.engine
         self._frames = parts.pages.frames
         self._heaps = parts.heaps
+        self._profiler = parts.profiler
         self._status = status
         self._statistics = statistics
         self._fanout: Fanout[wire.ObservationPart] = Fanout(
@@ -84,6 +80,7 @@ class ObservationRequests:
                 for region, page, write, stack in self._control_block.take_samples(worker, until)
             ],
             faults=[self._faults(*each) for each in question.tracked],
+            recording=self._profiler.watch(until),
             cost_s=time.thread_time() - began,
         )
 
@@ -122,10 +119,3 @@ def _representatives(question: wire.MapQuestion, pages: int) -> npt.NDArray[np.i
     within = (cells * 0.6180339887498949 % 1 * question.step).astype(np.int64)
     chosen: npt.NDArray[np.int64] = np.minimum(question.page + cells * question.step + within, pages - 1)
     return chosen
-
-
-@functools.lru_cache(256)
-def program_line(stack: bytes) -> tuple[str, int]:
-    """Return the innermost line outside libraries or, for an installed program, outside numpy and dsm."""
-    lines = stack_lines(stack) or [("", 0)]
-    return min(lines, key=lambda it: (bool(_NUMPY_OR_DSM.search(it[0])), bool(_LIBRARY.search(it[0]))))

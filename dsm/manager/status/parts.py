@@ -10,6 +10,7 @@ from dsm.manager.core import Core
 from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.heaps.requests import HeapRequests
 from dsm.manager.pages.driver import PageDriver
+from dsm.manager.profile.profiler import NodeProfiler
 from dsm.manager.store.driver import StoreDriver
 from dsm.manager.sync.router import Sync
 from dsm.protocol.coherence.remote_access import RemoteAccess
@@ -30,5 +31,6 @@ class Parts(NamedTuple):
     heaps: HeapRequests
     #: None if the store cannot run on this node.
     store: StoreDriver | None
+    profiler: NodeProfiler
     #: Ranks of the job; 0 without a launcher.
     ranks: int

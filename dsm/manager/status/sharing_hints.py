@@ -14,7 +14,8 @@ from collections import Counter
 from typing import NamedTuple
 
 from dsm.manager.core import Core
-from dsm.manager.status.observation import SAMPLING_NS, program_line
+from dsm.manager.profile.source import program_line
+from dsm.manager.status.observation import SAMPLING_NS
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.sequential.turns import TurnPhase

@@ -25,6 +25,7 @@ from dsm._native import OP_NO_REPLY
 from dsm.base.limits import MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
 from dsm.errors import InternalError, Status, WireError
+from dsm.manager.events import Event
 from dsm.manager.peers.link import Link
 from dsm.manager.sync.cached_locks import Lending
 from dsm.manager.sync.calls import NO_TICKET, PendingCalls, SlotCall, Stage
@@ -122,6 +123,7 @@ class Sync:
         self._call_later = call_later
         #: Objects that workers of this node have open, including those whose home has died.
         self.objects: dict[int, SyncObject] = {}
+        self.on_removed: Event[SyncObject] = Event()
         #: The homes of all objects that were ever open here.  A worker can hold a lock that it has closed.
         self._homes: set[int] = set()
         #: Unanswered FORGETs by ticket.
@@ -221,7 +223,8 @@ class Sync:
 
     def remove_object(self, number: int) -> None:
         """Undo `add_object`.  Later calls for the object end with CLOSED."""
-        self.objects.pop(number, None)
+        if info := self.objects.pop(number, None):
+            self.on_removed(info)
         self.delegation.remove_object(number)
         self.barriers.remove_object(number)
 

@@ -37,6 +37,7 @@ from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.monitoring.administration import Administer
 from dsm.protocol.wire.monitoring.observation import Observe
+from dsm.protocol.wire.monitoring.profile import EndProfile
 from dsm.system.log import LimitedLog, logger
 from dsm.system.loop import HANGUP, IN, OUT, Loop
 from dsm.system.network import control_socket
@@ -50,6 +51,7 @@ _BEFORE_ATTACH = (
     control.GetPages,
     Observe,
     Administer,
+    EndProfile,
     control.FindAncestor,
 )
 

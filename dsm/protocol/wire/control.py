@@ -17,6 +17,7 @@ from dsm.protocol.wire.files import AskAboutFile, FileAnswer
 from dsm.protocol.wire.memory import heaps, mapped_leases
 from dsm.protocol.wire.monitoring.administration import Administer, Administered
 from dsm.protocol.wire.monitoring.observation import Observe
+from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileText, StartProfile
 from dsm.protocol.wire.monitoring.status import SilentNode
 
 
@@ -404,11 +405,11 @@ Request = (
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenStore
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
     | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
-    | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses
+    | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses | StartProfile | EndProfile
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
-    | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory
+    | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory | ProfileText
     | mapped_leases.Reply | heaps.WorkerReply | Administered | FileAnswer | NodeWarning | RegionsRetired
 )  # fmt: skip
 

@@ -54,6 +54,12 @@ from dsm.protocol.wire.monitoring.administration import (
     NodeAction,
 )
 from dsm.protocol.wire.monitoring.observation import ObservationPart, ObservationQuestion
+from dsm.protocol.wire.monitoring.profile import (
+    ProfileText,
+    ProfileUpdate,
+    RecordingAnswer,
+    RecordingQuestion,
+)
 from dsm.protocol.wire.monitoring.status import NodeStatus
 
 
@@ -148,6 +154,14 @@ class MetaKind(IntEnum):
     PACKED_DROP = 60
     #: Coordinator to members: acknowledge once no process has a view of the destroyed region in the header.
     VACATE = 61
+    #: Member to coordinator: `ProfileUpdate`, answered by PROFILE.
+    UPDATE_PROFILE = 70
+    #: The answer: `ProfileText`.
+    PROFILE = 71
+    #: Coordinator to members: `RecordingQuestion`, answered by RECORDING.
+    ASK_RECORDING = 72
+    #: The answer: `RecordingAnswer`.
+    RECORDING = 73
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -418,6 +432,10 @@ PAYLOADS: dict[int, object] = {
     MetaKind.CHANGES: MemberChanges,
     MetaKind.MEMORY_SHARERS: None,
     MetaKind.HINT: SharingHint,
+    MetaKind.UPDATE_PROFILE: ProfileUpdate,
+    MetaKind.PROFILE: ProfileText,
+    MetaKind.ASK_RECORDING: RecordingQuestion,
+    MetaKind.RECORDING: RecordingAnswer,
     MetaKind.ASK_REMOTE: RemoteRequest,
     MetaKind.REMOTE: RemoteAnswer,
     MetaKind.ASK_ROWS: RowRequest,

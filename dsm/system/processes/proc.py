@@ -42,6 +42,14 @@ def work_done(pid: int) -> int:
     return sum(map(int, _read(pid, "stat").rpartition(b")")[2].split()[7:15]))
 
 
+def runnable_ns(pid: int) -> int:
+    """Return how long a process's main thread has waited for a processor; 0 if that is unknown."""
+    try:
+        return int(_read(pid, "schedstat").split()[1])
+    except (OSError, IndexError):
+        return 0
+
+
 def is_exiting(pid: int) -> bool:
     """Return whether a process has begun to exit.  Its sockets close before its parent gets its status."""
     fields = _read(pid, "stat").rpartition(b")")[2].split()

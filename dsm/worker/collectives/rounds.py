@@ -22,6 +22,7 @@ from dsm.errors import BrokenBarrierError, DSMError, UsageError
 from dsm.worker.collectives.channels import NONCE_BYTES, Channels
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime.attachment import Attachment
+from dsm.worker.runtime.timer import Timed
 from dsm.worker.synchronization.contributions import (
     Contribution,
     Failure,
@@ -138,7 +139,8 @@ class Rounds:
     ) -> tuple[T, list[Contribution]]:
         """Run `work`, then pass a round with `value`; return the results of both."""
         try:
-            result = work(channels)
+            with Timed("collective"):
+                result = work(channels)
         except BaseException as error:
             self.disconnect()
             if not isinstance(error, ConnectionError):

@@ -116,6 +116,7 @@ def _report(failed: bool) -> None:
     node = current_node()
     if node is None:
         return
+    node._attachment.end_profile(failed)
     if not failed:
         node._attachment.announce_end()
     if _waits_for_others():

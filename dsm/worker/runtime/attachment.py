@@ -10,16 +10,21 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from dsm import _native
 from dsm.base import limits
+from dsm.base.settings import settings
 from dsm.errors import ClosedError, NodeLostError, Status
 from dsm.protocol.wire import control
 from dsm.system.processes import fork_lock, proc
-from dsm.worker.discovery.process_tree import Place, publish
+from dsm.worker.discovery.process_tree import Place, is_multiprocessing_child, publish
 from dsm.worker.runtime import calls, session
 from dsm.worker.runtime.fault_errors import PAUSE_NS, Raiser
 from dsm.worker.runtime.threads import Watcher
+
+if TYPE_CHECKING:
+    from dsm.worker.runtime.profiling import WorkerProfile
 
 #: Advice to include in an error message when the size of the job is unknown.
 HOW_TO_START = (
@@ -57,6 +62,7 @@ class Attachment:
         self._closer: dict[str, object] = {}
         self._descriptors: tuple[int, ...] = ()
         self._upkeep: Callable[[], float | None] = lambda: None
+        self._profile: WorkerProfile | None = None
         self._connect(forked=place.guest, timeout_s=timeout_s)
 
     def _connect(self, forked: bool, timeout_s: float | Callable[[], float] = -1) -> None:
@@ -83,6 +89,19 @@ class Attachment:
         except BaseException:
             self._release()
             raise
+
+    def start_profile(self, is_fork: bool = False) -> None:
+        """Start profiling this process if DSM_PROFILE is set."""
+        if directory := settings.profile:
+            from dsm.worker.runtime.profiling import WorkerProfile  # other jobs start faster without it
+
+            is_child = is_fork or self.place.guest or self.attached.shares_rank or is_multiprocessing_child()
+            self._profile = WorkerProfile(self.session, directory, bool(self.job_size) and not is_child)
+
+    def end_profile(self, failed: bool) -> None:
+        """Stop profiling, and print the summary if the job ends with this process."""
+        if self._profile:
+            self._profile.end(failed)
 
     def set_upkeep(self, upkeep: Callable[[], float | None]) -> None:
         """Run a function in the thread that receives answers; see `Watcher`."""
@@ -175,6 +194,7 @@ class Attachment:
         stopped
             Called once this process can no longer access shared memory.
         """
+        self.end_profile(failed)
         _native.worker_stop()
         stopped()
         with contextlib.suppress(NodeLostError):
@@ -206,6 +226,8 @@ class Attachment:
         """
         self.session.close()
         self._watcher.forget()
+        if self._profile:
+            self._profile.forget()
         self._close_descriptors()
         calls.forget()
         self._closer = {"call": None}

@@ -38,6 +38,7 @@ from dsm.protocol.wire import control
 from dsm.system.network import control_socket
 from dsm.worker.runtime import os_limits
 from dsm.worker.runtime.threads import check_may_wait
+from dsm.worker.runtime.timer import Timed
 
 R = TypeVar("R")
 
@@ -189,8 +190,9 @@ class ManagerSession:
         check_may_wait()
         waiting = _Waiting(arrived, undo)
         try:
-            if self._ask(body, waiting):
-                self._wait(waiting, timeout_s)
+            with Timed("call"):
+                if self._ask(body, waiting):
+                    self._wait(waiting, timeout_s)
         except BaseException:
             self._abandon(waiting)
             raise

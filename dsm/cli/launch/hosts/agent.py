@@ -10,7 +10,7 @@ order       effect                                    answers
 ``spawn``   start a worker                            its output, ``worker_ended``
 ``signal``  signal a worker or the manager
 ``died``    tell the manager about a dead rank
-``finish``  stop the workers' descendants             ``finished``
+``finish``  stop the workers' descendants             ``profile``, ``finished``
 ``leave``   stop the manager, and exit
 ==========  ========================================  ==================================================
 
@@ -30,6 +30,7 @@ from collections.abc import Callable
 from dsm.base.settings import settings
 from dsm.cli.launch.hosts.tunnel import GREETING, INPUT, SILENCE_S, Tunnel, output_streams
 from dsm.cli.launch.managers import END_S, LaunchedManager, ManagerGroup
+from dsm.cli.launch.profile import end_profile
 from dsm.cli.launch.signals import Signals
 from dsm.cli.launch.stdio import Cursor, Sink
 from dsm.errors import DSMError
@@ -91,6 +92,7 @@ class _HostAgent:
             self._end_descendants(kill=False)
             for rank in self._workers:
                 self._drain(rank)
+            self._tunnel.send("profile", end_profile(self._loop, self._managers, lambda: self._tunnel.at_end))
             self._managers.mute()
             self._tunnel.send("finished")
             self._wait(lambda: self._leaving)

@@ -77,6 +77,8 @@ class RemoteNode(ExitRecord):
         self._failed = failed
         self._workers: dict[int, RemoteWorker] = {}
         self._reached: Callable[[list[str]], None] = lambda _: None
+        #: The summary for ``--profile``, if this host has written it.
+        self.profile = ""
         self._handlers: dict[str, Callable[..., None]] = {
             "reached": lambda addresses: self._reached(addresses),
             "ready": self._ready,
@@ -84,6 +86,7 @@ class RemoteNode(ExitRecord):
             "group_config": lambda *fields: reported(GroupConfigReport(*fields)),
             "manager_ended": self._manager_ended,
             "worker_ended": self._worker_ended,
+            "profile": self._profiled,
             "finished": self._finished,
         }
         self._tunnel: Tunnel | None = None
@@ -193,6 +196,9 @@ class RemoteNode(ExitRecord):
         worker = self._workers.pop(rank)
         worker.status, worker.killed_by = status, killed_by
         worker.ended(worker)
+
+    def _profiled(self, summary: str) -> None:
+        self.profile = summary
 
     def _finished(self) -> None:
         self.is_finished = True

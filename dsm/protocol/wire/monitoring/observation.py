@@ -6,6 +6,7 @@ import msgspec
 
 from dsm.base.types import HeapRecord, RegionInfo
 from dsm.protocol.wire.memory.heaps import PoolCount
+from dsm.protocol.wire.monitoring.profile import Recording
 from dsm.protocol.wire.monitoring.status import NodeStatus, SilentNode
 
 #: Maximum number of cells in a page map, and of pages whose faults one question can count.
@@ -48,6 +49,8 @@ class NodeActivity(msgspec.Struct, frozen=True, tag=True):
     samples: list[FaultSample]
     #: This node's faults so far on each tracked page.
     faults: list[int]
+    #: Since the first question, without timelines and single waits.
+    recording: Recording
     #: Processor time that this answer took.
     cost_s: float
 

@@ -75,9 +75,11 @@ class SiteTotal(msgspec.Struct, omit_defaults=True):
     #: The parts of `seconds` for writes, and for fancy indices.
     write_s: float = 0.0
     indexed_s: float = 0.0
-    #: Faults that continued no scan, and those of them that went to a lower page.
-    jumps: int = 0
-    backward_jumps: int = 0
+    #: The parts for faults that continued no scan, for those of them that went to a lower page, and for
+    #: a few pages that kept faulting.
+    jump_s: float = 0.0
+    backward_s: float = 0.0
+    hot_s: float = 0.0
     pages: list[SampledPage] = []
     rounds: list[SampledRound] = []
 
@@ -134,3 +136,51 @@ class Recording(msgspec.Struct, frozen=True):
     bin_s: float = 1.0
     #: The longest waits: site, rank, seconds after `began`, and duration.
     waits: list[tuple[int, int, float, float]] = []
+
+
+class StartProfile(msgspec.Struct, frozen=True, tag=True):
+    """Record this worker's node until its job ends.  Answer: `Done`."""
+
+    #: An absolute path.
+    directory: bytes
+    #: True if only `dsm run` may end the profile, so that it can print the summary after all other output.
+    awaits_launcher: bool
+
+
+class EndProfile(msgspec.Struct, frozen=True, tag=True):
+    """A worker is about to exit or, without `Attach`, a launcher's job has ended.  Answer: `ProfileText`."""
+
+    #: True if the worker's launcher will probably kill the other ranks.
+    has_failed: bool = False
+
+
+class ProfileText(msgspec.Struct, frozen=True, tag=True):
+    """The summary for the receiver to print; empty if the job continues."""
+
+    text: str = ""
+
+
+class ProfileUpdate(msgspec.Struct, frozen=True):
+    """A node's recording so far, for the coordinator."""
+
+    node: int
+    options: StartProfile
+    #: The encoded `Recording`.  Only the last one is ever decoded.
+    recording: bytes
+    #: How many ranks have attached to the node, and whether one of its workers is still running.
+    ranks: int
+    is_active: bool
+    #: As in the `EndProfile` that caused this update.
+    has_failed: bool
+
+
+class RecordingQuestion(msgspec.Struct, frozen=True):
+    """Ask for a `ProfileUpdate`.  After the last one, an idle node discards its recording."""
+
+    is_last: bool
+
+
+class RecordingAnswer(msgspec.Struct, frozen=True):
+    """`update` is None if no worker of the node is being profiled."""
+
+    update: ProfileUpdate | None

@@ -1,0 +1,30 @@
+/* The manager's side of the wait log (waits.h).  It never waits for a worker. */
+#include "manager/member.h"
+
+bool dsm_log_drain(struct dsm_control_block *control_block, uint32_t worker, const struct dsm_log_options *options,
+                   struct dsm_wait_log *out) {
+  struct dsm_worker_control_block *from = dsm_control_block_member(control_block, worker)->control_block;
+  if (!from) return false;
+  struct dsm_wait_log *log = &from->log;
+  bool is_in_use = atomic_exchange(&from->log_locked, 1); /* forever, if the worker was killed */
+  if (is_in_use && options->bin_ns) return false;
+  store_relaxed(&from->is_timing, options->bin_ns != 0);
+  memcpy(out, log, offsetof(struct dsm_wait_log, sites));
+  if (out->site_count > DSM_SITES) out->site_count = 0;
+  if (out->wait_count > DSM_LONG_WAITS) out->wait_count = 0;
+  memcpy(out->sites, log->sites, out->site_count * sizeof *log->sites);
+  if (!is_in_use) {
+    size_t kept = options->origin == log->options.origin ? offsetof(struct dsm_wait_log, site_count) : 0;
+    memset((char *)log + kept, 0, offsetof(struct dsm_wait_log, keys) - kept);
+    log->options = *options;
+    store_release(&from->log_locked, 0);
+  }
+  return true;
+}
+
+bool dsm_worker_step(struct dsm_control_block *control_block, uint32_t worker, int64_t *step) {
+  struct dsm_worker_control_block *from = dsm_control_block_member(control_block, worker)->control_block;
+  if (!from || !load_acquire(&from->has_step)) return false;
+  *step = load_relaxed(&from->step);
+  return true;
+}

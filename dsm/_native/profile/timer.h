@@ -1,0 +1,55 @@
+/* The functions with which the rest of the shim describes its waits.  waits.h has those that Python calls too. */
+#ifndef DSM_TIMER_H
+#define DSM_TIMER_H
+
+#include "worker.h"
+
+/* The only cost of a wait while the log is off. */
+SIGNAL_SAFE static inline bool dsm_is_timing(void) {
+  return dsm_worker.control_block && load_relaxed(&dsm_worker.control_block->is_timing);
+}
+
+/* The wait that a thread is in. */
+struct dsm_timer {
+  uint64_t start;            /* 0: none */
+  uint64_t withheld_at;      /* from then on, a call has waited for the pages of a plan; 0: it has not */
+  struct dsm_region *region; /* NULL unless the thread is accessing memory */
+  uint64_t address;          /* of a fault */
+  uint64_t page, end;        /* the pages that it has mapped */
+  uint32_t object;
+  uint8_t kind;
+  bool is_write;
+  bool is_request; /* it counts as one call or remote fault */
+  bool is_over;    /* the call has succeeded */
+};
+
+/* ---- totals.c ---- */
+
+SIGNAL_SAFE static inline uint64_t dsm_mix(uint64_t value) {
+  value *= UINT64_C(0x9e3779b97f4a7c15);
+  return (value ^ value >> 32) * UINT64_C(0x9e3779b97f4a7c15);
+}
+
+SIGNAL_SAFE void dsm_totals_add_page(struct dsm_totals *totals, const struct dsm_page_sample *page);
+SIGNAL_SAFE void dsm_totals_add_round(struct dsm_totals *totals, const struct dsm_round_sample *round);
+
+/* ---- log.c ---- */
+
+/* Record a wait until `now`.  `rows` has the addresses of any rows that it accessed. */
+SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const uint64_t *rows, uint64_t count);
+
+/* ---- timer.c: each start is like dsm_timer_start ---- */
+
+SIGNAL_SAFE bool dsm_time_access(uint32_t kind, struct dsm_region *region, uint64_t address, bool is_write);
+SIGNAL_SAFE void dsm_timer_asked(void); /* the fault needs the manager */
+SIGNAL_SAFE void dsm_timer_mapped(uint64_t page, uint64_t end);
+SIGNAL_SAFE void dsm_timer_abandon(void); /* the thread jumps out of the fault handler */
+/* Record a long access so far, because the process may be killed before it ends. */
+SIGNAL_SAFE void dsm_timer_lap(void);
+SIGNAL_SAFE void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count);
+
+/* A call is timed in parts: its posting, which has the operands, and each wait for its answer. */
+bool dsm_time_call(uint32_t op, uint32_t object, const uint64_t *abc);
+void dsm_timer_answered(uint64_t withheld_at, bool is_over);
+
+#endif

@@ -1,0 +1,105 @@
+"""The coordinator's part in a profile: keeps each node's latest recording, and writes the files.
+
+The profile ends when all ranks have attached and no worker is left, or when `dsm run` ends it.  The process
+that caused the end gets the summary to print.  So does the first rank that fails under another launcher,
+because that launcher will kill the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+
+from dsm.manager.core import Core
+from dsm.manager.peers.rpc import Fanout
+from dsm.protocol.wire.membership import MetaKind
+from dsm.protocol.wire.monitoring.profile import (
+    ProfileText,
+    ProfileUpdate,
+    RecordingAnswer,
+    RecordingQuestion,
+)
+from dsm.system.log import logger
+
+
+class ProfileCollector:
+    """Collects the profile of a job with `ranks` ranks, or 0.  `answer` provides this node's recording."""
+
+    def __init__(
+        self, core: Core, ranks: int, answer: Callable[[RecordingQuestion], RecordingAnswer]
+    ) -> None:
+        self._members = core.members
+        self._ranks = ranks
+        self._updates: dict[int, ProfileUpdate] = {}
+        self._has_reported_failure = self._is_ending = False
+        self._fanout: Fanout[RecordingAnswer] = Fanout(
+            core.members,
+            core.loop.call_later,
+            MetaKind.ASK_RECORDING,
+            MetaKind.RECORDING,
+            lambda question, reply: reply(answer(question)),
+        )
+
+    def update(self, update: ProfileUpdate, reply: Callable[[ProfileText], None]) -> None:
+        """Take a node's recording, and reply with the summary if its process is to print it."""
+        self._updates[update.node] = update
+        if update.options.awaits_launcher or self._is_ending:
+            reply(ProfileText())
+        elif update.has_failed and not self._has_reported_failure:
+            self._has_reported_failure = True
+            self._gather(self._is_over(), reply)
+        elif self._is_over():
+            is_printed = self._has_reported_failure
+            self._gather(True, lambda text: reply(ProfileText() if is_printed else text))
+        else:
+            reply(ProfileText())
+
+    def end(self, reply: Callable[[ProfileText], None]) -> None:
+        """End the profile for `dsm run`."""
+        self._gather(True, reply)
+
+    def close(self, own: ProfileUpdate | None) -> None:
+        """Write an unfinished profile, because this manager is shutting down."""
+        if own and self._updates:
+            self._updates[own.node] = own
+        print_summary(self._write([]))
+
+    def _is_over(self) -> bool:
+        updates, alive = self._updates.values(), set(self._members.nodes)
+        is_active = any(it.is_active and it.node in alive for it in updates)
+        return not is_active and sum(it.ranks for it in updates) >= self._ranks
+
+    def _gather(self, is_last: bool, reply: Callable[[ProfileText], None]) -> None:
+        def gathered(answers: dict[int, RecordingAnswer], _silent: object) -> None:
+            self._updates |= {node: it.update for node, it in answers.items() if it.update}
+            text = self._write(
+                [node for node, it in self._updates.items() if it.is_active and node not in answers]
+            )
+            if is_last:
+                self._updates.clear()
+                self._has_reported_failure = self._is_ending = False
+            reply(text)
+
+        self._is_ending = is_last
+        self._fanout.ask(self._members.nodes, RecordingQuestion(is_last), gathered)
+
+    def _write(self, incomplete: list[int]) -> ProfileText:
+        if not self._updates:
+            return ProfileText()
+        updates = [it for _, it in sorted(self._updates.items())]
+        directory = os.fsdecode(updates[0].options.directory)
+        try:
+            from dsm.profiling.files import write_profile  # other jobs start faster without it
+
+            return ProfileText(write_profile(directory, [it.recording for it in updates], incomplete))
+        except Exception as error:  # the node may still hold the job's results
+            logger.exception("cannot create the profile")
+            return ProfileText(f"dsm: cannot create the profile: {error!r}\n")
+
+
+def print_summary(summary: ProfileText) -> None:
+    """Print a summary that no other process is waiting for."""
+    if summary.text:
+        with contextlib.suppress(OSError):
+            os.write(2, summary.text.encode())

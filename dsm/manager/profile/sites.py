@@ -1,0 +1,140 @@
+"""Adds up the sites of wait logs by source line and rank, in bounded memory."""
+
+from __future__ import annotations
+
+import linecache
+import os
+from collections import Counter
+from typing import Any
+
+from msgspec.structs import replace
+
+from dsm._native import ffi, lib
+from dsm.manager.profile.source import program_line, source_text
+from dsm.manager.profile.targets import Targets
+from dsm.protocol.wire.monitoring.profile import (
+    WAIT_KINDS,
+    ArrayRecording,
+    SampledPage,
+    SampledRound,
+    Site,
+    SiteTotal,
+)
+
+#: From half of either limit, new sites lose their target.  At the limit, they also lose their line.
+MAX_SITES, MAX_TOTALS = 1024, 8192
+#: A line with more targets than this leaves room for later lines.
+_MAX_LINE_TARGETS = 32
+_MAX_KEYS = 1 << 16
+#: About this many totals of barriers, and as many of accesses, include their samples.
+_SAMPLED_TOTALS = 256
+
+
+class SiteTable:
+    """The sites of one node."""
+
+    def __init__(self, targets: Targets) -> None:
+        self._targets = targets
+        self.sites: list[Site] = []
+        self.texts: list[str] = []
+        self.arrays: dict[str, ArrayRecording] = {}
+        self._numbers: dict[Site, int] = {}
+        self._line_targets: Counter[tuple[str, int]] = Counter()
+        #: The numbers of sites by their keys in the wait logs, which sampled rounds refer to.
+        self.by_key: dict[int, int] = {}
+        #: (site, rank) -> ``struct dsm_totals``.
+        self._totals: dict[tuple[int, int], Any] = {}
+        linecache.clearcache()  # the program may have been edited since the last job
+
+    def add(self, logged: Any, key: int, rank: int, directory: str, is_evicting: bool, epoch_s: float) -> int:
+        """Add a ``struct dsm_site``, and return its number.
+
+        `directory` is the worker's working directory, and `epoch_s` is the Unix time of monotonic time 0.
+        """
+        kind, totals = WAIT_KINDS[logged.kind], ffi.addressof(logged.totals)
+        array = None
+        if kind in ("access", "transfer"):
+            array = self._targets.array(logged.object)
+            target = array.name if array else ""
+        else:
+            target = self._targets.object_name(logged.object)
+        if is_evicting and kind == "access" and 2 * lib.dsm_totals_hot_ns(totals) < totals.ns:
+            kind = "eviction"
+        line = program_line(ffi.buffer(logged.source.stack)[: 4 * logged.source.words])
+        number = self._find(Site(*line, kind, target), rank, directory)
+        lib.dsm_totals_add(self._totals[number, rank], totals)
+        if array and self.sites[number].target:
+            self._add_usage(array, logged, epoch_s)
+        if len(self.by_key) >= _MAX_KEYS:
+            self.by_key.clear()
+        self.by_key[key] = number
+        return number
+
+    def _find(self, site: Site, rank: int, directory: str) -> int:
+        fullness = max(len(self.sites) / MAX_SITES, len(self._totals) / MAX_TOTALS)
+        is_crowded = (
+            site not in self._numbers and self._line_targets[site.file, site.line] >= _MAX_LINE_TARGETS
+        )
+        if (fullness >= 0.5 or is_crowded) and (self._numbers.get(site), rank) not in self._totals:
+            site = replace(site, target="")
+        if fullness >= 1 and (self._numbers.get(site), rank) not in self._totals:
+            site = Site("", 0, site.kind, "")
+        number = self._numbers.setdefault(site, len(self.sites))
+        if number == len(self.sites):
+            self.sites.append(site)
+            self.texts.append(source_text(os.path.join(directory, site.file), site.line))
+            self._line_targets[site.file, site.line] += 1
+        if (number, rank) not in self._totals:
+            self._totals[number, rank] = ffi.new("struct dsm_totals *")
+        return number
+
+    def _add_usage(self, array: ArrayRecording, logged: Any, epoch_s: float) -> None:
+        known = self.arrays.get(array.name, array)
+        if known.pages != array.pages:  # the program has reused the name
+            known = array
+        written_at = [known.written_at, logged.written_at and epoch_s + logged.written_at / 1e9]
+        self.arrays[array.name] = replace(
+            array,
+            read=_union(known.read, ffi.buffer(logged.read)[:]),
+            written=_union(known.written, ffi.buffer(logged.written)[:]),
+            written_at=min(filter(None, written_at), default=None),
+        )
+
+    def totals(self) -> list[SiteTotal]:
+        """Return the totals, the costliest sites first."""
+        cost: Counter[int] = Counter()
+        for (number, _), totals in self._totals.items():
+            cost[number] += totals.ns
+        keys = sorted(self._totals, key=lambda key: (-cost[key[0]], key))
+        barriers = [number for number, _ in keys if self.sites[number].kind == "barrier"]
+        accesses = [number for number, _ in keys if self.sites[number].kind == "access"]
+        sampled = {*barriers[:_SAMPLED_TOTALS], *accesses[:_SAMPLED_TOTALS]}
+        return [self._total(number, rank, number in sampled) for number, rank in keys]
+
+    def _total(self, number: int, rank: int, has_samples: bool) -> SiteTotal:
+        it = self._totals[number, rank]
+        parts = it.write_ns, it.indexed_ns, it.jump_ns, it.backward_ns, lib.dsm_totals_hot_ns(it)
+        total = SiteTotal(number, rank, it.ns / 1e9, it.count, *(ns / 1e9 for ns in parts))
+        if has_samples and self.sites[number].kind == "barrier":
+            total.rounds = [self.round(each) for each in it.rounds if each.key]
+        elif has_samples:
+            pages = {each.key: each for each in (*it.hot_pages, *it.pages) if each.key}
+            total.pages = [
+                SampledPage(key, each.ns / 1e9, each.faults, each.writes, each.first_written)
+                for key, each in pages.items()
+            ]
+        return total
+
+    def forget_rounds(self) -> None:
+        """Start new samples of the barriers' rounds."""
+        for totals in self._totals.values():
+            ffi.buffer(totals.rounds)[:] = bytes(ffi.sizeof(totals.rounds))
+
+    def round(self, logged: Any) -> SampledRound:
+        """Convert a ``struct dsm_round_sample``."""
+        blocker = self.by_key.get(logged.blocker)
+        return SampledRound(logged.key, logged.ns / 1e9, logged.blocked_ns / 1e9, blocker)
+
+
+def _union(some: bytes, others: bytes) -> bytes:
+    return (int.from_bytes(some, "little") | int.from_bytes(others, "little")).to_bytes(len(others), "little")

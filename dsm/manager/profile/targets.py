@@ -1,0 +1,75 @@
+"""Names the regions and objects that workers wait for, even if they were destroyed meanwhile."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TypeVar
+
+from dsm.base.types import JOB_BARRIER, RegionInfo, SyncObject
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.sync.router import Sync
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.wire.monitoring.profile import ArrayRecording
+
+T = TypeVar("T")
+_MAX_REMEMBERED = 4096
+
+
+class Targets:
+    """Describes targets by their numbers.  It remembers destroyed ones only while `remembers` is set."""
+
+    def __init__(self, pages: PageDriver, sync: Sync) -> None:
+        self._pages = pages
+        self._sync = sync
+        self.remembers = False
+        self._arrays: OrderedDict[int, ArrayRecording | None] = OrderedDict()
+        self._objects: OrderedDict[int, SyncObject] = OrderedDict()
+        pages.events.on_ending.subscribe(self._remember_array)
+        sync.on_removed.subscribe(self._remember_object)
+
+    def _remember_array(self, number: int) -> None:
+        if self.remembers:
+            _remember(self._arrays, number, self.array(number))
+
+    def _remember_object(self, info: SyncObject) -> None:
+        if self.remembers:
+            _remember(self._objects, info.object, info)
+
+    def object_name(self, number: int) -> str:
+        """Return the name of a synchronization object; empty if it is unknown or belongs to the job."""
+        info = self._sync.objects.get(number) or self._objects.get(number)
+        return info.name if info and not info.name.startswith(JOB_BARRIER) else ""
+
+    def array(self, number: int) -> ArrayRecording | None:
+        """Describe a region, without its usage."""
+        frames = self._pages.frames.get(number)
+        if frames is None:
+            return self._arrays.get(number)
+        region = frames.region
+        options, layout = region.options, region.options.layout
+        return ArrayRecording(
+            _name(region),
+            layout.shape if layout else None,
+            options.nbytes,
+            region.pages,
+            options.consistency,
+            is_array=options.use == "array",
+            order=layout.order if layout else "C",
+            has_aligned_rows=bool(layout and layout.align),
+            has_multiple_writers=isinstance(self._pages.engine.regions.get(number), ReleaseRegion),
+        )
+
+
+def _remember(table: OrderedDict[int, T], number: int, value: T) -> None:
+    table[number] = value
+    if len(table) > _MAX_REMEMBERED:
+        table.popitem(last=False)
+
+
+def _name(region: RegionInfo) -> str:
+    options = region.options
+    if options.heap:
+        return f"(heap {options.heap})"
+    if options.use == "array":
+        return options.name or f"(unnamed {region.region})"
+    return "(small arrays)" if options.use == "arena" else f"({options.use}s)"

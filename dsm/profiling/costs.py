@@ -1,0 +1,85 @@
+"""Combines the recordings of all nodes by site and by array."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from dsm.protocol.wire.monitoring.profile import (
+    ACTIVITIES,
+    ACTIVITY_OF,
+    Activity,
+    ArrayRecording,
+    Recording,
+    Site,
+    SiteTotal,
+)
+
+
+@dataclass
+class SiteCost:
+    """The time of all ranks at one site."""
+
+    site: Site
+    text: str = ""
+    seconds: float = 0.0
+    #: The totals of each rank, with the recordings that they belong to.
+    parts: list[tuple[Recording, SiteTotal]] = field(default_factory=list)
+
+    @property
+    def count(self) -> int:
+        """The number of calls, or of faults that needed the manager."""
+        return sum(total.count for _, total in self.parts)
+
+    def share_of(self, name: str) -> float:
+        """Return a field of `SiteTotal` as a fraction of the site's time."""
+        whole = sum(total.seconds for _, total in self.parts)
+        return sum(getattr(total, name) for _, total in self.parts) / whole if whole else 0.0
+
+
+def no_time() -> dict[Activity, float]:
+    """Return zero seconds for each activity."""
+    return dict.fromkeys(ACTIVITIES, 0.0)
+
+
+class JobCosts:
+    """A job's times.  If the waits of a rank's threads add up to more than its time, they are scaled down."""
+
+    def __init__(self, recordings: Sequence[Recording]) -> None:
+        self.recordings = recordings
+        self.sites: dict[Site, SiteCost] = {}
+        #: By node and rank.
+        self.ranks: dict[tuple[int, int], dict[Activity, float]] = {}
+        #: By name and node.
+        self.arrays: dict[str, dict[int, ArrayRecording]] = defaultdict(dict)
+        for recording in recordings:
+            self._add(recording)
+
+    def _add(self, recording: Recording) -> None:
+        for array in recording.arrays:
+            self.arrays[array.name][recording.node] = array
+        by_rank = defaultdict(list)
+        for total in recording.totals:
+            if total.seconds > 0:
+                by_rank[total.rank].append(total)
+        for rank in recording.ranks:
+            times = self.ranks[recording.node, rank.rank] = no_time()
+            for total in by_rank[rank.rank]:
+                times[ACTIVITY_OF[recording.sites[total.site].kind]] += total.seconds
+            sampled_s, times["computing"] = times["computing"], 0.0
+            waited_s = sum(times.values())
+            scales = dict.fromkeys(ACTIVITIES, _scale(waited_s, rank.seconds))
+            times.update({activity: times[activity] * scale for activity, scale in scales.items()})
+            times["computing"] = max(0.0, rank.seconds - waited_s)
+            scales["computing"] = _scale(sampled_s, times["computing"])
+            for total in by_rank[rank.rank]:
+                site = recording.sites[total.site]
+                cost = self.sites.setdefault(site, SiteCost(site))
+                cost.text = cost.text or recording.texts[total.site]
+                cost.seconds += total.seconds * scales[ACTIVITY_OF[site.kind]]
+                cost.parts.append((recording, total))
+
+
+def _scale(seconds: float, most: float) -> float:
+    return most / seconds if seconds > most else 1.0

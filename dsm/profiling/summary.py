@@ -1,0 +1,89 @@
+"""Builds the `Summary` of a job from the recordings of its nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TypeVar
+
+from dsm.base import text
+from dsm.profiling.costs import JobCosts, no_time
+from dsm.profiling.findings import find_causes
+from dsm.profiling.model import ACTIVITY_LABELS, ArrayTimes, LineTimes, RankTimes, Summary
+from dsm.protocol.wire.monitoring.profile import ACTIVITIES, ACTIVITY_OF, Activity, Recording
+
+T = TypeVar("T", LineTimes, ArrayTimes)
+
+#: dsm's share is small if the ranks wait for less than this share of their time, or this long on average.
+SMALL_SHARE, SMALL_S = 0.1, 0.05
+#: Smaller findings are left out, or get no remedy unless they come first.
+_LISTED_SHARE, _ADVISED_SHARE = 0.01, 0.05
+_MAX_ROWS = 200
+
+
+def summarize(recordings: Sequence[Recording]) -> Summary:
+    """Add up the times, and explain the waits unless they are small."""
+    job = JobCosts(recordings)
+    ranks = [
+        RankTimes(it.rank, recording.node, recording.host, it.step, job.ranks[recording.node, it.rank])
+        for recording in recordings
+        for it in recording.ranks
+    ]
+    ranks.sort(key=lambda it: it.rank)
+    seconds = {activity: sum(it.seconds[activity] for it in ranks) for activity in ACTIVITIES}
+    total_s = sum(seconds.values())
+    waited_s = total_s - seconds["computing"]
+    is_small = waited_s <= max(SMALL_SHARE * total_s, SMALL_S * len(ranks))
+    findings = [] if is_small else find_causes(job, total_s)
+    findings[1:] = [it for it in findings[1:] if it.share >= _LISTED_SHARE]
+    for finding in findings[1:]:
+        if finding.share < _ADVISED_SHARE:
+            finding.remedy = ""
+    notes = []
+    if is_small:
+        notes.append(
+            f"dsm's share is small: a rank waited for {waited_s / max(1, len(ranks)):.2f} s on average."
+        )
+    # A rank that polls for an answer yields its processor, so only the excess is certain to delay computing.
+    runnable_s = sum(it.runnable_s for recording in recordings for it in recording.ranks) - waited_s
+    if runnable_s > max(SMALL_SHARE * total_s, SMALL_S * len(ranks)):
+        notes.append(
+            f"Computing includes at least {percent(runnable_s / total_s)} spent waiting for a processor."
+        )
+    elapsed_s = max((it.ended - it.began for it in recordings), default=0.0)
+    headline = _headline(elapsed_s, len(ranks), seconds)
+    return Summary(headline, elapsed_s, seconds, is_small, notes, findings, ranks, _lines(job), _arrays(job))
+
+
+def percent(share: float) -> str:
+    """Return a fraction as ``64 %``."""
+    return f"{100 * share:.0f} %"
+
+
+def _headline(elapsed_s: float, ranks: int, seconds: dict[Activity, float]) -> str:
+    total_s = sum(seconds.values())
+    shares = [
+        f"{percent(each / total_s)} {ACTIVITY_LABELS[activity]}"
+        for activity, each in seconds.items()
+        if each > 0.005 * total_s
+    ]
+    return f"{text.seconds(elapsed_s)} on {text.plural(ranks, 'rank')}: {', '.join(shares) or 'no time yet'}"
+
+
+def _lines(job: JobCosts) -> list[LineTimes]:
+    lines: dict[tuple[str, int], LineTimes] = {}
+    for site, cost in job.sites.items():
+        line = lines.setdefault((site.file, site.line), LineTimes(site.file, site.line, cost.text, no_time()))
+        line.seconds[ACTIVITY_OF[site.kind]] += cost.seconds
+    return _costliest(lines.values())
+
+
+def _arrays(job: JobCosts) -> list[ArrayTimes]:
+    arrays = {name: ArrayTimes(name, no_time()) for name in job.arrays}
+    for site, cost in job.sites.items():
+        if site.target in arrays and (activity := ACTIVITY_OF[site.kind]) in ("pages", "memory"):
+            arrays[site.target].seconds[activity] += cost.seconds
+    return _costliest(arrays.values())
+
+
+def _costliest(rows: Iterable[T]) -> list[T]:
+    return sorted(rows, key=lambda it: -sum(it.seconds.values()))[:_MAX_ROWS]

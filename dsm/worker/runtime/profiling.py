@@ -1,0 +1,101 @@
+"""A worker's part in a profile.  The shim times its waits, and this module samples the lines that compute."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import os
+import random
+import signal
+import struct
+import sys
+import threading
+import time
+import traceback
+
+from dsm._native import lib
+from dsm.base.limits import PROFILE_TIMEOUT_S
+from dsm.base.settings import LAUNCHER_PRINTS_PROFILE
+from dsm.errors import DSMError
+from dsm.profiling.directory import prepare_directory
+from dsm.protocol.wire import control
+from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileText, StartProfile
+from dsm.worker.runtime.session import ManagerSession
+from dsm.worker.runtime.threads import Watcher
+
+#: The mean time between two samples.  It varies, so that the samples do not follow the program's steps.
+_SAMPLE_S = 0.025
+_MAX_DEPTH = 16
+
+
+class WorkerProfile:
+    """Profiles this process until `end`.  `is_rank` is true for the process that a launcher has started."""
+
+    def __init__(self, session: ManagerSession, directory: str, is_rank: bool) -> None:
+        awaits_launcher = LAUNCHER_PRINTS_PROFILE in os.environ
+        if not awaits_launcher:  # children may have other working directories
+            directory = os.environ["DSM_PROFILE"] = prepare_directory(directory)
+        self._session = session
+        self._is_rank = is_rank and not awaits_launcher
+        self._random = random.Random()
+        session.call(StartProfile(os.fsencode(directory), awaits_launcher), control.Done)
+        self._sampled_at = time.monotonic_ns()
+        self._sampler: Watcher | None = Watcher({}, self._sample)
+        if self._is_rank and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            with contextlib.suppress(ValueError):  # this is not the main thread
+                signal.signal(signal.SIGTERM, self._terminate)
+
+    def end(self, has_failed: bool) -> None:
+        """Stop, and print the summary if the job ends with this process.  Later calls do nothing."""
+        sampler, self._sampler = self._sampler, None
+        if sampler is None:
+            return
+        sampler.stop()
+        request = EndProfile(has_failed and self._is_rank)
+        with contextlib.suppress(DSMError, OSError):
+            summary, _ = self._session.call(request, ProfileText, timeout_s=PROFILE_TIMEOUT_S)
+            os.write(2, summary.text.encode())
+        self._restore_signal()
+
+    def forget(self) -> None:
+        """Drop the parent's profile in a forked child."""
+        sampler, self._sampler = self._sampler, None
+        if sampler:
+            sampler.forget()
+        self._restore_signal()
+
+    def _terminate(self, number: int, _frame: object) -> None:
+        """Print the summary before dying, because mpirun turns Ctrl-C into SIGTERM."""
+        signal.signal(number, signal.SIG_DFL)
+        self.end(has_failed=True)
+        signal.raise_signal(number)
+
+    def _restore_signal(self) -> None:
+        if signal.getsignal(signal.SIGTERM) == self._terminate:
+            with contextlib.suppress(ValueError):
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    def _sample(self) -> float:
+        """Charge the time since the last sample to the main thread's line; return the next pause."""
+        before, self._sampled_at = self._sampled_at, time.monotonic_ns()
+        if stack := _main_stack():
+            lib.dsm_log_computing(hash(stack) % 2**64, stack, len(stack) // 4, self._sampled_at - before)
+        return _SAMPLE_S * self._random.uniform(0.5, 1.5)
+
+
+def _main_stack() -> bytes:
+    """Return the main thread's frames in the format of ``struct dsm_sample``."""
+    innermost = sys._current_frames().get(threading.main_thread().ident or 0)
+    stack = b""
+    for frame, line in itertools.islice(traceback.walk_stack(innermost), _MAX_DEPTH if innermost else 0):
+        encoded = _encode(frame.f_code.co_filename, line or 0)
+        if len(stack) + len(encoded) > 4 * lib.DSM_STACK_WORDS:
+            break
+        stack += encoded
+    return stack
+
+
+@functools.lru_cache(1024)
+def _encode(file: str, line: int) -> bytes:
+    return struct.pack(f"{2 + len(file)}I", line, len(file), *map(ord, file))
