@@ -10,6 +10,8 @@ shift
 cache=$clone/.venv/machines/$arch
 python=$clone/.venv/bin/python
 packages='base-files bash coreutils dash e2fsprogs grep hostname iproute2 kmod mount netbase procps python3 sed util-linux'
+packages+=' libpython3-dev libstdc++6'
+wheels='cffi numpy msgspec matplotlib cryptography ml_dtypes pytest pytest-timeout hypothesis'
 case $arch in
 amd64) cpu=x86_64 console=ttyS0 model='-cpu Nehalem' needs=qemu-system-x86 packages+=' nfs-kernel-server' ;;
 # Neoverse N1 is the core of Graviton 2.  Newer ones have pointer authentication, which is slow to emulate.
@@ -22,6 +24,7 @@ if ! hash "qemu-system-$cpu" "$cpu-linux-gnu-gcc" apt-get cpio xz 2>/dev/null ||
     exit 1
 fi
 
+system=$cache/system-$(md5sum <<<"$packages, $wheels" | cut -c -16).cpio
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 archive() { cpio --quiet -o -H newc -R 0:0; }
@@ -35,17 +38,17 @@ unpack() { # into a new folder, and change to it
 }
 
 download_system() (
-    apt get install -qq --download-only --no-install-recommends $packages libpython3-dev libstdc++6
+    apt get install -qq --download-only --no-install-recommends $packages
     unpack "$work/system" "$work"/archives/*.deb
     version=$(readlink usr/bin/python3)
     "$python" -m pip install -qq --no-compile --target "usr/local/lib/$version/dist-packages" --only-binary :all: \
-        --python-version "${version#python}" --platform={manylinux2014,manylinux_2_28}_$cpu \
-        cffi numpy msgspec matplotlib cryptography ml_dtypes pytest pytest-timeout hypothesis
+        --python-version "${version#python}" --platform={manylinux2014,manylinux_2_28}_$cpu $wheels
     rm -rf usr/share/{doc,locale,man} usr/lib/python3*/config-* usr/bin/*lto-dump* usr/lib/gcc/*/*/lto1
     find usr/local -name tests -prune -exec rm -r {} +
     /usr/bin/python3 -m compileall -qq -s . -p / ./usr/{,local/}lib/"$version"
+    rm -rf "$cache"/{system*.cpio,include,*.so}
     cp -a usr/include "$cache"
-    find . | archive >../system.cpio && mv ../system.cpio "$cache"
+    find . | archive >../system.cpio && mv ../system.cpio "$system"
 )
 
 download_kernel() (
@@ -61,12 +64,12 @@ download_kernel() (
     mv boot/vmlinuz-* "$cache/$flavor.kernel"
 )
 
-if [ ! -e "$cache/$flavor.kernel" ]; then
+if [ ! -e "$system" ] || [ ! -e "$cache/$flavor.kernel" ]; then
     echo "downloading Debian for $flavor into $cache ..."
     mkdir -p "$cache" "$work"/{lists,archives}/partial
     apt get update -qq
-    [ -e "$cache/system.cpio" ] || download_system
-    download_kernel
+    [ -e "$system" ] || download_system
+    [ -e "$cache/$flavor.kernel" ] || download_kernel
 fi
 (($#)) || exit 0
 
@@ -101,7 +104,7 @@ stty onlcr # waits until the output is written; the kernel then panics, which en
 END
 chmod +x "$work/root/init"
 [ ! -d "$work/root/tmp" ] || chmod 1777 "$work/root/tmp"
-(cd "$work/root" && find . | archive) | cat "$cache"/{system,"$flavor"}.cpio - >"$work/initramfs"
+(cd "$work/root" && find . | archive) | cat "$system" "$cache/$flavor.cpio" - >"$work/initramfs"
 
 # With -icount, the clock counts instructions and skips idle time, so a slow or busy host causes no timeouts.
 "qemu-system-$cpu" $model -m 8G -icount shift=0,sleep=off -nodefaults -display none -serial stdio -no-reboot \
