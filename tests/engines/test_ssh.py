@@ -152,6 +152,14 @@ def test_closed_input_is_empty_and_closed_output_ends_the_job(run):
 
 
 @engines_only
+def test_a_traceback_from_all_hosts_is_printed_once(run):
+    job = run("--on-failure", "continue", code="1 / 0")
+    assert job.status() == 1
+    assert job.stderr.count("ZeroDivisionError") == 1
+    assert "ranks 0-1 had the traceback above" in job.stderr
+
+
+@engines_only
 def test_the_first_error_is_printed_last(run):
     job = run(code="import dsm; node = dsm.attach(); node.barrier(); 1 / (rank - 1); node.barrier()")
     assert job.status() == 1

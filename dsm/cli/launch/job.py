@@ -43,6 +43,7 @@ from typing import NamedTuple
 
 from dsm.base.settings import settings
 from dsm.cli.launch import tracebacks
+from dsm.cli.launch.duplicates import DuplicateFilter
 from dsm.cli.launch.hosts.remote import HostGroup, RemoteNode, RemoteWorker
 from dsm.cli.launch.losses import NodeLosses
 from dsm.cli.launch.managers import LaunchedManager, ManagerGroup
@@ -127,6 +128,7 @@ class _ProgramRun:
         self._relays: list[Relay] = []
         #: The relay for each rank's standard error.
         self._errors: dict[int, Relay] = {}
+        self._duplicates = DuplicateFilter(self._loop, options.ranks, self._print)
         self._keyboard: Keyboard | None = None
         #: True once the launcher is stopping the run.  Later failures are consequences, so they are ignored.
         self._ending = False
@@ -241,8 +243,9 @@ class _ProgramRun:
         return worker
 
     def _add_relays(self, rank: int, stdout_fd: int, stderr_fd: int) -> list[Relay]:
+        write = partial(self._duplicates.write, rank)
         relays = [
-            Relay(self._loop, fd, sink, self._prefix(rank, sink))
+            Relay(self._loop, fd, sink, self._prefix(rank, sink), partial(write, sink is self._stderr))
             for fd, sink in ((stdout_fd, self._stdout), (stderr_fd, self._stderr))
         ]
         self._relays += relays
@@ -334,6 +337,7 @@ class _ProgramRun:
         return all(worker.status is not None for worker in self._workers)
 
     def _worker_ended(self, worker: _AnyWorker) -> None:
+        self._duplicates.rank_ended(worker.rank, worker.status != 0, self._ending and bool(worker.killed_by))
         log.logger.info("%s ended with %s", self._name(worker), worker.describe_end())
         if worker.status == 0 or self._ending or self._interrupted:
             return
@@ -472,6 +476,7 @@ class _ProgramRun:
         for relay in self._relays:
             relay.drain()
             relay.close()
+        self._duplicates.close()
         for worker in self._workers:
             if isinstance(worker, LaunchedWorker):
                 self._loop.unwatch(worker.pidfd)
@@ -485,7 +490,7 @@ class _ProgramRun:
             self._print("there is no profile: no rank called dsm.attach(), or the first node was lost")
 
     def _report(self) -> None:
-        """Repeat the error of the worker that failed first, so that it is the last thing on the screen."""
+        """Name the worker that failed first, and repeat its error if that is hard to find on the screen."""
         worker = self._first_failed
         if not isinstance(worker, _AnyWorker) or (self._options.ranks == 1 and not worker.killed_by):
             return
@@ -493,9 +498,11 @@ class _ProgramRun:
         text = f"{self._name(worker)} failed first, with {worker.describe_end()}. "
         if self._options.on_failure == "stop" and self._options.ranks > 1:
             text += "The other ranks were stopped. "
-        self._print(
-            f"{text}Its last output on standard error:\n{error}" if error else f"{text}It printed no error"
-        )
+        if not self._duplicates.is_evident(worker.rank):
+            text += f"Its last output on standard error:\n{error}" if error else "It printed no error"
+        elif not self._duplicates.is_shared(worker.rank):
+            text += f"Its error output above ends with:\n{tracebacks.last_line(error.encode())}"
+        self._print(text.rstrip())
 
     def _flush(self) -> None:
         """Wait until all output has been written or a second signal arrives, however long that takes."""

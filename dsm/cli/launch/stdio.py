@@ -12,6 +12,7 @@ block: when poll reports that the descriptor is writable, Linux accepts at least
 from __future__ import annotations
 
 import os
+import re
 import select
 from collections import deque
 from collections.abc import Callable
@@ -31,6 +32,9 @@ _PROMPT_S = 0.1
 READ_BYTES = 1 << 16
 #: This many reads are enough to empty even the largest pipe.
 DRAIN_READS = 64
+_ERASE = b"\x1b[K"
+#: Updates of a progress bar (`dsm.worker.files.progress`).  Each returns to the start of its line.
+_BAR = re.compile(rb"(?:\x1b\[K[^\r\n]*\r(?!\n))+")
 
 
 class Cursor:
@@ -39,6 +43,8 @@ class Cursor:
     #: The source of the unfinished line that the cursor is on, or None if the cursor is at the start of a
     #: line.
     source: object = None
+    #: True if the line shows a progress bar, which the next output replaces.
+    has_bar = False
 
 
 class Sink:
@@ -83,17 +89,24 @@ class Sink:
     def write(self, source: object, data: bytes, prefix: bytes = b"") -> None:
         """Write `data` from `source`, with `prefix` before each line.
 
-        If another source has left a line unfinished, start a new line first.
+        If another source has left a line unfinished, start a new line first.  A progress bar gets no prefix.
         """
         if not data or self._broken:
             return
         continues = self._cursor.source is source
-        if prefix:
+        bar = _BAR.match(data) if self.is_terminal and not continues else None
+        start = bar[0] if bar else b""
+        data = data[len(start) :]
+        if data and (bar or self._cursor.has_bar):
+            start += _ERASE
+        self._cursor.has_bar = not data
+        if prefix and data:
             body, end = (data[:-1], b"\n") if data.endswith(b"\n") else (data, b"")
             data = (b"" if continues else prefix) + body.replace(b"\n", b"\n" + prefix) + end
         if self._cursor.source is not None and not continues:
-            data = b"\n" + data
-        self._cursor.source = None if data.endswith(b"\n") else source
+            start = b"\n" + start
+        self._cursor.source = None if not data or data.endswith(b"\n") else source
+        data = start + data
         self._queue.append(memoryview(data))
         self._queued += len(data)
         self.flush()
@@ -155,9 +168,19 @@ class Relay:
         Where the output goes.
     prefix
         Text to print before each line.
+    deliver
+        Receives the relay and its lines instead of the sink, and passes them to `show` when they are due.
     """
 
-    def __init__(self, loop: Loop, fd: int, sink: Sink, prefix: bytes) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        fd: int,
+        sink: Sink,
+        prefix: bytes,
+        deliver: Callable[[Relay, bytes], None] | None = None,
+    ) -> None:
+        self._deliver = deliver or Relay.show
         self._loop = loop
         self._fd = fd
         self.sink = sink
@@ -219,13 +242,20 @@ class Relay:
     def _pass_on(self, end: int) -> None:
         lines = bytes(self._line[:end])
         del self._line[:end]
-        if not self._muted:
-            self.sink.write(self, lines, self.prefix)
+        if lines and not self._muted:
+            self._deliver(self, lines)
+
+    def show(self, lines: bytes) -> None:
+        """Write lines of this stream to the sink."""
+        self.sink.write(self, lines, self.prefix)
 
     def _show_prompt(self) -> None:
         self._prompt_pending = False
-        if self._line:
-            self._pass_on(len(self._line))
+        self.flush()
+
+    def flush(self) -> None:
+        """Pass on any unfinished line."""
+        self._pass_on(len(self._line))
 
     def mute(self) -> None:
         """Discard all further output, but keep reading it so that the process does not block."""
@@ -233,7 +263,7 @@ class Relay:
 
     def close(self) -> None:
         """Flush any unfinished line to the sink, and close the pipe."""
-        self._pass_on(len(self._line))
+        self.flush()
         if self._fd >= 0:
             self._loop.unwatch(self._fd)
             os.close(self._fd)

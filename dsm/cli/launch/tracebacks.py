@@ -42,3 +42,9 @@ def last_traceback(stderr: bytes) -> str:
         if _TRACEBACK.match(line):
             return "\n".join(lines[number:])
     return "\n".join(lines)
+
+
+def last_line(stderr: bytes | bytearray) -> str:
+    """Return the last line of text, without the frame of an exception group."""
+    lines = stderr.decode("utf-8", "backslashreplace").splitlines()
+    return next((line.lstrip(" |") for line in reversed(lines) if line.strip(" |+-")), "")

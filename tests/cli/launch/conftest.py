@@ -16,10 +16,9 @@ _DRIVER = """
 import sys
 from dsm.cli.launch import {verb} as verb, managers
 command = [sys.executable, {fake!r}]
-from dsm.cli.launch import job
+from dsm.cli.launch import duplicates, job
 for name, value in {settings!r}.items():
-    module = managers.progress if hasattr(managers.progress, name) else job
-    assert hasattr(module, name)
+    module = next(each for each in (managers.progress, job, duplicates) if hasattr(each, name))
     setattr(module, name, value)
 for module in (managers, verb, sys.modules.get("dsm.cli.launch.job")):
     if hasattr(module, "manager_command"):
@@ -32,8 +31,8 @@ sys.exit(verb.main(sys.argv[1:]))
 def launch(tmp_path):
     """Return a function that starts a verb; `program` is the text of a worker.
 
-    `settings` replaces constants of `job` or `progress`.  A time that is longer than any test proves that
-    the launcher did not act because that time was over.
+    `settings` replaces constants of `job`, `duplicates` or `progress`.  A time that is longer than any test
+    proves that the launcher did not act because that time was over.
     """
     started = []
 

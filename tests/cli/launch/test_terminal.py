@@ -1,48 +1,12 @@
 """`dsm run` on a terminal: prefixes, prompts, and the keyboard with Ctrl-C and Ctrl-Z."""
 
-import fcntl
-import os
-import pty
 import signal
-import termios
 
 import pytest
 
 from helpers import processes
+from helpers.terminal import Terminal
 from helpers.waiting import wait_until
-
-
-class Terminal:
-    """A pseudo-terminal whose controlling session is that of the launcher."""
-
-    def __init__(self):
-        self.ours, self.theirs = pty.openpty()
-        os.set_blocking(self.ours, False)
-        self._shown = b""
-
-    @property
-    def shown(self):
-        try:
-            while piece := os.read(self.ours, 65536):
-                self._shown += piece
-        except OSError:  # nothing there, or the other side is closed
-            pass
-        return self._shown.decode().replace("\r\n", "\n")
-
-    def wait_shown(self, text, count=1):
-        wait_until(lambda: self.shown.count(text) >= count, what=f"{text!r} in {self._shown!r}")
-
-    def type(self, keys):
-        os.write(self.ours, keys)
-
-    def become_controlling(self):
-        """Start a session with this terminal, between fork and exec."""
-        os.setsid()
-        fcntl.ioctl(self.theirs, termios.TIOCSCTTY, 0)
-
-    def close(self):
-        os.close(self.ours)
-        os.close(self.theirs)
 
 
 @pytest.fixture
@@ -108,11 +72,25 @@ def test_end_of_input_reaches_rank_0(on_terminal, terminal):
 
 
 def test_ctrl_c_on_the_keyboard(on_terminal, terminal):
-    run = on_terminal("-n", 2, program="print('here'); wait()")
+    program = """
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # so that both stop at the same place
+        print("here")
+        signal.default_int_handler(signal.sigwait({signal.SIGINT}), None)
+    """
+    run = on_terminal("-n", 2, program=program, settings={"GATHER_S": 1000})
     terminal.wait_shown("here", 2)
     terminal.type(b"\x03")
     assert run.status() == 130
-    assert terminal.shown.count("KeyboardInterrupt") == 2
+    assert terminal.shown.count("] KeyboardInterrupt") == 1
+    assert terminal.shown.endswith("dsm run: ranks 0-1 had the traceback above\n")
+
+
+def test_a_line_replaces_the_progress_bar_of_another_rank(on_terminal, terminal):
+    run = on_terminal("-n", 2, program=r"os.write(2, b'\x1b[Kbar\r') if rank else print(sys.stdin.read(), 1)")
+    terminal.wait_shown("bar")
+    terminal.type(b"\x04")
+    assert run.status() == 0
+    assert terminal.lines == ["[0]  1", ""]
 
 
 def test_a_worker_cannot_be_stopped_by_the_terminal(on_terminal, terminal):
