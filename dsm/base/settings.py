@@ -261,7 +261,7 @@ class Settings:
         "DSM_PROGRESS",
         parsers.lenient_switch,
         None,
-        "Show a progress bar in `node.save`, `node.load` and `node.tasks`; by default, only on a terminal.",
+        "Show progress in checkpoints, `node.save`, `node.load` and `node.tasks`; by default, on a terminal.",
     )
     profile = Variable(
         "DSM_PROFILE",

@@ -1,9 +1,11 @@
 """Jobs save checkpoints and resume from them."""
 
 import os
+import re
 import shutil
 import sys
 import textwrap
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +14,7 @@ import pytest
 from dsm.system.files.checkpoint_directory import CheckpointDirectory
 from dsm.system.files.checkpoint_manifest import read_manifest
 from helpers.commands import CommandProcess
+from helpers.terminal import Terminal
 
 TESTS = Path(__file__).parents[1]
 EVERYTHING = TESTS / "checkpoints/everything.py"
@@ -125,6 +128,28 @@ def test_failed_steps_leave_the_previous_checkpoint(python, tmp_path):
     assert sorted(os.listdir(tmp_path / "saved")) == ["dsm-000001", "dsm.lock"]
     assert read_manifest(tmp_path / "saved/dsm-000001").step == 1
     assert np.array_equal(np.load(tmp_path / "saved/dsm-000001/region-0.npy"), np.ones(600_000))
+
+
+def test_a_terminal_shows_one_bar_and_few_lines(python, tmp_path):
+    program = """
+        from dsm.worker.checkpoints import schedule
+        from dsm.worker.files import progress
+        schedule._QUIET_S, progress._DELAY_S, progress._INTERVAL_S = 1000, 1000, 0
+        node = dsm.attach()
+        node.array("a", 2**20, fill=1)
+        for _ in range(3):
+            node.step += 1
+    """
+    assert python(*TWO_NODES, program=program).stderr.count("step") == 1  # "starting at step 0"
+    with closing(Terminal()) as terminal:
+        job = CommandProcess([sys.executable, *TWO_NODES, "program.py"], tmp_path, {}, stderr=terminal.theirs)
+        assert job.status() == 0
+        halfway = re.findall(r"([a-z]+ step \d) \[#{10} {10}] 4 MiB of 8 MiB", terminal.shown)
+        resumed, saved, rest = terminal.lines
+    assert halfway == ["checking step 3", "restoring step 3", "saving step 4"]
+    assert re.fullmatch(r"\[0] dsm: resuming at step 3 from \S+ \(restored 8 MiB in .*s\)", resumed)
+    assert re.fullmatch(r"\[0] dsm: saved step 4 in \S+ \(8 MiB in .*s\)", saved)
+    assert rest in ("", "\x1b[K")
 
 
 def test_sparse_and_loaded_arrays_need_not_fit_into_memory(python, tmp_path):

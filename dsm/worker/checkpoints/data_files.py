@@ -13,7 +13,7 @@ import errno
 import os
 import zlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -85,9 +85,17 @@ def check_size(path: Path, saved: SavedRegion) -> None:
 
 
 def write_share(
-    context: HeapContext, number: int, path: Path, saved: SavedRegion, share: range
+    context: HeapContext,
+    number: int,
+    path: Path,
+    saved: SavedRegion,
+    share: range,
+    reach: Callable[[SavedRegion, range, int], None],
 ) -> WrittenShare:
-    """Write pieces of a region to disk.  Both ends of the share move back to the start of a file block."""
+    """Write pieces of a region to disk.  Both ends of the share move back to the start of a file block.
+
+    `reach` receives the offset of each piece.
+    """
     if not share:
         return WrittenShare(0, {})
     region, overhang = context.regions.open(number), saved.offset % FILE_BLOCK_BYTES
@@ -106,6 +114,7 @@ def write_share(
             for low, high, data in read_edge(region, first - overhang, first):
                 write(data or _copy_range(region, low, high), low)
         for start, data in _copy_pieces(region, share):
+            reach(saved, share, start)
             precedes_border = start + PIECE_BYTES == end < saved.nbytes
             write(data[: PIECE_BYTES - overhang] if precedes_border else data, start)
             part = sums[start] = _checksum(data, start)

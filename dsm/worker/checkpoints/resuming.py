@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -21,14 +22,15 @@ from dsm.protocol.wire.memory import heaps
 from dsm.system.files.checkpoint_directory import data_path
 from dsm.system.files.checkpoint_manifest import Manifest, SavedRegion, damaged, read_manifest
 from dsm.worker.checkpoints import data_files
+from dsm.worker.checkpoints.progress import CheckpointBar
 from dsm.worker.checkpoints.team import Team
 from dsm.worker.files.loading import source_for
 from dsm.worker.heaps.heap import Heap
 from dsm.worker.synchronization import Atomic
 
 
-def resume(team: Team, checkpoint: Path) -> int:
-    """Restore a checkpoint together with the other ranks; return its step, or raise `TeamError`."""
+def resume(team: Team, checkpoint: Path) -> Manifest:
+    """Restore a checkpoint together with the other ranks; return its manifest, or raise `TeamError`."""
     return _Resumption(team, checkpoint).run()
 
 
@@ -43,14 +45,21 @@ class _Resumption:
         #: The node of each rank.
         self._nodes: list[int] = []
 
-    def run(self) -> int:
+    def run(self) -> Manifest:
         team = self._team
         self._nodes = team.each(self._check)
-        shares = team.each(self._sum)
+        with self._show_bar("checking") as bar:
+            shares = team.each(lambda: self._sum(bar))
         team.first(lambda: self._verify(data_files.combine_checksums(shares)))
-        numbers = team.first(self._create)
-        team.each(lambda: self._read(numbers))
-        return self._manifest.step
+        with self._show_bar("restoring") as bar:
+            numbers = team.first(self._create)
+            team.each(lambda: self._read(numbers, bar))
+        return self._manifest
+
+    def _show_bar(self, verb: str) -> closing[CheckpointBar]:
+        bar = CheckpointBar(self._team, verb, self._manifest.step, self._manifest.regions)
+        bar.show_now()
+        return closing(bar)
 
     def _check(self) -> int:
         manifest = self._manifest = read_manifest(self._checkpoint)
@@ -74,13 +83,19 @@ class _Resumption:
                 )
         return self._context.attachment.node_id
 
-    def _pieces(self, index: int) -> Iterator[tuple[int, bytes]]:
+    def _pieces(self, index: int, bar: CheckpointBar) -> Iterator[tuple[int, bytes]]:
         saved = self._manifest.regions[index]
         share = data_files.share_of(saved, self._team.position, len(self._team.ranks))
-        return data_files.read_share(data_path(self._checkpoint, index), saved, share)
+        for start, data in data_files.read_share(data_path(self._checkpoint, index), saved, share):
+            bar.reach(saved, share, start)
+            yield start, data
 
-    def _sum(self) -> list[int]:
-        return [data_files.checksum_of(self._pieces(index)) for index in range(len(self._manifest.regions))]
+    def _sum(self, bar: CheckpointBar) -> list[int]:
+        sums = []
+        for index, saved in enumerate(self._manifest.regions):
+            sums.append(data_files.checksum_of(self._pieces(index, bar)))
+            bar.finish(saved)
+        return sums
 
     def _verify(self, checksums: list[int]) -> None:
         for index, saved in enumerate(self._manifest.regions):
@@ -125,7 +140,7 @@ class _Resumption:
         options = msgspec.convert(saved, RegionOptions, from_attributes=True)
         return msgspec.structs.replace(options, home=home, replicas=replicas, origin="checkpoint")
 
-    def _read(self, numbers: list[int]) -> None:
+    def _read(self, numbers: list[int], bar: CheckpointBar) -> None:
         self._open_heaps()
         requested = {heap.name: heap.requested for heap in self._manifest.heaps}
         for index, saved in enumerate(self._manifest.regions):
@@ -133,7 +148,8 @@ class _Resumption:
                 self._restore_blocks(saved.heap, numbers[index], saved, requested.pop(saved.heap, 0))
             region = self._context.regions.open(numbers[index])
             with region._filling():
-                data_files.fill_region(self._context, region, self._pieces(index))
+                data_files.fill_region(self._context, region, self._pieces(index, bar))
+            bar.finish(saved)
 
     def _restore_blocks(self, heap: str, number: int, saved: SavedRegion, requested: int) -> None:
         """Add an extent to its pool, if this is the lowest rank on the pool's node."""

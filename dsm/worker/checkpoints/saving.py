@@ -19,14 +19,18 @@ from dsm.protocol.wire.store.objects import HEAP_PREFIX
 from dsm.system.files.checkpoint_directory import CheckpointDirectory, data_path
 from dsm.system.files.checkpoint_manifest import Manifest, SavedBlocks, SavedHeap, SavedRegion
 from dsm.worker.checkpoints import data_files
+from dsm.worker.checkpoints.progress import CheckpointBar
 from dsm.worker.checkpoints.team import REGION_PREFIX, Team
 from dsm.worker.heaps import numpy_memory
 from dsm.worker.heaps.memory import HeapMemory
 from dsm.worker.synchronization import Atomic
 
 
-def save(team: Team, directory: CheckpointDirectory, program: str, step: int) -> None:
-    """Save a checkpoint together with the other ranks; raise `TeamError` if that fails."""
+def save(team: Team, directory: CheckpointDirectory, program: str, step: int, announce: bool) -> int:
+    """Save a checkpoint together with the other ranks; return its size, or raise `TeamError`.
+
+    With `announce`, the progress bar appears immediately.
+    """
     manifest = Manifest(program, step, {}, [], [])
     written: list[tuple[Path, SavedRegion, data_files.WrittenShare]] = []
 
@@ -39,10 +43,11 @@ def save(team: Team, directory: CheckpointDirectory, program: str, step: int) ->
         return partial.name, regions, [msgspec.structs.replace(it, blocks=[]) for it in manifest.regions]
 
     def write() -> list[int]:
-        for index, saved in enumerate(msgspec.convert(described, list[SavedRegion])):
+        for index, saved in enumerate(contents):
             share = data_files.share_of(saved, team.position, len(team.ranks))
             path = data_path(directory.path / name, index)
-            result = data_files.write_share(team.context, numbers[index], path, saved, share)
+            result = data_files.write_share(team.context, numbers[index], path, saved, share, bar.reach)
+            bar.finish(saved)
             written.append((path, saved, result))
         return [result.checksum for _, _, result in written]
 
@@ -57,12 +62,17 @@ def save(team: Team, directory: CheckpointDirectory, program: str, step: int) ->
 
     try:
         name, numbers, described = team.first(prepare)
-        shares = team.each(write)
-        team.each(read_back)
+        contents = msgspec.convert(described, list[SavedRegion])
+        with contextlib.closing(CheckpointBar(team, "saving", step, contents)) as bar:
+            if announce:
+                bar.show_now()
+            shares = team.each(write)
+            team.each(read_back)
         team.first(commit)
     except BaseException:
         directory.remove_partial()
         raise
+    return sum(saved.nbytes for saved in contents)
 
 
 def _describe(team: Team, manifest: Manifest) -> list[int]:

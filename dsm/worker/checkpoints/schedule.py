@@ -14,7 +14,8 @@ import threading
 import time
 import warnings
 
-from dsm.base.settings import CheckpointSettings
+from dsm.base.settings import CheckpointSettings, settings
+from dsm.base.units import show_bytes, show_milliseconds
 from dsm.errors import BrokenBarrierError, ClosedError, PeerError, UsageError
 from dsm.system.files.checkpoint_directory import CheckpointDirectory
 from dsm.system.files.checkpoint_manifest import read_manifest
@@ -25,38 +26,45 @@ from dsm.worker.runtime.calls import PeriodicCheck
 
 #: Seconds before a rank reports that the first assignment is overdue, here or on other ranks.
 _REMINDER_S = 10.0
+#: The minimum time between two lines that report a saved checkpoint.
+_QUIET_S = 10.0
 _ADVICE = "Assign node.step on every rank after each step; node.barrier() saves nothing"
 
 
 class CheckpointSchedule:
     """One rank's part in the checkpoints of its job."""
 
-    def __init__(self, settings: CheckpointSettings, team: Team) -> None:
-        self._settings = settings
+    def __init__(self, options: CheckpointSettings, team: Team) -> None:
+        self._settings = options
         self._team = team
-        self._directory = CheckpointDirectory(settings.directory)
+        self._directory = CheckpointDirectory(options.directory)
         self._program = _program_name()
         self._pid = os.getpid()
         #: When the next checkpoint is due.  Only the lowest rank's clock counts.
         self._due = 0.0
+        self._quiet_until = 0.0
         self._has_steps = False
         self._assigning = threading.Lock()
         self._reminder: threading.Timer | None = None
         self._periodic = (
-            PeriodicCheck(self._check_progress, settings.deadlock_s / 4) if settings.deadlock_s else None
+            PeriodicCheck(self._check_progress, options.deadlock_s / 4) if options.deadlock_s else None
         )
 
     def start(self) -> int:
         """Lock the directory and resume if there is a checkpoint; return the step to continue with."""
         try:
             name = self._team.first(self._open)
-            step = resume(self._team, self._directory.path / name) if name else 0
+            started = time.monotonic()
+            manifest = resume(self._team, self._directory.path / name) if name else None
         except TeamError as failure:
             self._directory.unlock()
             raise failure.error from None
+        step, work = manifest.step if manifest else 0, ""
+        if manifest and settings.shows_progress:
+            work = f" (restored {_describe_work(sum(it.nbytes for it in manifest.regions), started)})"
         if self._settings.resume:
             found = f"resuming at step {step} from" if name else "starting at step 0: no checkpoint in"
-            self._report(f"{found} {self._directory.path}")
+            self._report(f"{found} {self._directory.path}{work}")
         if not name:
             atexit.register(self._report_unused)
         self._due = time.monotonic() + self._settings.every_s
@@ -123,7 +131,7 @@ class CheckpointSchedule:
         if not due[0]:
             return
         try:
-            save(team, self._directory, self._program, step)
+            self._save(step)
         except TeamError as failure:
             if team.position == 0:
                 warnings.warn(
@@ -133,6 +141,16 @@ class CheckpointSchedule:
                     stacklevel=4,
                 )
         self._due = time.monotonic() + self._settings.every_s
+
+    def _save(self, step: int) -> None:
+        started = time.monotonic()
+        nbytes = save(self._team, self._directory, self._program, step, started >= self._quiet_until)
+        if settings.shows_progress and time.monotonic() >= self._quiet_until:
+            self._quiet_until = time.monotonic() + _QUIET_S
+            with contextlib.suppress(OSError):  # a closed terminal must not end the job
+                self._report(
+                    f"saved step {step} in {self._directory.path} ({_describe_work(nbytes, started)})"
+                )
 
     def _check_progress(self) -> None:
         from dsm.worker.checkpoints.deadlock import check_progress  # rarely needed, and slow to import
@@ -161,6 +179,10 @@ class CheckpointSchedule:
     def _report(self, text: str) -> None:
         if self._team.position == 0:
             print(f"dsm: {text}", file=sys.stderr)
+
+
+def _describe_work(nbytes: int, started: float) -> str:
+    return f"{show_bytes(nbytes)} in {show_milliseconds(1000 * (time.monotonic() - started))}"
 
 
 def _program_name() -> str:

@@ -27,6 +27,11 @@ class ProgressBar:
         self._is_visible = False
         self._is_enabled = settings.shows_progress
 
+    def show_now(self) -> None:
+        """Skip the initial delay, for work that may block before it advances."""
+        self._due = 0.0
+        self.advance(0)
+
     def advance(self, units: int) -> None:
         """Count more units as done."""
         self._done += units
