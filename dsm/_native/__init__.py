@@ -269,6 +269,10 @@ class ControlBlock:
         """Return a worker's `struct dsm_row_area`, which is NULL if the worker has left."""
         return lib.dsm_row_area(self._control_block, worker)
 
+    def open_write_log(self, worker: int) -> Any:
+        """Turn on the race check in an attaching worker, and return its `struct dsm_write_log`."""
+        return lib.dsm_write_log_open(self._control_block, worker)
+
     def waits(self, worker: int) -> list[SlotWait]:
         """Return the threads of a worker that are waiting for an answer."""
         words = ffi.new("uint64_t[]", WAIT_WORDS * SLOTS)

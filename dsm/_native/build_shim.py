@@ -34,6 +34,7 @@ HEADERS = (
     "sync/values.h",
     "rows/rows.h",
     "profile/waits.h",
+    "races/races.h",
 )
 
 

@@ -45,6 +45,7 @@
 
 #include "prefetch/forecast.h"
 #include "profile/waits.h"
+#include "races/races.h"
 #include "rows/rows.h"
 #include "shim.h"
 #include "sync/calls.h"
@@ -227,6 +228,19 @@ struct dsm_local_barriers {
 #define DSM_SAMPLES 16
 _Static_assert(sizeof(struct dsm_sample) == 4096, "Python reads samples of this size");
 
+/* ---- the write log: source lines for the race check (write_log.c) ---- */
+
+#define DSM_LOGGED_STACKS 251
+
+struct dsm_write_log {
+  bool is_on;                      /* set by the manager before the worker starts */
+  _Atomic uint32_t written, taken; /* words so far, by the worker and by the manager */
+  _Atomic uint32_t locked;         /* among the worker's threads */
+  struct dsm_sample sample;        /* too large for a signal stack */
+  uint64_t hashes[DSM_LOGGED_STACKS];
+  uint32_t ring[DSM_WRITE_LOG_WORDS];
+};
+
 /* ---- cells: cached locks (cell.h) ---- */
 
 #define DSM_CELLS 4096
@@ -297,6 +311,7 @@ struct dsm_worker_control_block {
   _Atomic uint32_t arrivals[DSM_LOCAL_BARRIERS]; /* by barrier; always counted, so that ranks agree on round numbers */
   _Atomic uint32_t log_locked;
   struct dsm_wait_log log;
+  _Alignas(64) struct dsm_write_log writes;
 };
 
 /* Make the service thread look for commands. */

@@ -30,6 +30,7 @@
  *   prefetch/marks.c          reporting the mark of a page after its next read
  *   fault/errors/interrupt.c  Ctrl-C during a fault
  *   sync/lock.c               acquiring and releasing a lock
+ *   races/write_log.c         the source lines of writes, for the race check
  *   interpose/subscripts.c    wrappers that let fancy indices announce their pages
  *   fault/handler.c           a page fault, from the signal to the mapped page
  *   interpose/bounce.c        system calls whose buffers are in a region
@@ -109,6 +110,8 @@ struct dsm_region {
   _Atomic uint8_t *guards; /* NULL: the region cannot have guards */
   _Atomic bool has_guards; /* true once a page has had one */
   bool batches_guards;     /* the kernel allows dsm_guards_change */
+
+  bool logs_writes; /* write_log.c */
 
   /* uses.c: the latest sample of read faults, and of write faults */
   _Atomic int samples_locked; /* if it is taken, a fault is not sampled */
@@ -424,6 +427,11 @@ void dsm_poison_reset(void); /* in a forked child */
 SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample); /* the Python frames of this thread */
 SIGNAL_SAFE uint64_t dsm_hash_stack(void); /* much faster; 0 without frames */
 SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write, uint64_t now);
+
+/* ---- write_log.c ---- */
+
+SIGNAL_SAFE void dsm_log_write(uint32_t region, uint64_t page, uint64_t end); /* with signals blocked */
+SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(void); /* how much the next write fault may map */
 
 /* ---- signal_chain.c ---- */
 

@@ -218,6 +218,13 @@ class Settings:
         "to 7. In a worker, it applies to the arrays that the worker creates.",
         flag="--replicas R",
     )
+    check_races = Variable(
+        "DSM_CHECK_RACES",
+        parsers.switch,
+        False,
+        "Report bytes of `release` arrays that two nodes change without synchronization.",
+        flag="--check-races",
+    )
     mesh_nodes = Variable(
         "DSM_MESH_NODES",
         parsers.count_of("nodes", 1, limits.MAX_NODES),

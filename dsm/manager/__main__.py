@@ -212,7 +212,7 @@ def main(argv: list[str]) -> int:
         has_secret = options.listen or options.join or os.environ.get(Settings.secret.name)
         secret = load_secret(os.environ) if has_secret else None
         tls = node_identity(os.environ) if options.listen or options.join else None
-        _ = settings.memory_limit, settings.hints, settings.failure_timeout  # also before joining
+        _ = settings.memory_limit, settings.hints, settings.failure_timeout, settings.check_races  # likewise
         if options.join and not options.listen:
             options.listen = "127.0.0.1:0"
         manager = Manager(
@@ -224,6 +224,8 @@ def main(argv: list[str]) -> int:
         return _refuse(options.ready_fd, error, 1)
     if options.guard_fd is not None:
         Guard(manager, options.guard_fd)
+        if options.ranks:
+            manager.on_launched()
     if options.report_fd is not None:
         _report_group_configs(manager, options.report_fd)
     if options.private:

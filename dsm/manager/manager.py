@@ -10,14 +10,19 @@ from __future__ import annotations
 import signal
 from functools import partial
 
+from dsm.errors import Status
 from dsm.manager.arrays.install import install_arrays
+from dsm.manager.arrays.regions import RegionRequests
 from dsm.manager.coordinator.joining import Joining
 from dsm.manager.coordinator.role import CoordinatorRole
 from dsm.manager.core import Core
 from dsm.manager.events import Event
 from dsm.manager.eviction.install import install_eviction
 from dsm.manager.heaps.install import install_heaps
+from dsm.manager.heaps.requests import HeapRequests
+from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.install import install_pages
+from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.peers.install import install_peers
 from dsm.manager.peers.watchdog import Watchdog
 from dsm.manager.profile.profiler import NodeProfiler
@@ -26,6 +31,7 @@ from dsm.manager.status.parts import Parts
 from dsm.manager.store.install import install_store
 from dsm.manager.sync.install import install_sync
 from dsm.manager.workers.job import Job
+from dsm.protocol.wire.races import ReportRaces
 from dsm.system import log
 
 
@@ -51,6 +57,8 @@ class Manager:
         members = core.members
         #: The last worker has left or died, and its writes are safe.
         self.on_empty: Event[[]] = Event()
+        #: The node belongs to a job of `dsm run`.
+        self.on_launched: Event[[]] = Event()
         self.role = CoordinatorRole(core.loop, members, core.acceptor, core.coordinator, ranks, core.settings)
         self._joining = Joining(core.loop, core.dialer, members, core.inbox)
         if listen:
@@ -110,6 +118,7 @@ class Manager:
             core, self.role, pages, residency, pins, remote, rows, sync, heaps, store, profiler, ranks
         )
         self.administration = install_status(parts, memory)
+        self._install_race_check(pages, release, regions, heaps)
         self.job, self.pages, self._store = job, pages, store
 
         # These follow all features.  Home recovery must know an epoch before its takeovers begin, and C may
@@ -118,6 +127,21 @@ class Manager:
         sessions.on_workers_changed.subscribe(self._check_empty)
         loop.before_wait.append(partial(core.inbox.route_pending_messages, members.reach))
         pages.fast.start(core.paths, loop)
+
+    def _install_race_check(
+        self, pages: PageDriver, release: ReleaseDriver, regions: RegionRequests, heaps: HeapRequests
+    ) -> None:
+        core = self.core
+        if not core.members.checks_races:
+            why = "this cluster does not check for races"
+            core.sessions.on(ReportRaces, lambda session, number, _: session.fail(number, Status.USAGE, why))
+            return
+        from dsm.manager.races.driver import RaceDriver  # other managers start faster without these
+        from dsm.manager.races.reports import RaceReports
+
+        driver = RaceDriver(core, pages, release, regions)
+        reports = RaceReports(core, pages, release, driver.take, heaps.find_block)
+        self.on_launched.subscribe(reports.leave_to_launcher)
 
     def _check_empty(self) -> None:
         if not self.core.sessions.workers:

@@ -18,7 +18,7 @@ from dsm.system.processes import fork_lock
 from dsm.worker.compat import exit_status, numpy_subscripts, picklers
 from dsm.worker.discovery import find_node, process_tree
 from dsm.worker.node import Node
-from dsm.worker.runtime import current, deferred, os_limits, system_calls
+from dsm.worker.runtime import current, deferred, os_limits, races, system_calls
 from dsm.worker.runtime.current import current_node
 from dsm.worker.runtime.fault_errors import Raiser
 from dsm.worker.runtime.threads import RequestLock
@@ -100,6 +100,7 @@ def attach() -> Node:
                 _prepare()
                 node = Node(find_node.join(_current_raiser()))
                 try:
+                    races.refuse_unchecked_node()
                     node._regions.views.inherit()
                     node._attachment.start_profile()
                     _start_checkpoints(node)

@@ -32,6 +32,7 @@ from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime import current
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.runtime.deferred import DeferredMethod, DeferredModule
+from dsm.worker.runtime.races import report_races
 from dsm.worker.runtime.threads import finishes_elsewhere
 from dsm.worker.runtime.timer import Timed
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
@@ -1417,6 +1418,7 @@ class Node(StoreCalls):
         """Detach from the node.  If `failed` is true, other workers are told that this one has died."""
         if not self._attachment.claim_close():
             return
+        report_races(self._attachment)
         if used := self._used_features:
             used.stop()
             # The store reuses the memory of this process's objects, so first stop all access to it.

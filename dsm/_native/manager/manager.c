@@ -161,6 +161,12 @@ struct dsm_row_area *dsm_row_area(struct dsm_control_block *control_block, uint3
   return dsm_remote_area(control_block, worker) ? &control_block->members[worker].control_block->rows : NULL;
 }
 
+struct dsm_write_log *dsm_write_log_open(struct dsm_control_block *control_block, uint32_t worker) {
+  struct dsm_write_log *log = &control_block->members[worker].control_block->writes;
+  log->is_on = true;
+  return log;
+}
+
 /* ---- waiting ---- */
 
 static void free_slot(struct dsm_worker_control_block *control_block, uint32_t slot) {

@@ -477,6 +477,14 @@ static void changed_bytes(const struct part *part, uint64_t *mask) {
   }
 }
 
+const uint8_t *dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *mask, uint8_t *values) {
+  struct part part = part_at(entry);
+  *block = part.entry.block;
+  changed_bytes(&part, mask);
+  if (values) store(values, &part);
+  return part.next;
+}
+
 static bool parts_overlap(const struct part *first, const struct part *second) {
   bool are_lines = first->entry.encoding == LINES && second->entry.encoding == LINES;
   if (are_lines && !(present_in(first->body) & present_in(second->body))) return false;

@@ -54,8 +54,11 @@ int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *pay
 /* List the pages of a payload as rows, at most one for each 16 bytes, and return their number. */
 int64_t dsm_patch_runs(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length, uint64_t *runs);
 
-/* The next three need valid payloads. */
+/* The next four need valid payloads. */
 
+/* Decode an entry: its block, the mask of its changed bytes and, unless `values` is NULL, these bytes at their offsets
+ * in the block.  Returns the next entry. */
+const uint8_t *dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *mask, uint8_t *values);
 /* Store all changed bytes in the frames, and in the twins that exist. */
 void dsm_patch_both(uint64_t frames, uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
                     uint64_t length);

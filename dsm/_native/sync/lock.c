@@ -102,7 +102,7 @@ int dsm_lock_release(uint32_t number, uint64_t token) {
   if (!dsm_worker_runs() || load_ordered(&dsm_worker.node->replicated)) return 0;
   uint64_t held = held_word(number, token);
   if (held && release_cell(number, held)) return 1;
-  if (dsm_call_post(DSM_OP_LOCK_RELEASE, number, token, 0, 0) != 0) return 0;
+  if (dsm_worker_checks_races() || dsm_call_post(DSM_OP_LOCK_RELEASE, number, token, 0, 0) != 0) return 0;
   last_release.number = number;
   last_release.time = dsm_now();
   return 1;

@@ -90,6 +90,7 @@ class JobOptions(NamedTuple):
     hosts: Mapping[str, range] | None = None
     #: Names of additional variables to set on the hosts.
     exported: Sequence[str] = ()
+    checks_races: bool = False
 
 
 def run(options: JobOptions) -> int:
@@ -142,6 +143,8 @@ class _ProgramRun:
         self._blaming: _AnyWorker | None = None
         #: The summary for ``--profile``.
         self._profile = ""
+        #: The exit status and the messages of the race check.
+        self._races: tuple[int, list[str]] = 0, []
 
     def run(self) -> int:
         children.become_subreaper(True)
@@ -157,12 +160,14 @@ class _ProgramRun:
             self._flush()
             self._print_profile()
             self._report()
+            for message in self._races[1]:
+                self._print(message)
             for line in self._losses.summary(self._status is None and self._first_failed is None):
                 self._print(line)
             self._flush()
         self._loop.close()
         children.become_subreaper(False)
-        return self._exit_status()
+        return self._exit_status() or self._races[0]
 
     # -- start -------------------------------------------------------------------------------------------
 
@@ -470,6 +475,8 @@ class _ProgramRun:
             self._keyboard.close()
         if isinstance(self._managers, ManagerGroup):
             self._profile = end_profile(self._loop, self._managers, lambda: self._killed)
+        if self._options.checks_races and self._workers:
+            self._races = self._finish_race_check()
         self._managers.end()
         if isinstance(self._managers, HostGroup):
             self._profile = "".join(node.profile for node in self._managers)
@@ -488,6 +495,20 @@ class _ProgramRun:
             self._stderr.write(self, self._profile.encode())
         elif settings.profile and self._workers:
             self._print("there is no profile: no rank called dsm.attach(), or the first node was lost")
+
+    def _finish_race_check(self) -> tuple[int, list[str]]:
+        from dsm.cli.launch import races  # other jobs start faster without msgspec
+
+        if self._options.nodes == 1:
+            return races.one_node()
+        managers: list[_AnyManager] = [*self._managers]
+        verdicts: list[tuple[int, list[str]]] = []
+        if asked := next((it for it in managers if not it.has_ended()), None):
+            asked.request_races(lambda status, messages: verdicts.append((status, messages)))
+            has_failed = self._status is not None or self._first_failed is not None
+            timeout_s = INTERRUPT_S if has_failed else settings.page_timeout or None
+            self._loop.run_until(lambda: bool(verdicts) or self._killed or asked.has_ended(), timeout_s)
+        return verdicts[0] if verdicts else races.no_answer()
 
     def _report(self) -> None:
         """Name the worker that failed first, and repeat its error if that is hard to find on the screen."""

@@ -171,6 +171,12 @@ class LaunchedManager(ChildProcess):
         """Tell the manager that a rank of the job has died."""
         self._tell(f"died {rank} {node}")
 
+    def request_races(self, then: Callable[[int, list[str]], None]) -> None:
+        """Finish the job's race check; call `then` with its exit status and messages."""
+        from dsm.cli.launch.races import request_verdict  # other jobs start faster without msgspec
+
+        request_verdict(self._loop, self.socket, then)
+
     def _close_ready(self) -> None:
         if self._ready_fd >= 0:
             self._loop.unwatch(self._ready_fd)

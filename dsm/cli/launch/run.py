@@ -41,7 +41,7 @@ standard input.
 The exit status is 0 if all workers succeed.  Otherwise it is that of the first worker that failed (128 + N if
 signal N killed it), 124 after --timeout, or 130 after Ctrl-C.  Ctrl-C interrupts all workers; pressing it
 again kills them.  With replicas, the job continues when a node dies, and exits with 75 if the other workers
-succeed.
+succeed.  If --check-races finds a race in a job that otherwise succeeds, the status is 66.
 """
 
 
@@ -276,6 +276,9 @@ def main(arguments: Sequence[str]) -> int:
     except UsageError as error:
         parser.error(str(error))
     log.identify("run")
+    checks_races = settings.check_races
+    if checks_races and options.nodes == 1:  # the check would only slow the job down
+        os.environ["DSM_CHECK_RACES"] = "off"
     return job.run(
         job.JobOptions(
             command=[sys.executable, *(["-m"] if options.module else []), *options.program],
@@ -288,5 +291,6 @@ def main(arguments: Sequence[str]) -> int:
             secret=secret,
             hosts=options.hosts,
             exported=exported,
+            checks_races=checks_races,
         )
     )

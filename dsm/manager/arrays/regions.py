@@ -30,6 +30,8 @@ class RegionRequests:
         self._retirement = retirement
         #: Use of a region -> ``prepare(region, then)``, which runs before its creator gets a new region.
         self.preparers: dict[str, Callable[[RegionInfo, Callable[[], None]], None]] = {}
+        self._begin_filling: Callable[[int], None] = lambda region: None
+        self._end_filling: Callable[[int, Callable[[], None]], None] = lambda region, then: then()
         core.sessions.on(control.CreateRegion, self._open)
         core.sessions.on(control.OpenRegion, self._open)
         core.sessions.on(control.RegionReady, self._change)
@@ -39,11 +41,19 @@ class RegionRequests:
         core.sessions.on(control.AwaitAddresses, partial(relay, core.coordinator, meta.Finished))
         core.sessions.on(control.ListInventory, partial(relay, core.coordinator, control.Inventory))
 
+    def watch_filling(
+        self, begin: Callable[[int], None], end: Callable[[int, Callable[[], None]], None]
+    ) -> None:
+        """Call ``begin(region)`` before a worker fills a region.  It opens after ``end(region, then)``."""
+        self._begin_filling, self._end_filling = begin, end
+
     def _open(
         self, session: WorkerSession, number: int, body: control.CreateRegion | control.OpenRegion
     ) -> None:
         def opened(reply: meta.KnownRegion) -> None:
             region, created = reply.region, reply.created
+            if created and isinstance(body, control.CreateRegion) and not body.ready:
+                self._begin_filling(region.region)
 
             def send() -> None:
                 arena = self._open_bin(region)
@@ -108,11 +118,10 @@ class RegionRequests:
     ) -> None:
         ask = partial(relay, self._coordinator, meta.Finished, session, number, body)
         self._pages.engine.fence.count_synchronization()  # other nodes wait until the region is filled
-        frames = (
-            self._pages.frames.get(body.arena or body.region)
-            if isinstance(body, control.RegionReady)
-            else None
-        )
+        frames = None
+        if isinstance(body, control.RegionReady):
+            frames = self._pages.frames.get(body.arena or body.region)
+            ask = partial(self._end_filling, body.region, ask)
         if frames and frames.region.options.replicas and frames.region.options.use != "block":
             # The initial contents must survive their creator.  A heap's block has none.
             self._pages.when_saved(ask)

@@ -124,7 +124,7 @@ class Coordinator:
         self._switches = SwitchSequencer(self._announce_step)
         admission.on_welcomed.subscribe(self._send_steps)
         #: A switch would stop running work while etcd is unreachable, and wait for the disks of other nodes.
-        self._can_switch = not (members.etcd or spills)
+        self._can_switch = not (members.etcd or spills or members.checks_races)
         #: Handlers by type of question.
         self._questions: dict[type, QuestionHandler] = {
             control.CreateRegion: self._create_region,
@@ -373,7 +373,8 @@ class Coordinator:
             options = replace(
                 options, replicas=self._replicas if is_array else self._store.group_config().replicas
             )
-        may_pack = is_packable(options)
+        is_checked = self._members.checks_races and options.consistency == "release"  # that needs diffs
+        may_pack = is_packable(options) and not is_checked
         if options.starts_single and not (self._can_switch and can_start_single(options)):
             options = replace(options, starts_single=False)
         region, created = self._store.create_region(options, self._store.nodes(), ready, address, may_pack)

@@ -91,9 +91,16 @@ class CoordinatorRole:
         return self.coordinator
 
     def prepare(self, welcome: meta.Welcome | None) -> None:
-        """Connect to etcd if the cluster uses it.  A joining node defaults to the coordinator's URL."""
+        """Adopt the cluster's settings, and connect to its etcd.  A joining node may have its own URL."""
         if welcome is not None:
             self._ranks = welcome.ranks
+        if welcome.checks_races if welcome else self._settings.check_races:
+            self._members.check_races()
+        elif self._settings.check_races:
+            raise UsageError(
+                "cannot join with --check-races: the cluster does not check for races. Start its first node "
+                "with --check-races or DSM_CHECK_RACES=on."
+            )
         url = self._metadata if "://" in self._metadata else welcome.etcd if welcome else ""
         if welcome and not welcome.etcd and self._metadata != "embedded":
             raise UsageError(

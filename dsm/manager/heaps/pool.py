@@ -141,6 +141,19 @@ class NodePool:
             elif not self.heap.options.debug and address not in cached:
                 yield heaps.AllocatedRun(address, described)
 
+    def find_block(self, address: int) -> int | None:
+        """Return the start of the program's block that contains an address, if this pool has one."""
+        extent = self._pool.extent_of(address)
+        for run in () if extent is None else self.export_runs(extent, address + 1):
+            number = (address - run.address) // run.size
+            if (run.used or "1")[number : number + 1] == "1":
+                return (
+                    run.address
+                    + number * run.size
+                    + (front_bytes(run.align) if self.heap.options.debug else 0)
+                )
+        return None
+
     def import_runs(self, extent: RegionInfo, body: heaps.HeapImport, then: Callable[[], None]) -> None:
         """Allocate the blocks that `export_runs` listed, in ascending order, and call `then`."""
         free, end = extent.address, extent.address + extent.size

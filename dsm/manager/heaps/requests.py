@@ -426,6 +426,11 @@ class HeapRequests:
                 logger.error("request about heap %d: %s", body.heap, error, exc_info=True)
             then(heaps.HeapRefused(status_of(error), str(error)))
 
+    def find_block(self, address: int) -> int | None:
+        """Return the start of the block in this node's pools that contains an address, or None."""
+        pools = (pool for led in self._backups.companies.values() for pool in led.pools.values())
+        return next(filter(None, (pool.find_block(address) for pool in pools)), None)
+
     def pool_counts(self) -> list[tuple[HeapRecord, heaps.PoolCount]]:
         """Return the statistics of every pool that this node serves."""
         companies = self._backups.companies.values()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from typing import Protocol
 
 from dsm.errors import WireError
 from dsm.manager.pages.driver import PageDriver
@@ -22,6 +23,7 @@ from dsm.protocol.coherence.messages import (
     LowerRuns,
     Message,
     Released,
+    Runs,
     SendDiff,
     SendPayload,
     SendTwins,
@@ -34,6 +36,22 @@ from dsm.protocol.wire.header import pack_coherence
 _DIFF, _UPDATE, _PRIVATIZE = int(Kind.DIFF), int(Kind.UPDATE), int(Kind.PRIVATIZE)
 #: A link with this many payloads in its queue gets no updates.  Each payload may occupy a large buffer.
 _MAX_QUEUED_PAYLOADS = 16
+
+
+class ChangeObserver(Protocol):
+    """Sees all changes of this node's workers, for the race check; see `ChangeFinder`."""
+
+    def compare(self, effect: SendDiff) -> Runs:
+        """Replace `Twins.compare`."""
+
+    def diffed(self, effect: SendDiff, parts: list[tuple[Runs, memoryview]]) -> None:
+        """Read the payloads of a diff."""
+
+    def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
+        """Store another node's diff in frames and twins."""
+
+    def before_acquire(self) -> None:
+        """Read the unflushed changes."""
 
 
 class ReleaseDriver:
@@ -49,6 +67,7 @@ class ReleaseDriver:
         self._pages = pages
         self._twins = pages.twins
         self._tickets = 0
+        self._observer: ChangeObserver | None = None
         #: What to call when a release or an acquire is complete, by its ticket.
         self._releases: dict[int, Callable[[Time], None]] = {}
         self._acquires: dict[int, Callable[[], None]] = {}
@@ -68,6 +87,10 @@ class ReleaseDriver:
         pages.diffs.update(dict.fromkeys(DIFF_KINDS, self._arrived))
         pages.events.on_dropped.subscribe(self._drop_region)
 
+    def set_observer(self, observer: ChangeObserver) -> None:
+        """Show all later changes to an observer."""
+        self._observer = observer
+
     # -- releases and acquires ---------------------------------------------------------------------------
 
     def release(self, then: Callable[[Time], None]) -> None:
@@ -79,6 +102,8 @@ class ReleaseDriver:
 
     def acquire(self, target: Time, then: Callable[[], None]) -> None:
         """Invalidate the pages of this node that are stale at time `target`, then call ``then()``."""
+        if self._observer:
+            self._observer.before_acquire()
         self._tickets += 1
         self._acquires[self._tickets] = then
         self._pages.engine.fence.acquire(self._tickets, target, time.monotonic_ns())
@@ -143,11 +168,15 @@ class ReleaseDriver:
         twins, node = self.twins_of(effect.region), pages.engine.node
         if effect.node != node or effect.is_carried or frames.region.options.replicas:
             payloads, changed = twins.diff(effect.runs, effect.keep, effect.is_carried)
+        elif self._observer:
+            payloads, changed = [], self._observer.compare(effect)
         else:
             payloads, changed = [], twins.compare(effect.runs, effect.keep)
         parts = [(changed if len(payloads) == 1 else frames.named(payload), payload) for payload in payloads]
         for runs, payload in parts if effect.node != node else ():
             self.send(effect.node, diff_header(effect.region, runs, effect.request, node), payload)
+        if self._observer:
+            self._observer.diffed(effect, parts)
         pages.engine.diffed(effect.region, effect.request, changed, list(parts), time.monotonic_ns())
 
     def _send_twins(self, effect: SendTwins) -> None:
@@ -155,6 +184,9 @@ class ReleaseDriver:
 
     def _apply(self, effect: Apply) -> None:
         assert isinstance(effect.payload, memoryview)
+        if self._observer and effect.region in self._twins:
+            self._observer.apply(effect.region, effect.runs, effect.payload)
+            return
         self._pages.frames[effect.region].apply(effect.payload, effect.runs)
         if effect.region in self._twins:
             self._twins[effect.region].patch(effect.payload, effect.runs)

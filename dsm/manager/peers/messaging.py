@@ -51,6 +51,8 @@ class ClusterView:
         self.etcd = ""
         #: Whether the links use TLS.
         self.tls = tls
+        #: Whether the cluster checks for races.  Its first node decides.
+        self.checks_races = False
         #: What to add to this host's monotonic clock to get that of the cluster's founder.
         self.clock_offset_ns = 0
         self.epoch = 1
@@ -74,6 +76,10 @@ class ClusterView:
     def use_etcd(self, url: str) -> None:
         """Record that the metadata is in etcd, so the cluster survives its coordinator."""
         self.etcd = url
+
+    def check_races(self) -> None:
+        """Record that the cluster checks for races."""
+        self.checks_races = True
 
     def set_clock(self, now_ns: int) -> None:
         """Make `clock_ns` continue from the coordinator's time."""

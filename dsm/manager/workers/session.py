@@ -38,6 +38,7 @@ from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.monitoring.administration import Administer
 from dsm.protocol.wire.monitoring.observation import Observe
 from dsm.protocol.wire.monitoring.profile import EndProfile
+from dsm.protocol.wire.races import ReportRaces
 from dsm.system.log import LimitedLog, logger
 from dsm.system.loop import HANGUP, IN, OUT, Loop
 from dsm.system.network import control_socket
@@ -53,6 +54,7 @@ _BEFORE_ATTACH = (
     Administer,
     EndProfile,
     control.FindAncestor,
+    ReportRaces,
 )
 
 

@@ -93,6 +93,8 @@ class EngineBase(abc.ABC):
         self.awaited: set[int] = set()
         #: Numbers of the `release` regions that take part in the next round.
         self.active: set[int] = set()
+        #: True if every writable page of a `release` region needs a twin, for the race check.
+        self.checks_races = False
         self.last_token = 0
         #: The last request number that was assigned.
         self.last_request = 0

@@ -95,6 +95,10 @@ class Engine(EngineBase):
         """
         self._add_backed_up, self._drop_backed_up = add, drop
 
+    def check_races(self) -> None:
+        """Make every change to a `release` page show in a diff.  Call this before adding regions."""
+        self.checks_races = True
+
     def add_region(self, info: RegionInfo) -> None:
         """Start managing the pages of a region."""
         number = info.region

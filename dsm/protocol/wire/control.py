@@ -19,6 +19,7 @@ from dsm.protocol.wire.monitoring.administration import Administer, Administered
 from dsm.protocol.wire.monitoring.observation import Observe
 from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileText, StartProfile
 from dsm.protocol.wire.monitoring.status import SilentNode
+from dsm.protocol.wire.races import RaceReport, ReportRaces
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
@@ -406,10 +407,11 @@ Request = (
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
     | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
     | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses | StartProfile | EndProfile
+    | ReportRaces
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
-    | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory | ProfileText
+    | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory | ProfileText | RaceReport
     | mapped_leases.Reply | heaps.WorkerReply | Administered | FileAnswer | NodeWarning | RegionsRetired
 )  # fmt: skip
 

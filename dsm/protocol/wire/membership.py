@@ -61,6 +61,7 @@ from dsm.protocol.wire.monitoring.profile import (
     RecordingQuestion,
 )
 from dsm.protocol.wire.monitoring.status import NodeStatus
+from dsm.protocol.wire.races import ChangeBatch, RaceQuestion, RaceReport
 
 
 class MetaKind(IntEnum):
@@ -162,6 +163,14 @@ class MetaKind(IntEnum):
     ASK_RECORDING = 72
     #: The answer: `RecordingAnswer`.
     RECORDING = 73
+    #: Writer to checker, in the race check: `ChangeBatch`, answered by CHECKED.
+    CHECK = 80
+    #: The answer, in the order of the batches.
+    CHECKED = 81
+    #: Node to node: `RaceQuestion`, answered by RACES.
+    ASK_RACES = 82
+    #: The answer: `RaceReport`.
+    RACES = 83
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -222,6 +231,8 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     #: The cluster's DSM_MESH_NODES, and whether the new node joins without connecting to the members.
     mesh: Annotated[int, msgspec.Meta(ge=1)] = MESH_NODES
     is_sparse: bool = False
+    #: The cluster's DSM_CHECK_RACES.
+    checks_races: bool = False
 
 
 class Members(msgspec.Struct, frozen=True, rename={"group_config": "roster"}):
@@ -440,6 +451,10 @@ PAYLOADS: dict[int, object] = {
     MetaKind.REMOTE: RemoteAnswer,
     MetaKind.ASK_ROWS: RowRequest,
     MetaKind.ROWS: RowAnswer,
+    MetaKind.CHECK: ChangeBatch,
+    MetaKind.CHECKED: None,
+    MetaKind.ASK_RACES: RaceQuestion,
+    MetaKind.RACES: RaceReport,
 }
 #: Maximum payload of each kind in bytes.  JOIN comes from nodes that are not members yet, so its limit is
 #: low.

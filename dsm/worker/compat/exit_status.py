@@ -27,6 +27,7 @@ from dsm.protocol.wire import control
 from dsm.worker.compat import c_api, discarded_errors
 from dsm.worker.compat.import_hooks import when_imported
 from dsm.worker.runtime.current import current_node
+from dsm.worker.runtime.races import report_races
 
 #: The id of this process if it is a multiprocessing child whose target function raised an exception.
 _failed_child: int | None = None
@@ -108,6 +109,7 @@ def _at_exit() -> None:
     c_api.keep(node._attachment.session)
     if used := node._used_features:
         used.stop()
+    report_races(node._attachment)
     has_raised = hasattr(sys, "last_exc" if sys.version_info >= (3, 12) else "last_value")
     _report(failed=_is_failed_child() or (has_raised and not hasattr(sys, "ps1")))
 

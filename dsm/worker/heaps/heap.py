@@ -423,6 +423,7 @@ class Heap:
             if not grown.grown:
                 return False
             block._size = grown.usable
+            memory.acquire_after_frees()
         if nbytes > before:
             _native.lib.dsm_zero(block._place() + before, nbytes - before)
         block._nbytes = nbytes

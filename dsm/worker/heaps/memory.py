@@ -150,6 +150,7 @@ class HeapMemory:
                     heaps.HeapTaken,
                     arrived=partial(self._batch_arrived, cls),
                 )
+                self.acquire_after_frees()
                 self._store_batches()
         return int(address)
 
@@ -209,6 +210,7 @@ class HeapMemory:
             undo=lambda answer: heaps.HeapFree(self.number, self.node, answer.address, nbytes),
         )
         self._map_extents()
+        self.acquire_after_frees()
         return allocated
 
     def free(self, node: int, address: int, nbytes: int) -> None:
@@ -255,6 +257,11 @@ class HeapMemory:
         """
         if node != self.node and self.options.consistency == "release":
             self.context.release()
+
+    def acquire_after_frees(self) -> None:
+        """For the race check, order the writes to reused memory after those before `release_before_free`."""
+        if self.options.consistency == "release" and _native.lib.dsm_worker_checks_races():
+            self.context.acquire()
 
     # -- extents -----------------------------------------------------------------------------------------
 

@@ -66,6 +66,8 @@ class Attachment:
         self._connect(forked=place.guest, timeout_s=timeout_s)
 
     def _connect(self, forked: bool, timeout_s: float | Callable[[], float] = -1) -> None:
+        #: True for a forked child, and for other processes that hold no rank.
+        self.is_guest = forked
         self.session = session.connect(self.address)
         self._watcher = Watcher({self.session.fileno(): self.session.receive}, lambda: self._upkeep())
         try:

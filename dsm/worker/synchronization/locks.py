@@ -272,7 +272,7 @@ class RobustLock(SyncHandle):
             if self._held.remove(self._number, token) is None:
                 return False
             request, what = (self._release_op, self._number, token, inconsistent), f"releasing {self._what}"
-            if _native.lib.dsm_worker_replicated():
+            if _awaits_unlocks():
                 calls.ask(
                     *request, what=what, brief=True, undo=confirmed.append, meaning=self._explain_release
                 )
@@ -309,10 +309,15 @@ class RobustLock(SyncHandle):
         """Like `_exit`, without blocking the event loop while the backups confirm the release."""
         from dsm.worker.synchronization import coroutines
 
-        if _native.lib.dsm_worker_replicated() and (found := self._held.find(self._number)):
+        if _awaits_unlocks() and (found := self._held.find(self._number)):
             await coroutines.complete(functools.partial(self._release, found[0]))
         else:
             self._exit(error)
+
+
+def _awaits_unlocks() -> bool:
+    """Whether backups must confirm an unlock, or the race check must tell later writes from earlier ones."""
+    return bool(_native.lib.dsm_worker_replicated() or _native.lib.dsm_worker_checks_races())
 
 
 @public

@@ -10,6 +10,7 @@ order       effect                                    answers
 ``spawn``   start a worker                            its output, ``worker_ended``
 ``signal``  signal a worker or the manager
 ``died``    tell the manager about a dead rank
+``races``   finish the race check                     ``races``
 ``finish``  stop the workers' descendants             ``profile``, ``finished``
 ``leave``   stop the manager, and exit
 ==========  ========================================  ==================================================
@@ -57,6 +58,7 @@ class _HostAgent:
             "spawn": self._spawn,
             "signal": self._signal,
             "died": self._rank_died,
+            "races": self._request_races,
             "finish": self._finish,
             "leave": self._leave,
         }
@@ -183,6 +185,10 @@ class _HostAgent:
     def _rank_died(self, rank: int, node: int) -> None:
         for manager in self._managers or ():
             manager.rank_died(rank, node)
+
+    def _request_races(self) -> None:
+        for manager in self._managers or ():
+            manager.request_races(lambda *verdict: self._tunnel.send("races", *verdict))
 
     def _signal(self, rank: int | None, number: int) -> None:
         if rank is None:

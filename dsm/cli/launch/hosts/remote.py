@@ -79,6 +79,7 @@ class RemoteNode(ExitRecord):
         self._reached: Callable[[list[str]], None] = lambda _: None
         #: The summary for ``--profile``, if this host has written it.
         self.profile = ""
+        self._races_reported: Callable[[int, list[str]], None] = lambda *_: None
         self._handlers: dict[str, Callable[..., None]] = {
             "reached": lambda addresses: self._reached(addresses),
             "ready": self._ready,
@@ -87,6 +88,7 @@ class RemoteNode(ExitRecord):
             "manager_ended": self._manager_ended,
             "worker_ended": self._worker_ended,
             "profile": self._profiled,
+            "races": lambda *verdict: self._races_reported(*verdict),
             "finished": self._finished,
         }
         self._tunnel: Tunnel | None = None
@@ -180,6 +182,11 @@ class RemoteNode(ExitRecord):
     def rank_died(self, rank: int, node: int) -> None:
         """Tell the manager that a rank of the job has died."""
         self._send("died", rank, node)
+
+    def request_races(self, then: Callable[[int, list[str]], None]) -> None:
+        """Finish the job's race check; call `then` with its exit status and messages."""
+        self._races_reported = then
+        self._send("races")
 
     def _ready(self, node: int, socket: str, join_token: str) -> None:
         self.node, self.socket, self.join_token = node, socket, join_token

@@ -46,6 +46,11 @@ class ReleaseBase(RegionBase):
             self.engine.active.discard(self.number)
 
     @property
+    def twins_all_pages(self) -> bool:
+        """True if no page is private, because backups or the race check need the home's own changes."""
+        return self.replica is not None or self.engine.checks_races
+
+    @property
     def withholds_requests(self) -> bool:
         """True during home recovery or a switch."""
         return bool(self.placement.phase)

@@ -67,6 +67,10 @@ class Fence:
         self._phase = Phase.RUNNING
         self.evictions = ReleaseEvictions()
         self._batch_bytes: int | None = None
+        #: For the race check: whether the open interval has recorded changes, and unacknowledged ones.
+        self._has_changes = self._awaits_checkers = False
+        #: For the race check: everything that happened before the additions that this node has served.
+        self.adders_time: Time = ()
 
     def limit_diffs(self, nbytes: int) -> None:
         """Flush at most `nbytes` of a region's pages at a time.  The limit can only decrease."""
@@ -122,6 +126,20 @@ class Fence:
         interval = self._engine.interval
         interval[0] = (interval[0] + 1) & 0xFFFFFFFF
 
+    def note_changes(self) -> None:
+        """Make the next round close an interval even without write notices, to order its changes."""
+        self._has_changes = True
+
+    def note_adder(self, time: Time) -> None:
+        """Record the vector time of a node that asks this one to add values."""
+        self.adders_time = join(self.adders_time, time)
+
+    def await_checkers(self, is_waiting: bool) -> None:
+        """Keep rounds from ending while recorded changes are in flight, or let them continue."""
+        self._awaits_checkers = is_waiting
+        if not is_waiting:
+            self.advance()
+
     @property
     def is_idle(self) -> bool:
         """True while no release or acquire is waiting or in progress."""
@@ -167,6 +185,8 @@ class Fence:
             while True:
                 if self._current:
                     if self._is_saving or any(region.is_busy for region in self.active()):
+                        return
+                    if self._awaits_checkers and self._current[0].time is None:
                         return
                     self._finish()
                 if not self._queue:
@@ -219,7 +239,7 @@ class Fence:
             regions = self.active()
             # Carried diffs have an interval of their own (ordering rule 81).
             self._close_interval({it.number: it.writer.carrier.end_round() for it in regions})
-            self._close_interval({it.number: it.end_round() for it in regions})
+            self._close_interval({it.number: it.end_round() for it in regions}, self._has_changes)
             # A new set, because iterating over a set takes as long as at its largest.
             self._engine.active = {it.number for it in regions if it.is_active}
             effects += [
@@ -229,9 +249,10 @@ class Fence:
             self.time = join(self.time, self._target)
             effects += [Acquired(ticket.number) for ticket in current if ticket.number != _INTERNAL]
 
-    def _close_interval(self, changed: dict[int, Runs]) -> None:
+    def _close_interval(self, changed: dict[int, Runs], even_if_empty: bool = False) -> None:
         pages = {number: runs for number, runs in changed.items() if len(runs)}
-        if pages:
+        if pages or even_if_empty:
+            self._has_changes = False
             node = self._engine.node
             number = at(self.time, node) + 1
             self.log.learn([Interval(node, number, pages)])

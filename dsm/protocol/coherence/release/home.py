@@ -171,7 +171,7 @@ class Home:
             if pinned.all():
                 self._serve_pinned(message, page, count)
                 return
-        if state == _EXCLUSIVE and (message.flags & _HOME or not region.replica):
+        if state == _EXCLUSIVE and (message.flags & _HOME or not region.twins_all_pages):
             copysets = table.copysets.word[page : page + count]
             if message.flags & _HOME or not any(copysets):
                 self.lower(page, count)
@@ -201,7 +201,7 @@ class Home:
     def lower(self, page: int, count: int) -> None:
         """Revoke write access to pages before their frames are read."""
         region = self.region
-        if region.replica:
+        if region.twins_all_pages:
             region.is_active = True
         region.table.transition("downgrade", page, count)
         self.requester.bulks.rewind(page, count)

@@ -118,7 +118,8 @@ class ReleaseRegion(ReleaseBase):
             self.handlers = {kind: partial(self._unless_stale, each) for kind, each in handlers.items()}
         elif self.is_switched:
             self.handlers |= dict.fromkeys((Kind.DECLINE, Kind.VOID), lambda message: None)
-        self.claim_if_alone(info, is_new=not self.is_switched)
+        if not engine.checks_races:
+            self.claim_if_alone(info, is_new=not self.is_switched)
 
     # -- interactions between roles --- --------------------------------------------------------------------
 
@@ -140,15 +141,15 @@ class ReleaseRegion(ReleaseBase):
     @property
     def is_busy(self) -> bool:
         """True while a release or acquire is waiting for this region."""
-        # While the home is revoking write access to pages, their writes have not reached the backups.
-        if self.replica and (self.placement.phase or self.home.lowering):
+        # While the home is revoking write access to pages, their writes are not backed up or checked.
+        if (self.placement.phase or self.home.lowering) and self.twins_all_pages:
             return True
         return self.writer.is_busy or self.writer.has_backlog or self.acquirer.is_busy
 
     @property
     def is_steady(self) -> bool:
         """True if the region's next round, and the exchanges that it receives, can run in C."""
-        return not (self.is_busy or self.pins) and self.writer.is_steady
+        return not (self.is_busy or self.pins or self.engine.checks_races) and self.writer.is_steady
 
     def lowered(self, token: int) -> None:
         """Continue after every worker has acknowledged a `Lower` or `LowerRuns` of this region."""

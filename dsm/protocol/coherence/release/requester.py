@@ -248,9 +248,9 @@ class ReleaseRequester(Requester):
         low, high = run_around(fresh, page - first)
         start, count = first + low, high - low
         region.effects.append(Fill(region.number, start, count))
-        writable = write or not region.replica
+        writable = write or not region.twins_all_pages
         table.transition("claim" if writable else "receive", start, count)
-        if write and region.replica:
+        if write and region.twins_all_pages:
             self._writer.made_writable(start, count)
         elif write:
             self._patterns.opened(slice(start, start + count))

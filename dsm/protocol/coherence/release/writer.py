@@ -14,6 +14,7 @@ Pages that a program has pinned for writing stay writable.  Their diff is comput
 becomes the new twin.
 
 In a replicated region, the home makes twins of all pages it writes, and sends the diffs to its backups.
+The race check needs the same twins.
 
 Pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which saves a fault
 and a revocation in each interval.  Without replicas, this applies only to rounds of a few pages, such as the
@@ -182,6 +183,11 @@ class Writer:
         if region.replica:  # ordering rule 32
             self._twinned[span] = True
             self._count_opening(span, _MAX_LINGER)
+            region.effects.append(Twin(region.number, page, count))
+            self.track(page, count)
+            return
+        if region.engine.checks_races:
+            self._twinned[span] = region.placement.mine(np.arange(page, page + count))
             region.effects.append(Twin(region.number, page, count))
             self.track(page, count)
             return

@@ -32,6 +32,8 @@ class RowService:
 
     def serve(self, node: int, number: int, time: Time, batch: Batch) -> None:
         """Start to serve the request of another node, whose vector time is `time`."""
+        if self._engine.checks_races and batch.operation.adds:
+            self._engine.fence.note_adder(time)
         self._start(batch, self._answer(node, number, time, batch))
         if not batch.is_over:  # the link reuses its buffer
             batch.data = memoryview(bytearray(batch.data))

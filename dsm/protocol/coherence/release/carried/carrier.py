@@ -136,7 +136,8 @@ class Carrier:
         for runs, payload in parts:
             header = diff_header(region.number, runs, number, region.node, kind=_EXCHANGE)
             region.effects.append(SendPayload(flush.home, header, None, payload))
-        self.sole.note_own(pages)
+        if not region.twins_all_pages:
+            self.sole.note_own(pages)
 
     def note_copies(self, pages: Pages, is_sole: bool) -> None:
         """Record whether the home of some pages has reported that only this node has copies."""
@@ -175,7 +176,7 @@ class Carrier:
         is_writable = region.table.states[pages] == _EXCLUSIVE
         has_copies = region.table.copysets.words[pages] != 0
         is_twinned_master = self._twinned[pages] & is_writable
-        is_private = is_twinned_master & ~has_copies
+        is_private = is_twinned_master & ~has_copies & (not region.twins_all_pages)
         if len(private := pages[is_private]):
             self._twinned[private] = False
             self.sole.note_private(private)

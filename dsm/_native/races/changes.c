@@ -1,0 +1,68 @@
+/* Finds the bytes that this node's workers have changed, as one mask for each block. */
+#include "races/races.h"
+#include "release/diff.h"
+#include "release/lines.h"
+
+uint64_t dsm_changes_in_diff(const uint8_t *payload, uint64_t length, struct dsm_change *out) {
+  uint64_t found = 0;
+  for (const uint8_t *at = payload; at < payload + length; found++) {
+    at = dsm_read_entry(at, &out[found].block, out[found].mask, NULL);
+  }
+  return found;
+}
+
+uint64_t dsm_changes_in_frames(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *pages,
+                               uint64_t count, int keep, struct dsm_change *out) {
+  uint64_t found = 0;
+  for (const uint64_t *page = pages; page < pages + count; page++) {
+    for (uint64_t at = *page << page_shift; at < (*page + 1) << page_shift; at += DSM_BLOCK) {
+      struct dsm_changes changes;
+      dsm_take_lines((const uint8_t *)(frames + at), (uint8_t *)(twins + at), keep, DSM_BLOCK, &changes);
+      if (!changes.present) continue;
+      out[found].block = (uint32_t)(at >> DSM_BLOCK_SHIFT);
+      memcpy(out[found++].mask, changes.masks, sizeof changes.masks);
+    }
+  }
+  return found;
+}
+
+#define EACH_BYTE UINT64_C(0x0101010101010101)
+
+/* A word with 1 in each byte that is not 0. */
+static uint64_t nonzero_bytes(uint64_t word) {
+  return (((word & 0x7f * EACH_BYTE) + 0x7f * EACH_BYTE) | word) >> 7 & EACH_BYTE;
+}
+
+/* Store the bytes of `value` that have a bit in `bits`.  Returns the bits of those that differed from the twin.
+ * Comparing and storing are one atomic step, or a worker's write between them would vanish without a trace. */
+static uint8_t replace_bytes(uint64_t *frame, uint64_t *twin, uint64_t value, uint8_t bits) {
+  uint64_t chosen = nonzero_bytes(bits * EACH_BYTE & UINT64_C(0x8040201008040201)) * 0xff;
+  uint64_t old = __atomic_load_n(frame, __ATOMIC_RELAXED);
+  value &= chosen;
+  while (!__atomic_compare_exchange_n(frame, &old, (old & ~chosen) | value, true, __ATOMIC_RELAXED, __ATOMIC_RELAXED)) {
+  }
+  uint64_t overwritten = nonzero_bytes((old ^ *twin) & chosen);
+  *twin = (*twin & ~chosen) | value;
+  return (uint8_t)(overwritten * UINT64_C(0x0102040810204080) >> 56);
+}
+
+uint64_t dsm_changes_overwritten(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *pages,
+                                 uint64_t count, const uint8_t *payload, uint64_t length, struct dsm_change *out) {
+  _Alignas(64) uint64_t values[DSM_BLOCK / 8] = {0};
+  const uint64_t *end = pages + count;
+  uint64_t found = 0;
+  for (const uint8_t *entry = payload; entry < payload + length;) {
+    struct dsm_change change;
+    entry = dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)values);
+    uint64_t at = (uint64_t)change.block << DSM_BLOCK_SHIFT;
+    while (pages < end && *pages < at >> page_shift) pages++;
+    if (pages == end || *pages != at >> page_shift) continue;
+    uint64_t *frame = (uint64_t *)(frames + at), *twin = (uint64_t *)(twins + at);
+    uint8_t *bits = (uint8_t *)change.mask, any = 0;
+    for (uint32_t i = 0; i < DSM_BLOCK / 8; i++) {
+      if (bits[i]) any |= bits[i] = replace_bytes(frame + i, twin + i, values[i], bits[i]);
+    }
+    if (any) out[found++] = change;
+  }
+  return found;
+}

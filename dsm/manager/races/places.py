@@ -1,0 +1,106 @@
+"""Tracks which ranks can write to each page, and at which source lines they got that access.
+
+The workers log this in their control blocks (``dsm/_native/races/write_log.c``).
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm._native import ffi, lib
+from dsm.manager.core import Core
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.profile.source import program_line
+from dsm.manager.workers.session import WorkerSession
+from dsm.protocol.coherence.page_table import sparse
+from dsm.protocol.coherence.release.runs import Pages, distinct
+from dsm.protocol.races.checker import MAX_AUTHORS
+from dsm.protocol.wire.races import MAX_PLACES, Places, WritePlace
+
+_HEAD_WORDS = 5
+_SAME_STACK = 0xFFFFFFFF
+#: The first two numbers in `WritePlaces.known`.
+_NONE, _TOO_MANY = range(2)
+#: A report must fit into one answer.
+_MAX_PATH_LENGTH = 400
+
+
+class _WorkerLog(NamedTuple):
+    native: Any
+    #: Slot of a stack -> the number of its place.
+    slots: dict[int, int]
+
+
+class WritePlaces:
+    """The places of this node's writable pages."""
+
+    def __init__(self, core: Core, pages: PageDriver) -> None:
+        self._core = core
+        self._frames = pages.frames
+        #: The sets of places, by number.
+        self.known: list[Places] = [(), ()]
+        self._numbers: dict[Places, int] = {}
+        #: Region -> such a number for each page.
+        self._tables: dict[int, npt.NDArray[np.uint16]] = {}
+        self._logs: dict[WorkerSession, _WorkerLog] = {}
+        self._buffer = ffi.new("uint32_t[]", lib.DSM_WRITE_LOG_WORDS)
+        core.sessions.on_workers_changed.subscribe(self._open_logs)
+        core.sessions.on_leaving.subscribe(lambda session: self._read(session, self._logs.pop(session)))
+        core.loop.before_wait.append(self._read_all)
+        pages.events.on_dropped.subscribe(lambda region: self._tables.pop(region, None))
+
+    def of(self, region: int, pages: Pages) -> npt.NDArray[np.uint16]:
+        """Return the number of each page's places."""
+        self._read_all()
+        return self._table(region)[pages]
+
+    def forget(self, region: int, pages: Pages) -> None:
+        """Record that no worker can write to these pages."""
+        self._read_all()
+        self._table(region)[pages] = _NONE
+
+    def _table(self, region: int) -> npt.NDArray[np.uint16]:
+        if region not in self._tables:
+            self._tables[region] = sparse.zeros(self._frames[region].region.pages, np.uint16)
+        return self._tables[region]
+
+    def _open_logs(self) -> None:
+        for worker, session in self._core.sessions.workers.items():
+            if session not in self._logs:
+                self._logs[session] = _WorkerLog(self._core.control_block.open_write_log(worker), {})
+
+    def _read_all(self) -> None:
+        for session, log in self._logs.items():
+            self._read(session, log)
+
+    def _read(self, session: WorkerSession, log: _WorkerLog) -> None:
+        at, end = 0, lib.dsm_write_log_take(log.native, self._buffer)
+        words = ffi.unpack(self._buffer, end)
+        while at + _HEAD_WORDS <= end:
+            region, page, count, slot, length = words[at : at + _HEAD_WORDS]
+            at += _HEAD_WORDS
+            if length != _SAME_STACK:
+                file, line = program_line(ffi.buffer(self._buffer)[4 * at : 4 * (at + length)])
+                log.slots[slot] = self._number((WritePlace(session.rank, file[-_MAX_PATH_LENGTH:], line),))
+                at += length
+            if region in self._frames:
+                self._add(self._table(region)[page : page + count], log.slots.get(slot, _TOO_MANY))
+
+    def _add(self, numbers: npt.NDArray[np.uint16], new: int) -> None:
+        if not np.count_nonzero(numbers):
+            numbers.fill(new)
+            return
+        for old in distinct(numbers.astype(np.int64)):
+            places = tuple(sorted({*self.known[old], *self.known[new]}))
+            numbers[numbers == old] = _TOO_MANY if _TOO_MANY in (old, new) else self._number(places)
+
+    def _number(self, places: Places) -> int:
+        if places not in self._numbers:
+            if len(places) > MAX_PLACES or len(self.known) >= MAX_AUTHORS:
+                return _TOO_MANY
+            self._numbers[places] = len(self.known)
+            self.known.append(places)
+        return self._numbers[places]

@@ -1,0 +1,182 @@
+"""Gathers the races of all nodes when a program or a job ends.
+
+`dsm run` asks once, after all workers have exited.  Under other launchers, each rank asks as it ends.  All
+requests go to the coordinator's node.  It answers them one at a time, and lists each race only once.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from dsm.errors import Status
+from dsm.manager.core import Core
+from dsm.manager.events import countdown
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.release import ReleaseDriver
+from dsm.manager.peers.rpc import Fanout
+from dsm.manager.workers.session import WorkerSession
+from dsm.protocol.races.findings import Findings, in_block
+from dsm.protocol.wire.membership import MetaKind
+from dsm.protocol.wire.races import (
+    FlushChanges,
+    NameBlocks,
+    RaceQuestion,
+    RaceReport,
+    ReportRaces,
+    Spot,
+    TakeRaces,
+)
+
+_Reply = Callable[[RaceReport], None]
+#: Yields questions to all nodes, and receives their answers.
+_Steps = Generator[RaceQuestion, list[RaceReport], None]
+
+
+class _JobResults:
+    def __init__(self, has_release_memory: bool) -> None:
+        self.has_release_memory = has_release_memory
+        self.findings = Findings()
+        self.writers: set[int] = set()
+        self.gaps: set[str] = set()
+        self.ended_ranks: set[int | None] = set()
+
+
+class RaceReports:
+    """Answers `ReportRaces`.
+
+    Parameters
+    ----------
+    core, pages, release
+        This node.
+    take
+        `RaceDriver.take`.
+    find_block
+        Returns the start of the block in this node's pools that contains an address, or None.
+    """
+
+    def __init__(
+        self, core: Core, pages: PageDriver, release: ReleaseDriver, take: Callable[[], RaceReport],
+        find_block: Callable[[int], int | None],
+    ) -> None:  # fmt: skip
+        members = self._members = core.members
+        self._regions = pages.engine.fence.regions
+        self._release = release
+        self._find_block = find_block
+        self._job = _JobResults(False)
+        self._has_launcher = False
+        #: The first report is in progress.
+        self._reports: deque[_Steps] = deque()
+        self._handlers: dict[type, Callable[[Any, _Reply], None]] = {
+            ReportRaces: self._enqueue,
+            FlushChanges: lambda _, reply: release.release(lambda _: reply(RaceReport())),
+            TakeRaces: lambda _, reply: reply(take()),
+            NameBlocks: self._name_blocks,
+        }
+        self._fanout = Fanout(members, core.loop.call_later, MetaKind.ASK_RACES, MetaKind.RACES, self._answer)
+        core.sessions.on(ReportRaces, self._requested)
+        pages.events.on_added.subscribe(self._note_region)
+        members.on_node_lost.subscribe(lambda _: self._job.gaps.add("a node died or left"))
+
+    def leave_to_launcher(self) -> None:
+        """Give ranks empty reports, because `dsm run` will ask."""
+        self._has_launcher = True
+
+    def _note_region(self, number: int) -> None:
+        self._job.has_release_memory |= number in self._regions
+
+    def _requested(self, session: WorkerSession, number: int, request: ReportRaces) -> None:
+        def answered(report: RaceReport | None) -> None:
+            if report is None:
+                session.fail(number, Status.NODE_LOST, "the coordinator died")
+            else:
+                session.answer(number, report)
+
+        if self._has_launcher and request.rank is not None:
+            answered(RaceReport())
+        else:
+            self._release.release(lambda _: self._ask(self._members.coordinator, request, answered))
+
+    # -- questions between nodes -------------------------------------------------------------------------
+
+    def _ask(self, node: int, question: RaceQuestion, then: Callable[[RaceReport | None], None]) -> None:
+        if node == self._members.node:
+            self._answer(question, then)
+        else:
+            self._fanout.ask_one(node, question, then)
+
+    def _answer(self, question: RaceQuestion, reply: _Reply) -> None:
+        self._handlers[type(question)](question, reply)
+
+    def _name_blocks(self, question: NameBlocks, reply: _Reply) -> None:
+        def named(spot: Spot) -> Spot:
+            block = self._find_block(spot.address)
+            return spot if block is None else Spot(spot.address, in_block(spot.address, block))
+
+        races = (replace(it, first=named(it.first), last=named(it.last)) for it in question.races)
+        reply(RaceReport([it for it in races if it not in question.races]))
+
+    # -- on the coordinator's node -----------------------------------------------------------------------
+
+    def _enqueue(self, request: ReportRaces, reply: _Reply) -> None:
+        self._reports.append(self._report(request, reply))
+        if len(self._reports) == 1:
+            self._ask_all(next(self._reports[0]))
+
+    def _ask_all(self, question: RaceQuestion) -> None:
+        answers: list[RaceReport] = []
+        done = countdown(len(self._members.nodes), partial(self._continue, answers))
+
+        def answered(report: RaceReport | None) -> None:
+            answers.append(report or RaceReport(gaps=["a node died or left"]))
+            done()
+
+        for node in list(self._members.nodes):
+            self._ask(node, question, answered)
+
+    def _continue(self, answers: list[RaceReport]) -> None:
+        try:
+            question = self._reports[0].send(answers)
+        except StopIteration:
+            self._reports.popleft()
+            if not self._reports:
+                return
+            question = next(self._reports[0])
+        self._ask_all(question)
+
+    def _report(self, request: ReportRaces, reply: _Reply) -> _Steps:
+        if request.rank in self._job.ended_ranks:  # a rank of the previous job never asked
+            self._job = _JobResults(self._job.has_release_memory)
+        job = self._job
+        job.ended_ranks.add(request.rank)
+        if is_final := len(job.ended_ranks) >= request.size:
+            yield FlushChanges()
+        listed, has_more = len(job.findings.races), False
+        for part in (yield TakeRaces()):
+            job.writers.update(part.writers)
+            job.gaps.update(part.gaps)
+            has_more |= part.has_more
+            for race in part.races:
+                job.findings.add(race)
+        if races := job.findings.races[listed:]:
+            parts = yield NameBlocks(races)
+            named = {(it.first.address, it.authors): it for part in parts for it in part.races}
+            races = [named.get((it.first.address, it.authors), it) for it in races]
+        if is_final:
+            self._job = _JobResults(bool(self._regions))
+        reply(
+            RaceReport(
+                races,
+                has_more or job.findings.has_more,
+                sorted(job.gaps),
+                sorted(job.writers),
+                has_races=bool(job.findings.races),
+                is_final=is_final,
+                nodes=len(self._members.nodes),
+                has_release_memory=job.has_release_memory,
+            )
+        )

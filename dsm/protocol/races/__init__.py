@@ -1,0 +1,1 @@
+"""The race check: `recorder` sends changes, `checker` compares them, and `findings` sums up the races."""

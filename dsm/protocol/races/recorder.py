@@ -1,0 +1,124 @@
+"""The writer's side of the race check: sends each change, with the node's vector time, to its checker.
+
+A release ends only after the checkers have acknowledged all changes.  So if one write happens before another,
+their checker gets them in that order.
+
+The driver must `record` every change before it becomes invisible or the node's time advances: in each diff,
+before each acquire, and when another node's diff overwrites it.  Recording a change twice does no harm.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter, deque
+from collections.abc import Callable
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm.base.types import RegionInfo
+from dsm.errors import WireError
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.release.runs import Pages, distinct
+from dsm.protocol.vector_time import join
+from dsm.protocol.wire.races import ChangeBatch, Places
+
+BLOCK_BYTES = 4096
+#: ``struct dsm_change``.
+CHANGE = np.dtype([("block", "<u4"), ("author", "<u4"), ("mask", "<u8", 64)])
+#: An array of `CHANGE` with ascending blocks.
+Changes: TypeAlias = npt.NDArray[np.void]
+
+#: A message has at most this many changes, and a checker at most this many unacknowledged messages.
+BATCH_BLOCKS, _WINDOW = 1024, 8
+#: A checker's part of a region has at least this many blocks.
+_MIN_PART_BLOCKS = 16
+
+
+def changed_pages(changes: Changes, page_size: int) -> Pages:
+    """Return the page of each change."""
+    return changes["block"].astype(np.int64) // (page_size // BLOCK_BYTES)
+
+
+class ChangeRecorder:
+    """Sends the changes of one node.  Create it before the engine has regions.
+
+    Parameters
+    ----------
+    engine
+        The node's engine.
+    send
+        ``send(node, batch)`` sends to another node, or checks the batch at once on this one.
+    places
+        The authors in the recorded changes are indices into this list, which the caller extends.
+    """
+
+    def __init__(
+        self, engine: Engine, send: Callable[[int, ChangeBatch], None], places: list[Places]
+    ) -> None:
+        engine.check_races()
+        self._engine = engine
+        self._fence = engine.fence
+        self._send = send
+        self._places = places
+        self._unacknowledged: Counter[int] = Counter()
+        #: Checker -> the batches that wait for room in its window.
+        self._unsent: dict[int, deque[ChangeBatch]] = {}
+
+    def record(self, info: RegionInfo, changes: Changes) -> None:
+        """Have changes checked as part of the open interval."""
+        self._fence.note_changes()
+        if added := self._fence.regions[info.region].unreleased:
+            pages = changed_pages(changes, info.options.page_size)
+            is_added = np.isin(pages, np.concatenate(list(added.values())))
+            self._distribute(info, changes[is_added], True)
+            changes = changes[~is_added]
+        self._distribute(info, changes, False)
+
+    def _distribute(self, info: RegionInfo, changes: Changes, is_addition: bool) -> None:
+        """Each member checks one contiguous part of a region, which is often the part that it writes."""
+        fence = self._fence
+        time = join(fence.time, fence.adders_time) if is_addition else fence.time
+        part_blocks = max(_MIN_PART_BLOCKS, -(-info.size // BLOCK_BYTES // len(info.members)))
+        while len(changes):
+            blocks = changes["block"][:BATCH_BLOCKS]
+            part = blocks.item(0) // part_blocks
+            count = blocks.searchsorted((part + 1) * part_blocks)
+            batch, changes = changes[:count], changes[count:]
+            authors = distinct(batch["author"])
+            batch["author"] = np.searchsorted(authors, batch["author"]) if len(authors) > 1 else 0
+            places = [self._places[author] for author in authors]
+            self._post(
+                self._checker(info, part),
+                ChangeBatch(info.region, time, is_addition, places, batch.tobytes()),
+            )
+
+    def _checker(self, info: RegionInfo, part: int) -> int:
+        engine = self._engine
+        candidates = itertools.chain(info.members[part:], engine.nodes, [engine.node])
+        return next(node for node in candidates if node not in engine.dead)
+
+    def _post(self, checker: int, batch: ChangeBatch) -> None:
+        if checker != self._engine.node:
+            self._unacknowledged[checker] += 1
+            self._fence.await_checkers(True)
+        if self._unacknowledged[checker] > _WINDOW:
+            self._unsent.setdefault(checker, deque()).append(batch)
+        else:
+            self._send(checker, batch)
+
+    def acknowledged(self, checker: int) -> None:
+        """Continue after a checker has handled a batch; raise `WireError` if it has none."""
+        if not self._unacknowledged[checker]:
+            raise WireError(f"node {checker} acknowledged changes that were not sent to it")
+        self._unacknowledged[checker] -= 1
+        if unsent := self._unsent.get(checker):
+            self._send(checker, unsent.popleft())
+        self._fence.await_checkers(any(self._unacknowledged.values()))
+
+    def node_lost(self, node: int) -> None:
+        """Stop waiting for a dead checker."""
+        del self._unacknowledged[node]
+        self._unsent.pop(node, None)
+        self._fence.await_checkers(any(self._unacknowledged.values()))

@@ -1,0 +1,106 @@
+"""The messages of the race check (docs/internals/races.md)."""
+
+from typing import Annotated
+
+import msgspec
+
+from dsm.base.limits import MAX_NODES
+
+#: A report lists at most this many races, and an author has at most this many places.
+MAX_RACES, MAX_PLACES = 10, 3
+
+_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+
+
+class WritePlace(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """A line at which a rank got write access to a page.  `file` is empty if the line is unknown."""
+
+    rank: int
+    file: str
+    line: int
+
+
+Places = Annotated[tuple[WritePlace, ...], msgspec.Meta(max_length=MAX_PLACES)]
+
+
+class Author(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The origin of a change.  A node cannot tell apart the workers that could write to the same page."""
+
+    node: int
+    #: Empty if they are unknown, or too many.
+    places: Places = ()
+    #: True if the node was serving `Node.add_at` on the page.
+    is_addition: bool = False
+
+
+class ChangeBatch(msgspec.Struct, frozen=True, array_like=True):
+    """Changes that the sender has made in its open interval, for the checker of their blocks."""
+
+    region: int
+    time: Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MAX_NODES)]
+    is_addition: bool
+    #: The author of each change is an index into this list.
+    places: list[Places]
+    #: An array of ``struct dsm_change``.
+    changes: bytes
+
+
+class Spot(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """A byte, and its name for the user, such as ``element [3, 4]``."""
+
+    address: int
+    name: str
+
+
+class Race(msgspec.Struct, frozen=True):
+    """All conflicts in one array or heap between the same source lines."""
+
+    #: Such as ``array 'grid'``.
+    memory: str
+    first: Spot
+    last: Spot
+    #: The two writers of `first`.
+    authors: tuple[Author, Author]
+
+
+class ReportRaces(msgspec.Struct, frozen=True, tag=True):
+    """A rank's program has ended or, without a rank, the job of `dsm run`.  Answer: `RaceReport`."""
+
+    rank: int | None = None
+    #: The number of ranks after whose requests the job is over.
+    size: int = 1
+
+
+class FlushChanges(msgspec.Struct, frozen=True, tag=True):
+    """Have all changes of the receiver checked.  Answer: an empty `RaceReport`."""
+
+
+class TakeRaces(msgspec.Struct, frozen=True, tag=True):
+    """Hand over the races that the receiver has found.  Answer: `RaceReport`."""
+
+
+class NameBlocks(msgspec.Struct, frozen=True, tag=True):
+    """Name the heap blocks in these races.  Answer: `RaceReport` with the races in the receiver's pools."""
+
+    races: list[Race]
+
+
+class RaceReport(msgspec.Struct, frozen=True, tag=True):
+    """The races that no earlier report of this job has listed."""
+
+    races: list[Race] = []
+    #: True if there are more than `MAX_RACES`.
+    has_more: bool = False
+    #: The reasons why some changes were not checked.
+    gaps: list[str] = []
+    #: The nodes that have changed `release` memory.
+    writers: list[int] = []
+    #: True if the job has a race, even if an earlier report has listed it.
+    has_races: bool = False
+    #: True in a job's last report.
+    is_final: bool = False
+    nodes: int = 0
+    has_release_memory: bool = False
+
+
+RaceQuestion = ReportRaces | FlushChanges | TakeRaces | NameBlocks

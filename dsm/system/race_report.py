@@ -1,0 +1,78 @@
+"""Words the result of the race check, for `dsm run` and for the ranks of other launchers."""
+
+from __future__ import annotations
+
+import linecache
+import os
+from collections.abc import Iterator
+
+from dsm.protocol.wire.races import Author, Race, RaceReport, WritePlace
+
+#: The exit status of a job with a race, or with an incomplete check.  ThreadSanitizer uses the same.
+RACE_STATUS = 66
+_MAX_SOURCE_LENGTH = 100
+_ADVICE = (
+    "Two nodes changed the same bytes without synchronization, so an update can be lost. Order the writes "
+    "with a lock or barrier. Each line is where a rank began to write to the page; the racing write may be a "
+    "later one"
+)
+
+
+def has_failed(report: RaceReport) -> bool:
+    """Return whether the job must exit with `RACE_STATUS`."""
+    return report.has_races or bool(report.gaps and report.is_final)
+
+
+def unanswered() -> RaceReport:
+    """Return the report to use if the nodes have provided none."""
+    return RaceReport(gaps=["the nodes did not answer"], is_final=True)
+
+
+def messages(report: RaceReport) -> Iterator[str]:
+    """Yield the messages to print.  Each may have several lines."""
+    yield from map(_describe, report.races)
+    if count := len(report.races):
+        yield f"found {'more than ' * report.has_more}{count} race{'s' * (count > 1)}. {_ADVICE}"
+    if report.is_final and report.gaps:
+        yield f"the race check is incomplete: {'; '.join(report.gaps)}. Run the job again"
+    elif report.is_final and not report.has_races:
+        yield _closing_line(report)
+
+
+def _closing_line(report: RaceReport) -> str:
+    if report.nodes < 2:
+        return "nothing to check for races: the job has one node. Use more, as with `-n 2 --nodes 2`"
+    if not report.has_release_memory:
+        return 'nothing to check for races: no array has consistency="release". Set DSM_CONSISTENCY=release'
+    if len(report.writers) < 2:
+        who = f"only node {report.writers[0]}" if report.writers else "no node"
+        return f'no race found: {who} changed arrays with consistency="release"'
+    return f"no race found in the writes of {len(report.writers)} nodes"
+
+
+def _describe(race: Race) -> str:
+    others = f" (and others up to {race.last.name})" if race.last.name != race.first.name else ""
+    lines = [f"race in {race.memory}, {race.first.name}{others}"]
+    for author in race.authors:
+        first, *alternatives = _origins(author)
+        lines += [f"  {first}", *(f"    or {each}" for each in alternatives)]
+    return "\n".join(map(_printable, lines))
+
+
+def _origins(author: Author) -> list[str]:
+    origins = [f"rank {place.rank} (node {author.node}) at {_line(place)}" for place in author.places]
+    if author.is_addition:
+        origins.insert(0, f"a call of add_at, served by node {author.node}")
+    return origins or [f"node {author.node} at an unknown line"]
+
+
+def _line(place: WritePlace) -> str:
+    if not place.file:
+        return "an unknown line"
+    source = linecache.getline(place.file, place.line) if os.path.isfile(place.file) else ""
+    return f"{place.file}:{place.line}  {source.strip()[:_MAX_SOURCE_LENGTH]}".rstrip()
+
+
+def _printable(text: str) -> str:
+    """Keep a program's names and source text from controlling the terminal."""
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)

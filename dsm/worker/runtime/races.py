@@ -1,0 +1,44 @@
+"""A worker's part in the race check.  Without `dsm run`, the ranks print the report and set the status."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from dsm._native import check, lib
+from dsm.base.settings import settings
+from dsm.errors import DSMError, UsageError
+from dsm.protocol.wire.races import RaceReport, ReportRaces
+from dsm.system import race_report
+from dsm.worker.discovery import process_tree
+from dsm.worker.runtime.attachment import Attachment
+
+
+def refuse_unchecked_node() -> None:
+    """Raise `UsageError` if this process asks for a check that its cluster does not run."""
+    if settings.check_races and not lib.dsm_worker_checks_races():
+        raise UsageError(
+            "cannot attach with DSM_CHECK_RACES: the cluster does not check for races. Start its first node "
+            "with --check-races or the same variable"
+        )
+
+
+def report_races(attachment: Attachment) -> None:
+    """Have this node's last writes checked, because the program is ending or closing its node."""
+    if not lib.dsm_worker_checks_races() or attachment.lost or _is_child(attachment):
+        return
+    request = ReportRaces(attachment.rank, attachment.job_size or 1)
+    try:
+        report, _ = attachment.session.call(request, RaceReport, timeout_s=settings.page_timeout or -1)
+    except (DSMError, TimeoutError):
+        report = race_report.unanswered()
+    if race_report.has_failed(report):
+        check(lib.dsm_fail_at_exit(race_report.RACE_STATUS), "set the exit status")
+    text = "".join(f"dsm: {message}\n" for message in race_report.messages(report))
+    with contextlib.suppress(OSError):
+        os.write(2, text.encode(errors="backslashreplace"))
+
+
+def _is_child(attachment: Attachment) -> bool:
+    """A child leaves the report to its parent, whose exit status the user sees."""
+    return attachment.is_guest or attachment.attached.shares_rank or process_tree.is_multiprocessing_child()
