@@ -40,7 +40,7 @@ nav:
   - Getting started: [tutorial.md, recipes.md, works-with.md]
   - Running on hosts: [clusters.md, dask-and-ray.md, discovery.md, security.md]
   - Coordinating workers: [collectives.md, synchronization.md]
-  - Sharing data: [consistency.md, rows.md, sharing.md, read-only.md]
+  - Sharing data: [consistency.md, races.md, rows.md, sharing.md, read-only.md]
   - Large and long jobs: [large-arrays.md, long-jobs.md, failures.md]
   - Diagnosis: [troubleshooting.md, page-table.md, dashboard.md]
   - Memory services: [heaps.md, leases.md, pages.md, objects.md]

@@ -6,6 +6,7 @@ import linecache
 import os
 from collections.abc import Iterator
 
+from dsm.base.text import printable
 from dsm.protocol.wire.races import Author, Race, RaceReport, WritePlace
 
 #: The exit status of a job with a race, or with an incomplete check.  ThreadSanitizer uses the same.
@@ -56,7 +57,7 @@ def _describe(race: Race) -> str:
     for author in race.authors:
         first, *alternatives = _origins(author)
         lines += [f"  {first}", *(f"    or {each}" for each in alternatives)]
-    return "\n".join(map(_printable, lines))
+    return "\n".join(map(printable, lines))
 
 
 def _origins(author: Author) -> list[str]:
@@ -71,8 +72,3 @@ def _line(place: WritePlace) -> str:
         return "an unknown line"
     source = linecache.getline(place.file, place.line) if os.path.isfile(place.file) else ""
     return f"{place.file}:{place.line}  {source.strip()[:_MAX_SOURCE_LENGTH]}".rstrip()
-
-
-def _printable(text: str) -> str:
-    """Keep a program's names and source text from controlling the terminal."""
-    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)

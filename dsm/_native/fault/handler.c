@@ -198,9 +198,10 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   enum scan scan = may_scan ? scan_at(region, page) : NO_SCAN;
   if (scan == SCAN_OF_HOLES && try_huge(region, page)) scan = SCAN_OF_FRAMES;
   bool is_single = level == DSM_NONE || (notes & DSM_PROBE && dsm_is_sampled(region, page, need));
-  uint64_t most = region->logs_writes && need == DSM_WRITE ? dsm_logged_fault_bytes() : most_bytes_for(region, page, scan);
+  bool is_logged = region->logs_writes && need == DSM_WRITE;
+  uint64_t most = is_logged ? dsm_logged_fault_bytes() : most_bytes_for(region, page, scan);
   if (!is_single) dsm_lock_neighbours(region, &first, &end, level | notes, most, now);
-  if (region->logs_writes && need != DSM_WRITE) level &= DSM_READ; /* the log needs the line that writes */
+  if (region->logs_writes && !is_logged) level &= DSM_READ; /* the log needs the line that writes */
   if (level != DSM_NONE && notes & DSM_PROBE) level = dsm_use_piece(region, first, end, level, need);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;

@@ -35,15 +35,33 @@ static uint64_t nonzero_bytes(uint64_t word) {
 
 /* Store the bytes of `value` that have a bit in `bits`.  Returns the bits of those that differed from the twin.
  * Comparing and storing are one atomic step, or a worker's write between them would vanish without a trace. */
-static uint8_t replace_bytes(uint64_t *frame, uint64_t *twin, uint64_t value, uint8_t bits) {
+static uint8_t replace_bytes(uint64_t *frame, uint64_t twin, uint64_t value, uint8_t bits) {
   uint64_t chosen = nonzero_bytes(bits * EACH_BYTE & UINT64_C(0x8040201008040201)) * 0xff;
   uint64_t old = __atomic_load_n(frame, __ATOMIC_RELAXED);
   value &= chosen;
   while (!__atomic_compare_exchange_n(frame, &old, (old & ~chosen) | value, true, __ATOMIC_RELAXED, __ATOMIC_RELAXED)) {
   }
-  uint64_t overwritten = nonzero_bytes((old ^ *twin) & chosen);
-  *twin = (*twin & ~chosen) | value;
-  return (uint8_t)(overwritten * UINT64_C(0x0102040810204080) >> 56);
+  uint64_t overwritten = (old ^ twin) & chosen;
+  return overwritten ? (uint8_t)(nonzero_bytes(overwritten) * UINT64_C(0x0102040810204080) >> 56) : 0;
+}
+
+/* The same for a block.  An atomic step waits for all earlier loads and stores, so the loop avoids both misses and
+ * other stores. */
+static bool replace_block(uint64_t *frame, const uint64_t *twin, const uint64_t *values, uint64_t *mask) {
+  for (uint32_t line = 0; line < DSM_WORDS; line++) {
+    if (!mask[line]) continue;
+    __builtin_prefetch(frame + 8 * line, 1);
+    __builtin_prefetch(twin + 8 * line, 1);
+  }
+  uint64_t any = 0;
+  for (uint32_t line = 0; line < DSM_WORDS; line++) {
+    uint64_t overwritten = 0;
+    for (uint64_t bits = mask[line], i = 8 * line; bits; bits >>= 8, i++) {
+      if (bits & 0xff) overwritten |= (uint64_t)replace_bytes(frame + i, twin[i], values[i], bits & 0xff) << i % 8 * 8;
+    }
+    any |= mask[line] = overwritten;
+  }
+  return any;
 }
 
 uint64_t dsm_changes_overwritten(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *pages,
@@ -51,18 +69,14 @@ uint64_t dsm_changes_overwritten(uint64_t frames, uint64_t twins, uint32_t page_
   _Alignas(64) uint64_t values[DSM_BLOCK / 8] = {0};
   const uint64_t *end = pages + count;
   uint64_t found = 0;
-  for (const uint8_t *entry = payload; entry < payload + length;) {
+  for (const uint8_t *entry = payload, *next; entry < payload + length; entry = next) {
     struct dsm_change change;
-    entry = dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)values);
+    next = dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)values);
     uint64_t at = (uint64_t)change.block << DSM_BLOCK_SHIFT;
     while (pages < end && *pages < at >> page_shift) pages++;
     if (pages == end || *pages != at >> page_shift) continue;
-    uint64_t *frame = (uint64_t *)(frames + at), *twin = (uint64_t *)(twins + at);
-    uint8_t *bits = (uint8_t *)change.mask, any = 0;
-    for (uint32_t i = 0; i < DSM_BLOCK / 8; i++) {
-      if (bits[i]) any |= bits[i] = replace_bytes(frame + i, twin + i, values[i], bits[i]);
-    }
-    if (any) out[found++] = change;
+    if (replace_block((uint64_t *)(frames + at), (uint64_t *)(twins + at), values, change.mask)) out[found++] = change;
+    dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)(twins + at));
   }
   return found;
 }

@@ -49,7 +49,8 @@ static uint64_t take_alike(const struct history *history, uint32_t word, uint64_
 }
 
 static struct history *allocate(uint32_t planes) {
-  struct history *history = calloc(1, sizeof *history + planes * sizeof *history->bits + (sizeof(struct write) << planes));
+  size_t bytes = sizeof(struct history) + planes * sizeof(uint64_t[WORDS]) + (sizeof(struct write) << planes);
+  struct history *history = calloc(1, bytes);
   if (history) *history = (struct history){planes, 1};
   return history;
 }

@@ -23,7 +23,7 @@ class WriteHistory:
         weakref.finalize(self, _free, blocks)
 
     def add(
-        self, changes: Changes, node: int, time: npt.NDArray[np.uint64], is_addition: bool
+        self, changes: Changes, node: int, time: npt.NDArray[np.int64], is_addition: bool
     ) -> npt.NDArray[np.void]:
         """Record changes, and return their conflicts; raise `MemoryError` if there is no room."""
         conflicts = np.empty(len(changes), CONFLICT)

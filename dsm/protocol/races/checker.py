@@ -29,7 +29,7 @@ class History(Protocol):
     """The last write to each byte of a region."""
 
     def add(
-        self, changes: Changes, node: int, time: npt.NDArray[np.uint64], is_addition: bool
+        self, changes: Changes, node: int, time: npt.NDArray[np.int64], is_addition: bool
     ) -> npt.NDArray[np.void]:
         """Record changes, and return a `CONFLICT` for each one that races with the last writes."""
 
@@ -61,7 +61,7 @@ class Checker:
         changes = _decode(info, batch)
         numbers = [self._number(Author(node, places, batch.is_addition)) for places in batch.places]
         changes["author"] = np.take(numbers, changes["author"]) if len(numbers) > 1 else numbers[0]
-        time = np.zeros(MAX_NODES, np.uint64)
+        time = np.zeros(MAX_NODES, np.int64)
         time[: len(batch.time)] = batch.time
         for dead in self._dead:  # survivors may repeat the work that it never released
             time[dead] = np.iinfo(np.int64).max
