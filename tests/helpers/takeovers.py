@@ -70,6 +70,9 @@ class TakeoverNode:
         self.workers[waiter].waiting = None
         self.later(self.world.pause(), self.workers[waiter].step, (status, result))
 
+    def record_changes(self, target):
+        pass
+
     def acquire(self, target, then):
         self.fence.time = join(self.fence.time, target)
         self.later(self.world.pause(), then)

@@ -41,6 +41,7 @@ from simulator.mutants import (
     fast_path,
     metadata,
     pages,
+    races,
     release,
     release_eviction,
     remote,
@@ -55,6 +56,7 @@ from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
 from simulator.release.exchanges import EXCHANGE_PARTS
+from simulator.release.races import CHECKED_EXCHANGE_PARTS, CHECKED_PARTS, CheckedCluster
 from simulator.remote import REMOTE_PARTS, RemoteAccessCluster
 from simulator.rows import with_rows
 from simulator.turns import TURNS_PARTS, TurnsCluster
@@ -88,6 +90,10 @@ MODELS = {
     "release": Model(ReleaseCluster, RELEASE_PARTS, release.mutant, 2_000, BOUNDED_ONLY),
     "exchanges": Model(ReleaseCluster, EXCHANGE_PARTS, Mutants(), 2_000, frozenset(TRANSITIONS)),
     "release_eviction": Model(ReleaseCluster, CRAMPED_PARTS, release_eviction.mutant, 2_000, BOUNDED_ONLY),
+    "races": Model(CheckedCluster, CHECKED_PARTS, races.mutant, 2_000, frozenset(TRANSITIONS)),
+    "races_exchanges": Model(
+        CheckedCluster, CHECKED_EXCHANGE_PARTS, Mutants(), 2_000, frozenset(TRANSITIONS)
+    ),
     "adaptive": Model(AdaptiveCluster, ADAPTIVE_PARTS, adaptive.mutant, 3_000, BOUNDED_ONLY),
     "bounded": Model(
         BoundedCluster,

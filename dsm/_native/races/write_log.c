@@ -13,8 +13,8 @@
 #define SAME_STACK UINT32_MAX
 /* A fault for each page gives exact lines, but is slow.  So a worker earns one such fault in each period, and can save
  * a limited number of them.  Other faults map several pages. */
-#define EXACT_PERIOD_NS UINT64_C(200000)
-#define EXACT_FAULTS 4096
+#define EXACT_PERIOD_NS UINT64_C(2000000)
+#define EXACT_FAULTS 2048
 #define INEXACT_BYTES (UINT64_C(256) << 10)
 
 int dsm_worker_checks_races(void) { return dsm_worker_runs() && dsm_worker.control_block->writes.is_on; }

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import socket
+import contextlib
 from collections.abc import Callable
 
-from dsm.base.limits import MAX_CONTROL_BYTES
-from dsm.protocol.wire import control
+from dsm.errors import DSMError
 from dsm.protocol.wire.races import RaceReport, ReportRaces
 from dsm.system import race_report
 from dsm.system.loop import Loop
+from dsm.system.network import control_socket
 
 
 def verdict(report: RaceReport) -> tuple[int, list[str]]:
@@ -29,23 +29,18 @@ def no_answer() -> tuple[int, list[str]]:
 
 def request_verdict(loop: Loop, address: str, then: Callable[[int, list[str]], None]) -> None:
     """Ask the manager at a local socket.  Call `then` with the verdict once it answers or exits."""
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
 
     def receive(_: int) -> None:
+        report = None
         loop.unwatch(connection.fileno())
-        with connection:
-            try:
-                data = connection.recv(MAX_CONTROL_BYTES)
-            except OSError:
-                data = b""
-        report = control.decode_answer(data).body if data else None
+        with connection, contextlib.suppress(DSMError, OSError, EOFError):
+            report = control_socket.receive_answer(connection)[0].body
         then(*(verdict(report) if isinstance(report, RaceReport) else no_answer()))
 
     try:
-        connection.connect("\0" + address.removeprefix("@"))
-        connection.send(control.encode(control.Call(1, ReportRaces())))
-    except OSError:
-        connection.close()
+        connection = control_socket.connect(address, 0)
+        control_socket.send_call(connection, 1, ReportRaces())
+    except (DSMError, OSError):
         then(*no_answer())
     else:
         loop.watch(connection.fileno(), receive)

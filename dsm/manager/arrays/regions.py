@@ -14,6 +14,7 @@ from dsm.base.types import RegionInfo
 from dsm.errors import Status
 from dsm.manager.arrays.retirement import RetirementDriver
 from dsm.manager.core import Core
+from dsm.manager.events import Event
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.storage.resources import shortage
 from dsm.manager.workers.session import WorkerSession, relay
@@ -30,8 +31,10 @@ class RegionRequests:
         self._retirement = retirement
         #: Use of a region -> ``prepare(region, then)``, which runs before its creator gets a new region.
         self.preparers: dict[str, Callable[[RegionInfo, Callable[[], None]], None]] = {}
-        self._begin_filling: Callable[[int], None] = lambda region: None
-        self._end_filling: Callable[[int, Callable[[], None]], None] = lambda region, then: then()
+        #: A worker of this node is about to fill a new region.
+        self.on_filling: Event[int] = Event()
+        #: Each ``finish(region, then)`` runs before other workers can open such a region.
+        self.finishers: list[Callable[[int, Callable[[], None]], None]] = []
         core.sessions.on(control.CreateRegion, self._open)
         core.sessions.on(control.OpenRegion, self._open)
         core.sessions.on(control.RegionReady, self._change)
@@ -41,19 +44,13 @@ class RegionRequests:
         core.sessions.on(control.AwaitAddresses, partial(relay, core.coordinator, meta.Finished))
         core.sessions.on(control.ListInventory, partial(relay, core.coordinator, control.Inventory))
 
-    def watch_filling(
-        self, begin: Callable[[int], None], end: Callable[[int, Callable[[], None]], None]
-    ) -> None:
-        """Call ``begin(region)`` before a worker fills a region.  It opens after ``end(region, then)``."""
-        self._begin_filling, self._end_filling = begin, end
-
     def _open(
         self, session: WorkerSession, number: int, body: control.CreateRegion | control.OpenRegion
     ) -> None:
         def opened(reply: meta.KnownRegion) -> None:
             region, created = reply.region, reply.created
             if created and isinstance(body, control.CreateRegion) and not body.ready:
-                self._begin_filling(region.region)
+                self.on_filling(region.region)
 
             def send() -> None:
                 arena = self._open_bin(region)
@@ -121,7 +118,8 @@ class RegionRequests:
         frames = None
         if isinstance(body, control.RegionReady):
             frames = self._pages.frames.get(body.arena or body.region)
-            ask = partial(self._end_filling, body.region, ask)
+            for finish in self.finishers:
+                ask = partial(finish, body.region, ask)
         if frames and frames.region.options.replicas and frames.region.options.use != "block":
             # The initial contents must survive their creator.  A heap's block has none.
             self._pages.when_saved(ask)

@@ -30,7 +30,7 @@ from dsm.protocol.coherence.messages import (
     Twin,
 )
 from dsm.protocol.coherence.release.flushes import diff_header
-from dsm.protocol.vector_time import Time
+from dsm.protocol.vector_time import Time, covers
 from dsm.protocol.wire.header import pack_coherence
 
 _DIFF, _UPDATE, _PRIVATIZE = int(Kind.DIFF), int(Kind.UPDATE), int(Kind.PRIVATIZE)
@@ -100,10 +100,13 @@ class ReleaseDriver:
         self._pages.engine.fence.release(self._tickets, time.monotonic_ns())
         self._pages.perform()
 
+    def record_changes(self, target: Time) -> None:
+        """Show the observer the unflushed changes, because a thread acquires without having released."""
+        if self._observer and not covers(self._pages.engine.fence.time, target):
+            self._observer.before_acquire()
+
     def acquire(self, target: Time, then: Callable[[], None]) -> None:
         """Invalidate the pages of this node that are stale at time `target`, then call ``then()``."""
-        if self._observer:
-            self._observer.before_acquire()
         self._tickets += 1
         self._acquires[self._tickets] = then
         self._pages.engine.fence.acquire(self._tickets, target, time.monotonic_ns())

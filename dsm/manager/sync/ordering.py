@@ -133,6 +133,10 @@ class Ordering:
         if waiting:
             waiting.popleft()()
 
+    def before_plain_acquire(self, target: Time) -> None:
+        """Prepare for `acquire`, if the thread's call has not released (ordering rule 93)."""
+        self._driver.record_changes(target)
+
     def acquire(self, target: Time, then: Callable[[], None]) -> None:
         """Call `then()` once no worker of this node can read a value that is stale as of time `target`."""
         if covers(self._fence.time, target) and self._fence.is_idle:

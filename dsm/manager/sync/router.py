@@ -477,6 +477,8 @@ class Sync:
             return  # the reply to a CANCEL sent while the result was in flight; the call is about to finish
         if object_time and call is not None and call.op in ACQUIRING and not call.relaxed:
             call.stage = Stage.ACQUIRING
+            if call.op not in RELEASING:
+                self.ordering.before_plain_acquire(object_time)
             self.ordering.acquire(object_time, lambda: self._finish(ticket, status, result))
         else:
             self._finish(ticket, status, result)

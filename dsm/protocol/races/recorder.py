@@ -1,10 +1,11 @@
 """The writer's side of the race check: sends each change, with the node's vector time, to its checker.
 
 A release ends only after the checkers have acknowledged all changes.  So if one write happens before another,
-their checker gets them in that order.
+their checker gets them in that order (ordering rule 94).
 
 The driver must `record` every change before it becomes invisible or the node's time advances: in each diff,
-before each acquire, and when another node's diff overwrites it.  Recording a change twice does no harm.
+before an acquire, and when another node's diff overwrites it (ordering rule 93).
+Recording a change twice does no harm.
 """
 
 from __future__ import annotations

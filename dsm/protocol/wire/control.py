@@ -411,8 +411,9 @@ Request = (
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
-    | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory | ProfileText | RaceReport
+    | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory | ProfileText
     | mapped_leases.Reply | heaps.WorkerReply | Administered | FileAnswer | NodeWarning | RegionsRetired
+    | RaceReport
 )  # fmt: skip
 
 

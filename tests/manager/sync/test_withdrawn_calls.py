@@ -51,6 +51,9 @@ class Node:
         for do in timers:
             do()
 
+    def record_changes(self, target):
+        pass
+
     def acquire(self, target, then):
         """Start a memory acquire, in place of the driver; the test finishes it."""
         self.acquiring.append(then)

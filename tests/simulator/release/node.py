@@ -149,6 +149,8 @@ class TimedNode(BackingNode):
 
     #: Set by the cluster, the same for all nodes.
     clocks: Clocks
+    #: If true, a subclass wakes the thread that releases a lock.
+    awaits_unlocks = False
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -185,7 +187,7 @@ class TimedNode(BackingNode):
             return
         queue = self.queues.setdefault(thread.worker.number, deque())
         queue.append(Pending(thread, thread.waiter, call, thread.clock))
-        if call.kind == Op.LOCK_RELEASE:
+        if call.kind == Op.LOCK_RELEASE and not self.awaits_unlocks:
             thread.woken(_OK)
         if len(queue) == 1:
             self._begin(queue)
@@ -353,7 +355,11 @@ class TimedNode(BackingNode):
         self.acquiring[self._tickets] = reply
         text = f"acquires {time_text(timestamp.time)} as {self._tickets}"
         self.world.note(What.FENCE, self.number, self._tickets, 0, 0, text)
+        self.before_acquire(call)
         self.engine.fence.acquire(self._tickets, timestamp.time, self.world.now)
+
+    def before_acquire(self, call: TimedCall) -> None:
+        """Let a subclass act before the node's vector time advances."""
 
     def do_acquired(self, effect: Acquired) -> None:
         """Wake the thread whose acquire is complete."""

@@ -44,6 +44,8 @@ _GAPPED_FAULTS = 4
 _CROSSED_GROUPS = 4
 #: A window may exceed the largest one of read-ahead, up to the scan's length divided by this.
 _WINDOW_SHARE = 4
+#: Comparing a window with its twins takes less time than this many faults.
+_SCATTERED_FAULTS = 3
 
 
 class _WriteScan:
@@ -66,6 +68,7 @@ class AccessPatterns:
         "_max_refetch",
         "_min_window",
         "_scans",
+        "_scattered_faults",
         "_since_opened",
         "_timestamp",
         "_timestamps",
@@ -102,6 +105,8 @@ class AccessPatterns:
         self.gap = _GAP_BYTES // page_size
         #: The write scans of the open interval, most recently used first.
         self._scans: list[_WriteScan] = []
+        #: First page of a window -> the write faults in it that had no pattern, in the open interval.
+        self._scattered_faults: dict[int, int] = {}
 
     def forget(self, pages: Pages) -> None:
         """Stop expecting accesses to evicted pages."""
@@ -210,6 +215,14 @@ class AccessPatterns:
         scan.end = min(scan.start + scan.window, self.region.table.pages)
         return first, scan.end
 
+    def scattered_window(self, page: int) -> tuple[int, int] | None:
+        """Record a write fault without a pattern; return its window (page, count) if that has had several."""
+        first = page - page % self._max_group
+        faults = self._scattered_faults[first] = self._scattered_faults.get(first, 0) + 1
+        if faults < _SCATTERED_FAULTS:
+            return None
+        return first, min(self._max_group, self.region.table.pages - first)
+
     def _largest_window(self, length: int) -> int:
         """Return the limit for the next window of a scan that has passed `length` pages.
 
@@ -235,6 +248,7 @@ class AccessPatterns:
     def end_interval(self) -> None:
         """Start a new interval without write scans, because a release revokes access to their windows."""
         self._scans.clear()
+        self._scattered_faults.clear()
         self._timestamp = self._timestamp % 255 + 1
 
     def opened(self, span: slice) -> None:

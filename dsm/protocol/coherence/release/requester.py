@@ -114,10 +114,19 @@ class ReleaseRequester(Requester):
             first, end = window
             if first < end:
                 self.ask_ahead(first, end - first, True)
+        elif write and self._opens_scattered and (window := patterns.scattered_window(page)):
+            self.region.sharing.note_scattered(*window)
+            self.ask_ahead(*window, True)
         elif self._unpredicted:
             self._unpredicted -= 1
         elif write or not patterns.note_vacated_fault(page):
             super().look_ahead(page, worker, write, is_requested)
+
+    @property
+    def _opens_scattered(self) -> bool:
+        """True if scattered writes open whole windows, because the race check rules out a single writer."""
+        region = self.region
+        return region.engine.checks_races and not (region.replica or region.engine.is_limited(region.number))
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Get access to pages that are all INVALID, or (for writing) all SHARED.

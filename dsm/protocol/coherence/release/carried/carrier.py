@@ -36,6 +36,8 @@ _EXCLUSIVE = int(State.EXCLUSIVE)
 _DIFF, _EXCHANGE, _PRIVATIZE = int(Kind.DIFF), int(Kind.EXCHANGE), int(Kind.PRIVATIZE)
 #: A diff is less than a seventh longer than its pages, and should fit into one message.
 _FLUSH_BYTES = MAX_DIFF_BYTES // 8 * 7
+#: The race check carries many pages with few changes, and Python runs all its exchanges.
+_CHECKED_EXCHANGE_BYTES = 8 * _FLUSH_BYTES
 _NO_PARTNER = -1
 #: The number of copies that a home has reported for a page.
 _UNKNOWN, _ONE_COPY, _MORE_COPIES = range(3)
@@ -239,6 +241,7 @@ class Carrier:
         return None
 
     def _split(self, receiver: int, pages: Pages, kind: int) -> list[Group]:
-        most = _FLUSH_BYTES // self.region.page_size
+        is_long = kind == _EXCHANGE and self.region.engine.checks_races
+        most = (_CHECKED_EXCHANGE_BYTES if is_long else _FLUSH_BYTES) // self.region.page_size
         parts = (pages[low : low + most] for low in range(0, len(pages), most))
         return [Group(receiver, part, runs_of(part), kind) for part in parts]

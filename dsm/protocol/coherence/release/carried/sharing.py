@@ -18,6 +18,7 @@ _BLOCK_BYTES = 64 * 1024
 RECENT_ROUNDS = 4
 #: A page with two writers counts for this many rounds, because moving scattered homes is slow.
 _CONFLICT_ROUNDS = 512
+_SCATTERED_ROUNDS = 128
 
 
 class WriteSharing:
@@ -31,6 +32,7 @@ class WriteSharing:
         "_last_own",
         "_others",
         "_own",
+        "_scattered",
         "_shift",
         "round",
     )
@@ -45,6 +47,8 @@ class WriteSharing:
         self._others = sparse.zeros(blocks, np.int64)
         #: The same for a page that both have changed.
         self._conflicts = sparse.zeros(blocks, np.int64)
+        #: The same for `note_scattered`, whose blocks need no other evidence.  None until its first call.
+        self._scattered: npt.NDArray[np.int64] | None = None
         #: The highest rounds in `_conflicts` and in `_own`.
         self._last_conflict = self._last_own = 0
         #: True for the pages that the latest round has found changed, and the same pages as lists.
@@ -83,7 +87,20 @@ class WriteSharing:
 
     def forget(self, page: int, count: int) -> None:
         """Make the blocks of a range no longer write-shared."""
-        self._own[page >> self._shift : ((page + count - 1) >> self._shift) + 1] = 0
+        self._own[self._blocks(page, count)] = 0
+        if self._scattered is not None:
+            self._scattered[self._blocks(page, count)] = 0
+
+    def note_scattered(self, page: int, count: int) -> None:
+        """Treat a range as write-shared for a while, because this node writes to random pages of it."""
+        if self._scattered is None:
+            self._scattered = sparse.zeros(len(self._own), np.int64)
+        self._scattered[self._blocks(page, count)] = self.round + _SCATTERED_ROUNDS
+        self._last_conflict = max(self._last_conflict, self.round + _SCATTERED_ROUNDS)
+        self._last_own = self.round + RECENT_ROUNDS
+
+    def _blocks(self, page: int, count: int) -> slice:
+        return slice(page >> self._shift, ((page + count - 1) >> self._shift) + 1)
 
     def note_own(self, pages: Pages) -> None:
         """Record that the current round has found pages changed."""
@@ -105,11 +122,11 @@ class WriteSharing:
     def written_here(self, pages: Pages) -> npt.NDArray[np.bool_]:
         """Return whether this node has recently changed the block of each page."""
         is_recent: npt.NDArray[np.bool_] = self._own[pages >> self._shift] >= self.round
-        return is_recent
+        return is_recent if self._scattered is None else is_recent | self.shared(pages)
 
     def shared(self, pages: Pages | int) -> npt.NDArray[np.bool_]:
         """Return whether the block of each page is write-shared."""
         blocks, now = pages >> self._shift, self.round
         has_both = (self._own[blocks] >= now) & (self._others[blocks] >= now)
         is_shared: npt.NDArray[np.bool_] = has_both & (self._conflicts[blocks] >= now)
-        return is_shared
+        return is_shared if self._scattered is None else is_shared | (self._scattered[blocks] >= now)

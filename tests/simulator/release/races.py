@@ -1,0 +1,223 @@
+"""The race check on random racy programs, compared with an oracle that tests all pairs of writes.
+
+The oracle uses the threads' own clocks (`release.truth`), and nothing of the protocol.  The check treats a
+node as one writer.  So both must agree exactly if each node has one thread, no lock is cached and nothing
+fails.  Otherwise, the check may report less, but never more.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from dsm.errors import Status
+from dsm.manager.races.history import WriteHistory
+from dsm.protocol.races.checker import Checker
+from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, ChangeRecorder
+from dsm.protocol.sync.home import SyncHome
+from dsm.protocol.wire.calls import Op
+from dsm.protocol.wire.races import ChangeBatch
+from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster, ReleaseShape
+from simulator.release.eviction import CrampedNode
+from simulator.release.exchanges import Neighbours, Partners
+from simulator.release.frames import Byte, touched_pages
+from simulator.release.node import Pending
+from simulator.release.program import ReleaseStyle, releases
+from simulator.release.truth import PAGE_BYTES, ReleaseTruth, Write
+from simulator.world import Violation
+
+#: The distance between the simulated bytes in a real block.  Some of them share a word of the mask.
+_SPREAD = 27
+
+
+class RaceOracle(ReleaseTruth):
+    """Keeps all writes, and the bytes that two nodes have written without an order."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._writes: dict[tuple[int, int], list[tuple[int, Write]]] = {}
+        self.conflicts: set[tuple[int, int]] = set()
+        self.reported: set[tuple[int, int]] = set()
+
+    def wrote(self, thread, page: int, offset: int, number: int) -> None:
+        super().wrote(thread, page, offset, number)
+        node, epoch = thread.node.number, self.clocks.epoch(thread.number)
+        writes = self._writes.setdefault((page, offset), [])
+        if any(other != node and not write.precedes(number, epoch) for other, write in writes):
+            self.conflicts.add((page, offset))
+        writes.append((node, Write(number, epoch)))
+
+    def report(self, page: int, offset: int) -> None:
+        if (page, offset) not in self.conflicts:
+            raise self._broken(page, f"false report of a race on byte {offset}")
+        self.reported.add((page, offset))
+
+
+class _WatchedHistory(WriteHistory):
+    def __init__(self, node: CheckedNode, info) -> None:
+        super().__init__(info)
+        self._node, self._info = node, info
+
+    def add(self, *arguments):
+        conflicts, info = super().add(*arguments), self._info
+        for block, mask in zip(conflicts["block"].tolist(), conflicts["mask"], strict=True):
+            for bit in np.flatnonzero(np.unpackbits(mask.view(np.uint8), bitorder="little")).tolist():
+                page = block * BLOCK_BYTES // info.options.page_size
+                self._node.regions[info.region].truth.report(page, bit // _SPREAD)
+        return conflicts
+
+
+class Checked:
+    """The acknowledgement of a `ChangeBatch`."""
+
+
+class CheckedNode(CrampedNode):
+    """Records its changes at the same points as a manager."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._infos = {}
+        self.recorder = ChangeRecorder(self.engine, self._send_batch, [()])
+        self.checker = Checker(partial(_WatchedHistory, self), self.engine.dead)
+        self.receivers[ChangeBatch] = self._batch_arrived
+        self.receivers[Checked] = lambda sender, _: self.run(partial(self.recorder.acknowledged, sender))
+
+    def add_region(self, region, *arguments) -> None:
+        self._infos[region.region] = region
+        super().add_region(region, *arguments)
+
+    def lost(self, number: int) -> None:
+        super().lost(number)
+        self.run(partial(self.recorder.node_lost, number))
+
+    def have_plenty_of_memory(self) -> None:
+        """Neither evict pages nor flush in batches, so that diffs can be carried."""
+        self._chance, self.engine.fence._batch_bytes = 0, None
+
+    def _send_batch(self, node: int, batch: ChangeBatch) -> None:
+        if node == self.number:
+            self.checker.check(self._infos[batch.region], node, batch)
+        else:
+            self.tell(node, batch)
+
+    def _batch_arrived(self, sender: int, batch: ChangeBatch) -> None:
+        self.checker.check(self._infos[batch.region], sender, batch)
+        self.tell(sender, Checked())
+
+    # -- changes -----------------------------------------------------------------------------------------
+
+    def _record(self, region: int, changed: list[Byte]) -> None:
+        if pages := touched_pages(changed):
+            info, bits = self._infos[region], np.zeros((len(pages), BLOCK_BYTES), np.bool_)
+            for page, offset, _ in changed:
+                bits[pages.index(page), offset * _SPREAD] = True
+            changes = np.zeros(len(pages), CHANGE)
+            changes["block"] = np.array(pages) * info.options.page_size // BLOCK_BYTES
+            changes["mask"] = np.packbits(bits, axis=1, bitorder="little").view(np.uint64)
+            self.recorder.record(info, changes)
+
+    def _record_unflushed(self, region: int, candidates: list[Byte]) -> None:
+        frames, twins = self.regions[region].frames, self.regions[region].twins
+        changed = [(p, at, 0) for p, at, _ in candidates if p in twins and frames[p][at] != twins[p][at]]
+        self._record(region, changed)
+
+    def record_all(self, _: object = None) -> None:
+        for region in self.engine.fence.active():
+            pages = self.regions[region.number].twins
+            self._record_unflushed(
+                region.number, [(page, at, 0) for page in pages for at in range(PAGE_BYTES)]
+            )
+
+    def _send_changes(self, effect, home, changes):
+        self._record(effect.region, changes)
+        return super()._send_changes(effect, home, changes)
+
+    def store_bytes(self, effect, changes: list[Byte]) -> None:
+        self._record_unflushed(effect.region, changes)
+        super().store_bytes(effect, changes)
+
+    def before_acquire(self, call) -> None:
+        if not releases(call):
+            self.record_all()
+
+    # -- an unlock waits for its release -----------------------------------------------------------------
+
+    awaits_unlocks = True
+
+    def _send(self, pending: Pending, time) -> None:
+        if pending.call.kind == Op.LOCK_RELEASE and self.awaits_unlocks and not pending.thread.worker.dead:
+            pending.thread.woken(int(Status.OK))
+        super()._send(pending, time)
+
+
+class MostlyLoneThreads(ReleaseShape):
+    """Any cluster, but usually with one thread on each node."""
+
+    @classmethod
+    def draw(cls, random):
+        shape = ReleaseShape.draw(random)
+        if random.random() < 0.75:
+            shape.workers = shape.threads = 1
+            shape.steps = random.choice((6, 12, 40))
+        return shape
+
+
+class Couple(Partners):
+    """Two nodes with one thread each, whose plans have unprotected cells."""
+
+    @classmethod
+    def draw(cls, random):
+        while (shape := super().draw(random)).nodes * shape.workers > 2:
+            pass
+        return shape
+
+
+class Racy(ReleaseStyle):
+    """Programs with unprotected cells.  Synchronization for other cells orders many of their writes."""
+
+    @classmethod
+    def draw(cls, random):
+        style = super().draw(random)
+        style.weights = (*style.weights[:4], random.choice((1, 2, 4)))
+        style.write_chance = random.choice((0.4, 0.7, 0.95))
+        return style
+
+
+class CheckedCluster(ReleaseCluster):
+    """Compares the reports with the oracle after each round."""
+
+    def __init__(self, seed: int, *arguments: Any, **options: Any) -> None:
+        self._caches_locks, self._evicts = seed % 5 == 4, seed % 3 == 2
+        super().__init__(seed, *arguments, **options)
+        self._is_exact = len(self.threads) == len(self.nodes) and not (
+            self._caches_locks or self.faults.active
+        )
+
+    def _add_node(self, position: int) -> None:
+        super()._add_node(position)
+        node = self.nodes[position]
+        if not (self._caches_locks or self.objects):
+            node.home = SyncHome(lambda node: False)
+        if not self._evicts:
+            node.have_plenty_of_memory()
+
+    def _round(self, max_events: int) -> None:
+        super()._round(max_events)
+        if not self._is_exact:
+            return
+        for node in self.nodes:
+            node.post((node.record_all, None))
+        self.world.run(max_events)
+        for number, oracle in self.truths.items():
+            if missed := oracle.conflicts - oracle.reported:
+                raise Violation(f"r{number}: missed races on (page, byte) {sorted(missed)}")
+            self.losses.tally["racing bytes compared"] += len(oracle.conflicts)
+
+
+CHECKED_PARTS = replace(
+    RELEASE_PARTS, node=CheckedNode, truth=RaceOracle, shape=MostlyLoneThreads, style=Racy
+)
+CHECKED_EXCHANGE_PARTS = replace(CHECKED_PARTS, shape=Couple, style=Neighbours)
