@@ -19,6 +19,8 @@ from dsm.protocol.wire.monitoring.profile import ACTIVITIES, ACTIVITY_OF, Record
 _Event = dict[str, Any]
 _MAX_COUNTER_EVENTS = 12_000
 _MAX_SLICE_BYTES = 1_500_000
+#: Limits the time for joining pieces, most of which would not fit into the file.
+_MAX_PIECES = 40_000
 #: Rounding can move the end of a wait past the start of the next one, or just before it.
 _ROUNDING_US = 2
 
@@ -62,9 +64,10 @@ def _counters(timelines: Timelines, key: tuple[int, int], pid: int) -> Iterator[
         previous = values
 
 
-def _whole_waits(recording: Recording) -> Iterator[tuple[int, int, int, int]]:
+def _whole_waits(recording: Recording, max_pieces: int) -> Iterator[tuple[int, int, int, int]]:
     """Join the consecutive pieces of long waits.  Yield the duration, start, site and rank of each wait."""
-    for (site, rank), pieces in itertools.groupby(sorted(recording.waits), lambda it: it[:2]):
+    longest = sorted(recording.waits, key=lambda it: it[3])[-max_pieces:]
+    for (site, rank), pieces in itertools.groupby(sorted(longest), lambda it: it[:2]):
         #: The start and end of the waits that another piece may continue: one for each thread.
         unfinished: list[list[int]] = []
         waits = []
@@ -83,7 +86,7 @@ def _slices(
     recordings: Sequence[Recording], pids: Mapping[tuple[int, int], int], began: float
 ) -> Iterator[_Event]:
     """Yield the waits of all nodes, the longest first."""
-    waits = [(wait, it) for it in recordings for wait in _whole_waits(it)]
+    waits = [(wait, it) for it in recordings for wait in _whole_waits(it, _MAX_PIECES // len(recordings))]
     for (duration, start, index, rank), recording in sorted(waits, key=lambda it: -it[0][0]):
         if pid := pids.get((rank, recording.node)):
             site = recording.sites[index]

@@ -6,7 +6,7 @@ import { bytes, clipped, colour, element, number, plural, sum, svg } from "./ele
 import { withTooltip } from "./timeline.js";
 
 const WIDTH = 240, STRIP_HEIGHT = 22, MIN_SIDE = 72, MAX_HEIGHT = 180, MIN_SHARED = 3, LETTER_WIDTH = 7;
-const SMALL_PAGES = 16;
+const SMALL_PAGES = 16, FEW_SHARED = 8;
 
 function layoutOf({ shape, order, nbytes, pages }) {
   const sizes = shape ?? [nbytes], elements = sizes.reduce((a, b) => a * b, 1);
@@ -49,15 +49,17 @@ function partLabel(boxes, count, nodes) {
 function usageFigure(verb, parts, layout) {
   const { width, height, range } = layout, labels = [];
   // Shared parts are drawn last and have a minimum size, so that a single page stays visible.
+  // Many of them get less, or they would hide the rest.
+  const sharedSize = MIN_SHARED * Math.min(1, FEW_SHARED / parts.filter(([, , count]) => count > 1).length);
   const shapes = [...parts].sort((a, b) => a[2] - b[2]).map(([start, end, count, nodes]) => {
-    const boxes = boxesOf(start, end, layout), least = count > 1 ? MIN_SHARED : 0;
+    const boxes = boxesOf(start, end, layout), least = count > 1 ? sharedSize : 0;
     const outline = ([x, y, w, h]) => `M${Math.min(x, width - least)} ${Math.min(y, height - least)}h${Math.max(w, least)}v${Math.max(h, least)}h${-Math.max(w, least)}z`;
     labels.push(partLabel(boxes, count, nodes));
     const shape = svg("path", { d: boxes.map(outline).join(""), fill: count > 1 ? `url(#shared-${verb})` : colour(nodes[0]) });
     return withTooltip(shape, () => [element("code", range(start, end)), `${verb} by ${nodeList(count, nodes)}`]);
   });
   const shared = sum(parts, ([start, end, count]) => count > 1 ? end - start : 0);
-  const caption = parts.length ? `${verb}${shared ? `, ${percent(shared)} by several nodes` : ""}` : `not ${verb}`;
+  const caption = parts.length ? `${verb}${shared ? `, ${percent(shared)} by several nodes` : ""}` : `no ${verb === "read" ? "reads" : "writes"} seen`;
   const drawing = svg("svg", { width, viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": caption }, shapes, labels);
   return element(`figure.${verb}`, drawing, element("figcaption.muted", caption));
 }
@@ -68,10 +70,10 @@ export function arrayRow({ name, seconds, picture }) {
   if (!picture) return element("article.array", about);
   const { shape, order, nbytes, pages, cells, consistency, written, read } = picture, layout = layoutOf(picture);
   const facts = [shape?.map(number).join(" × "), order === "F" && "Fortran order", bytes(nbytes), plural(pages, "page"), consistency];
+  if (pages > cells) facts.push(`drawn in cells of ${+(pages / cells).toFixed(1)} pages`);
   about.append(element("div.muted", facts.filter(Boolean).join(" · ")));
-  if (pages > cells && [...written, ...read].some(([, , count]) => count > 1)) {
-    about.append(element("p.muted", `The resolution is ${number(Math.ceil(pages / cells))} pages, so nodes that share a part may use different pages of it.`));
-  }
+  const isMostlyShared = sum(written, ([start, end, count]) => count > 1 ? end - start : 0) > 0.5;
+  if (pages > cells && isMostlyShared) about.append(element("p.muted", "Nodes that share a cell may use different pages of it."));
   return element("article.array", about, usageFigure("written", written, layout), usageFigure("read", read, layout));
 }
 
