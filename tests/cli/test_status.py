@@ -255,7 +255,7 @@ def test_a_running_job_has_no_culprit():
         cluster.all(_write, 1)
         [found] = inspection.find_clusters(cluster.managers[0].socket).clusters
         [sentence] = diagnose(found)
-        assert sentence.startswith("nothing is stuck")
+        assert sentence.startswith("nothing is stuck") and "dsm run --profile" in sentence
         assert [region.name for region in found.nodes[0].regions] == ["shared"]
         assert sum(node.regions[0].exclusive for node in found.nodes) == 1
         assert [len(node.workers) for node in found.nodes] == [1, 1]

@@ -44,10 +44,12 @@ def find(browser, selector):
 
 
 def wait_text(browser, selector, text, meanwhile=lambda: None):
+    """The text may be collapsed."""
+
     def is_shown(_):
         meanwhile()
         return text in browser.execute_script(
-            "return document.querySelector(arguments[0])?.innerText ?? ''", selector
+            "return document.querySelector(arguments[0])?.textContent ?? ''", selector
         )
 
     ui.WebDriverWait(browser, 60, 0.2).until(is_shown, f"{selector} does not show {text!r}")

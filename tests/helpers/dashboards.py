@@ -93,6 +93,16 @@ def bounce(node, rounds=4):
         node.barrier()
 
 
+def step_with_a_late_rank(node, late):
+    """Also makes a page bounce, at little cost."""
+    totals = node.array("totals", 8192, "i8")
+    node.step += 1
+    totals[node.rank] += 1
+    if node.rank == late:
+        time.sleep(0.4)
+    node.barrier()
+
+
 def use_everything(node, name):
     """Hold a lock, a block, a lease and an object."""
     node.lock(name).acquire()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from typing import Any, get_args
@@ -10,6 +11,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from dsm.cli.dashboard.model import ClusterOverview, ClusterState, PeerView
+from dsm.profiling.model import Summary
 
 #: List of the overview -> the prefix of its metrics, and the fields that become labels.
 _LISTS = {
@@ -74,6 +76,8 @@ class OverviewCollector(Collector):
             )
             yield _gauge(f"{prefix}_{field}", about, list(labels), rows)
         yield from _counters(live)
+        if view.profile:
+            yield from _breakdown(view.profile)
 
 
 def _gauge(name: str, about: str, labels: list[str], rows: Iterable[tuple[list[Any], Any]]) -> Metric:
@@ -83,6 +87,23 @@ def _gauge(name: str, about: str, labels: list[str], rows: Iterable[tuple[list[A
             texts = ["" if each is None else str(each) for each in values]
             gauge.add_metric(texts, len(value) if isinstance(value, list | tuple) else value)
     return gauge
+
+
+def _breakdown(profile: Summary) -> Iterator[Metric]:
+    labels = ["rank", "node", "host"]
+    steps = (([it.rank, it.node, it.host], it.step) for it in profile.ranks)
+    yield _gauge("rank_step", "The latest value of node.step", labels, steps)
+    shares = (
+        ([it.rank, it.node, it.host, activity], seconds / sum(it.seconds.values()))
+        for it in profile.ranks
+        for activity, seconds in it.seconds.items()
+    )
+    yield _gauge("rank_time_ratio", "Share of the rank's recent time", [*labels, "activity"], shares)
+    costs: dict[tuple[str, str, int], float] = defaultdict(float)
+    for finding in profile.findings:
+        costs[finding.cause, finding.file, finding.line] += finding.share
+    rows = ((list(key), share) for key, share in costs.items())
+    yield _gauge("finding_time_ratio", "Share of all ranks' recent time", ["cause", "file", "line"], rows)
 
 
 def _counters(peers: list[PeerView]) -> Iterator[Metric]:

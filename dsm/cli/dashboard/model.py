@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from dsm.profiling.model import Summary
 from dsm.protocol.wire.monitoring.observation import MAX_CELLS, Index
 from dsm.protocol.wire.monitoring.status import LeaseStatus, ObjectPoolInfo, ObjectTypeInfo, WorkerStatus
 
@@ -28,6 +29,7 @@ class PeerView(msgspec.Struct):
     latency_ns_log2: list[int] = []
     workers: tuple[WorkerStatus, ...] = ()
     memory_limit_bytes: int | None = None
+    host: str = ""
 
 
 class CompanyView(msgspec.Struct):
@@ -118,7 +120,10 @@ class ClusterEvent(msgspec.Struct):
 
 
 class ClusterOverview(msgspec.Struct):
-    """A cluster at the Unix time `time`.  `term` is its epoch, and `leader` is its coordinator."""
+    """A cluster at the Unix time `time`.  `term` is its epoch, and `leader` is its coordinator.
+
+    `profile` covers about the last 10 s.  It is null until two updates have seen a running rank.
+    """
 
     state: ClusterState = "waiting"
     cluster: str = ""
@@ -140,6 +145,7 @@ class ClusterOverview(msgspec.Struct):
     events: list[ClusterEvent] = []
     diagnosis: list[str] = []
     left_out: int = 0
+    profile: Summary | None = None
 
 
 class MapQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -17,8 +17,10 @@ from dsm.cli.dashboard import summaries
 from dsm.cli.dashboard.bouncing import BounceFinder
 from dsm.cli.dashboard.contact import ClusterContact
 from dsm.cli.dashboard.model import ClusterEvent, ClusterOverview, MapQuery, PageMap, PageTableQuery, PeerView
+from dsm.cli.dashboard.window import RecordingWindow
 from dsm.cli.status.diagnosis import MIN_WAIT_S, diagnose
 from dsm.errors import NodeLostError, PageTimeoutError, UnknownNameError, UsageError
+from dsm.profiling.summary import summarize
 from dsm.protocol.wire.control import PageTableRows
 from dsm.protocol.wire.monitoring.observation import ActivityQuestion, MapQuestion, NodeActivity, Observation
 from dsm.protocol.wire.monitoring.status import ClusterStatus, with_lent
@@ -57,6 +59,7 @@ class ClusterMonitor:
         self._lock = threading.RLock()
         self._view = ClusterOverview()
         self._finder = BounceFinder()
+        self._window = RecordingWindow()
         self._maps: dict[MapQuery, PageMap] = {}
         #: Monotonic times: when the overview expires, and when each node last answered.
         self._expires = 0.0
@@ -134,6 +137,7 @@ class ClusterMonitor:
         waits = (wait for node in nodes for worker in node.workers for wait in worker.waits)
         is_stuck = any(wait.since_s >= MIN_WAIT_S for wait in waits)
         affordable_s = max(part.cost_s for part in parts) / _COST_SHARE
+        recent = self._window.update((part.recording for part in parts), time.monotonic())
         view = ClusterOverview(
             cluster=seen.cluster,
             time=time.time(),
@@ -153,6 +157,7 @@ class ClusterMonitor:
             types=[it for node in nodes if node.store for it in node.store.types],
             diagnosis=diagnose(cluster) if is_stuck or any(node.etcd_trouble for node in nodes) else [],
             left_out=sum(node.left_out for node in nodes),
+            profile=summarize(recent) if recent else None,
         )
         troubled = ("silent",) if view.replicas else ("silent", "dead")
         is_degraded = any(it.state in troubled for it in view.peers) or any(
@@ -193,6 +198,7 @@ class ClusterMonitor:
                     part.latency_ns_log2,
                     part.status.workers,
                     part.status.memory.limit or None,
+                    part.recording.host,
                 )
                 self._heard[node] = now
 

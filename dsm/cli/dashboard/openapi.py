@@ -13,7 +13,7 @@ from dsm.protocol.wire.monitoring import administration
 #: Fields of the overview that are also served alone, as /api/NAME.
 SECTIONS = (
     "state", "term", "leader", "peers", "companies", "regions", "locks", "bouncing", "heaps", "leases",
-    "pools", "types", "events",
+    "pools", "types", "events", "profile",
 )  # fmt: skip
 #: The body of each request to /api/admin/NAME.
 ACTIONS: dict[str, type[administration.AdminAction]] = {

@@ -46,6 +46,7 @@ _HEADERS = {
     "Cache-Control": "no-store",
 }
 _MEDIA = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+_SHARED_WITH_REPORT = ("theme.css", "elements.js", "breakdown.js")
 #: The first match decides.
 _STATUSES: dict[type[Exception], int] = {
     msgspec.MsgspecError: 400,
@@ -98,7 +99,8 @@ class DashboardSite:
     def _application(self) -> web.Application:
         application = web.Application(middlewares=[self._guard], client_max_size=_MAX_BODY_BYTES)
         get = application.router.add_get
-        for file in files("dsm.cli.dashboard").joinpath("static").iterdir():
+        shared = (files("dsm.profiling") / "static" / name for name in _SHARED_WITH_REPORT)
+        for file in (*files("dsm.cli.dashboard").joinpath("static").iterdir(), *shared):
             if media := _MEDIA.get(file.name.rpartition(".")[2]):
                 get("/" + file.name.removeprefix("index.html"), partial(_constant, file.read_bytes(), media))
         get("/openapi.json", partial(_constant, msgspec.json.encode(describe_api()), "application/json"))

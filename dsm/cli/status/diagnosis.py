@@ -89,7 +89,10 @@ class _Diagnosis:
             *(self._deadlock(cycle) for cycle in deadlocks),
             *(self._culprit(culprit, culprits[culprit]) for culprit in in_order),
             *(self._unexplained(thread) for thread in unexplained),
-        ] or ["nothing is stuck: no thread has waited in dsm for long, and no process is stopped"]
+        ] or [
+            "nothing is stuck: no thread has waited in dsm for long, and no process is stopped. "
+            "If the job is slow, `dsm run --profile DIR` shows where its time goes"
+        ]
 
     def _culprit(self, culprit: Culprit, deeds: dict[str, list[WaitingThread]]) -> str:
         waiting = {thread for threads in deeds.values() for thread in threads}

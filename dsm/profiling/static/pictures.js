@@ -65,15 +65,16 @@ function usageFigure(verb, parts, layout) {
 }
 
 export function arrayRow({ name, seconds, picture }) {
-  const cost = waited(seconds) ? `${timeSpent(waited(seconds))} of waiting` : "no waits";
+  const cost = waited(seconds) ? `${timeSpent(waited(seconds))} of waiting` : "";
   const about = element("div", element("div.title", clipped("h3", name), element("span.number", cost)));
   if (!picture) return element("article.array", about);
   const { shape, order, nbytes, pages, cells, consistency, written, read } = picture, layout = layoutOf(picture);
   const facts = [shape?.map(number).join(" × "), order === "F" && "Fortran order", bytes(nbytes), plural(pages, "page"), consistency];
-  if (pages > cells) facts.push(`drawn in cells of ${+(pages / cells).toFixed(1)} pages`);
   about.append(element("div.muted", facts.filter(Boolean).join(" · ")));
   const isMostlyShared = sum(written, ([start, end, count]) => count > 1 ? end - start : 0) > 0.5;
-  if (pages > cells && isMostlyShared) about.append(element("p.muted", "Nodes that share a cell may use different pages of it."));
+  if (pages > cells && isMostlyShared) {
+    about.append(element("p.muted", `The resolution is ${number(Math.ceil(pages / cells))} pages, so nodes that share a part may use different pages of it.`));
+  }
   return element("article.array", about, usageFigure("written", written, layout), usageFigure("read", read, layout));
 }
 

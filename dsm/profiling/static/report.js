@@ -25,7 +25,8 @@ function showRanks() {
 
 function showLines() {
   const longest = Math.max(...profile.lines.items.map((it) => total(it.seconds)));
-  showList("lines", profile.lines, FIRST_LINES, (shown) => table(shown, {
+  const notable = profile.lines.items.filter((it) => total(it.seconds) >= longest / 50).length;
+  showList("lines", profile.lines, Math.min(notable, FIRST_LINES), (shown) => table(shown, {
     Line: sourceLine,
     "": (it) => split(it.seconds, longest),
     "#Share": (it) => percent(total(it.seconds) / (total(profile.seconds) || 1)),

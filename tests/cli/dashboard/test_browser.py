@@ -1,6 +1,7 @@
 """The dashboard in Chromium.  `make dashboard` also runs it with 10 nodes and 10 million pages."""
 
 import os
+import socket
 import statistics
 
 import pytest
@@ -51,6 +52,22 @@ def test_a_job_from_its_start_to_its_end(browser):
         kill_node(cluster, 0)
         wait_text(browser, "#notice", "The job has ended")
     wait_text(browser, "#state", "disconnected")
+
+
+def test_it_points_at_a_late_rank_and_not_at_harmless_pages(browser):
+    with Cluster(2) as cluster, dashboard(cluster.managers[0].socket, 0.3) as site:
+        browser.get(site.url)
+        for selector, text in (
+            (".finding h3", "late rank"),
+            (".finding .explanation", "rank 1"),
+            ("#bouncing details:not([open])", "Harmless"),
+            ("#ranks", socket.gethostname()),
+            ("#ranks", "Step"),
+            ("#lines", "node.barrier()"),
+        ):
+            wait_text(browser, selector, text, lambda: cluster.all(programs.step_with_a_late_rank, 1))
+        assert find(browser, ".map").size["height"] < 30
+        assert "Companies" not in find(browser, "main").text
 
 
 @pytest.mark.skipif("DASHBOARD_LARGE" not in os.environ, reason="run it with `make dashboard`")

@@ -89,6 +89,26 @@ def test_the_metrics_give_the_mean_duration_of_a_fault(site):
     assert longest / 2 <= total.value <= longest * count.value
 
 
+def test_the_breakdown_is_in_the_json_and_the_metrics():
+    with Cluster(2) as cluster, dashboard(cluster.managers[0].socket) as site:
+        assert site.get("/api/profile") is None
+        for _ in range(4):
+            cluster.all(programs.step_with_a_late_rank, 1)
+        profile, metrics = site.get("/api/profile"), site.get("/metrics")
+    host = socket.gethostname()
+    assert [(it["rank"], it["host"], it["step"]) for it in profile["ranks"]] == [(0, host, 4), (1, host, 4)]
+    families = {it.name: it.samples for it in parser.text_string_to_metric_families(metrics)}
+    assert [it.value for it in families["dsm_rank_step"]] == [4, 4]
+    shares = {(it.labels["rank"], it.labels["activity"]): it.value for it in families["dsm_rank_time_ratio"]}
+    assert sum(shares.values()) == pytest.approx(2)
+    assert shares["0", "barriers"] > shares["1", "barriers"]
+    assert (
+        families["dsm_finding_time_ratio"][0].labels["cause"]
+        == profile["findings"][0]["cause"]
+        == "late rank"
+    )
+
+
 def test_the_openapi_document_describes_the_answers(site):
     validator, jsonschema = map(pytest.importorskip, ("openapi_spec_validator", "jsonschema"))
     document = site.get("/openapi.json")

@@ -1,6 +1,7 @@
 // The dialog for administrative requests.  The secret stays in its input field until the page is closed.
 
-import { byId, bytes, element, regionName, request } from "./common.js";
+import { regionName, request } from "./common.js";
+import { byId, bytes, element } from "./elements.js";
 
 const ACTIONS = {
   move_homes: ["Move homes", "Makes a node the home of pages of an array with release consistency.", ["region", "node", "page", "count"]],

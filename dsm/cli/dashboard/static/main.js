@@ -1,7 +1,8 @@
 // Polls the server while the page is visible, and shows the state of the cluster.
 
 import { setUpAdministration } from "./admin.js";
-import { byId, clock, duration, element, pill, plural, request } from "./common.js";
+import { clock, duration, pill, request } from "./common.js";
+import { byId, element, plural } from "./elements.js";
 import { redrawMaps, updateMaps } from "./maps.js";
 import { updatePanels } from "./panels.js";
 

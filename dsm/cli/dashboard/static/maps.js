@@ -1,10 +1,16 @@
 // The page maps.  A map asks for a fixed number of cells at any zoom, and only while it is on the screen.
 
-import { LOST, UNTOUCHED, button, byId, bytes, chip, colour, element, number, plural, regionName, request } from "./common.js";
+import { total } from "./breakdown.js";
+import { regionName, request } from "./common.js";
+import { LOST, UNTOUCHED, button, byId, bytes, chip, clipped, colour, element, number, plural } from "./elements.js";
 
-const CELLS = 2048, MIN_PAGES = 32, MAX_MAPS = 24, ZOOM = 8;
+const CELLS = 2048, MIN_PAGES = 32, MAX_MAPS = 24, ZOOM = 8, HARMLESS_SHARE = 0.05;
 const maps = new Map();
 let view;
+
+// The worst rank counts, because all others may be waiting for it at a barrier.
+export const pageWaitShare = ({ ranks }) => Math.max(...ranks.map((it) => it.seconds.pages / total(it.seconds)));
+export const isBouncingHarmless = ({ profile }) => profile !== null && pageWaitShare(profile) < HARMLESS_SHARE;
 
 class PageMap {
   constructor(region) {
@@ -21,8 +27,12 @@ class PageMap {
     ];
     const facts = [region.shape?.map(number).join(" × "), bytes(region.nbytes), region.consistency, region.replicas && plural(region.replicas, "replica")];
     if (region.writer !== null) facts.push(`read-only except for rank ${region.writer}`);
-    const title = [element("h3", regionName(region)), element("span.muted.grow", facts.filter(Boolean).join(" · "))];
-    this.root = element("div.map", element("div.bar", title, this.buttons), this.canvas, this.caption);
+    const title = [clipped("h3", regionName(region)), clipped("span.muted.grow", facts.filter(Boolean).join(" · "))];
+    // An array that needs no zoom takes one line, and has a tooltip instead of a caption.
+    this.isSmall = region.pages <= MIN_PAGES;
+    this.root = this.isSmall
+      ? element("div.map.small", element("div.bar", title), this.canvas)
+      : element("div.map", element("div.bar", title, this.buttons), this.canvas, this.caption);
     this.canvas.onmousemove = (event) => this.describe(this.cellAt(event));
     this.canvas.onmouseleave = () => this.describe(null);
     this.canvas.onclick = (event) => {
@@ -51,7 +61,7 @@ class PageMap {
       this.data = data;
       this.draw();
     } catch (error) {
-      this.caption.textContent = `Not updated: ${error.message}`;
+      this.setCaption(`Not updated: ${error.message}`);
     }
   }
 
@@ -73,7 +83,7 @@ class PageMap {
       context.fillRect(...box(cell));
     });
     Object.assign(context, { globalAlpha: 1, lineWidth: 2, strokeStyle: getComputedStyle(this.root).color });
-    for (const it of view.bouncing) {
+    for (const it of isBouncingHarmless(view) ? [] : view.bouncing) {
       if (it.region !== this.region.region || it.page < page || it.page >= page + count) continue;
       const [left, top, width, height] = box(Math.floor((it.page - page) / step));
       context.strokeRect(left + 1, top + 1, width - 2, height - 2);
@@ -99,12 +109,17 @@ class PageMap {
     const range = (first, end) => end - first > 1 ? `Pages ${number(first)}–${number(end - 1)}` : `Page ${number(first)}`;
     if (owners[cell] === undefined) {
       const scale = step > 1 ? `each cell samples 1 of ${number(step)} pages` : "each cell is one page";
-      this.caption.textContent = `${range(page, page + count)} of ${number(this.region.pages)} · ${scale}`;
+      this.setCaption(`${range(page, page + count)} of ${number(this.region.pages)} · ${scale}`);
       return;
     }
     const first = page + cell * step;
     const owner = { [UNTOUCHED]: "no known owner", [LOST]: "lost" }[owners[cell]] ?? `owned by node ${owners[cell]}, present on ${plural(copies[cell], "node")}`;
-    this.caption.textContent = `${range(first, Math.min(first + step, page + count))} · from byte ${number(first * this.region.page_size)} · ${owner}`;
+    this.setCaption(`${range(first, Math.min(first + step, page + count))} · from byte ${number(first * this.region.page_size)} · ${owner}`);
+  }
+
+  setCaption(text) {
+    if (this.isSmall) this.canvas.title = text;
+    else this.caption.textContent = text;
   }
 }
 

@@ -1,19 +1,12 @@
 // The totals and tables.  Each panel turns an overview of the cluster into the contents of one element.
 
-import { button, byId, bytes, chip, clock, colour, duration, element, number, pill, plural, regionName, sum } from "./common.js";
-import { showPage } from "./maps.js";
+import { computingShare, finding, overview, percent, rankName, sourceLine, split, total } from "./breakdown.js";
+import { clock, duration, pill, regionName } from "./common.js";
+import { button, byId, bytes, chip, clipped, colour, element, number, plural, sum, table } from "./elements.js";
+import { isBouncingHarmless, pageWaitShare, showPage } from "./maps.js";
 
-const HISTORY = 60, MAX_ROWS = 100, MAX_LINKS = 6;
-let history = [];
-
-// `columns` maps headings to functions of a row.  A heading that starts with # marks a column of numbers.
-function table(rows, columns, empty) {
-  if (!rows.length) return empty ? [element("p.muted", empty)] : [];
-  const line = (tag, content) => element("tr", Object.keys(columns).map((it) => element(it[0] === "#" ? `${tag}.number` : tag, content(it))));
-  const lines = rows.slice(0, MAX_ROWS).map((row) => line("td", (heading) => columns[heading](row)));
-  const more = rows.length > MAX_ROWS ? element("p.muted", `${number(rows.length - MAX_ROWS)} more are in the JSON.`) : "";
-  return [element("table", line("th", (heading) => heading.replace("#", "")), lines), more];
-}
+const HISTORY = 60, MAX_LINKS = 6, MAX_FINDINGS = 3, MAX_LINES = 5, MAX_RANKS = 1024;
+let history = [], showsHarmless = false;
 
 function trend(values, stroke, top = Math.max(...values)) {
   const width = 180, height = 44;
@@ -48,6 +41,26 @@ function groups(items, keyOf) {
 }
 
 const PANELS = {
+  findings({ profile, peers }) {
+    if (!profile) return [element("p.muted", peers.some((it) => it.workers.length) ? "Measuring…" : "No rank is running.")];
+    return [...overview(profile), ...profile.findings.slice(0, MAX_FINDINGS).map(finding)];
+  },
+
+  ranks: ({ profile }) => table(profile?.ranks ?? [], {
+    Rank: (it) => rankName(it.rank),
+    Node: (it) => chip(it.node),
+    Host: (it) => clipped("span.host", it.host),
+    ...profile?.ranks.some((it) => it.step !== null) && { "#Step": (it) => it.step === null ? "" : number(it.step) },
+    Time: (it) => split(it.seconds),
+    "#Computing": (it) => percent(computingShare(it.seconds)),
+  }, "", MAX_RANKS),
+
+  lines: ({ profile }) => table(profile?.lines.slice(0, MAX_LINES) ?? [], {
+    Line: sourceLine,
+    Time: (it) => split(it.seconds, total(profile.seconds)),
+    "#Share": (it) => percent(total(it.seconds) / total(profile.seconds)),
+  }),
+
   totals(view) {
     const tile = (title, value, format) => element(
       "section", element("div.muted", title),
@@ -66,7 +79,7 @@ const PANELS = {
   peers(view) {
     const top = Math.max(...history.flatMap((it) => it.peers.map(faults)));
     return table(view.peers, {
-      Node: (it) => Object.assign(chip(it.node, it.is_leader ? `${it.node} coordinator` : it.node), { title: `${it.address} pid ${it.pid}` }),
+      Node: (it) => [chip(it.node, it.is_leader ? `${it.node} coordinator` : it.node), clipped("div.host.muted", it.host, `${it.host} ${it.address} pid ${it.pid}`)],
       State: (it) => pill(it.state),
       "#Workers": (it) => it.workers.length,
       "#Faults/s": (it) => number(faults(it)),
@@ -75,25 +88,29 @@ const PANELS = {
     });
   },
 
-  companies: (view) => table(view.companies, {
+  companies: (view) => table(view.replicas ? view.companies : [], {
     Company: (it) => it.company,
     State: (it) => pill(it.state),
     Leader: (it) => it.leader === null ? "none" : chip(it.leader),
     Backups: (it) => [chips(it.backups), it.filling.map((node) => chip(node, `${node} (filling)`))],
     "#Term": (it) => it.term,
-  }, "This cluster has no backups. To survive the loss of a node, run with --replicas 1."),
+  }),
 
   bouncing(view) {
     const regions = new Map(view.regions.map((it) => [it.region, it]));
     const rows = groups(view.bouncing.filter((it) => regions.has(it.region)), (it) => it.region);
     const link = (it) => button(String(it.page), `Show page ${it.page}`, () => showPage(regions.get(it.region), it.page), "button.link");
-    return table([...rows.values()], {
+    const list = table([...rows.values()], {
       Array: (pages) => regionName(regions.get(pages[0].region)),
       Pages: (pages) => [pages.slice(0, MAX_LINKS).map(link), pages.length > MAX_LINKS ? `+${pages.length - MAX_LINKS}` : ""],
       Nodes: (pages) => chips([...new Set(pages.flatMap((it) => it.nodes))].sort((a, b) => a - b)),
       "#Faults/s": (pages) => number(Math.ceil(sum(pages, (it) => it.faults_per_s))),
       Source: (pages) => sources(pages.flatMap((it) => it.lines)),
     }, "No page is bouncing between nodes.");
+    if (!rows.size || !isBouncingHarmless(view)) return list;
+    const summary = element("summary.muted", `Harmless: the worst-affected rank waits for pages ${percent(pageWaitShare(view.profile))} of the time.`);
+    summary.onclick = () => { showsHarmless = !showsHarmless; };
+    return [Object.assign(element("details", summary, list), { open: showsHarmless })];
   },
 
   locks(view) {
