@@ -16,7 +16,7 @@ export function button(text, title, onclick, description = "button") {
 }
 
 // Red is reserved for lost pages.
-const COLOURS = ["#4c8df6", "#f2a03d", "#2fb89a", "#a67df0", "#ee8fc0", "#9bc53d", "#56cbe8", "#b08560", "#e6d04a", "#5f66b8"];
+const COLOURS = ["#4c8df6", "#f2a03d", "#2fb89a", "#74409c", "#ee8fc0", "#9bc53d", "#56cbe8", "#b08560", "#e6d04a", "#5f66b8"];
 export const UNTOUCHED = -1, LOST = -2;
 
 export function colour(node) {

@@ -6,7 +6,7 @@ import { arrayRow, soleUsers } from "./pictures.js";
 import { meanTrack, rankTrack, timeAxis } from "./timeline.js";
 
 const profile = JSON.parse(byId("profile").textContent);
-const FIRST_FINDINGS = 5, FIRST_RANKS = 32, FIRST_LINES = 10, FIRST_ARRAYS = 12, MAX_LEGEND = 10;
+const FIRST_FINDINGS = 5, FIRST_RANKS = 32, FIRST_LINES = 10, FIRST_ARRAYS = 12, MAX_LEGEND = 10, MINOR_SHARE = 0.05;
 
 // Shows the first items of a list, and a button for the rest.  `render` turns items into elements.
 function showList(id, list, count, render) {
@@ -52,7 +52,8 @@ Object.assign(byId("filter"), { oninput: showArrays, hidden: profile.arrays.item
 
 if (profile.nodes) byId("identity").textContent = `${plural(profile.nodes, "node")} · started ${new Date(profile.axis.began * 1000).toLocaleString()}`;
 byId("overview").replaceChildren(...overview(profile));
-showList("findings", profile.findings, FIRST_FINDINGS, (shown) => shown.map(finding));
+const major = profile.findings.items.filter((it, index) => !index || it.share >= MINOR_SHARE).length;
+showList("findings", profile.findings, Math.min(major, FIRST_FINDINGS), (shown) => shown.map(finding));
 for (const [id, show] of Object.entries({ ranks: showRanks, lines: showLines, arrays: showArrays })) {
   byId(id).closest("section").hidden = !profile[id].items.length;
   show();
