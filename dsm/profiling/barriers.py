@@ -19,6 +19,8 @@ from dsm.protocol.wire.monitoring.profile import SampledRound, Site
 
 _BALANCE = "divide the work evenly, or let node.tasks() hand it out"
 _MAX_NAMED_RANKS = 4
+#: A closing barrier ends after this share of the job.
+_CLOSING_SHARE = 0.9
 
 
 class _Arrival(NamedTuple):
@@ -87,9 +89,24 @@ class BarrierAnalysis:
         diagnosis = (
             self._explain_delays(pairs, delays) if is_typical else self._explain_rare_delays(cost.site)
         )
+        if all(total.count == 1 for _, total in cost.parts):
+            diagnosis = self._explain_single_round(cost, diagnosis)
         return BarrierTimes(
             latency_s, induced_s, [*late, (finished_s - latency_s - sum(induced_s.values()), diagnosis)]
         )
+
+    def _explain_single_round(self, cost: SiteCost, diagnosis: Diagnosis) -> Diagnosis:
+        """Recognize the waits at the start and at the end of a job."""
+        recording, total = max(cost.parts, key=lambda part: part[1].seconds)
+        ends = [start + seconds for site, _, start, seconds in recording.waits if site == total.site]
+        if not ends:
+            return diagnosis
+        began, rank = max((it.began, it.rank) for each in self._job.recordings for it in each.ranks)
+        if 0 < recording.began + max(ends) - began < total.seconds / 2:
+            return Diagnosis("start", f"waiting for rank {rank} to start")
+        if max(ends) > _CLOSING_SHARE * (recording.ended - recording.began):
+            return diagnosis._replace(explanation=f"at the end: {diagnosis.explanation}", is_closing=True)
+        return diagnosis
 
     def _pair_with_last(self, cost: SiteCost) -> Iterator[tuple[SampledRound, _Arrival]]:
         """Yield the site's samples of the rounds that are known best, each with the round's last arrival."""

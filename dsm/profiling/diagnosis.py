@@ -13,3 +13,4 @@ class Diagnosis(NamedTuple):
     cause: Cause
     explanation: str
     remedy: str = ""
+    is_closing: bool = False

@@ -123,5 +123,5 @@ def _explain_lock(cost: SiteCost, ranks: int, locks_of_line: int) -> Diagnosis:
 
 def _explain_calls(cost: SiteCost) -> Diagnosis:
     if cost.count < _MANY_CALLS * len(cost.parts):
-        return Diagnosis("latency", "waiting for the answer to this call")
+        return Diagnosis("latency", "the latency of this call")
     return Diagnosis("latency", f"the latency of {cost.count:,} calls", "do more work between two calls")

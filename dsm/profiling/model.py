@@ -10,7 +10,7 @@ from dsm.protocol.wire.monitoring.profile import Activity
 
 Cause = Literal[
     "false sharing", "true sharing", "scattered reads", "scattered writes", "one holder", "eviction",
-    "late rank", "contended lock", "latency", "first use", "transfer", "signal", "checkpoint", "file",
+    "late rank", "contended lock", "latency", "start", "first use", "transfer", "signal", "checkpoint", "file",
 ]  # fmt: skip
 ACTIVITY_LABELS: dict[Activity, str] = {
     "computing": "computing",
@@ -38,6 +38,8 @@ class Finding(msgspec.Struct):
     explanation: str
     #: Empty if there is nothing to gain.
     remedy: str
+    #: True if ranks wait once, at the end of the job, for one that is still working.
+    is_closing: bool = False
 
 
 class RankTimes(msgspec.Struct):
@@ -67,7 +69,7 @@ class ArrayTimes(msgspec.Struct):
 
 
 class Summary(msgspec.Struct):
-    """Where a job's time went.  Findings, lines and arrays are sorted, the costliest first."""
+    """Where a job's time went.  Findings, lines and arrays are sorted by cost, but closing waits are last."""
 
     #: Such as "41.2 s on 4 ranks: 22 % computing, 78 % waiting for pages".
     headline: str

@@ -62,13 +62,14 @@ class PageAnalysis:
             return diagnosis
         if may_be_scattered and cost.share_of("jump_s") > 0.6:
             return scattered
-        if cost.share_of("hot_s") > 0.5 or _share(cost, lambda page: page.faults > _FIRST_FAULTS) > 0.4:
+        repeated_s = _seconds(cost, lambda page: page.faults > _FIRST_FAULTS)
+        if cost.share_of("hot_s") > 0.3 or repeated_s > 0.4 * _seconds(cost, lambda page: True):
             return _PRODUCED
-        if (holder := _find_holder(cost, arrays)) is not None:
+        if (holder := self._find_holder(cost, arrays)) is not None:
             return Diagnosis(
                 "one holder",
-                f"node {holder} wrote all of the data first, so the others must fetch their parts",
-                "let each rank initialize the part that it uses, as in node.part(array)[:] = ...",
+                f"node {holder} wrote all the data, so the others must fetch it",
+                "let each rank initialize the part that it uses, as in array[node.part(array)] = ...",
             )
         return Diagnosis("first use", "the first access to a page allocates or fetches it")
 
@@ -77,13 +78,20 @@ class PageAnalysis:
         return cost.share_of("backward_s") > 0.25 and cost.share_of("jump_s") > 0.6
 
     def _explain_writers(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> Diagnosis | None:
-        """Compare where several nodes begin to write in the site's pages."""
+        """Compare where several nodes begin to write in the site's pages.
+
+        Blocks of an array share a page at each border.  These matter only if they take much of the time.
+        """
         keys = {page.key for _, total in cost.parts for page in total.pages}
         offsets = {key: found for key in keys if len(found := self._first_written(key, cost.site)) > 1}
-        if _share(cost, lambda page: page.key in offsets) < 0.25:
+        written = {page.key for _, total in cost.parts for page in total.pages if page.writes}
+        borders = len({recording.node for recording, _ in cost.parts}) - 1
+        are_many = len(written & offsets.keys()) > borders + 1 or 2 * len(offsets) > len(keys)
+        shared_s = _seconds(cost, lambda page: page.key in offsets)
+        if not are_many and 3 * shared_s < cost.seconds:
             return None
-        apart = {key for key, found in offsets.items() if len(set(found)) == len(found)}
-        if 2 * _share(cost, lambda page: page.key in apart) > _share(cost, lambda page: page.key in offsets):
+        apart = {key for key, found in offsets.items() if 2 * len(set(found)) > len(found)}
+        if 2 * _seconds(cost, lambda page: page.key in apart) > shared_s:
             explanation = "nodes write different bytes of the same pages"
             return Diagnosis("false sharing", explanation, _separate(next(iter(arrays.values()), None)))
         return _CONTENDED
@@ -96,23 +104,24 @@ class PageAnalysis:
                 offsets[node] = min(page.first_written, offsets.get(node, page.first_written))
         return list(offsets.values())
 
+    def _find_holder(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> int | None:
+        """Return the node that alone initialized nearly all of an array, if mostly others wait at a site."""
+        writers = [(it.written_at, node) for node, it in arrays.items() if it.written_at and it.is_array]
+        if not writers:
+            return None
+        _, node = min(writers)
+        array, sites = arrays[node], next(it.sites for it in self._job.recordings if it.node == node)
+        initializer = self._job.sites.get(sites[array.initializer or 0])
+        if initializer and any(recording.node != node for recording, _ in initializer.parts):
+            return None
+        held = int.from_bytes(array.initialized).bit_count() / min(array.pages, USAGE_CELLS)
+        own_s = sum(total.seconds for recording, total in cost.parts if recording.node == node)
+        return node if held >= _HELD_SHARE and 2 * own_s < cost.seconds else None
 
-def _share(cost: SiteCost, condition: Callable[[SampledPage], bool]) -> float:
-    """Return the fraction of the sampled time that went to pages with a property."""
-    pages = [page for _, total in cost.parts for page in total.pages]
-    whole = sum(page.seconds for page in pages)
-    return sum(page.seconds for page in pages if condition(page)) / whole if whole else 0.0
 
-
-def _find_holder(cost: SiteCost, arrays: dict[int, ArrayRecording]) -> int | None:
-    """Return the node that wrote nearly all of an array first, if mostly other nodes wait at this site."""
-    writers = sorted((it.written_at, node) for node, it in arrays.items() if it.written_at and it.is_array)
-    if not writers:
-        return None
-    _, first = writers[0]
-    written = int.from_bytes(arrays[first].written).bit_count() / min(arrays[first].pages, USAGE_CELLS)
-    own_s = sum(total.seconds for recording, total in cost.parts if recording.node == first)
-    return first if written >= _HELD_SHARE and 2 * own_s < cost.seconds else None
+def _seconds(cost: SiteCost, condition: Callable[[SampledPage], bool]) -> float:
+    """Return the time of the sampled pages that meet a condition."""
+    return sum(page.seconds for _, total in cost.parts for page in total.pages if condition(page))
 
 
 def _separate(array: ArrayRecording | None) -> str:

@@ -9,13 +9,14 @@ from dsm.profiling.model import Finding, Summary
 from dsm.profiling.summary import percent
 
 _MAX_FINDINGS = 5
-_LINE_WIDTH, _TARGET_WIDTH = 40, 12
+_TEXT_WIDTH, _TARGET_WIDTH = 30, 16
 
 
 def render_screen(summary: Summary) -> str:
     """Return the headline, the notes, and the main findings with their remedies."""
     lines = [summary.headline, *summary.notes]
-    if findings := summary.findings[:_MAX_FINDINGS]:
+    largest = sorted(summary.findings, key=lambda it: -it.seconds)[:_MAX_FINDINGS]
+    if findings := [it for it in summary.findings if it in largest]:
         head, *rows = table((" share", "line", "array", "cause"), map(_cells, findings)).split("\n")
         lines += ["", head]
         for row, finding in zip(rows, findings, strict=True):
@@ -28,7 +29,7 @@ def render_screen(summary: Summary) -> str:
 
 def _cells(finding: Finding) -> tuple[str, str, str, str]:
     place = f"{os.path.basename(finding.file)}:{finding.line}" if finding.file else "(no Python line)"
-    line = _shorten(f"{place}  {finding.text}", max(_LINE_WIDTH, len(place) + 3))
+    line = f"{place}  {_shorten(finding.text, _TEXT_WIDTH)}"
     targets = _shorten(", ".join(finding.targets), _TARGET_WIDTH)
     return percent(finding.share).rjust(6), line, targets, finding.explanation
 

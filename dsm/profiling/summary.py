@@ -8,7 +8,7 @@ from typing import TypeVar
 from dsm.base import text
 from dsm.profiling.costs import JobCosts, no_time
 from dsm.profiling.findings import find_causes
-from dsm.profiling.model import ACTIVITY_LABELS, ArrayTimes, LineTimes, RankTimes, Summary
+from dsm.profiling.model import ACTIVITY_LABELS, ArrayTimes, Finding, LineTimes, RankTimes, Summary
 from dsm.protocol.wire.monitoring.profile import ACTIVITIES, ACTIVITY_OF, Activity, Recording
 
 T = TypeVar("T", LineTimes, ArrayTimes)
@@ -32,26 +32,47 @@ def summarize(recordings: Sequence[Recording]) -> Summary:
     seconds = {activity: sum(it.seconds[activity] for it in ranks) for activity in ACTIVITIES}
     total_s = sum(seconds.values())
     waited_s = total_s - seconds["computing"]
-    is_small = waited_s <= max(SMALL_SHARE * total_s, SMALL_S * len(ranks))
-    findings = [] if is_small else find_causes(job, total_s)
-    findings[1:] = [it for it in findings[1:] if it.share >= _LISTED_SHARE]
-    for finding in findings[1:]:
-        if finding.share < _ADVISED_SHARE:
-            finding.remedy = ""
-    notes = []
+    is_small = _is_small(waited_s, total_s, len(ranks))
     if is_small:
-        notes.append(
-            f"dsm's share is small: a rank waited for {waited_s / max(1, len(ranks)):.2f} s on average."
-        )
+        findings: list[Finding] = []
+        notes = [f"dsm's share is small: {_mean_wait(waited_s, len(ranks))}."]
+    else:
+        findings, notes = _select(find_causes(job, total_s), total_s, len(ranks))
     # A rank that polls for an answer yields its processor, so only the excess is certain to delay computing.
     runnable_s = sum(it.runnable_s for recording in recordings for it in recording.ranks) - waited_s
-    if runnable_s > max(SMALL_SHARE * total_s, SMALL_S * len(ranks)):
+    if not _is_small(runnable_s, total_s, len(ranks)):
         notes.append(
             f"Computing includes at least {percent(runnable_s / total_s)} spent waiting for a processor."
         )
     elapsed_s = max((it.ended - it.began for it in recordings), default=0.0)
     headline = _headline(elapsed_s, len(ranks), seconds)
     return Summary(headline, elapsed_s, seconds, is_small, notes, findings, ranks, _lines(job), _arrays(job))
+
+
+def _is_small(seconds: float, total_s: float, ranks: int) -> bool:
+    return seconds <= max(SMALL_SHARE * total_s, SMALL_S * ranks)
+
+
+def _mean_wait(waited_s: float, ranks: int) -> str:
+    return f"a rank waited for {waited_s / max(1, ranks):.2f} s on average"
+
+
+def _select(findings: list[Finding], total_s: float, ranks: int) -> tuple[list[Finding], list[str]]:
+    """Return the findings that are worth reading, and any note.
+
+    Many programs end with one rank that checks or saves the result.  That wait comes last, because it would
+    hide the costs that grow with the length of the job.
+    """
+    closing = [it for it in findings if it.is_closing and it.share >= _ADVISED_SHARE]
+    rest = [it for it in findings if it not in closing]
+    rest_s = sum(it.seconds for it in rest)
+    if closing and _is_small(rest_s, total_s, ranks):
+        return closing, [f"Until the last barrier, dsm's share is small: {_mean_wait(rest_s, ranks)}."]
+    rest[1:] = [it for it in rest[1:] if it.share >= _LISTED_SHARE]
+    for finding in rest[1:]:
+        if finding.share < _ADVISED_SHARE:
+            finding.remedy = ""
+    return rest + closing, []
 
 
 def percent(share: float) -> str:

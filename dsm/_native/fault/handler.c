@@ -196,6 +196,7 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   if (need == DSM_WRITE) dsm_stop_widening(region, (applied & DSM_LEVEL) == DSM_READ && !notes);
   bool may_scan = level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_RELEASE_HINTS);
   enum scan scan = may_scan ? scan_at(region, page) : NO_SCAN;
+  uint64_t allocating = scan == SCAN_OF_HOLES && dsm_is_timing() ? dsm_now() : 0; /* private memory costs this too */
   if (scan == SCAN_OF_HOLES && try_huge(region, page)) scan = SCAN_OF_FRAMES;
   bool is_single = level == DSM_NONE || (notes & DSM_PROBE && dsm_is_sampled(region, page, need));
   bool is_logged = region->logs_writes && need == DSM_WRITE;
@@ -210,6 +211,7 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   if (dsm_take_mark(region, page) && !(is_delayed && dsm_delay_mark(region, page))) *marked = true;
   if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_mapped_planned(region, first, end);
   if (scan != NO_SCAN && level == DSM_WRITE) prepare_writes(region, page, end, scan);
+  if (allocating) dsm_timer_exclude(allocating);
   return MAPPED;
 }
 

@@ -294,7 +294,6 @@ static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
 }
 
 static int post_call(uint32_t op, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
-  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(op == DSM_OP_BARRIER_WAIT, mask);
   uint32_t generation = load_ordered(&dsm_worker.generation);
   int slot = take_free_slot();
   if (slot < 0) return slot;
@@ -308,6 +307,8 @@ static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], struc
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
   bool is_timed = dsm_is_timing() && dsm_time_call(op, object, abc);
+  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(op == DSM_OP_BARRIER_WAIT, mask);
+  if (is_timed) dsm_timer_unmapped();
   int call = post_call(op, object, abc, mask);
   if (is_timed) dsm_timer_stop();
   return call;

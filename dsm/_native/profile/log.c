@@ -171,8 +171,11 @@ SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const
   uint64_t end = timer->withheld_at && timer->withheld_at < now ? timer->withheld_at : now;
   if (end < timer->start) end = timer->start;
   uint64_t ns = end - timer->start;
+  struct dsm_site *site = find_site(log, timer->kind, timer->object);
   if (timer->kind == DSM_WAIT_ACCESS) {
     ns += log->planned_ns;
+    site->totals.planned_ns += log->planned_ns;
+    log->last_access = 1 + (uint32_t)(site - log->sites);
     log->planned_ns = 0;
   } else if (log->planned_ns && timer->is_request) { /* the step has used its pages without a fault */
     charge(log, find_site(log, DSM_WAIT_ACCESS, 0), log->planned_ns);
@@ -180,15 +183,27 @@ SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const
   }
   log->planned_ns += now - end;
 
-  struct dsm_site *site = find_site(log, timer->kind, timer->object);
   charge(log, site, ns);
   site->totals.count += timer->is_request;
-  if (timer->region) add_access(site, timer, ns, rows, count);
+  if (timer->region) add_access(site, timer, end - timer->start, rows, count);
   if (timer->kind == DSM_WAIT_BARRIER) add_to_round(log, site, timer, ns);
   add_to_bins(log, timer->kind, timer->start, end);
   add_to_bins(log, DSM_WAIT_ACCESS, end, now);
   keep_if_long(log, (struct dsm_long_wait){(uint64_t)(site - log->sites), end - ns, ns});
   unlock_log();
+}
+
+bool dsm_log_unmapping(uint64_t start, uint64_t end) {
+  struct dsm_wait_log *log = lock_log();
+  if (!log) return false;
+  uint32_t last = read_once(log->last_access);
+  if (last) {
+    charge(log, &log->sites[last - 1], end - start);
+    log->sites[last - 1].totals.planned_ns += end - start;
+    add_to_bins(log, DSM_WAIT_ACCESS, start, end);
+  }
+  unlock_log();
+  return last;
 }
 
 void dsm_log_computing(uint64_t key, const char *stack, uint32_t words, uint64_t ns) {

@@ -1,6 +1,7 @@
 /* Each thread's timer.  Waits nest, as with a fault inside a checkpoint, and only the outermost one is recorded. */
 #include "profile/timer.h"
 
+#define UNMAPPING_NS 10000 /* a quicker call has unmapped little or nothing */
 #define LOCKING_CALLS (DSM_CALL(LOCK_ACQUIRE) | DSM_CALL(RW_READ) | DSM_CALL(RW_WRITE))
 
 THREAD_LOCAL struct dsm_timer timer;
@@ -53,6 +54,10 @@ SIGNAL_SAFE void dsm_timer_mapped(uint64_t page, uint64_t end) {
   timer.end = end;
 }
 
+SIGNAL_SAFE void dsm_timer_exclude(uint64_t since) {
+  if (timer.address) timer.start += dsm_now() - since;
+}
+
 SIGNAL_SAFE void dsm_timer_abandon(void) {
   if (timer.address) dsm_timer_stop();
 }
@@ -82,6 +87,11 @@ bool dsm_time_call(uint32_t op, uint32_t object, const uint64_t *abc) {
   timer.is_write = abc[2];
   dsm_timer_mapped(abc[0], abc[0] + abc[1]);
   return true;
+}
+
+void dsm_timer_unmapped(void) {
+  uint64_t now = dsm_now();
+  if (now - timer.start >= UNMAPPING_NS && dsm_log_unmapping(timer.start, now)) timer.start = now;
 }
 
 void dsm_timer_answered(uint64_t withheld_at, bool is_over) {

@@ -37,12 +37,15 @@ SIGNAL_SAFE void dsm_totals_add_round(struct dsm_totals *totals, const struct ds
 
 /* Record a wait until `now`.  `rows` has the addresses of any rows that it accessed. */
 SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const uint64_t *rows, uint64_t count);
+/* Charge the unmapping of planned pages to the latest line that has faulted.  False if there is none. */
+bool dsm_log_unmapping(uint64_t start, uint64_t end);
 
 /* ---- timer.c: each start is like dsm_timer_start ---- */
 
 SIGNAL_SAFE bool dsm_time_access(uint32_t kind, struct dsm_region *region, uint64_t address, bool is_write);
 SIGNAL_SAFE void dsm_timer_asked(void); /* the fault needs the manager */
 SIGNAL_SAFE void dsm_timer_mapped(uint64_t page, uint64_t end);
+SIGNAL_SAFE void dsm_timer_exclude(uint64_t since); /* this part of the fault counts as computing */
 SIGNAL_SAFE void dsm_timer_abandon(void); /* the thread jumps out of the fault handler */
 /* Record a long access so far, because the process may be killed before it ends. */
 SIGNAL_SAFE void dsm_timer_lap(void);
@@ -50,6 +53,7 @@ SIGNAL_SAFE void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count);
 
 /* A call is timed in parts: its posting, which has the operands, and each wait for its answer. */
 bool dsm_time_call(uint32_t op, uint32_t object, const uint64_t *abc);
+void dsm_timer_unmapped(void); /* so far, the call has only unmapped pages (hints.c) */
 void dsm_timer_answered(uint64_t withheld_at, bool is_over);
 
 #endif

@@ -1,8 +1,8 @@
 /* The samples in the totals of a site.  Workers add single waits to them, and the manager adds whole totals.
  *
  * Each key has one place.  In `pages` and `rounds`, the key with the lowest hash keeps the place, so ranks choose the
- * same keys without communicating.  In `hot_pages`, a key keeps its place while it has cost more than its rivals
- * together (the majority vote of Boyer and Moore).
+ * same keys without communicating.  Written pages come first, because plans hide most write faults.  In `hot_pages`, a
+ * key keeps its place while it has cost more than its rivals together (the majority vote of Boyer and Moore).
  */
 #include "profile/timer.h"
 
@@ -21,7 +21,7 @@ SIGNAL_SAFE static void sample_page(struct dsm_totals *totals, const struct dsm_
   struct dsm_page_sample *place = &totals->pages[page->key % DSM_SITE_SAMPLES];
   if (place->key == page->key) {
     merge_page(place, page);
-  } else if (displaces(page->key, place->key)) {
+  } else if (!page->writes == !place->writes ? displaces(page->key, place->key) : page->writes != 0) {
     *place = *page;
   }
 }
@@ -54,6 +54,7 @@ void dsm_totals_add(struct dsm_totals *to, const struct dsm_totals *from) {
   to->count += from->count;
   to->write_ns += from->write_ns;
   to->indexed_ns += from->indexed_ns;
+  to->planned_ns += from->planned_ns;
   to->jump_ns += from->jump_ns;
   to->backward_ns += from->backward_ns;
   for (uint32_t i = 0; i < DSM_SITE_SAMPLES; i++) {
@@ -68,5 +69,5 @@ uint64_t dsm_totals_hot_ns(const struct dsm_totals *totals) {
   for (uint32_t i = 0; i < DSM_SITE_SAMPLES; i++) {
     if (totals->hot_pages[i].faults >= HOT_FAULTS) ns += totals->hot_pages[i].ns;
   }
-  return ns;
+  return ns > totals->planned_ns ? ns : totals->planned_ns;
 }

@@ -57,7 +57,7 @@ struct dsm_round_sample {
 /* The waits at one site. */
 struct dsm_totals {
   uint64_t ns, count;
-  uint64_t write_ns, indexed_ns, jump_ns, backward_ns; /* parts of `ns` */
+  uint64_t write_ns, indexed_ns, planned_ns, jump_ns, backward_ns; /* parts of `ns` */
   struct dsm_page_sample pages[DSM_SITE_SAMPLES], hot_pages[DSM_SITE_SAMPLES];
   struct dsm_round_sample rounds[DSM_SITE_SAMPLES];
 };
@@ -91,6 +91,7 @@ struct dsm_wait_log {
   uint64_t planned_ns; /* the wait for a plan's pages, until a fault shows which line uses them */
 
   uint32_t site_count, wait_count;
+  uint32_t last_access; /* 0, or 1 + the site of the latest fault */
   uint64_t timeline[DSM_BINS][DSM_WAIT_KINDS];
   uint64_t keys[DSM_SITES];
   struct dsm_long_wait waits[DSM_LONG_WAITS];
@@ -116,6 +117,6 @@ _Bool dsm_log_drain(struct dsm_control_block *control_block, uint32_t worker, co
 /* False if the worker has not assigned node.step. */
 _Bool dsm_worker_step(struct dsm_control_block *control_block, uint32_t worker, int64_t *step);
 void dsm_totals_add(struct dsm_totals *to, const struct dsm_totals *from);
-uint64_t dsm_totals_hot_ns(const struct dsm_totals *totals); /* the time for pages that keep faulting */
+uint64_t dsm_totals_hot_ns(const struct dsm_totals *totals); /* the time for pages that keep moving */
 
 #endif

@@ -65,7 +65,7 @@ class Recorder:
             directory = os.readlink(f"/proc/{session.pid}/cwd")
         self.workers[session.worker] = _Recorded(
             session.pid,
-            self.ranks.setdefault(rank, RankRecording(rank)),
+            self.ranks.setdefault(rank, RankRecording(rank, began=time.time())),
             directory,
             time.monotonic_ns(),
             proc.runnable_ns(session.pid),

@@ -64,7 +64,7 @@ class SiteTable:
         number = self._find(Site(*line, kind, target), rank, directory)
         lib.dsm_totals_add(self._totals[number, rank], totals)
         if array and self.sites[number].target:
-            self._add_usage(array, logged, epoch_s)
+            self._add_usage(array, number, logged, epoch_s)
         if len(self.by_key) >= _MAX_KEYS:
             self.by_key.clear()
         self.by_key[key] = number
@@ -88,17 +88,18 @@ class SiteTable:
             self._totals[number, rank] = ffi.new("struct dsm_totals *")
         return number
 
-    def _add_usage(self, array: ArrayRecording, logged: Any, epoch_s: float) -> None:
-        known = self.arrays.get(array.name, array)
+    def _add_usage(self, array: ArrayRecording, number: int, logged: Any, epoch_s: float) -> None:
+        known = self.arrays.setdefault(array.name, array)
         if known.pages != array.pages:  # the program has reused the name
-            known = array
-        written_at = [known.written_at, logged.written_at and epoch_s + logged.written_at / 1e9]
-        self.arrays[array.name] = replace(
-            array,
-            read=_union(known.read, ffi.buffer(logged.read)[:]),
-            written=_union(known.written, ffi.buffer(logged.written)[:]),
-            written_at=min(filter(None, written_at), default=None),
-        )
+            known = self.arrays[array.name] = array
+        written = ffi.buffer(logged.written)[:]
+        known.has_multiple_writers = array.has_multiple_writers
+        known.read = _union(known.read, ffi.buffer(logged.read)[:])
+        known.written = _union(known.written, written)
+        if logged.written_at and known.initializer is None:
+            known.written_at, known.initializer = epoch_s + logged.written_at / 1e9, number
+        if known.initializer == number:
+            known.initialized = _union(known.initialized, written)
 
     def totals(self) -> list[SiteTotal]:
         """Return the totals, the costliest sites first."""

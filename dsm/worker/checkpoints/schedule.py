@@ -23,6 +23,7 @@ from dsm.worker.checkpoints.resuming import resume
 from dsm.worker.checkpoints.saving import save
 from dsm.worker.checkpoints.team import Team, TeamError
 from dsm.worker.runtime.calls import PeriodicCheck
+from dsm.worker.runtime.timer import Timed
 
 #: Seconds before a rank reports that the first assignment is overdue, here or on other ranks.
 _REMINDER_S = 10.0
@@ -55,7 +56,8 @@ class CheckpointSchedule:
         try:
             name = self._team.first(self._open)
             started = time.monotonic()
-            manifest = resume(self._team, self._directory.path / name) if name else None
+            with Timed("checkpoint"):
+                manifest = resume(self._team, self._directory.path / name) if name else None
         except TeamError as failure:
             self._directory.unlock()
             raise failure.error from None
@@ -144,7 +146,8 @@ class CheckpointSchedule:
 
     def _save(self, step: int) -> None:
         started = time.monotonic()
-        nbytes = save(self._team, self._directory, self._program, step, started >= self._quiet_until)
+        with Timed("checkpoint"):
+            nbytes = save(self._team, self._directory, self._program, step, started >= self._quiet_until)
         if settings.shows_progress and time.monotonic() >= self._quiet_until:
             self._quiet_until = time.monotonic() + _QUIET_S
             with contextlib.suppress(OSError):  # a closed terminal must not end the job

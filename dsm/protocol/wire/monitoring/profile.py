@@ -76,7 +76,7 @@ class SiteTotal(msgspec.Struct, omit_defaults=True):
     write_s: float = 0.0
     indexed_s: float = 0.0
     #: The parts for faults that continued no scan, for those of them that went to a lower page, and for
-    #: a few pages that kept faulting.
+    #: pages that kept moving: a few hot ones, or those of a plan.
     jump_s: float = 0.0
     backward_s: float = 0.0
     hot_s: float = 0.0
@@ -96,6 +96,8 @@ class RankRecording(msgspec.Struct, omit_defaults=True):
     unfinished: tuple[int, SampledRound] | None = None
     #: For each bin, a byte for each of `ACTIVITIES`: its share of the bin, in 255ths.
     timeline: bytes = b""
+    #: When its first process attached.
+    began: float = 0.0
 
 
 class ArrayRecording(msgspec.Struct):
@@ -115,8 +117,10 @@ class ArrayRecording(msgspec.Struct):
     #: A bit for each cell, the lowest first.
     read: bytes = b""
     written: bytes = b""
-    #: The time of the first write.
+    #: The time and the site of the first write, and the cells that this site has written.
     written_at: float | None = None
+    initializer: int | None = None
+    initialized: bytes = b""
 
 
 class Recording(msgspec.Struct, frozen=True):
