@@ -10,7 +10,8 @@ from dsm.protocol.wire.monitoring.profile import Activity
 
 Cause = Literal[
     "false sharing", "true sharing", "scattered reads", "scattered writes", "one holder", "eviction",
-    "late rank", "contended lock", "latency", "start", "first use", "transfer", "signal", "checkpoint", "file",
+    "late rank", "contended lock", "latency", "start", "first use", "transfer", "signal",
+    "checkpoint", "file",
 ]  # fmt: skip
 ACTIVITY_LABELS: dict[Activity, str] = {
     "computing": "computing",

@@ -45,7 +45,7 @@ def scattered_reads(node, is_cured):
 def scattered_writes(node, is_cured):
     table, random = _table(node)
     for _ in range(16):
-        rows = random.integers(len(table), size=500)
+        rows = random.integers(len(table), size=200)
         if is_cured:
             node.add_at(table, rows, 1.0)
         else:

@@ -122,11 +122,15 @@ SIGNAL_SAFE static void add_fault(struct dsm_site *site, const struct dsm_timer 
                                    has_ended && timer->is_write, offset};
   dsm_totals_add_page(&site->totals, &sample);
   if (!timer->is_request) return;
-  if (is_jump(site, page, offset, shift)) {
-    site->totals.jump_ns += ns;
-    if (page < site->recent_pages[0]) site->totals.backward_ns += ns;
+  bool is_upgrade = timer->is_write && site->has_read_last && page == site->recent_pages[0]; /* as in `a[i] += 1` */
+  if (!is_upgrade) {
+    site->has_jumped = is_jump(site, page, offset, shift);
+    site->has_jumped_back = site->has_jumped && page < site->recent_pages[0];
   }
+  if (site->has_jumped) site->totals.jump_ns += ns;
+  if (site->has_jumped_back) site->totals.backward_ns += ns;
   if (!has_ended) return;
+  site->has_read_last = !timer->is_write;
   memmove(site->recent_pages + 1, site->recent_pages, sizeof site->recent_pages - sizeof page);
   site->recent_pages[0] = page;
 }

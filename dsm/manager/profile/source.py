@@ -5,21 +5,17 @@ from __future__ import annotations
 import functools
 import linecache
 import os
-import re
 
 from dsm._native import stack_lines
+from dsm.profiling.frames import program_frame
 
 _MAX_TEXT = 200
-_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
-_LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3|^<frozen")
-_NUMPY_OR_DSM = re.compile(rf"/numpy/|^{re.escape(_PACKAGE)}/")
 
 
 @functools.lru_cache(256)
 def program_line(stack: bytes) -> tuple[str, int]:
-    """Return the innermost line outside libraries or, for an installed program, outside numpy and dsm."""
-    lines = stack_lines(stack) or [("", 0)]
-    return min(lines, key=lambda it: (bool(_NUMPY_OR_DSM.search(it[0])), bool(_LIBRARY.search(it[0]))))
+    """Return the file and line of the program in a sample's stack."""
+    return program_frame(stack_lines(stack))
 
 
 def source_text(file: str, line: int) -> str:

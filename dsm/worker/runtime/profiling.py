@@ -19,6 +19,7 @@ from dsm.base.limits import PROFILE_TIMEOUT_S
 from dsm.base.settings import LAUNCHER_PRINTS_PROFILE
 from dsm.errors import DSMError
 from dsm.profiling.directory import prepare_directory
+from dsm.profiling.frames import program_frame
 from dsm.protocol.wire import control
 from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileText, StartProfile
 from dsm.worker.runtime.session import ManagerSession
@@ -26,7 +27,7 @@ from dsm.worker.runtime.threads import Watcher
 
 #: The mean time between two samples.  It varies, so that the samples do not follow the program's steps.
 _SAMPLE_S = 0.025
-_MAX_DEPTH = 16
+_MAX_DEPTH = 100
 
 
 class WorkerProfile:
@@ -79,23 +80,14 @@ class WorkerProfile:
     def _sample(self) -> float:
         """Charge the time since the last sample to the main thread's line; return the next pause."""
         before, self._sampled_at = self._sampled_at, time.monotonic_ns()
-        if stack := _main_stack():
+        if innermost := sys._current_frames().get(threading.main_thread().ident or 0):
+            frames = itertools.islice(traceback.walk_stack(innermost), _MAX_DEPTH)
+            stack = _encode(*program_frame((frame.f_code.co_filename, line or 0) for frame, line in frames))
             lib.dsm_log_computing(hash(stack) % 2**64, stack, len(stack) // 4, self._sampled_at - before)
         return _SAMPLE_S * self._random.uniform(0.5, 1.5)
 
 
-def _main_stack() -> bytes:
-    """Return the main thread's frames in the format of ``struct dsm_sample``."""
-    innermost = sys._current_frames().get(threading.main_thread().ident or 0)
-    stack = b""
-    for frame, line in itertools.islice(traceback.walk_stack(innermost), _MAX_DEPTH if innermost else 0):
-        encoded = _encode(frame.f_code.co_filename, line or 0)
-        if len(stack) + len(encoded) > 4 * lib.DSM_STACK_WORDS:
-            break
-        stack += encoded
-    return stack
-
-
 @functools.lru_cache(1024)
 def _encode(file: str, line: int) -> bytes:
+    """Return a frame in the format of ``struct dsm_sample``."""
     return struct.pack(f"{2 + len(file)}I", line, len(file), *map(ord, file))

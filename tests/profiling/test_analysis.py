@@ -1,0 +1,114 @@
+"""The analysis of constructed recordings.  Each rank has its own node, and runs for 10 s."""
+
+import pytest
+
+from dsm.profiling.screen import render_screen
+from dsm.profiling.summary import summarize
+from dsm.protocol.wire.monitoring.profile import (
+    ArrayRecording,
+    RankRecording,
+    Recording,
+    SampledPage,
+    SampledRound,
+    Site,
+    SiteTotal,
+)
+
+ACCESS, BARRIER, OTHER_BARRIER = range(3)
+SITES = [Site("p.py", 1, "access", "a"), Site("p.py", 2, "barrier", ""), Site("p.py", 3, "barrier", "")]
+
+
+def job(*ranks, waits=(), began=(0, 0), shape=(100, 900)):
+    """Each rank is a list of functions that make its totals."""
+    array = ArrayRecording("a", shape, 0, 176, "sequential")
+    return summarize(
+        [
+            Recording(
+                rank, "host", 0, 10, [RankRecording(rank, 10, began=began[rank])], SITES, [""] * 3,
+                [total(rank) for total in totals], [array], waits=[it for it in waits if it[1] == rank],
+            )
+            for rank, totals in enumerate(ranks)
+        ]
+    )  # fmt: skip
+
+
+def rounds(each_s, count=10, blocked_s=0, unsampled_s=0, site=BARRIER):
+    sample = [SampledRound(key, each_s, blocked_s, ACCESS) for key in range(min(count, 10))]
+    return lambda rank: SiteTotal(site, rank, count * each_s + unsampled_s, count, rounds=sample)
+
+
+def faults(seconds, *pages, **parts):
+    return lambda rank: SiteTotal(ACCESS, rank, seconds, 1000, pages=list(pages), **parts)
+
+
+def causes(summary):
+    return [(it.line, it.cause, round(it.seconds, 1)) for it in summary.findings]
+
+
+def test_a_wait_at_a_barrier_is_charged_to_the_line_that_blocked_the_last_rank():
+    summary = job([rounds(0.701)], [rounds(0.001, blocked_s=0.5), faults(5)])
+    assert causes(summary) == [(1, "first use", 10), (2, "late rank", 2)]
+    assert summary.findings[0].induced_s == pytest.approx(5)
+    assert summary.headline == "10 s on 2 ranks: 40 % computing, 25 % waiting for pages, 35 % at barriers"
+
+
+def test_ranks_may_enter_a_round_from_different_lines():
+    (finding,) = job([rounds(0.001, site=OTHER_BARRIER)], [rounds(0.5)]).findings
+    assert (finding.line, finding.explanation) == (2, "waiting for rank 0, the last in 100 % of the rounds")
+
+
+def test_equal_waits_blame_no_rank():
+    assert causes(job(*[[rounds(1e-4, count=50_000)]] * 2)) == [(2, "latency", 10)]
+
+
+def test_long_rounds_that_the_sample_missed_are_no_latency():
+    summary = job([rounds(1e-4, count=5000, unsampled_s=6)], [rounds(1e-4, count=5000)])
+    assert causes(summary) == [(2, "late rank", 6), (2, "latency", 1)]
+    assert "rank 1" in summary.findings[0].explanation
+
+
+def test_the_wait_for_a_rank_to_start_gets_no_advice():
+    (finding,) = job([rounds(4, 1)], [rounds(0.001, 1)], waits=[(BARRIER, 0, 0, 4)], began=(0, 3.9)).findings
+    assert (finding.explanation, finding.remedy) == ("waiting for rank 1 to start", "")
+
+
+@pytest.mark.parametrize(("fault_s", "lines"), [(3, [1, 2]), (0.5, [2])])
+def test_the_wait_at_the_end_hides_no_other_cost(fault_s, lines):
+    summary = job([rounds(6, 1), faults(fault_s)], [rounds(0.001, 1)], waits=[(BARRIER, 0, 4, 6)])
+    assert [it.line for it in summary.findings] == lines
+    assert any("share is small" in it for it in summary.notes) == (lines == [2])
+
+
+@pytest.mark.parametrize(("offset", "cause"), [(0, "true sharing"), (1, "false sharing")])
+def test_the_first_written_bytes_tell_false_from_true_sharing(offset, cause):
+    summary = job(*([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, offset)))
+    assert causes(summary) == [(1, cause, 10)]
+
+
+def test_one_border_page_does_not_make_an_exchange_false_sharing():
+    read = [SampledPage(key, 0.01, 20, 0, 0) for key in range(2, 30)]
+    summary = job(*([faults(5, SampledPage(1, 0.2, 20, 20, at), *read, hot_s=4)] for at in (0, 800)))
+    assert causes(summary) == [(1, "true sharing", 10)]
+
+
+def test_short_rows_are_not_advised_to_take_a_page_each():
+    summary = job(*([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, 8)), shape=(90_000,))
+    assert "node.part" in summary.findings[0].remedy and "align" not in summary.findings[0].remedy
+
+
+def test_threads_cannot_wait_for_more_than_all_of_the_time():
+    summary = job([faults(40)])
+    assert (summary.seconds["computing"], summary.seconds["pages"], summary.findings[0].share) == (0, 10, 1)
+
+
+def test_an_empty_job_is_small():
+    assert summarize([]).is_small
+
+
+def test_the_summary_fits_on_a_screen_and_cannot_control_it():
+    text = "\x1b[2J\n" * 40
+    sites = [Site("\x1b.py", line, "lock", text) for line in range(15)]
+    totals = [SiteTotal(number, 0, 0.6, 1) for number in range(15)]
+    recording = Recording(0, "", 0, 10, [RankRecording(0, 10)], sites, [text] * 15, totals)
+    lines = render_screen(summarize([recording])).split("\n")
+    assert len(lines) <= 20 and all(it.isprintable() and len(it) <= 120 for it in lines)

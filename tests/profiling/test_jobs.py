@@ -1,0 +1,134 @@
+"""How a profile starts and ends, and what it records of a real job."""
+
+import os
+import signal
+import sys
+
+import pytest
+
+from helpers.waiting import wait_until
+
+FILES = ["report.html", "summary.json", "trace.json"]
+PYTHON = [sys.executable]
+#: Rank 0 waits at the second barrier, which rank 1 never reaches.
+STUCK = """
+node = dsm.attach()
+node.barrier()
+if node.rank:
+    time.sleep(0.6)
+    {}
+    signal.pause()
+node.barrier()  # stuck
+"""
+
+
+def seconds_at(summary, text, activity):
+    return sum(it["seconds"][activity] for it in summary["lines"] if text in it["text"])
+
+
+def test_a_job_that_hardly_waits_gets_no_advice(profile):
+    job = profile(code="node = dsm.attach(); node.step = 7 + node.rank; time.sleep(0.5); print('result')")
+    summary = job.summary()
+    assert summary["is_small"] and not summary["findings"]
+    assert [(it["rank"], it["node"], it["step"]) for it in summary["ranks"]] == [(0, 0, 7), (1, 1, 8)]
+    assert seconds_at(summary, "sleep", "computing") > 0.3
+    assert "dsm's share is small" in job.stderr and "try:" not in job.stderr
+    assert job.stdout == "result\n" * 2
+    assert sorted(os.listdir(job.directory)) == FILES
+
+
+@pytest.mark.parametrize(
+    ("action", "status"), [("1 / 0", 1), ("os.kill(os.getpid(), 9)", 137), ("print('up')", 130)]
+)
+def test_a_failed_or_interrupted_job_shows_who_was_missing(profile, action, status):
+    job = profile(code=STUCK.format(action))
+    if status == 130:
+        job.wait_stdout("up")
+        job.process.send_signal(signal.SIGINT)
+    (stuck,) = [it for it in job.summary(status)["findings"] if "# stuck" in it["text"]]
+    assert stuck["explanation"] == "waiting for rank 1, which has not arrived"
+    assert job.stderr.count("on 2 ranks") == 1
+
+
+def test_a_lost_node_is_mentioned(profile):
+    job = profile(code=STUCK.format("os.kill(node._attachment.attached.manager_pid, 9)"))
+    assert job.status() != 0
+    assert "The last seconds of node 1" in job.stderr and "on 2 ranks" in job.stderr
+
+
+def test_a_job_that_never_attaches_has_no_profile(profile):
+    job = profile(code="")
+    assert job.status() == 0 and "no rank called dsm.attach()" in job.stderr
+
+
+@pytest.mark.parametrize(
+    ("directory", "message"),
+    [("program.py", "it is not a directory"), ("program.py/below", "Not a directory"), (" ", "is empty")],
+)
+def test_an_unusable_directory_is_refused_before_the_job_starts(profile, directory, message):
+    job = profile("--profile", directory, code="print('ran')")
+    assert (job.status(), job.stdout) == (2, "") and message in job.stderr
+
+
+def test_the_summary_is_printed_even_if_the_files_cannot_be_written(profile):
+    job = profile(code="dsm.attach(); os.mkdir('profile/trace.json')", launcher=PYTHON)
+    assert job.status() == 0 and "on 1 rank" in job.stderr and "cannot write the profile" in job.stderr
+
+
+@pytest.mark.parametrize("end", ["pass", "node.close()", "1 / 0"])
+def test_without_a_launcher_the_last_process_prints_one_summary(profile, end):
+    code = f"""
+        import multiprocessing
+        node = dsm.attach()
+        os.chdir("/")
+        def work(_):
+            with node.lock("only"):
+                time.sleep(0.1)
+        with multiprocessing.get_context("fork").Pool(2) as pool:
+            pool.map(work, range(4))
+        {end}
+    """
+    job = profile(code=code, launcher=PYTHON)
+    assert seconds_at(job.summary(int("/" in end)), "node.lock", "objects") > 0
+    assert job.stderr.count("% computing") == 1
+
+
+def test_the_manager_writes_the_files_of_a_killed_program(profile):
+    job = profile(code="dsm.attach(); os.kill(os.getpid(), 9)", launcher=PYTHON)
+    wait_until((job.directory / "report.html").exists, 60, "the report exists")
+    assert len(job.summary(-9)["ranks"]) == 1
+
+
+def test_each_kind_of_call_counts_as_its_activity(profile):
+    code = """
+        node = dsm.attach()
+        a, counter = node.array("a", 1 << 18), node.atomic("n")
+        threading.Thread(target=lambda it=node.event("idle"): it.wait(), daemon=True).start()
+        node.prefetch(a)
+        counter.fetch_add(1)
+        node.allreduce(np.ones(1 << 18))
+        node.save(f"{node.rank}.npy", a)
+        node.step = 1
+        time.sleep(0.6)
+    """
+    summary = profile("--checkpoint", "saved", "--every", "0", code=code).summary()
+    activities = {"prefetch": "pages", "fetch_add": "objects", "allreduce": "barriers", "save": "checkpoints"}
+    for text, activity in {**activities, "step": "checkpoints"}.items():
+        assert seconds_at(summary, text, activity) > 0, text
+    assert all(it["seconds"]["computing"] > 0.5 for it in summary["ranks"]), "the idle thread was counted"
+
+
+def test_many_lines_and_destroyed_arrays_leave_the_files_small(profile):
+    code = """
+        node = dsm.attach()
+        for number in range(100):
+            node.array(f"scratch {number}", 8)[0] = 1
+            node.destroy(f"scratch {number}")
+        lock = node.lock("l")
+        exec("with lock: pass\\n" * 3000)
+    """
+    job = profile(code=code, launcher=PYTHON)
+    summary = job.summary()
+    assert "scratch 0" in [it["name"] for it in summary["arrays"]]
+    assert len(summary["arrays"]) <= 32 and len(summary["lines"]) <= 200
+    assert sum(path.stat().st_size for path in job.directory.iterdir()) < 2 << 20
