@@ -16,6 +16,7 @@ and a few extra pages cost much less than a message and an `mprotect` for each r
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 import numpy as np
@@ -44,7 +45,7 @@ _GAPPED_FAULTS = 4
 _CROSSED_GROUPS = 4
 #: A window may exceed the largest one of read-ahead, up to the scan's length divided by this.
 _WINDOW_SHARE = 4
-#: Comparing a window with its twins takes less time than this many faults.
+#: A window is *scattered* after this many isolated faults, less one for each scattered window nearby.
 _SCATTERED_FAULTS = 3
 
 
@@ -64,6 +65,7 @@ class AccessPatterns:
 
     __slots__ = (
         "_first",
+        "_last_fault",
         "_max_group",
         "_max_refetch",
         "_min_window",
@@ -105,8 +107,9 @@ class AccessPatterns:
         self.gap = _GAP_BYTES // page_size
         #: The write scans of the open interval, most recently used first.
         self._scans: list[_WriteScan] = []
-        #: First page of a window -> the write faults in it that had no pattern, in the open interval.
-        self._scattered_faults: dict[int, int] = {}
+        #: For reads and writes: window -> its isolated faults in the open interval.
+        self._scattered_faults: defaultdict[bool, Counter[int]] = defaultdict(Counter)
+        self._last_fault = 0
 
     def forget(self, pages: Pages) -> None:
         """Stop expecting accesses to evicted pages."""
@@ -215,13 +218,19 @@ class AccessPatterns:
         scan.end = min(scan.start + scan.window, self.region.table.pages)
         return first, scan.end
 
-    def scattered_window(self, page: int) -> tuple[int, int] | None:
-        """Record a write fault without a pattern; return its window (page, count) if that has had several."""
-        first = page - page % self._max_group
-        faults = self._scattered_faults[first] = self._scattered_faults.get(first, 0) + 1
-        if faults < _SCATTERED_FAULTS:
+    def scattered_window(self, page: int, write: bool) -> tuple[int, int] | None:
+        """Record a fault; return its window (page, count) if it has had scattered ones in this interval."""
+        size, faults = self._max_group, self._scattered_faults[write]
+        is_isolated, self._last_fault = abs(page - self._last_fault) > _PIECE, page
+        if not is_isolated:
             return None
-        return first, min(self._max_group, self.region.table.pages - first)
+        window = page // size
+        faults[window] += 1 + sum(
+            faults[it] >= _SCATTERED_FAULTS for it in (window - 2, window - 1, window + 1)
+        )
+        if faults[window] < _SCATTERED_FAULTS:
+            return None
+        return window * size, min(size, self.region.table.pages - window * size)
 
     def _largest_window(self, length: int) -> int:
         """Return the limit for the next window of a scan that has passed `length` pages.

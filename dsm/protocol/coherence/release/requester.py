@@ -114,9 +114,10 @@ class ReleaseRequester(Requester):
             first, end = window
             if first < end:
                 self.ask_ahead(first, end - first, True)
-        elif write and self._opens_scattered and (window := patterns.scattered_window(page)):
-            self.region.sharing.note_scattered(*window)
-            self.ask_ahead(*window, True)
+        elif self._opens_scattered and (window := patterns.scattered_window(page, write)):
+            if write:
+                self.region.sharing.note_scattered(*window)
+            self.ask_ahead(*window, write)
         elif self._unpredicted:
             self._unpredicted -= 1
         elif write or not patterns.note_vacated_fault(page):
@@ -124,7 +125,7 @@ class ReleaseRequester(Requester):
 
     @property
     def _opens_scattered(self) -> bool:
-        """True if scattered writes open whole windows, because the race check rules out a single writer."""
+        """True if scattered faults open whole windows, because the race check rules out a single writer."""
         region = self.region
         return region.engine.checks_races and not (region.replica or region.engine.is_limited(region.number))
 
