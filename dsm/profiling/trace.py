@@ -23,6 +23,8 @@ _MAX_SLICE_BYTES = 1_500_000
 _MAX_PIECES = 40_000
 #: Rounding can move the end of a wait past the start of the next one, or just before it.
 _ROUNDING_US = 2
+#: After a piece of this length, a waiting thread briefly returns to Python.
+_FULL_PIECE_US, _MAX_PAUSE_US = 99_000, 5_000
 
 
 def render_trace(recordings: Sequence[Recording]) -> bytes:
@@ -68,18 +70,19 @@ def _whole_waits(recording: Recording, max_pieces: int) -> Iterator[tuple[int, i
     """Join the consecutive pieces of long waits.  Yield the duration, start, site and rank of each wait."""
     longest = sorted(recording.waits, key=lambda it: it[3])[-max_pieces:]
     for (site, rank), pieces in itertools.groupby(sorted(longest), lambda it: it[:2]):
-        #: The start and end of the waits that another piece may continue: one for each thread.
+        #: The start and end of each wait, and the latest time at which another piece can continue it.
+        waits: list[list[int]] = []
         unfinished: list[list[int]] = []
-        waits = []
         for _, _, after_s, seconds in pieces:
             start, end = round(after_s * 1e6), round((after_s + seconds) * 1e6)
-            unfinished = [it for it in unfinished if it[1] >= start - _ROUNDING_US]
+            deadline = end + (_MAX_PAUSE_US if end - start >= _FULL_PIECE_US else _ROUNDING_US)
+            unfinished = [it for it in unfinished if it[2] >= start]
             if continued := next((it for it in unfinished if it[1] <= start + _ROUNDING_US), None):
-                continued[1] = end
+                continued[1:] = end, deadline
             else:
-                waits.append([start, end])
+                waits.append([start, end, deadline])
                 unfinished.append(waits[-1])
-        yield from ((end - start, start, site, rank) for start, end in waits)
+        yield from ((end - start, start, site, rank) for start, end, _ in waits)
 
 
 def _slices(

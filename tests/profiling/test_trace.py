@@ -42,7 +42,8 @@ def test_a_slice_has_its_line_and_array_and_counts_from_the_earliest_node():
     ("pieces", "slices"),
     [
         pytest.param([(0, 100), (0, 0), (0, 200)], [(1, 0, 300)], id="one wait"),
-        pytest.param([(0, 0), (0, 101)], [(1, 0, 100), (1, 101, 100)], id="a pause"),
+        pytest.param([(0, 0), (0, 100.2)], [(1, 0, 200.2)], id="a return to Python"),
+        pytest.param([(0, 0), (0, 110)], [(1, 0, 100), (1, 110, 100)], id="two waits"),
         pytest.param([(0, 0), (1, 100)], [(1, 0, 100), (1, 100, 100)], id="two sites"),
         pytest.param([(0, 0), (1, 99.999)], [(1, 0, 100), (1, 100, 99.999)], id="rounding"),
         pytest.param([(0, 0), (0, 50), (0, 100), (0, 150)], [(1, 0, 200), (2, 50, 200)], id="two threads"),
@@ -51,6 +52,11 @@ def test_a_slice_has_its_line_and_array_and_counts_from_the_earliest_node():
 def test_pieces_are_joined_and_never_overlap_on_a_track(pieces, slices):
     node = replace(NODE, waits=[(site, 0, start_ms / 1000, 0.1) for site, start_ms in pieces])
     assert [(it["tid"], it["ts"] / 1000, it["dur"] / 1000) for it in events("X", node)] == slices
+
+
+def test_short_waits_in_quick_succession_stay_apart():
+    node = replace(NODE, waits=[(0, 0, 0, 0.01), (0, 0, 0.0102, 0.01)])
+    assert [it["dur"] for it in events("X", node)] == [10_000, 10_000]
 
 
 def test_counters_share_one_axis():
