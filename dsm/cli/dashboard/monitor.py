@@ -136,7 +136,8 @@ class ClusterMonitor:
         cluster = ClusterStatus(seen.cluster, newest.status.epoch, nodes, seen.silent)
         waits = (wait for node in nodes for worker in node.workers for wait in worker.waits)
         is_stuck = any(wait.since_s >= MIN_WAIT_S for wait in waits)
-        affordable_s = max(part.cost_s for part in parts) / _COST_SHARE
+        # The first answer is not typical, because it starts the recorders.
+        affordable_s = max(part.cost_s for part in parts) / _COST_SHARE if self._view.cluster else 0
         recent = self._window.update((part.recording for part in parts), time.monotonic())
         view = ClusterOverview(
             cluster=seen.cluster,
