@@ -159,9 +159,9 @@ struct dsm_slot {
   uint64_t thread; /* kernel thread id */
   uint64_t result; /* the answer */
   uint32_t status;
-  uint32_t is_withheld;       /* the manager has stored the answer, but the thread must keep waiting */
-  _Atomic uint64_t since;     /* when the thread began to wait, for `dsm status`; 0: not yet */
-  _Atomic uint64_t mapped_at; /* when the latest fault in this slot ended */
+  uint32_t is_withheld;         /* the manager has stored the answer, but the thread must keep waiting */
+  _Atomic uint64_t since;       /* when the thread began to wait, for `dsm status`; 0: not yet */
+  _Atomic uint64_t mapped_at;   /* when the latest fault in this slot ended */
   _Atomic uint64_t withheld_at; /* only while the wait log is on; otherwise 0 */
   uint32_t unused[8];
 };

@@ -15,6 +15,7 @@ from dsm.profiling.report import render_report
 from dsm.profiling.screen import render_screen
 from dsm.profiling.summary import summarize
 from dsm.profiling.trace import render_trace
+from dsm.profiling.usage import trim_written
 from dsm.protocol.wire.monitoring.profile import Recording
 from dsm.system.files.replacement import Replacement
 
@@ -25,6 +26,7 @@ def write_profile(directory: str, encoded: Sequence[bytes], incomplete: Sequence
     `incomplete` lists the nodes whose recordings end early.
     """
     recordings = [msgspec.msgpack.decode(each, type=Recording) for each in encoded]
+    trim_written(recordings)
     summary = summarize(recordings)
     if incomplete:
         nodes = f"node{'s' * (len(incomplete) > 1)} {join_numbers(incomplete)}"

@@ -137,6 +137,7 @@ def _start_cluster(defaults: dict[str, str], loopback: bool) -> _Enrollment:
         enrollment.client_token = ClientJoinToken("", join_token, defaults)
         enrollment.direct_attach(None)
         node = attach()
+        node._attachment.is_founder = True
         node.acquire()  # creates the fence while the only possible home is the first node, which never leaves
         enrollment.client_token = ClientJoinToken(node.cluster, join_token, defaults)
         enrollment.undo = undo.pop_all()

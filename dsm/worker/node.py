@@ -1460,7 +1460,7 @@ class Node(StoreCalls):
             self._regions.remap()
             if used := self._used_features:
                 used.renew()
-            self._attachment.start_profile(is_fork=True)
+            self._attachment.start_profile()
         except Exception:
             # `Node.close` would also close the features, which may still refer to the parent's resources.
             self._attachment.claim_close()

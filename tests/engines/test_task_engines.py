@@ -121,3 +121,11 @@ def test_a_missing_engine_names_its_extra(engine):
     code = f"import sys; sys.modules.update(distributed=None, ray=None); import dsm; dsm.{engine}"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert f"pip install 'dsm[{engine}]'" in done.stderr.splitlines()[-1]
+
+
+@engines_only
+@both
+def test_the_client_prints_the_profile_of_all_workers(engine, capfd):
+    run(engine, "profile")
+    output = capfd.readouterr().err
+    assert output.count("report on alpha") == 1 and " ranks: " in output

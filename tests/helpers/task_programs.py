@@ -150,6 +150,14 @@ def settings(engine):
         assert (a == 2 * value).all()
 
 
+def profile(engine):
+    engine.start(alpha=1, beta=1)
+    os.environ["DSM_PROFILE"] = "profile"
+    engine.connect()
+    a = dsm.attach().from_array("a", np.ones(30_000))
+    assert engine.call("beta", np.sum, a) == len(a)
+
+
 class ColumnWriter:
     def write(self, rank):
         return engine_programs.columns(rank, 64)

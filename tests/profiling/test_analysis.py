@@ -4,6 +4,7 @@ import pytest
 
 from dsm.profiling.screen import render_screen
 from dsm.profiling.summary import summarize
+from dsm.profiling.usage import trim_written
 from dsm.protocol.wire.monitoring.profile import (
     ArrayRecording,
     RankRecording,
@@ -13,6 +14,7 @@ from dsm.protocol.wire.monitoring.profile import (
     Site,
     SiteTotal,
 )
+from helpers.constructed_profiles import bitmap
 
 ACCESS, BARRIER, OTHER_BARRIER = range(3)
 SITES = [Site("p.py", 1, "access", "a"), Site("p.py", 2, "barrier", ""), Site("p.py", 3, "barrier", "")]
@@ -112,3 +114,21 @@ def test_the_summary_fits_on_a_screen_and_cannot_control_it():
     recording = Recording(0, "", 0, 10, [RankRecording(0, 10)], sites, [text] * 15, totals)
     lines = render_screen(summarize([recording])).split("\n")
     assert len(lines) <= 20 and all(it.isprintable() and len(it) <= 120 for it in lines)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "expected"),
+    [
+        ([(range(7), [0, 2]), (range(3, 8), [4])], [range(4), range(4, 8)]),
+        ([(range(8), [0]), (range(8), [0])], [range(8), range(8)]),
+        ([(range(8), [0, 7]), (range(2, 4), [2])], [range(8), range(2, 4)]),
+        ([(range(8), [5])], [range(8)]),
+    ],
+)
+def test_mapped_neighbours_count_as_written_unless_another_node_faulted_there(nodes, expected):
+    arrays = [
+        ArrayRecording("a", None, 0, 8, "", written=bitmap(mapped), write_faults=bitmap(faulted))
+        for mapped, faulted in nodes
+    ]
+    trim_written([Recording(0, "", 0, 0, arrays=[it]) for it in arrays])
+    assert [it.written for it in arrays] == list(map(bitmap, expected))

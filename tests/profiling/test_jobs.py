@@ -75,8 +75,8 @@ def test_the_summary_is_printed_even_if_the_files_cannot_be_written(profile):
     assert job.status() == 0 and "on 1 rank" in job.stderr and "cannot write the profile" in job.stderr
 
 
-@pytest.mark.parametrize("end", ["pass", "node.close()", "1 / 0"])
-def test_without_a_launcher_the_last_process_prints_one_summary(profile, end):
+@pytest.mark.parametrize("end", ["pass", "pool.terminate(); node.close()", "1 / 0"])
+def test_without_a_launcher_the_main_process_prints_one_summary(profile, end):
     code = f"""
         import multiprocessing
         node = dsm.attach()
@@ -84,8 +84,8 @@ def test_without_a_launcher_the_last_process_prints_one_summary(profile, end):
         def work(_):
             with node.lock("only"):
                 time.sleep(0.1)
-        with multiprocessing.get_context("fork").Pool(2) as pool:
-            pool.map(work, range(4))
+        pool = multiprocessing.get_context("fork").Pool(2)
+        pool.map(work, range(4))
         {end}
     """
     job = profile(code=code, launcher=PYTHON)

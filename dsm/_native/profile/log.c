@@ -5,10 +5,10 @@
  */
 #include "profile/timer.h"
 
-#define LOCK_ATTEMPTS 1000 /* then the wait is dropped, because the manager may be stopped */
-#define EDGE_BYTES 256     /* a scan enters a page this close to its edge */
+#define LOCK_ATTEMPTS 1000             /* then the wait is dropped, because the manager may be stopped */
+#define EDGE_BYTES 256                 /* a scan enters a page this close to its edge */
 #define SCAN_BYTES (UINT64_C(8) << 20) /* and faults at least this often, despite read-ahead */
-#define KEY_SHIFT 36       /* the key of a sample has the region or barrier above the page or round */
+#define KEY_SHIFT 36                   /* the key of a sample has the region or barrier above the page or round */
 
 #define read_once(field) __atomic_load_n(&(field), __ATOMIC_RELAXED)
 
@@ -94,13 +94,17 @@ SIGNAL_SAFE static void keep_if_long(struct dsm_wait_log *log, struct dsm_long_w
 
 /* ---- accesses ---- */
 
-SIGNAL_SAFE static void mark_used(struct dsm_site *site, const struct dsm_timer *timer, uint64_t page, uint64_t end) {
-  uint64_t pages = read_once(timer->region->pages), cells = pages < DSM_USAGE_CELLS ? pages : DSM_USAGE_CELLS;
+SIGNAL_SAFE static void mark_cells(uint8_t *bits, const struct dsm_region *region, uint64_t page, uint64_t end) {
+  uint64_t pages = read_once(region->pages), cells = pages < DSM_USAGE_CELLS ? pages : DSM_USAGE_CELLS;
   if (page >= end || end > pages) return;
-  uint8_t *bits = timer->is_write ? site->written : site->read;
   uint64_t last = (end - 1) * cells / pages;
   for (uint64_t cell = page * cells / pages; cell <= last; cell++) bits[cell / 8] |= (uint8_t)(1 << cell % 8);
-  if (timer->is_write && !site->written_at) site->written_at = timer->start;
+}
+
+SIGNAL_SAFE static void mark_address(struct dsm_site *site, const struct dsm_timer *timer, uint64_t address) {
+  uint64_t page = (address - timer->region->address) >> timer->region->page_shift;
+  mark_cells(timer->is_write ? site->written : site->read, timer->region, page, page + 1);
+  if (timer->is_write) mark_cells(site->write_faults, timer->region, page, page + 1);
 }
 
 /* A fault is a *jump* unless it repeats one of the site's recent faults, or continues a scan from one of them. */
@@ -140,14 +144,13 @@ SIGNAL_SAFE static void add_access(struct dsm_site *site, const struct dsm_timer
   if (timer->is_write) site->totals.write_ns += ns;
   if (timer->address) {
     add_fault(site, timer, ns);
+    mark_address(site, timer, timer->address);
   } else {
     site->totals.indexed_ns += ns;
   }
-  mark_used(site, timer, timer->page, timer->end);
-  for (uint64_t i = 0; i < count; i += 1 + count / DSM_USAGE_CELLS) {
-    uint64_t page = (rows[i] - timer->region->address) >> timer->region->page_shift;
-    mark_used(site, timer, page, page + 1);
-  }
+  mark_cells(timer->is_write ? site->written : site->read, timer->region, timer->page, timer->end);
+  for (uint64_t i = 0; i < count; i += 1 + count / DSM_USAGE_CELLS) mark_address(site, timer, rows[i]);
+  if (timer->is_write && !site->written_at) site->written_at = timer->start;
 }
 
 /* ---- barriers ---- */

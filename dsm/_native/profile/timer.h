@@ -46,7 +46,7 @@ SIGNAL_SAFE bool dsm_time_access(uint32_t kind, struct dsm_region *region, uint6
 SIGNAL_SAFE void dsm_timer_asked(void); /* the fault needs the manager */
 SIGNAL_SAFE void dsm_timer_mapped(uint64_t page, uint64_t end);
 SIGNAL_SAFE void dsm_timer_exclude(uint64_t since); /* this part of the fault counts as computing */
-SIGNAL_SAFE void dsm_timer_abandon(void); /* the thread jumps out of the fault handler */
+SIGNAL_SAFE void dsm_timer_abandon(void);           /* the thread jumps out of the fault handler */
 /* Record a long access so far, because the process may be killed before it ends. */
 SIGNAL_SAFE void dsm_timer_lap(void);
 SIGNAL_SAFE void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count);

@@ -66,9 +66,10 @@ struct dsm_totals {
 struct dsm_site {
   uint32_t kind, object;
   uint64_t written_at;
-  uint64_t recent_pages[DSM_RECENT_PAGES]; /* of remote faults, the latest first */
-  _Bool has_read_last, has_jumped, has_jumped_back; /* in the latest of them */
+  uint64_t recent_pages[DSM_RECENT_PAGES];                 /* of remote faults, the latest first */
+  _Bool has_read_last, has_jumped, has_jumped_back;        /* in the latest of them */
   uint8_t read[DSM_USAGE_BYTES], written[DSM_USAGE_BYTES]; /* a bit for each cell of the region */
+  uint8_t write_faults[DSM_USAGE_BYTES]; /* the first two also have the neighbours that a fault has mapped */
   struct dsm_totals totals;
   struct dsm_sample source; /* only the stack */
 };

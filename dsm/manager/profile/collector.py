@@ -1,8 +1,8 @@
 """The coordinator's part in a profile: keeps each node's latest recording, and writes the files.
 
 The profile ends when all ranks have attached and no worker is left, or when `dsm run` ends it.  The process
-that caused the end gets the summary to print.  So does the first rank that fails under another launcher,
-because that launcher will kill the rest.
+that caused the end gets the summary to print.  If an earlier process ends the job, as a failed rank does under
+mpirun, it gets the summary so far instead.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class ProfileCollector:
         self._members = core.members
         self._ranks = ranks
         self._updates: dict[int, ProfileUpdate] = {}
-        self._has_reported_failure = self._is_ending = False
+        self._has_printed = self._is_ending = False
         self._fanout: Fanout[RecordingAnswer] = Fanout(
             core.members,
             core.loop.call_later,
@@ -46,11 +46,11 @@ class ProfileCollector:
         self._updates[update.node] = update
         if update.options.awaits_launcher or self._is_ending:
             reply(ProfileText())
-        elif update.has_failed and not self._has_reported_failure:
-            self._has_reported_failure = True
+        elif update.ends_job and not self._has_printed:
+            self._has_printed = True
             self._gather(self._is_over(), reply)
         elif self._is_over():
-            is_printed = self._has_reported_failure
+            is_printed = self._has_printed
             self._gather(True, lambda text: reply(ProfileText() if is_printed else text))
         else:
             reply(ProfileText())
@@ -63,7 +63,9 @@ class ProfileCollector:
         """Write an unfinished profile, because this manager is shutting down."""
         if own and self._updates:
             self._updates[own.node] = own
-        print_summary(self._write([]))
+        summary = self._write([])
+        if not self._has_printed:
+            print_summary(summary)
 
     def _is_over(self) -> bool:
         updates, alive = self._updates.values(), set(self._members.nodes)
@@ -78,7 +80,7 @@ class ProfileCollector:
             )
             if is_last:
                 self._updates.clear()
-                self._has_reported_failure = self._is_ending = False
+                self._has_printed = self._is_ending = False
             reply(text)
 
         self._is_ending = is_last

@@ -107,6 +107,8 @@ class NodeProfiler:
             self._discard()
             return
         self._core.loop.call_later(self._period_s, partial(self._tick, recorder))
+        if not self._options:  # the dashboard's questions empty the logs
+            return
         began = time.thread_time()
         recorder.drain(3 * self._period_s)  # a busy log is skipped
         self._period_s = max(_PERIOD_S, (time.thread_time() - began) / _COST_SHARE)
@@ -127,26 +129,24 @@ class NodeProfiler:
     def _end(self, session: WorkerSession, number: int, body: wire.EndProfile) -> None:
         answer = partial(session.answer, number)
         if session.worker >= 0:
-            self._remove(session.worker, answer, body.has_failed)
+            self._remove(session.worker, answer, body.ends_job)
         elif self._members.node == self._members.coordinator:
             self._collector.end(answer)
         else:
             raise UsageError("only the coordinator can end a profile")
 
-    def _remove(
-        self, worker: int, then: Callable[[wire.ProfileText], None], has_failed: bool = False
-    ) -> None:
+    def _remove(self, worker: int, then: Callable[[wire.ProfileText], None], ends_job: bool = False) -> None:
         if self._recorder:
             self._recorder.remove(worker)
         was_active = worker in self._active
         self._active.discard(worker)
-        if was_active and (has_failed or not self._active):
-            self._send(then, has_failed)
+        if was_active and (ends_job or not self._active):
+            self._send(then, ends_job)
         else:
             then(wire.ProfileText())
 
-    def _send(self, then: Callable[[wire.ProfileText], None], has_failed: bool = False) -> None:
-        update = self._update(has_failed)
+    def _send(self, then: Callable[[wire.ProfileText], None], ends_job: bool = False) -> None:
+        update = self._update(ends_job)
         assert update is not None
         if self._members.node == self._members.coordinator:
             self._collector.update(update, then)
@@ -159,7 +159,7 @@ class NodeProfiler:
             self._discard()
         return wire.RecordingAnswer(update)
 
-    def _update(self, has_failed: bool = False) -> wire.ProfileUpdate | None:
+    def _update(self, ends_job: bool = False) -> wire.ProfileUpdate | None:
         recorder, node = self._recorder, self._members.node
         if not recorder or not self._options:
             return None
@@ -170,5 +170,5 @@ class NodeProfiler:
         pause_s = min(_MAX_PAUSE_S, max(_MIN_PAUSE_S, recorder.age_s / 10, affordable_s))
         self._update_at_s = recorder.age_s + pause_s
         return wire.ProfileUpdate(
-            node, self._options, data, len(recorder.ranks), bool(self._active), has_failed
+            node, self._options, data, len(recorder.ranks), bool(self._active), ends_job
         )

@@ -28,6 +28,8 @@ _MAX_LINE_TARGETS = 32
 _MAX_KEYS = 1 << 16
 #: About this many totals of barriers, and as many of accesses, include their samples.
 _SAMPLED_TOTALS = 256
+#: An access needs this share of the costliest one's time for that.
+_SAMPLED_SHARE = 0.01
 
 
 class SiteTable:
@@ -96,6 +98,7 @@ class SiteTable:
         known.has_multiple_writers = array.has_multiple_writers
         known.read = _union(known.read, ffi.buffer(logged.read)[:])
         known.written = _union(known.written, written)
+        known.write_faults = _union(known.write_faults, ffi.buffer(logged.write_faults)[:])
         if logged.written_at and known.initializer is None:
             known.written_at, known.initializer = epoch_s + logged.written_at / 1e9, number
         if known.initializer == number:
@@ -109,6 +112,7 @@ class SiteTable:
         keys = sorted(self._totals, key=lambda key: (-cost[key[0]], key))
         barriers = [number for number, _ in keys if self.sites[number].kind == "barrier"]
         accesses = [number for number, _ in keys if self.sites[number].kind == "access"]
+        accesses = [it for it in accesses if cost[it] >= _SAMPLED_SHARE * cost[accesses[0]]]
         sampled = {*barriers[:_SAMPLED_TOTALS], *accesses[:_SAMPLED_TOTALS]}
         return [self._total(number, rank, number in sampled) for number, rank in keys]
 

@@ -62,6 +62,9 @@ class Attachment:
         self._closer: dict[str, object] = {}
         self._descriptors: tuple[int, ...] = ()
         self._upkeep: Callable[[], float | None] = lambda: None
+        #: True if the cluster ends with this process, which is a client of Dask or Ray.
+        self.is_founder = False
+        self._first_pid = os.getpid()
         self._profile: WorkerProfile | None = None
         self._connect(forked=place.guest, timeout_s=timeout_s)
 
@@ -92,18 +95,22 @@ class Attachment:
             self._release()
             raise
 
-    def start_profile(self, is_fork: bool = False) -> None:
+    def start_profile(self) -> None:
         """Start profiling this process if DSM_PROFILE is set."""
         if directory := settings.profile:
             from dsm.worker.runtime.profiling import WorkerProfile  # other jobs start faster without it
 
-            is_child = is_fork or self.place.guest or self.attached.shares_rank or is_multiprocessing_child()
-            self._profile = WorkerProfile(self.session, directory, bool(self.job_size) and not is_child)
+            self._profile = WorkerProfile(self.session, directory, self.node_id == 0)
 
     def end_profile(self, failed: bool) -> None:
         """Stop profiling, and print the summary if the job ends with this process."""
         if self._profile:
-            self._profile.end(failed)
+            is_main = os.getpid() == self._first_pid and not is_multiprocessing_child()
+            is_failed_rank = (
+                failed and bool(self.job_size) and not (self.place.guest or self.attached.shares_rank)
+            )
+            is_owner = self.is_founder or (self.place.private and not self.place.guest and self.rank == 0)
+            self._profile.end(is_main and (is_failed_rank or is_owner))
 
     def set_upkeep(self, upkeep: Callable[[], float | None]) -> None:
         """Run a function in the thread that receives answers; see `Watcher`."""

@@ -7,7 +7,6 @@ import functools
 import itertools
 import os
 import random
-import signal
 import struct
 import sys
 import threading
@@ -31,51 +30,33 @@ _MAX_DEPTH = 100
 
 
 class WorkerProfile:
-    """Profiles this process until `end`.  `is_rank` is true for the process that a launcher has started."""
+    """Profiles this process until `end`.  The workers of the first node check the directory."""
 
-    def __init__(self, session: ManagerSession, directory: str, is_rank: bool) -> None:
+    def __init__(self, session: ManagerSession, directory: str, is_first_node: bool) -> None:
         awaits_launcher = LAUNCHER_PRINTS_PROFILE in os.environ
-        if not awaits_launcher:  # children may have other working directories
-            directory = os.environ["DSM_PROFILE"] = prepare_directory(directory)
+        directory = prepare_directory(directory) if is_first_node else os.path.abspath(directory)
+        os.environ["DSM_PROFILE"] = directory  # children may have other working directories
         self._session = session
-        self._is_rank = is_rank and not awaits_launcher
         self._random = random.Random()
         session.call(StartProfile(os.fsencode(directory), awaits_launcher), control.Done)
         self._sampled_at = time.monotonic_ns()
         self._sampler: Watcher | None = Watcher({}, self._sample)
-        if self._is_rank and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-            with contextlib.suppress(ValueError):  # this is not the main thread
-                signal.signal(signal.SIGTERM, self._terminate)
 
-    def end(self, has_failed: bool) -> None:
+    def end(self, ends_job: bool) -> None:
         """Stop, and print the summary if the job ends with this process.  Later calls do nothing."""
         sampler, self._sampler = self._sampler, None
         if sampler is None:
             return
         sampler.stop()
-        request = EndProfile(has_failed and self._is_rank)
         with contextlib.suppress(DSMError, OSError):
-            summary, _ = self._session.call(request, ProfileText, timeout_s=PROFILE_TIMEOUT_S)
+            summary, _ = self._session.call(EndProfile(ends_job), ProfileText, timeout_s=PROFILE_TIMEOUT_S)
             os.write(2, summary.text.encode())
-        self._restore_signal()
 
     def forget(self) -> None:
         """Drop the parent's profile in a forked child."""
         sampler, self._sampler = self._sampler, None
         if sampler:
             sampler.forget()
-        self._restore_signal()
-
-    def _terminate(self, number: int, _frame: object) -> None:
-        """Print the summary before dying, because mpirun turns Ctrl-C into SIGTERM."""
-        signal.signal(number, signal.SIG_DFL)
-        self.end(has_failed=True)
-        signal.raise_signal(number)
-
-    def _restore_signal(self) -> None:
-        if signal.getsignal(signal.SIGTERM) == self._terminate:
-            with contextlib.suppress(ValueError):
-                signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def _sample(self) -> float:
         """Charge the time since the last sample to the main thread's line; return the next pause."""

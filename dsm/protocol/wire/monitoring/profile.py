@@ -117,6 +117,8 @@ class ArrayRecording(msgspec.Struct):
     #: A bit for each cell, the lowest first.
     read: bytes = b""
     written: bytes = b""
+    #: Without the neighbouring pages that faults have mapped.
+    write_faults: bytes = b""
     #: The time and the site of the first write, and the cells that this site has written.
     written_at: float | None = None
     initializer: int | None = None
@@ -154,8 +156,8 @@ class StartProfile(msgspec.Struct, frozen=True, tag=True):
 class EndProfile(msgspec.Struct, frozen=True, tag=True):
     """A worker is about to exit or, without `Attach`, a launcher's job has ended.  Answer: `ProfileText`."""
 
-    #: True if the worker's launcher will probably kill the other ranks.
-    has_failed: bool = False
+    #: True if the other workers will probably be killed, or outlive the job.
+    ends_job: bool = False
 
 
 class ProfileText(msgspec.Struct, frozen=True, tag=True):
@@ -175,7 +177,7 @@ class ProfileUpdate(msgspec.Struct, frozen=True):
     ranks: int
     is_active: bool
     #: As in the `EndProfile` that caused this update.
-    has_failed: bool
+    ends_job: bool
 
 
 class RecordingQuestion(msgspec.Struct, frozen=True):
