@@ -42,7 +42,7 @@ nav:
   - Coordinating workers: [collectives.md, synchronization.md]
   - Sharing data: [consistency.md, races.md, rows.md, sharing.md, read-only.md]
   - Large and long jobs: [large-arrays.md, long-jobs.md, failures.md]
-  - Diagnosis: [troubleshooting.md, page-table.md, dashboard.md]
+  - Diagnosis: [troubleshooting.md, profiling.md, page-table.md, dashboard.md]
   - Memory services: [heaps.md, leases.md, pages.md, objects.md]
   - Reference: [api.md, command-line.md, configuration.md, errors.md, limits.md, edge-cases.md, heuristics.md,
                 platforms.md, benchmarks.md, CHANGELOG.md]

@@ -33,7 +33,7 @@ POINTERS |= {"line_of", "length_of", "character_of"}
 POINTERS |= {"python_handler"}  # itself a signal handler
 #: Macros and builtins for atomics and bits.
 INTRINSIC = re.compile(
-    r"UINT64_C|offsetof|_Alignas|(load|store|add|fence)_(relaxed|acquire|release|ordered)|atomic_\w+|__\w+"
+    r"UINT64_C|offsetof|_Alignas|(load|store|add|fence)_(relaxed|acquire|release|ordered|once)|atomic_\w+|__\w+"
 )
 
 

@@ -10,7 +10,7 @@
 #define SCAN_BYTES (UINT64_C(8) << 20) /* and faults at least this often, despite read-ahead */
 #define KEY_SHIFT 36                   /* the key of a sample has the region or barrier above the page or round */
 
-#define read_once(field) __atomic_load_n(&(field), __ATOMIC_RELAXED)
+#define load_once(field) __atomic_load_n(&(field), __ATOMIC_RELAXED)
 
 SIGNAL_SAFE static struct dsm_wait_log *lock_log(void) {
   for (uint32_t attempt = 0; attempt < LOCK_ATTEMPTS && dsm_is_timing(); attempt++) {
@@ -28,7 +28,7 @@ SIGNAL_SAFE static void unlock_log(void) { store_release(&dsm_worker.control_blo
 SIGNAL_SAFE static struct dsm_site *try_site(struct dsm_wait_log *log, uint64_t stack, uint32_t kind, uint32_t object,
                                              uint32_t most) {
   uint64_t key = dsm_mix(stack ^ ((uint64_t)object << 8 | kind));
-  uint32_t count = read_once(log->site_count);
+  uint32_t count = load_once(log->site_count);
   for (uint32_t i = 0; i < count; i++) {
     if (log->keys[i] == key) return &log->sites[i];
   }
@@ -71,7 +71,7 @@ SIGNAL_SAFE static void charge(struct dsm_wait_log *log, struct dsm_site *site, 
 /* ---- the timeline ---- */
 
 SIGNAL_SAFE static void add_to_bins(struct dsm_wait_log *log, uint32_t kind, uint64_t start, uint64_t end) {
-  uint64_t origin = read_once(log->options.origin), bin_ns = read_once(log->options.bin_ns);
+  uint64_t origin = load_once(log->options.origin), bin_ns = load_once(log->options.bin_ns);
   if (!bin_ns || start < origin) return;
   for (uint64_t bin = (start - origin) / bin_ns; start < end && bin < DSM_BINS; bin++) {
     uint64_t edge = origin + (bin + 1) * bin_ns;
@@ -82,7 +82,7 @@ SIGNAL_SAFE static void add_to_bins(struct dsm_wait_log *log, uint32_t kind, uin
 
 SIGNAL_SAFE static void keep_if_long(struct dsm_wait_log *log, struct dsm_long_wait wait) {
   if (wait.ns < log->options.long_ns) return;
-  uint32_t count = read_once(log->wait_count);
+  uint32_t count = load_once(log->wait_count);
   if (count < DSM_LONG_WAITS) {
     log->waits[count] = wait;
     __atomic_store_n(&log->wait_count, count + 1, __ATOMIC_RELEASE);
@@ -95,7 +95,7 @@ SIGNAL_SAFE static void keep_if_long(struct dsm_wait_log *log, struct dsm_long_w
 /* ---- accesses ---- */
 
 SIGNAL_SAFE static void mark_cells(uint8_t *bits, const struct dsm_region *region, uint64_t page, uint64_t end) {
-  uint64_t pages = read_once(region->pages), cells = pages < DSM_USAGE_CELLS ? pages : DSM_USAGE_CELLS;
+  uint64_t pages = load_once(region->pages), cells = pages < DSM_USAGE_CELLS ? pages : DSM_USAGE_CELLS;
   if (page >= end || end > pages) return;
   uint64_t last = (end - 1) * cells / pages;
   for (uint64_t cell = page * cells / pages; cell <= last; cell++) bits[cell / 8] |= (uint8_t)(1 << cell % 8);
@@ -203,7 +203,7 @@ SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const
 bool dsm_log_unmapping(uint64_t start, uint64_t end) {
   struct dsm_wait_log *log = lock_log();
   if (!log) return false;
-  uint32_t last = read_once(log->last_access);
+  uint32_t last = load_once(log->last_access);
   if (last) {
     charge(log, &log->sites[last - 1], end - start);
     log->sites[last - 1].totals.planned_ns += end - start;

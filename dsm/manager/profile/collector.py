@@ -1,8 +1,8 @@
 """The coordinator's part in a profile: keeps each node's latest recording, and writes the files.
 
 The profile ends when all ranks have attached and no worker is left, or when `dsm run` ends it.  The process
-that caused the end gets the summary to print.  If an earlier process ends the job, as a failed rank does under
-mpirun, it gets the summary so far instead.
+that caused the end gets the summary to print.  If an earlier process ends the job, as a failed rank does
+under mpirun, it gets the summary so far instead.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ class ProfileCollector:
         self._members = core.members
         self._ranks = ranks
         self._updates: dict[int, ProfileUpdate] = {}
-        self._has_printed = self._is_ending = False
+        self._has_printed = False
+        #: While the recordings are gathered, other workers wait, or their exit could get the printer killed.
+        self._postponed: list[tuple[ProfileUpdate, Callable[[ProfileText], None]]] | None = None
         self._fanout: Fanout[RecordingAnswer] = Fanout(
             core.members,
             core.loop.call_later,
@@ -44,9 +46,18 @@ class ProfileCollector:
     def update(self, update: ProfileUpdate, reply: Callable[[ProfileText], None]) -> None:
         """Take a node's recording, and reply with the summary if its process is to print it."""
         self._updates[update.node] = update
-        if update.options.awaits_launcher or self._is_ending:
+        if update.request:
+            self._decide(update, reply)
+        else:
             reply(ProfileText())
-        elif update.ends_job and not self._has_printed:
+            self._decide(update, _print)
+
+    def _decide(self, update: ProfileUpdate, reply: Callable[[ProfileText], None]) -> None:
+        if self._postponed is not None:
+            self._postponed.append((update, reply))
+        elif update.options.awaits_launcher or not self._updates:
+            reply(ProfileText())
+        elif update.request and update.request.ends_job and not self._has_printed:
             self._has_printed = True
             self._gather(self._is_over(), reply)
         elif self._is_over():
@@ -65,7 +76,7 @@ class ProfileCollector:
             self._updates[own.node] = own
         summary = self._write([])
         if not self._has_printed:
-            print_summary(summary)
+            _print(summary)
 
     def _is_over(self) -> bool:
         updates, alive = self._updates.values(), set(self._members.nodes)
@@ -74,16 +85,23 @@ class ProfileCollector:
 
     def _gather(self, is_last: bool, reply: Callable[[ProfileText], None]) -> None:
         def gathered(answers: dict[int, RecordingAnswer], _silent: object) -> None:
-            self._updates |= {node: it.update for node, it in answers.items() if it.update}
+            for node, answer in answers.items():
+                if answer.update and (
+                    node not in self._updates or answer.update.time_ns > self._updates[node].time_ns
+                ):
+                    self._updates[node] = answer.update
             text = self._write(
                 [node for node, it in self._updates.items() if it.is_active and node not in answers]
             )
             if is_last:
                 self._updates.clear()
-                self._has_printed = self._is_ending = False
+                self._has_printed = False
+            postponed, self._postponed = self._postponed, None
             reply(text)
+            for each in postponed or ():
+                self._decide(*each)
 
-        self._is_ending = is_last
+        self._postponed = self._postponed or []
         self._fanout.ask(self._members.nodes, RecordingQuestion(is_last), gathered)
 
     def _write(self, incomplete: list[int]) -> ProfileText:
@@ -100,7 +118,7 @@ class ProfileCollector:
             return ProfileText(f"dsm: cannot create the profile: {error!r}\n")
 
 
-def print_summary(summary: ProfileText) -> None:
+def _print(summary: ProfileText) -> None:
     """Print a summary that no other process is waiting for."""
     if summary.text:
         with contextlib.suppress(OSError):

@@ -15,7 +15,7 @@ from dsm.manager.core import Core
 from dsm.manager.eviction.evictor import Evictor
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.rpc import Fanout
-from dsm.manager.profile.collector import ProfileCollector, print_summary
+from dsm.manager.profile.collector import ProfileCollector
 from dsm.manager.profile.targets import Targets
 from dsm.manager.sync.router import Sync
 from dsm.manager.workers.session import WorkerSession
@@ -58,7 +58,7 @@ class NodeProfiler:
         )
         core.sessions.on(wire.StartProfile, self._start)
         core.sessions.on(wire.EndProfile, self._end)
-        core.sessions.on_leaving.subscribe(lambda session: self._remove(session.worker, print_summary))
+        core.sessions.on_leaving.subscribe(self._leave)
 
     def watch(self, until_ns: int) -> wire.Recording:
         """Return the recording for the dashboard, and keep recording until a monotonic time."""
@@ -113,7 +113,7 @@ class NodeProfiler:
         recorder.drain(3 * self._period_s)  # a busy log is skipped
         self._period_s = max(_PERIOD_S, (time.thread_time() - began) / _COST_SHARE)
         if self._active and recorder.age_s >= self._update_at_s:
-            self._send(print_summary)
+            self._send()
 
     # -- profiles ----------------------------------------------------------------------------------------
 
@@ -123,30 +123,38 @@ class NodeProfiler:
         recorder.add(session)
         self._active.add(session.worker)
         if len(self._active) == 1:
-            self._send(print_summary)
+            self._send()
         session.answer(number, control.Done())
 
     def _end(self, session: WorkerSession, number: int, body: wire.EndProfile) -> None:
         answer = partial(session.answer, number)
-        if session.worker >= 0:
-            self._remove(session.worker, answer, body.ends_job)
-        elif self._members.node == self._members.coordinator:
+        if session.worker < 0:
+            if self._members.node != self._members.coordinator:
+                raise UsageError("only the coordinator can end a profile")
             self._collector.end(answer)
+        elif self._remove(session.worker) and (body.ends_job or not self._active):
+            self._send(body, answer)
         else:
-            raise UsageError("only the coordinator can end a profile")
+            answer(wire.ProfileText())
 
-    def _remove(self, worker: int, then: Callable[[wire.ProfileText], None], ends_job: bool = False) -> None:
+    def _leave(self, session: WorkerSession) -> None:
+        if self._remove(session.worker) and not self._active:
+            self._send()
+
+    def _remove(self, worker: int) -> bool:
+        """Stop recording a worker; return whether it was being profiled."""
         if self._recorder:
             self._recorder.remove(worker)
         was_active = worker in self._active
         self._active.discard(worker)
-        if was_active and (ends_job or not self._active):
-            self._send(then, ends_job)
-        else:
-            then(wire.ProfileText())
+        return was_active
 
-    def _send(self, then: Callable[[wire.ProfileText], None], ends_job: bool = False) -> None:
-        update = self._update(ends_job)
+    def _send(
+        self,
+        request: wire.EndProfile | None = None,
+        then: Callable[[wire.ProfileText], None] = lambda _: None,
+    ) -> None:
+        update = self._update(request)
         assert update is not None
         if self._members.node == self._members.coordinator:
             self._collector.update(update, then)
@@ -159,7 +167,7 @@ class NodeProfiler:
             self._discard()
         return wire.RecordingAnswer(update)
 
-    def _update(self, ends_job: bool = False) -> wire.ProfileUpdate | None:
+    def _update(self, request: wire.EndProfile | None = None) -> wire.ProfileUpdate | None:
         recorder, node = self._recorder, self._members.node
         if not recorder or not self._options:
             return None
@@ -170,5 +178,5 @@ class NodeProfiler:
         pause_s = min(_MAX_PAUSE_S, max(_MIN_PAUSE_S, recorder.age_s / 10, affordable_s))
         self._update_at_s = recorder.age_s + pause_s
         return wire.ProfileUpdate(
-            node, self._options, data, len(recorder.ranks), bool(self._active), ends_job
+            node, time.monotonic_ns(), self._options, data, len(recorder.ranks), bool(self._active), request
         )

@@ -170,14 +170,16 @@ class ProfileUpdate(msgspec.Struct, frozen=True):
     """A node's recording so far, for the coordinator."""
 
     node: int
+    #: By the node's monotonic clock.  An update can overtake an answer that waits for other nodes' answers.
+    time_ns: int
     options: StartProfile
     #: The encoded `Recording`.  Only the last one is ever decoded.
     recording: bytes
     #: How many ranks have attached to the node, and whether one of its workers is still running.
     ranks: int
     is_active: bool
-    #: As in the `EndProfile` that caused this update.
-    ends_job: bool
+    #: The request of the worker that waits for the answer.  Without one, the coordinator prints any summary.
+    request: EndProfile | None
 
 
 class RecordingQuestion(msgspec.Struct, frozen=True):
