@@ -58,6 +58,17 @@ def test_jacobi_and_columns_with_latency_and_loss(engine, size, lossy_hosts):
     assert sorted(said.splitlines()) == sorted(reports("jacobi", size) + reports("columns", size))
 
 
+@every_engine
+def test_a_race_fails_the_job(engine, lossy_hosts, monkeypatch, tmp_path):
+    monkeypatch.setenv("DSM_CHECK_RACES", "on")
+    program = tmp_path / "count.py"
+    program.write_text("import dsm\ndsm.attach().array('hits', 1, 'i8', consistency='release')[0] += 1")
+    with checked(engine, lossy_hosts) as launcher:
+        done = launcher.run(*launcher.python(2), str(program))
+    assert done.stderr.count("race in array 'hits', element [0]") == 1, done.stderr
+    assert done.returncode == 66
+
+
 @engines_only
 @every_engine
 def test_the_other_ranks_finish_the_work_of_a_killed_worker(engine, lossy_hosts):

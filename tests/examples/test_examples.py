@@ -210,6 +210,17 @@ def test_the_result_is_right(name, row, tmp_path):
     assert nodes > 1 or set(MOVED.findall(output)) <= {"0"}
 
 
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.usefixtures("forked")
+def test_the_race_check_finds_nothing(name, tmp_path, monkeypatch):
+    monkeypatch.setenv("DSM_CONSISTENCY", "release")
+    launcher = [sys.executable, "-m", "dsm", "run", "--check-races", "-n", "2", "--nodes", "2"]
+    program = [str(EXAMPLES / f"{name}.py"), *arguments(largest(name)), *consistency(name, "release")]
+    done = subprocess.run([*launcher, *program], cwd=tmp_path, capture_output=True, text=True, timeout=90)
+    assert re.fullmatch("dsm run: (no race found|nothing to check).*\n", done.stderr), done.stderr
+    assert done.returncode == 0
+
+
 def test_the_chosen_runs_include_one_without_dsm_run():
     alone = {name for name in NAMES for row in chosen_runs(name) if row["nodes"] + row["more"] == 1}
     assert EVERYTHING or alone == set(NAMES) - {"bounded_queue"}

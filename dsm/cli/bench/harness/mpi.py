@@ -23,7 +23,7 @@ _RANKS = 2
 _TIMEOUT_S = 120.0
 #: For both versions.  By default, chance decides whether malloc returns numpy's temporary arrays to the
 #: system after each step, and faulting them in again can double the time.  These limits make it keep them.
-_ENVIRONMENT = {
+STEADY_ENVIRONMENT = {
     "MALLOC_TRIM_THRESHOLD_": str(2_000_000_000),
     "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
     "MALLOC_TOP_PAD_": str(64 << 20),
@@ -51,7 +51,7 @@ def find_mpi() -> tuple[str | None, str]:
 
 def run_with_dsm(function: Callable[..., Any], *arguments: Any) -> Any:
     """Return rank 0's result.  The cluster is new, so its managers have learned nothing from earlier runs."""
-    with mock.patch.dict(os.environ, _ENVIRONMENT), Cluster(nodes=_RANKS, direct_copy=False) as cluster:
+    with mock.patch.dict(os.environ, STEADY_ENVIRONMENT), Cluster(nodes=_RANKS, direct_copy=False) as cluster:
         ranks = [range(rank, rank + 1) for rank in range(_RANKS)]
         shares = cpu_binding.deal_processors(cpu_binding.usable_processors(), ranks)
         for node, processors in shares.items():  # as under `dsm run`
@@ -66,5 +66,5 @@ def run_with_mpi(mpirun: str, module: str, *arguments: object) -> Any:
     placement = ["--oversubscribe", "-n", str(_RANKS)]
     root = ["--allow-run-as-root"] if os.geteuid() == 0 else []
     command = [mpirun, *root, *fabric, *placement, *module_command(module, *map(str, arguments))]
-    output = output_of(command, dict(os.environ, PYTHONPATH=search_path(), **_ENVIRONMENT), _TIMEOUT_S)
+    output = output_of(command, dict(os.environ, PYTHONPATH=search_path(), **STEADY_ENVIRONMENT), _TIMEOUT_S)
     return msgspec.json.decode(output.splitlines()[-1])

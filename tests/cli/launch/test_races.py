@@ -1,0 +1,365 @@
+"""`--check-races` in real jobs: what it reports, what it accepts, and how the job ends."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from dsm.errors import UsageError
+from dsm.testing import Cluster
+from helpers.kernels import SMALL
+
+PREAMBLE = """\
+import os, signal, time, dsm, numpy as np
+node = dsm.attach()
+rank, turn = node.rank, node.atomic("turn", relaxed=True)
+
+def wait_for(number):  # a relaxed atomic fixes the timing, but orders no memory
+    while turn.load() < number:
+        time.sleep(0.001)
+"""
+COUNTER = 'hits = node.array("hits", 1, "i8")\nhits[0] += 1\n'
+CLEAN = "dsm run: no race found in the writes of 2 nodes\n"
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch, forked_commands):
+    monkeypatch.setenv("DSM_CONSISTENCY", "release")
+
+    def run(code, *options, ranks=2, nodes=2):
+        (tmp_path / "job.py").write_text(PREAMBLE + code)
+        command = [
+            sys.executable,
+            "-m",
+            "dsm",
+            "run",
+            "--check-races",
+            "-n",
+            str(ranks),
+            "--nodes",
+            str(nodes),
+        ]
+        command += ["--timeout", "100", *options, "job.py"]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+
+    return run
+
+
+def races_in(done):
+    """Map each race to its writers, without file names and line numbers."""
+    found = re.findall(r"race in (.*)\n((?:  .*\n)+)", re.sub(r" at \S*job.py:\d+ ", ":", done.stderr))
+    return {title: [line.strip() for line in lines.splitlines()] for title, lines in found}
+
+
+def both(source):
+    return [f"rank {rank} (node {rank}): {source}" for rank in range(2)]
+
+
+CLASSICS = """
+hits, grid = node.array("hits", 3, "i8"), node.array("grid", (100, 90))
+halves = node.array("halves", (2, 1024))
+node.barrier()
+wait_for({wait})
+total = grid.sum()
+for _ in range(1000):
+    hits[2] += 1
+grid[50 * rank :][:52] = rank + 1.1
+halves[rank] = 2.1
+halves[1 - rank] = 3.7
+{then}
+turn.fetch_add(1)
+"""
+
+
+@pytest.mark.parametrize(
+    ("wait", "then", "options"),
+    [
+        pytest.param("0", "node.barrier()", (), id="default"),
+        pytest.param("rank", "node.release()", (), id="first rank first"),
+        pytest.param("1 - rank", "node.release()", (), id="last rank first"),
+        pytest.param("0", "os._exit(0)", (), id="never released"),
+        pytest.param("0", "", ("--replicas", "1"), id="replicas"),
+    ],
+)
+def test_the_report_names_elements_ranks_and_lines(check, wait, then, options):
+    done = check(CLASSICS.format(wait=wait, then=then), *options)
+    assert races_in(done) == {
+        "array 'hits', element [2]": both("hits[2] += 1"),
+        "array 'grid', element [50, 0] (and others up to element [51, 89])": both(
+            "grid[50 * rank :][:52] = rank + 1.1"
+        ),
+        "array 'halves', element [0, 0] (and others up to element [1, 1023])": [
+            "rank 0 (node 0): halves[rank] = 2.1",
+            "rank 1 (node 1): halves[1 - rank] = 3.7",
+        ],
+    }, done.stderr
+    assert "found 3 races" in done.stderr
+    assert done.returncode == 66
+
+
+def test_writes_next_to_a_critical_section_are_not_ordered_by_it(check):
+    done = check("""
+before, after = (node.array(name, 1, "i8", home=1) for name in ("before", "after"))
+lock = node.lock("lock")
+wait_for(rank)
+before[0] += 1
+with lock:
+    pass
+after[0] += 1
+turn.fetch_add(1)
+node.barrier()
+""")
+    assert set(races_in(done)) == {"array 'before', element [0]", "array 'after', element [0]"}, done.stderr
+
+
+def test_heap_blocks_large_pages_and_additions_are_reported(check):
+    done = check("""
+heap = node.heap("h", consistency="release")
+small = node.broadcast([heap.alloc(64), heap.alloc(64)][1] if rank == 1 else None, root=1)
+wide, sums = node.array("wide", 50_000, page_size=65536), node.array("sums", 9, "i8", home=0)
+node.barrier()
+small.array(64, "u1")[5] = rank + 1
+wide[33_333] = rank + 1.1  # \x1b[2J
+if rank == 0:
+    print(hex(small.address))
+    node.add_at(sums, [4], 1)
+else:
+    sums[4] += 1
+node.barrier()
+""")
+    races = races_in(done)
+    assert set(races) == {
+        f"heap 'h', byte 5 of the block at {done.stdout.strip()}",
+        "array 'wide', element [33333]",
+        "array 'sums', element [4]",
+    }, done.stderr
+    assert races["array 'sums', element [4]"][0] == "a call of add_at, served by node 0"
+    assert races["array 'wide', element [33333]"] == both(r"wide[33_333] = rank + 1.1  # \x1b[2J")
+
+
+def test_all_workers_of_a_node_that_could_have_written_are_named(check):
+    done = check(COUNTER + "turn.fetch_add(1); wait_for(3)", ranks=3)
+    (writers,) = races_in(done).values()
+    assert [it.partition(":")[0] for it in writers] == [
+        "rank 0 (node 0)",
+        "or rank 1 (node 0)",
+        "rank 2 (node 1)",
+    ]
+
+
+def test_the_report_is_bounded_and_covers_small_and_destroyed_arrays(check):
+    done = check("""
+arrays = [node.array(f"a{number}", 1, "i8") for number in range(150)]
+for each in arrays[135:]:  # these would be packed
+    each[0] += 1
+node.barrier()
+for each in arrays[135 + rank :: 2]:
+    node.destroy(each)
+""")
+    assert len(races_in(done)) == 10
+    assert "found more than 10 races" in done.stderr
+
+
+def test_a_race_is_found_in_evicted_pages(check, tmp_path):
+    code = """
+a = node.array("a", 6 << 20)
+a[rank * (3 << 20) :][: (3 << 20) + 1] = rank + 1.1
+node.barrier()
+"""
+    done = check(code, "--memory", "16M", "--spill", str(tmp_path))
+    assert list(races_in(done)) == [f"array 'a', element [{3 << 20}]"], done.stderr
+
+
+ORDERED = """
+import multiprocessing
+a, turns = node.array("a", 2, "i8", home=1), iter(range(1, 1000))
+
+def hand_over(give, take):
+    number = next(turns)
+    node.barrier()
+    if rank == 0:
+        a[0] += 1
+        give()
+        turn.store(number)
+    elif rank == 1:
+        wait_for(number)
+        take()
+        a[0] += 1
+    node.barrier()
+
+event, units, flag = node.event("e"), node.semaphore("s", 0), node.atomic("f")
+hand_over(event.set, event.wait)
+hand_over(units.release, units.acquire)
+hand_over(lambda: flag.store(1), flag.load)
+hand_over(node.release, node.acquire)
+for section in (lambda: node.lock("l"), node.rwlock("rw").write, lambda: node.condition("c")):
+    for _ in range(30):
+        with section():
+            a[0] += 1
+    node.barrier()
+for meet in (node.allreduce, node.broadcast, node.allgather):
+    for step in range(6):
+        if step % node.size == rank:
+            a[0] += 1
+        meet(np.ones(10**step))
+results = node.array("results", 20, "i8")
+for _ in range(3):
+    for task in node.tasks(20):
+        results[task] += 1
+    node.barrier()
+
+interleaved = node.array("interleaved", 10_000, "u1")
+for step in range(20):
+    interleaved[(rank + step) % node.size :: node.size] += 1
+    node.barrier()
+assert (interleaved == 20).all()
+
+if rank == 0:
+    a[1] = 100
+    node.add_at(a, [1], 1)
+    a[1] += 1
+node.barrier()
+for _ in range(5):
+    node.add_at(a, [1], 1)
+    node.rehome(a)
+node.barrier()
+assert a[1] == 102 + 5 * node.size
+
+np.save(f"ones{rank}.npy", np.ones(9))
+for name, create in {
+    "copied": lambda: node.from_array("copied", np.ones(9)),
+    "loaded": lambda: node.load("ones0.npy", "loaded"),
+}.items():
+    filled = create() if rank == 0 else node.open(name, timeout=60)
+    filled[rank] += 1
+    assert filled[rank] == 2
+
+heap = node.heap("h", consistency="release")
+block, number = node.broadcast(heap.alloc(1 << 20) if rank == 0 else None), next(turns)
+address = block.address
+if rank == 1:
+    block.array(9, "u1")[:] = 1
+    heap.free(block)
+    turn.store(number)
+elif rank == 0:
+    wait_for(number)
+    block = heap.alloc(1 << 20)
+    assert block.address == address
+    block.array(9, "u1")[:] = 2
+
+def add_in_child():
+    results[rank] += 1
+
+child = multiprocessing.get_context("fork").Process(target=add_in_child)
+child.start(); child.join()
+node.barrier()
+results[(rank + 1) % node.size] += 1
+node.barrier()
+"""
+
+
+@pytest.mark.parametrize(("ranks", "options"), [(2, ()), (4, ()), (2, ("--replicas", "1"))])
+def test_every_kind_of_synchronization_orders_writes(check, ranks, options):
+    done = check(ORDERED, "-x", "PYTHONWARNINGS=ignore::DeprecationWarning", *options, ranks=ranks)
+    assert (done.stderr, done.returncode) == (CLEAN, 0)
+
+
+def test_the_kernels_have_no_race(check):
+    done = check(f"""
+from dsm.cli.bench.kernels.running import run_shared
+for name, (size, steps) in {SMALL}.items():
+    for is_rewritten in False, True:
+        run = run_shared(node, name, "release", size, steps, None, str(is_rewritten), is_rewritten)
+        if rank == 0:
+            run.check()
+""")
+    assert (done.stderr, done.returncode) == (CLEAN, 0)
+
+
+def test_scattered_writes_stop_faulting_and_are_still_checked(check):
+    done = check("""
+table, random = node.array("table", (4096, 512), "i8"), np.random.default_rng(rank)
+table[node.part(table)] = 1
+for step in range(10):
+    node.barrier()
+    table[random.choice(4096, 200, replace=False), rank] += 1
+assert node.statistics().faults_write < 500
+table[1234, 7] += 1
+node.barrier()
+assert table[:, :2].sum() == 2 * (4096 + 2000)
+""")
+    assert (list(races_in(done)), done.returncode) == (["array 'table', element [1234, 7]"], 66), done.stderr
+
+
+def test_a_resumed_job_has_no_race_with_its_checkpoint(check):
+    code = """
+a = node.array("a", (2, 200_000))
+for node.step in range(node.step, node.step + 3):
+    a[(rank + node.step) % 2] += 1.1
+    node.barrier()
+"""
+    for _ in range(2):
+        done = check(code, "--checkpoint", "saved", "--every", "0", "--resume")
+        assert done.stderr.endswith(CLEAN)
+
+
+def test_a_job_with_nothing_to_check_is_told_so(check):
+    done = check(COUNTER, nodes=1)
+    assert ("nothing to check for races: the job has one node" in done.stderr, done.returncode) == (True, 0)
+    done = check(COUNTER, "-x", "DSM_CONSISTENCY=sequential")
+    assert ("nothing to check for races: no array has" in done.stderr, done.returncode) == (True, 0)
+
+
+def test_a_failed_job_gets_the_report_and_keeps_its_status(check):
+    done = check(COUNTER + "turn.fetch_add(1); wait_for(2); raise SystemExit(3)")
+    assert (len(races_in(done)), done.returncode) == (1, 3)
+
+
+@pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP"])
+def test_a_lost_node_makes_the_check_incomplete(check, how):
+    code = f"""
+node.barrier()
+if rank == 1:
+    os.kill(node._attachment.attached.manager_pid, signal.{how})
+os._exit(0)
+"""
+    done = check(code, "--page-timeout", "2")
+    assert "the race check is incomplete" in done.stderr
+    assert "no race found" not in done.stderr
+    assert done.returncode
+
+
+# -- without dsm run ---------------------------------------------------------------------------------------
+
+
+def run_rank(cluster, rank, code):
+    place = {"DSM_NODE": cluster.managers[rank].socket, "DSM_RANK": str(rank), "DSM_SIZE": "2"}
+    environment = os.environ | place | {"DSM_CONSISTENCY": "release"}
+    command = [sys.executable, "-c", PREAMBLE + code]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    return done.returncode, done.stderr
+
+
+def test_the_first_node_decides_and_each_job_gets_its_own_report(monkeypatch):
+    monkeypatch.setenv("DSM_CHECK_RACES", "on")
+    with Cluster(workers=0) as cluster:
+        monkeypatch.delenv("DSM_CHECK_RACES")
+        cluster.add_node()
+        assert run_rank(cluster, 0, COUNTER) == (0, "")
+        status, report = run_rank(cluster, 1, COUNTER + "node.close()")
+        assert (status, report.splitlines()[0]) == (66, "dsm: race in array 'hits', element [0]")
+        apart = 'node.array("apart", 2)[rank] = 1'
+        assert [run_rank(cluster, rank, apart) for rank in range(2)] == [
+            (0, ""),
+            (0, CLEAN.replace(" run", "")),
+        ]
+
+
+def test_a_cluster_without_the_check_refuses_nodes_and_workers_that_ask_for_it(monkeypatch):
+    with Cluster(workers=0) as cluster:
+        monkeypatch.setenv("DSM_CHECK_RACES", "on")
+        assert "UsageError: cannot attach with DSM_CHECK_RACES" in run_rank(cluster, 0, "")[1]
+        with pytest.raises(UsageError, match="cannot join with --check-races"):
+            cluster.add_node()

@@ -1,0 +1,118 @@
+"""The parts of the race check: the history of writes, the checker, the recorder and the names of elements."""
+
+import ctypes
+
+import numpy as np
+import pytest
+
+from dsm._native import diffs, ffi, lib, words
+from dsm.base.dtypes import encode_dtype
+from dsm.base.types import ArrayLayout, RegionInfo, RegionOptions
+from dsm.errors import WireError
+from dsm.manager.races.history import WriteHistory
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import Released
+from dsm.protocol.races.checker import Checker, Conflict
+from dsm.protocol.races.findings import describe
+from dsm.protocol.races.recorder import BATCH_BLOCKS, CHANGE, ChangeRecorder
+from dsm.protocol.wire.races import Author, ChangeBatch
+
+
+def region(nbytes=4096, members=(0,), **options):
+    return RegionInfo(1, RegionOptions(nbytes, "a", 4096, "release", **options), 0x10000, members)
+
+
+def change(is_changed, author=0, block=0):
+    return np.array([(block, author, np.packbits(is_changed, bitorder="little").view("u8"))], CHANGE)
+
+
+def offsets(changes):
+    return np.flatnonzero(np.unpackbits(changes["mask"].copy().view("u1"), bitorder="little")).tolist()
+
+
+@pytest.mark.parametrize(("bytes_per_write", "writes"), [(1, 20_000), (50, 1000), (3000, 200)])
+def test_the_history_knows_the_last_write_to_each_byte(bytes_per_write, writes):
+    random, history = np.random.default_rng(0), WriteHistory(region())
+    nodes, intervals = np.zeros((2, 4096), int)
+    for interval in range(1, writes):
+        node, time, is_changed = interval % 3, random.integers(0, interval, 3), np.zeros(4096, bool)
+        time[node], is_changed[random.integers(0, 4096, bytes_per_write)] = interval - 1, True
+        racing = [
+            at for at in np.flatnonzero(is_changed) if nodes[at] != node and intervals[at] > time[nodes[at]]
+        ]
+        found = history.add(change(is_changed, interval), node, time, False)
+        assert offsets(found) == racing
+        if racing:
+            assert found[["earlier", "first", "last"]].item() == (intervals[racing[0]], racing[0], racing[-1])
+        nodes[is_changed], intervals[is_changed] = node, interval
+
+
+def test_the_history_does_not_grow_with_the_number_of_writes():
+    random, history, sizes = np.random.default_rng(0), WriteHistory(region()), set()
+    for interval in range(5000):
+        history.add(change(random.random(4096) < 0.5), 0, np.array([interval]), False)
+        sizes.add(ctypes.CDLL(None).malloc_usable_size(ctypes.c_void_p(history._blocks[0])))
+    assert max(sizes) < 5 * 1024
+
+
+def test_a_diff_reveals_exactly_the_unflushed_writes_that_it_overwrites():
+    random, memory = np.random.default_rng(0), np.zeros(5 * 4096, "u1")
+    theirs, zeros, frame, twin = memory[-memory.ctypes.data % 4096 :][: 4 * 4096].reshape(4, 4096)
+    theirs[:], frame[:] = random.integers(0, 256, (2, 4096)) * (random.random((2, 4096)) < 0.5)
+    ours, payload, found, pages = frame.copy(), bytearray(8192), np.empty(1, CHANGE), np.array([0])
+    stream = diffs.DiffStream(theirs.ctypes.data, zeros.ctypes.data, 1, 4096, np.array([[0, 1]]), False)
+    diff = ffi.from_buffer("uint8_t[]", payload), stream.fill(payload)
+    out = ffi.from_buffer("struct dsm_change[]", found)
+    assert (
+        lib.dsm_changes_overwritten(frame.ctypes.data, twin.ctypes.data, 12, words(pages), 1, *diff, out) == 1
+    )
+    assert offsets(found) == np.flatnonzero((ours > 0) & (theirs > 0)).tolist()
+    assert (frame == np.where(theirs, theirs, ours)).all()
+    assert (twin == theirs).all()
+
+
+ALL = np.ones(4096, bool)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [b"", bytes(519), change(ALL, block=1).tobytes(), change(ALL, author=1).tobytes()],
+    ids=["empty", "truncated", "block", "author"],
+)
+def test_malformed_changes_are_refused(changes):
+    with pytest.raises(WireError, match="malformed changes"):
+        Checker(WriteHistory, ()).check(region(), 1, ChangeBatch(1, (), False, [()], changes))
+
+
+def test_a_large_release_has_few_batches_in_flight_and_waits_for_all():
+    engine, sent, info = Engine(0), [], region(20 * BATCH_BLOCKS * 4096, members=(1,))
+    recorder = ChangeRecorder(engine, lambda node, batch: sent.append(batch), [()])
+    engine.add_region(info)
+    changes = np.zeros(info.pages, CHANGE)
+    changes["block"] = range(info.pages)
+    recorder.record(info, changes)
+    engine.fence.release(7, 0)
+    for acknowledged in range(20):
+        assert (len(sent), engine.take()) == (min(20, acknowledged + 8), [])
+        recorder.acknowledged(1)
+    assert engine.take() == [Released(7, (1,))]
+    with pytest.raises(WireError):
+        recorder.acknowledged(1)
+
+
+@pytest.mark.parametrize(
+    ("shape", "dtype", "layout", "nbytes", "offset", "name"),
+    [
+        ((3, 5), "f4", {}, 60, 29, "element [1, 2]"),
+        ((3, 5), "f4", {"order": "F"}, 60, 33, "element [2, 2]"),
+        ((3, 5), "f4", {}, 60, 60, "byte 60"),
+        ((3, 5), "f4", {"align": "rows"}, 3 * 4096, 8192 + 19, "element [2, 4]"),
+        ((3, 5), "f4", {"align": "rows"}, 3 * 4096, 20, "byte 20"),
+        ((3,), "i2", {"align": "rows"}, 3 * 4096, 4097, "element [1]"),
+        ((), "f8", {}, 8, 7, "element [()]"),
+        ((4,), [("x", "u1"), ("y", [("z", "f8")])], {}, 36, 20, "element [2]['y']['z']"),
+    ],
+)
+def test_a_byte_is_named_by_its_element(shape, dtype, layout, nbytes, offset, name):
+    info = region(nbytes, layout=ArrayLayout(shape, encode_dtype(np.dtype(dtype)), **layout))
+    assert describe(info, Conflict(offset, offset, (Author(0), Author(1)))).first.name == name
