@@ -232,10 +232,9 @@ def main(argv: list[str]) -> int:
         return _refuse(options.ready_fd, error, 1)
     if options.guard_fd is not None:
         Guard(manager, options.guard_fd)
-        if options.ranks:
-            manager.on_launched()
     if options.report_fd is not None:
         _report_group_configs(manager, options.report_fd)
+        manager.on_launched()
     if options.private:
         _end_with_workers(manager, options.owner)
     if options.drain_after:

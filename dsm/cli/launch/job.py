@@ -159,9 +159,9 @@ class _ProgramRun:
                 self._end()
             self._flush()
             self._print_profile()
-            self._report()
             for message in self._races[1]:
                 self._print(message)
+            self._report()
             for line in self._losses.summary(self._status is None and self._first_failed is None):
                 self._print(line)
             self._flush()

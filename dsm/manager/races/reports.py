@@ -32,6 +32,7 @@ from dsm.protocol.wire.races import (
     TakeRaces,
 )
 
+_NODE_LOST = "a node died or left"
 _Reply = Callable[[RaceReport], None]
 #: Yields questions to all nodes, and receives their answers.
 _Steps = Generator[RaceQuestion, list[RaceReport], None]
@@ -80,7 +81,7 @@ class RaceReports:
         self._fanout = Fanout(members, core.loop.call_later, MetaKind.ASK_RACES, MetaKind.RACES, self._answer)
         core.sessions.on(ReportRaces, self._requested)
         pages.events.on_added.subscribe(self._note_region)
-        members.on_node_lost.subscribe(lambda _: self._job.gaps.add("a node died or left"))
+        members.on_node_lost.subscribe(self._note_loss)
 
     def leave_to_launcher(self) -> None:
         """Give ranks empty reports, because `dsm run` will ask."""
@@ -88,6 +89,10 @@ class RaceReports:
 
     def _note_region(self, number: int) -> None:
         self._job.has_release_memory |= number in self._regions
+
+    def _note_loss(self, _node: int) -> None:
+        if self._job.has_release_memory:
+            self._job.gaps.add(_NODE_LOST)
 
     def _requested(self, session: WorkerSession, number: int, request: ReportRaces) -> None:
         def answered(report: RaceReport | None) -> None:
@@ -132,7 +137,7 @@ class RaceReports:
         done = countdown(len(self._members.nodes), partial(self._continue, answers))
 
         def answered(report: RaceReport | None) -> None:
-            answers.append(report or RaceReport(gaps=["a node died or left"]))
+            answers.append(report or RaceReport(gaps=[_NODE_LOST]))
             done()
 
         for node in list(self._members.nodes):

@@ -25,7 +25,7 @@ def refuse_unchecked_node() -> None:
 
 def report_races(attachment: Attachment) -> None:
     """Have this node's last writes checked, because the program is ending or closing its node."""
-    if not lib.dsm_worker_checks_races() or attachment.lost or _is_child(attachment):
+    if not lib.dsm_worker_checks_races() or attachment.closed or attachment.lost or _is_child(attachment):
         return
     request = ReportRaces(attachment.rank, attachment.job_size or 1)
     try:

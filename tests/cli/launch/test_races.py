@@ -320,6 +320,7 @@ def test_a_failed_job_gets_the_report_and_keeps_its_status(check):
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP"])
 def test_a_lost_node_makes_the_check_incomplete(check, how):
     code = f"""
+node.array("a", 1)
 node.barrier()
 if rank == 1:
     os.kill(node._attachment.attached.manager_pid, signal.{how})

@@ -38,6 +38,8 @@ _DIFF, _EXCHANGE, _PRIVATIZE = int(Kind.DIFF), int(Kind.EXCHANGE), int(Kind.PRIV
 _FLUSH_BYTES = MAX_DIFF_BYTES // 8 * 7
 #: The race check carries many pages with few changes, and Python runs all its exchanges.
 _CHECKED_EXCHANGE_BYTES = 8 * _FLUSH_BYTES
+#: Instead of a kind of message: pages without copies, whose changes only the race check needs.
+_COMPARE = 0
 _NO_PARTNER = -1
 #: The number of copies that a home has reported for a page.
 _UNKNOWN, _ONE_COPY, _MORE_COPIES = range(3)
@@ -49,7 +51,7 @@ class Group(NamedTuple):
     receiver: int
     pages: Pages
     runs: Runs
-    #: `DIFF` or `EXCHANGE`.
+    #: `DIFF`, `EXCHANGE` or `_COMPARE`.
     kind: int
 
 
@@ -113,7 +115,7 @@ class Carrier:
             number = region.engine.next_request()
             self._flushes[number] = Flush(receiver, pages, True, interval, kind)
             region.effects.append(
-                SendDiff(region.node, region.number, runs, number, keep=True, is_carried=True)
+                SendDiff(region.node, region.number, runs, number, keep=True, is_carried=kind != _COMPARE)
             )
         self.note_rounds(1)
         return others
@@ -123,6 +125,8 @@ class Carrier:
         region, flush = self.region, self._flushes[number]
         if flush.kind == _EXCHANGE:
             self._exchange(number, flush, pages, parts)
+            return
+        if flush.kind == _COMPARE:
             return
         self._changes.append(changed)
         interval = flush.interval if len(parts) == 1 else 0  # ordering rule 81
@@ -138,8 +142,7 @@ class Carrier:
         for runs, payload in parts:
             header = diff_header(region.number, runs, number, region.node, kind=_EXCHANGE)
             region.effects.append(SendPayload(flush.home, header, None, payload))
-        if not region.twins_all_pages:
-            self.sole.note_own(pages)
+        self.sole.note_own(pages)
 
     def note_copies(self, pages: Pages, is_sole: bool) -> None:
         """Record whether the home of some pages has reported that only this node has copies."""
@@ -178,19 +181,26 @@ class Carrier:
         is_writable = region.table.states[pages] == _EXCLUSIVE
         has_copies = region.table.copysets.words[pages] != 0
         is_twinned_master = self._twinned[pages] & is_writable
-        is_private = is_twinned_master & ~has_copies & (not region.twins_all_pages)
-        if len(private := pages[is_private]):
+        is_private = is_twinned_master & ~has_copies
+        is_compared = np.zeros_like(is_private)
+        self.sole.note_private(pages[is_private])
+        if region.twins_all_pages:  # revoking scattered pages would cost more than comparing them
+            is_wanted = region.sharing.shared(pages) | self.sole.was_chosen(pages)
+            is_compared = is_private & is_wanted & region.sharing.written_here(pages) & is_allowed
+            is_private = is_compared
+        elif len(private := pages[is_private]):
             self._twinned[private] = False
-            self.sole.note_private(private)
             region.effects.append(DropTwins(region.number, runs_of(private)))
         chosen = region.sharing.shared(pages) & is_writable & is_allowed
         chosen &= (is_twinned_master & has_copies) | ~region.placement.mine(pages)
         self.groups = []
         if np.count_nonzero(chosen):
             self._make_groups(pages[chosen])
-        else:
+        elif not is_compared.any():
             self.sole.reset()
-        self._pages = pages[chosen]
+        if len(compared := pages[is_compared]):
+            self.groups.append(Group(region.node, compared, runs_of(compared), _COMPARE))
+        self._pages = pages[chosen | is_compared]
         self._selected_under, self._selected_at = self._conditions(), self.sole.age
         return runs_of(pages[~(chosen | is_private)])
 

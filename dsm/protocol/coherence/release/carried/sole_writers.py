@@ -7,6 +7,7 @@ costs time, but cannot change a result.
 from __future__ import annotations
 
 import numpy as np
+import numpy.typing as npt
 
 from dsm.base.limits import SOLE_WRITER_RELEASES
 from dsm.protocol.coherence.page_table import sparse
@@ -52,6 +53,10 @@ class SoleWriters:
     def note_private(self, pages: Pages) -> None:
         """Do not choose these pages again.  If the partner fetches one, it needs the page."""
         self._attempts[pages[self._attempts[pages] > 0]] = _MAX_ATTEMPTS
+
+    def was_chosen(self, pages: Pages) -> npt.NDArray[np.bool_]:
+        """Return whether each page has been in a batch."""
+        return self._attempts[pages].astype(np.bool_)
 
     def candidates(self, pages: Pages, streak: int = 1) -> Pages:
         """Return those of `pages` that may become private, and have at least this streak."""
