@@ -7,6 +7,8 @@
  *   fault/registry.c          the regions of this process, by address and by number
  *   fault/expiry.c            when the service thread must look for expired pages
  *   fault/guards.c            making pages inaccessible without splitting memory maps
+ *   fault/samples.c           the source lines of faults and other waits
+ *   races/write_log.c         the source lines of writes, for the race check
  *   fault/pages.c             page locks, and changing the access to locked pages
  *   fault/batches.c           changing the guards of many pages together
  *   prefetch/forecast.c       predicting when the node will lose a page
@@ -22,7 +24,6 @@
  *   fault/commands.c          revoking access at the manager's command
  *   sync/values.c             the values that travel with a barrier
  *   sync/local_barrier.c      arrivals at tree barriers
- *   fault/samples.c           the source lines of faults and other waits
  *   profile/totals.c          samples of pages and rounds
  *   profile/log.c             adding up waits by source line
  *   profile/timer.c           timing a thread's waits
@@ -30,7 +31,6 @@
  *   prefetch/marks.c          reporting the mark of a page after its next read
  *   fault/errors/interrupt.c  Ctrl-C during a fault
  *   sync/lock.c               acquiring and releasing a lock
- *   races/write_log.c         the source lines of writes, for the race check
  *   interpose/subscripts.c    wrappers that let fancy indices announce their pages
  *   fault/handler.c           a page fault, from the signal to the mapped page
  *   interpose/bounce.c        system calls whose buffers are in a region

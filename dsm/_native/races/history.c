@@ -14,7 +14,7 @@
 #include <string.h>
 
 #define WORDS 64
-#define FEW_PLANES 4   /* smaller tables grow without compaction, which would be due too often */
+#define FEW_PLANES 5   /* smaller tables grow without compaction, which would be due too often */
 #define MOST_PLANES 14 /* 4096 writes and index 0 fill less than half of such a table */
 
 struct write {

@@ -55,10 +55,12 @@ class RaceDriver:
             self._check(node, batch)
         elif link := self._members.reach(node):
             self._members.send(link, MetaKind.CHECK, batch)
+            link.flush()  # so that the checker works while this node compares further pages
 
     def _received(self, link: Link, _request: int, batch: ChangeBatch) -> None:
+        self._members.send(link, MetaKind.CHECKED)  # no later batch can overtake this one now
+        link.flush()
         self._check(link.node, batch)
-        self._members.send(link, MetaKind.CHECKED)
 
     def _check(self, node: int, batch: ChangeBatch) -> None:
         frames = self._frames.get(batch.region)

@@ -135,7 +135,8 @@ class Ordering:
 
     def before_plain_acquire(self, target: Time) -> None:
         """Prepare for `acquire`, if the thread's call has not released (ordering rule 93)."""
-        self._driver.record_changes(target)
+        if self._fence.regions:
+            self._driver.record_changes(target)
 
     def acquire(self, target: Time, then: Callable[[], None]) -> None:
         """Call `then()` once no worker of this node can read a value that is stale as of time `target`."""

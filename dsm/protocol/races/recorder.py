@@ -110,7 +110,7 @@ class ChangeRecorder:
             self._send(checker, batch)
 
     def acknowledged(self, checker: int) -> None:
-        """Continue after a checker has handled a batch; raise `WireError` if it has none."""
+        """Continue after a checker has received a batch; raise `WireError` if it has none."""
         if not self._unacknowledged[checker]:
             raise WireError(f"node {checker} acknowledged changes that were not sent to it")
         self._unacknowledged[checker] -= 1

@@ -17,8 +17,9 @@ In a replicated region, the home makes twins of all pages it writes, and sends t
 The race check needs the same twins.
 
 Pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which saves a fault
-and a revocation in each interval.  Without replicas, this applies only to rounds of a few pages, such as the
-border rows of a grid.  Pages in blocks that other nodes also write are left to the `carrier`.
+and a revocation in each interval.  Without replicas or the race check, this applies only to rounds of a few
+pages, such as the border rows of a grid.
+Pages in blocks that other nodes also write are left to the `carrier`.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ _MAX_RUNS = 4096
 _MAX_LINGER = 8
 #: The limit without replicas.  It is enough for a program that writes two arrays in turn.
 _SHORT_LINGER = 2
+#: The race check learns source lines from faults, so pages linger only after this many further openings.
+_EXACT_OPENINGS = 3
 #: Without replicas, pages linger only if the round has at most this fraction of a bulk window.
 _LINGER_SHARE = 32
 #: A page with several writers counts as *contested* until a single one has changed it this many times.
@@ -188,6 +191,7 @@ class Writer:
             return
         if region.engine.checks_races:
             self._twinned[span] = region.placement.mine(np.arange(page, page + count))
+            self._count_opening(span, _MAX_LINGER + _EXACT_OPENINGS)
             region.effects.append(Twin(region.number, page, count))
             self.track(page, count)
             return
@@ -242,7 +246,7 @@ class Writer:
         runs = self.carrier.begin_round(self._take_written(), interval, self._may_carry)
         if not len(runs):
             return NONE
-        if not self.region.replica and count_of(runs) * _LINGER_SHARE <= self.region.bulk_pages:
+        if not self.region.twins_all_pages and count_of(runs) * _LINGER_SHARE <= self.region.bulk_pages:
             runs = self._compare_lingering(runs)
         pages = pages_of(runs)
         if self.region.replica:
@@ -311,9 +315,10 @@ class Writer:
         private = mine & (table.copysets.words[pages] == 0) & ~self._twinned[pages]
         live = (table.states[pages] == _EXCLUSIVE) & ~private
         pinned = live & region.pinned(pages, write=True)
-        if region.replica:
+        if region.twins_all_pages:
             self._idle[pages] += 1
-            pinned |= live & mine & (self._idle[pages] < self._opened[pages])
+            delay = 0 if region.replica else _EXACT_OPENINGS
+            pinned |= live & mine & (self._idle[pages] + delay < self._opened[pages])
         if np.count_nonzero(pinned):
             self._flush_pinned(pages[pinned & (~mine | self._twinned[pages])], pages[pinned])
             live &= ~pinned
