@@ -216,3 +216,9 @@ void dsm_worker_statuses(uint32_t lost, uint32_t closed, uint32_t limit) {
 }
 
 int dsm_worker_forked(void) { return load_ordered(&dsm_worker.forked); }
+
+void dsm_publish_step(int64_t step) {
+  if (!dsm_worker.control_block) return;
+  store_relaxed(&dsm_worker.control_block->step, step);
+  store_release(&dsm_worker.control_block->has_step, true);
+}

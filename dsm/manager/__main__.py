@@ -170,14 +170,6 @@ def _drain_after(manager: Manager, daemon: int) -> None:
         manager.core.loop.call_later(0, daemon_exited)
 
 
-def _print_through(daemon: int) -> None:
-    """Use a launcher's standard error, for the summary of a job whose ranks it has killed."""
-    with contextlib.suppress(OSError):
-        fd = os.open(f"/proc/{daemon}/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY)
-        os.dup2(fd, 2)
-        os.close(fd)
-
-
 def _write_ready(fd: int | None, line: bytes) -> None:
     """Write the ready line, unless the process that is waiting for it has died."""
     if fd is not None:
@@ -242,7 +234,7 @@ def main(argv: list[str]) -> int:
     if options.ranks and owner:
         manager.job.follow(owner, options.rank_variable, options.host_plan, manager.on_empty)
         if settings.profile:
-            _print_through(owner)
+            manager.profiler.collector.print_through(owner)
     _write_ready(
         options.ready_fd, ready_line(Ready(manager.core.members.node, name, manager.core.members.address))
     )

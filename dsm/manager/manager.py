@@ -113,7 +113,7 @@ class Manager:
         sync = install_sync(core, self.role, job, pages, release, residency)
         heaps = install_heaps(core, pages, residency, regions)
         store = install_store(core, pages, heaps, join)
-        profiler = self._profiler = NodeProfiler(core, pages, residency.evictor, sync, ranks)
+        profiler = self.profiler = NodeProfiler(core, pages, residency.evictor, sync, ranks)
         parts = Parts(
             core, self.role, pages, residency, pins, remote, rows, sync, heaps, store, profiler, ranks
         )
@@ -158,11 +158,11 @@ class Manager:
         finally:
             self.pages.fast.plans.resume_threads()
             self.job.close()
-            self._profiler.close()
             self.core.close()
             self.role.close()
             if self._store is not None:
                 self._store.close()
+            self.profiler.close()
             log.logger.info("ended")
 
     def stop(self) -> None:

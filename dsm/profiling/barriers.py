@@ -7,17 +7,18 @@ difference is *induced* by the site that blocked it.  The rest is due to a late 
 
 from __future__ import annotations
 
-import os
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from dsm.base.text import join_numbers
-from dsm.profiling.costs import JobCosts, SiteCost
-from dsm.profiling.diagnosis import Diagnosis
-from dsm.protocol.wire.monitoring.profile import SampledRound, Site
+from dsm.profiling.costs import JobCosts, SiteCost, short_place
+from dsm.profiling.model import Diagnosis
+from dsm.protocol.wire.monitoring.profile import KEY_BITS, SampledRound, Site
 
-_BALANCE = "divide the work evenly, or let node.tasks() hand it out"
+_BALANCE = "divide the work evenly, or into small node.tasks()"
+_VARYING = Diagnosis("late rank", "waiting for the slowest rank, which varies", _BALANCE)
+_REACH = "check that every rank reaches this barrier"
 _MAX_NAMED_RANKS = 4
 #: A closing barrier ends after this share of the job.
 _CLOSING_SHARE = 0.9
@@ -63,19 +64,42 @@ class BarrierAnalysis:
             for rank in recording.ranks
             if rank.unfinished
         }
+        #: The start and end of each.
+        self._long_waits: dict[Site, list[tuple[float, float]]] = defaultdict(list)
+        for each in job.recordings:
+            for site, _, start, seconds in each.waits:
+                self._long_waits[each.sites[site]].append((each.began + start, each.began + start + seconds))
+        parties = {rank for ranks in self._waited_s.values() for rank in ranks}
+        starts = [(it.began, it.rank) for each in job.recordings for it in each.ranks if it.rank in parties]
+        self._last_start = max(starts, default=(0.0, 0))
 
     def divide(self, cost: SiteCost) -> BarrierTimes:
         """Return the parts of a site's time."""
-        unfinished = [it for site, it in self._unfinished.values() if site == cost.site]
-        unfinished_s = min(cost.seconds, sum(it.seconds for it in unfinished))
-        late = [(unfinished_s, self._explain_absence(cost.site))] if unfinished else []
-        finished_s, pairs = cost.seconds - unfinished_s, list(self._pair_with_last(cost))
+        unfinished_s = min(
+            cost.seconds, sum(it.seconds for at, it in self._unfinished.values() if at == cost.site)
+        )
+        starting_s = min(cost.seconds - unfinished_s, self._time_before_last_start(cost))
+        times = self._divide_rounds(
+            cost, cost.seconds - unfinished_s - starting_s, skips_first=starting_s > 0
+        )
+        times.late.append(
+            (starting_s, Diagnosis("start", f"waiting for rank {self._last_start[1]} to start"))
+        )
+        if unfinished_s:
+            times.late.append((unfinished_s, self._explain_absence(cost.site)))
+        return times
+
+    def _divide_rounds(self, cost: SiteCost, seconds: float, skips_first: bool) -> BarrierTimes:
+        """Divide a site's remaining time in the proportions of its sampled rounds."""
         if len(self._waited_s[cost.site.target]) == 1:
-            return BarrierTimes(finished_s, {}, late)
+            return BarrierTimes(seconds, {}, [])
+        pairs = list(self._pair_with_last(cost))
+        if skips_first:
+            pairs = [it for it in pairs if it[0].key % (1 << KEY_BITS) > 1] or pairs
         sampled_s = sum(own.seconds for own, _ in pairs)
         # The sample may have missed a few very long rounds.  These count as the wait for a late rank.
-        is_typical = 2 * sampled_s * cost.count > finished_s * len(pairs)
-        scale = finished_s / sampled_s if is_typical else cost.count / max(1, len(pairs))
+        is_typical = 2 * sampled_s * cost.count > seconds * len(pairs)
+        scale = seconds / sampled_s if is_typical else cost.count / max(1, len(pairs))
         latency_s = scale * sum(last.seconds for _, last in pairs)
         induced_s: dict[Site, float] = defaultdict(float)
         delays: dict[int, float] = defaultdict(float)
@@ -89,24 +113,24 @@ class BarrierAnalysis:
         diagnosis = (
             self._explain_delays(pairs, delays) if is_typical else self._explain_rare_delays(cost.site)
         )
-        if all(total.count == 1 for _, total in cost.parts):
-            diagnosis = self._explain_single_round(cost, diagnosis)
+        if self._is_closing(cost):
+            diagnosis = diagnosis._replace(
+                explanation=f"at the end: {diagnosis.explanation}", is_closing=True
+            )
         return BarrierTimes(
-            latency_s, induced_s, [*late, (finished_s - latency_s - sum(induced_s.values()), diagnosis)]
+            latency_s, induced_s, [(seconds - latency_s - sum(induced_s.values()), diagnosis)]
         )
 
-    def _explain_single_round(self, cost: SiteCost, diagnosis: Diagnosis) -> Diagnosis:
-        """Recognize the waits at the start and at the end of a job."""
-        recording, total = max(cost.parts, key=lambda part: part[1].seconds)
-        ends = [start + seconds for site, _, start, seconds in recording.waits if site == total.site]
-        if not ends:
-            return diagnosis
-        began, rank = max((it.began, it.rank) for each in self._job.recordings for it in each.ranks)
-        if 0 < recording.began + max(ends) - began < total.seconds / 2:
-            return Diagnosis("start", f"waiting for rank {rank} to start")
-        if max(ends) > _CLOSING_SHARE * (recording.ended - recording.began):
-            return diagnosis._replace(explanation=f"at the end: {diagnosis.explanation}", is_closing=True)
-        return diagnosis
+    def _time_before_last_start(self, cost: SiteCost) -> float:
+        began, _ = self._last_start
+        return sum(min(end, began) - start for start, end in self._long_waits[cost.site] if start < began)
+
+    def _is_closing(self, cost: SiteCost) -> bool:
+        """Return whether the ranks wait at a site once, just before they end."""
+        recording, _ = max(cost.parts, key=lambda part: part[1].seconds)
+        closing = recording.began + _CLOSING_SHARE * (recording.ended - recording.began)
+        is_single = all(total.count == 1 for _, total in cost.parts)
+        return is_single and any(end > closing for _, end in self._long_waits[cost.site])
 
     def _pair_with_last(self, cost: SiteCost) -> Iterator[tuple[SampledRound, _Arrival]]:
         """Yield the site's samples of the rounds that are known best, each with the round's last arrival."""
@@ -121,28 +145,32 @@ class BarrierAnalysis:
         self, pairs: list[tuple[SampledRound, _Arrival]], delays: dict[int, float]
     ) -> Diagnosis:
         rank = max(delays, key=delays.__getitem__)
-        if delays[rank] < 0.7 * sum(delays.values()):
-            return Diagnosis("late rank", "waiting for the slowest rank, which varies", _BALANCE)
         lasts = Counter({own.key: last.rank for own, last in pairs}.values())
-        how_often = f", the last in {100 * lasts[rank] / lasts.total():.0f} % of the rounds"
-        return self._blame(rank, how_often if lasts.total() > 1 else "")
+        often = lasts[rank] / lasts.total()
+        if delays[rank] < (0.7 if often > 2 / 3 else 0.9) * sum(delays.values()):
+            return _VARYING
+        detail = f", the last in {100 * often:.0f} % of the rounds" if lasts.total() > 1 else ""
+        return self._blame(rank, detail, _BALANCE)
 
     def _explain_rare_delays(self, site: Site) -> Diagnosis:
         waited_s = self._waited_s[site.target]
-        return self._blame(min(waited_s, key=waited_s.__getitem__), ", which waits least at this barrier")
+        least, second, *_ = sorted(waited_s, key=waited_s.__getitem__)
+        if 2 * waited_s[least] > waited_s[second]:
+            return _VARYING
+        return self._blame(least, ", which waits least at this barrier", _BALANCE)
 
     def _explain_absence(self, site: Site) -> Diagnosis:
         parties = set(self._waited_s[site.target]) if site.target else {rank for _, rank in self._job.ranks}
         absent = parties - {rank for rank, (at, _) in self._unfinished.items() if at.target == site.target}
         if len(absent) == 1:
-            return self._blame(absent.pop(), ", which has not arrived")
+            return self._blame(absent.pop(), ", which has not arrived", _REACH)
         who = f"ranks {join_numbers(absent)}" if 0 < len(absent) <= _MAX_NAMED_RANKS else "other ranks"
-        return Diagnosis("late rank", f"waiting for {who}, which have not arrived", _BALANCE)
+        return Diagnosis("late rank", f"waiting for {who}, which have not arrived", _REACH)
 
-    def _blame(self, rank: int, detail: str) -> Diagnosis:
+    def _blame(self, rank: int, detail: str, remedy: str) -> Diagnosis:
         site = self._extra_work(rank)
-        where = f"; rank {rank} takes longer at {os.path.basename(site.file)}:{site.line}" if site else ""
-        return Diagnosis("late rank", f"waiting for rank {rank}{detail}", _BALANCE + where)
+        where = f"; overall, rank {rank} takes longer at {short_place(site)}" if site else ""
+        return Diagnosis("late rank", f"waiting for rank {rank}{detail}", remedy + where)
 
     def _extra_work(self, rank: int) -> Site | None:
         """Return the line at which a rank computes clearly longer than the other ranks do on average."""

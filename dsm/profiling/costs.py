@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Literal
 
 from dsm.protocol.wire.monitoring.profile import (
     ACTIVITIES,
@@ -32,10 +34,15 @@ class SiteCost:
         """The number of calls, or of faults that needed the manager."""
         return sum(total.count for _, total in self.parts)
 
-    def share_of(self, name: str) -> float:
+    def share_of(self, name: Literal["write_s", "indexed_s", "jump_s", "backward_s", "hot_s"]) -> float:
         """Return a field of `SiteTotal` as a fraction of the site's time."""
         whole = sum(total.seconds for _, total in self.parts)
         return sum(getattr(total, name) for _, total in self.parts) / whole if whole else 0.0
+
+
+def short_place(site: Site) -> str:
+    """Return a site's line as ``lu.py:13``."""
+    return f"{os.path.basename(site.file)}:{site.line}"
 
 
 def no_time() -> dict[Activity, float]:

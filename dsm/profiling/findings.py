@@ -7,14 +7,16 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from dsm.profiling.barriers import BarrierAnalysis
-from dsm.profiling.costs import JobCosts, SiteCost
-from dsm.profiling.diagnosis import Diagnosis
-from dsm.profiling.model import Finding
+from dsm.profiling.costs import JobCosts, SiteCost, short_place
+from dsm.profiling.model import Diagnosis, Finding
 from dsm.profiling.pages import PageAnalysis
 from dsm.protocol.wire.monitoring.profile import Site, WaitKind
 
-#: A call that waits for no other thread and moves no data takes less than this.
-_PLAIN_CALL_S = 300e-6
+#: A call that waits for no other thread takes less than this: on its own node, between nodes, and with
+#: replicas or a slow network.
+_CACHED_CALL_S, _PLAIN_CALL_S, _SLOW_CALL_S = 2e-6, 300e-6, 5e-3
+#: A longer call is blocked, as `node.open` is until its array exists.
+_BLOCKED_CALL_S = 0.1
 #: If a line takes more locks than this, a quick call says nothing about contention.
 _FEW_LOCKS = 4
 #: Fewer calls from each rank are slow rather than frequent.
@@ -31,13 +33,13 @@ _BY_KIND: dict[WaitKind, Diagnosis] = {
     "collective": Diagnosis("transfer", "this call moves data between ranks"),
     "signal": Diagnosis("signal", "waiting for another rank's signal", "speed up the rank that sends it"),
     "checkpoint": Diagnosis(
-        "checkpoint", "saving or restoring a checkpoint", "save less often, with --every"
+        "checkpoint", "saving or restoring a checkpoint", "if it saves too often, raise --every"
     ),
     "file": Diagnosis("file", "reading or writing a file"),
 }
 
 
-class _Part(NamedTuple):
+class _Charge(NamedTuple):
     cost: SiteCost
     diagnosis: Diagnosis
     seconds: float
@@ -59,7 +61,7 @@ def find_causes(job: JobCosts, total_s: float) -> list[Finding]:
     return sorted(findings, key=lambda it: -it.seconds)
 
 
-def _explain(job: JobCosts) -> Iterator[_Part]:
+def _explain(job: JobCosts) -> Iterator[_Charge]:
     diagnoses, barriers = _diagnose_sites(job), BarrierAnalysis(job)
     diffed = _find_diffed(job, diagnoses)
     induced_s: dict[Site, float] = defaultdict(float)
@@ -73,26 +75,26 @@ def _explain(job: JobCosts) -> Iterator[_Part]:
         if diffed:
             plain_s = min(plain_s, cost.count * _PLAIN_CALL_S)
             induced_s[diffed] += times.latency_s - plain_s
-        yield _Part(cost, _explain_calls(cost), plain_s)
-        yield from (_Part(cost, diagnosis, seconds) for seconds, diagnosis in times.late)
+        yield _Charge(cost, _explain_calls(cost), plain_s)
+        yield from (_Charge(cost, diagnosis, seconds) for seconds, diagnosis in times.late)
     for site, diagnosis in diagnoses.items():
-        yield _Part(job.sites[site], diagnosis, job.sites[site].seconds + induced_s[site], induced_s[site])
+        yield _Charge(job.sites[site], diagnosis, job.sites[site].seconds + induced_s[site], induced_s[site])
 
 
 def _diagnose_sites(job: JobCosts) -> dict[Site, Diagnosis]:
     """Explain all waits except those at barriers."""
     pages, diagnoses = PageAnalysis(job), {}
-    users: dict[str, set[int]] = defaultdict(set)
+    users: dict[str, list[SiteCost]] = defaultdict(list)
     locks: dict[tuple[str, int], int] = defaultdict(int)
     for site, cost in job.sites.items():
         if site.kind == "lock":
-            users[site.target].update(total.rank for _, total in cost.parts)
+            users[site.target].append(cost)
             locks[site.file, site.line] += 1
     for site, cost in job.sites.items():
         if site.kind == "access":
             diagnoses[site] = pages.explain(cost)
         elif site.kind == "lock":
-            diagnoses[site] = _explain_lock(cost, len(users[site.target]), locks[site.file, site.line])
+            diagnoses[site] = _explain_lock(cost, users[site.target], locks[site.file, site.line])
         elif site.kind == "call":
             diagnoses[site] = _explain_calls(cost)
         elif site.kind in _BY_KIND:
@@ -111,17 +113,24 @@ def _find_diffed(job: JobCosts, diagnoses: dict[Site, Diagnosis]) -> Site | None
     return max(sites, key=lambda site: job.sites[site].seconds, default=None)
 
 
-def _explain_lock(cost: SiteCost, ranks: int, locks_of_line: int) -> Diagnosis:
-    if cost.seconds < cost.count * _PLAIN_CALL_S and (ranks == 1 or locks_of_line > _FEW_LOCKS):
+def _explain_lock(cost: SiteCost, users: list[SiteCost], locks_of_line: int) -> Diagnosis:
+    """`users` are all sites that take this site's lock."""
+    ranks = len({total.rank for user in users for _, total in user.parts})
+    plain_s = _SLOW_CALL_S if ranks == 1 else _PLAIN_CALL_S if locks_of_line > _FEW_LOCKS else _CACHED_CALL_S
+    if cost.seconds < cost.count * plain_s:
         return _explain_calls(cost)
+    others = [short_place(it.site) for it in users if it is not cost and it.site.file and it.site.target]
     return Diagnosis(
         "contended lock",
-        f"{ranks} ranks compete for this lock" if ranks > 1 else "threads of one rank compete for this lock",
-        "compute outside the lock, and take it once for a batch of results",
+        f"{ranks} ranks compete for this lock" if ranks > 1 else "waiting for this lock",
+        "compute outside the lock, and take it once for a batch"
+        + (f"; it is also held at {others[0]}" if others else ""),
     )
 
 
 def _explain_calls(cost: SiteCost) -> Diagnosis:
-    if cost.count < _MANY_CALLS * len(cost.parts):
-        return Diagnosis("latency", "the latency of this call")
-    return Diagnosis("latency", f"the latency of {cost.count:,} calls", "do more work between two calls")
+    if cost.site.kind == "call" and cost.seconds > cost.count * _BLOCKED_CALL_S:
+        return Diagnosis("signal", "this call waits for another rank or node")
+    remedy = "do more work between two calls" if cost.count >= _MANY_CALLS * len(cost.parts) else ""
+    calls = f"{cost.count:,} calls" if cost.count > len(cost.parts) else "this call"
+    return Diagnosis("latency", f"the latency of {calls}", remedy)

@@ -14,7 +14,8 @@ _NUMPY_OR_DSM = re.compile(rf"/numpy/|^{re.escape(_PACKAGE)}/")
 
 def program_frame(frames: Iterable[tuple[str, int]]) -> tuple[str, int]:
     """Return the innermost file and line outside libraries or, failing that, outside numpy and dsm."""
-    return min(frames, key=lambda it: _distance(it[0]), default=("", 0))
+    file, line = min(frames, key=lambda it: _distance(it[0]), default=("", 0))
+    return ("", 0) if file.endswith("/threading.py") and _LIBRARY.search(file) else (file, line)
 
 
 @functools.lru_cache(1024)

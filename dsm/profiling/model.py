@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -21,6 +21,15 @@ ACTIVITY_LABELS: dict[Activity, str] = {
     "memory": "at the memory limit",
     "checkpoints": "in checkpoints and files",
 }
+
+
+class Diagnosis(NamedTuple):
+    """The last fields of a `Finding`, which explain its time."""
+
+    cause: Cause
+    explanation: str
+    remedy: str = ""
+    is_closing: bool = False
 
 
 class Finding(msgspec.Struct):

@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections import defaultdict
 from collections.abc import Callable
 
 from dsm.profiling.costs import JobCosts, SiteCost
-from dsm.profiling.diagnosis import Diagnosis
-from dsm.protocol.wire.monitoring.profile import USAGE_CELLS, ArrayRecording, SampledPage, Site
+from dsm.profiling.model import Diagnosis
+from dsm.protocol.wire.monitoring.profile import KEY_BITS, USAGE_CELLS, ArrayRecording, SampledPage, Site
 
 #: A rank's first read and first write of a page are unavoidable.
 _FIRST_FAULTS = 2
 #: Fewer faults show no pattern.
 _MIN_SCATTERED = 64
+#: Writes to a page are random if at most one in so many is at the lowest offset.
+_VARIED_WRITES = 6
 #: The share of an array that one node must have written first to count as its holder.
 _HELD_SHARE = 0.9
 
-_EXCHANGE = (
-    "compute in private arrays, and combine them less often, with node.allreduce() or node.allgather()"
+_PRODUCED = Diagnosis(
+    "true sharing",
+    "one node keeps writing pages that another one reads",
+    "read the other ranks' data less often, or read less of it",
 )
-_PRODUCED = Diagnosis("true sharing", "one node keeps writing pages that another one reads", _EXCHANGE)
-_CONTENDED = Diagnosis("true sharing", "several nodes keep writing the same bytes", _EXCHANGE)
+_CONTENDED = Diagnosis(
+    "true sharing",
+    "several nodes keep writing the same bytes",
+    "add up in private arrays, and combine them with node.allreduce()",
+)
 _SCATTERED_READS = Diagnosis(
     "scattered reads",
     "scattered reads fetch pages for a few bytes each",
@@ -32,6 +40,7 @@ _SCATTERED_WRITES = Diagnosis(
     "scattered writes wait for the nodes that have their pages",
     "collect the changes, and send them with one node.add_at(array, indices, values)",
 )
+_BY_ROWS = 'give each rank whole rows or, to divide by columns, create the array with order="F"'
 
 
 class PageAnalysis:
@@ -50,10 +59,10 @@ class PageAnalysis:
     def explain(self, cost: SiteCost) -> Diagnosis:
         """Return the main cause of a site's waits."""
         arrays = self._job.arrays.get(cost.site.target, {})
-        if len(self._job.recordings) == 1:
+        if len(self._job.recordings) == 1 and self._job.recordings[0].is_alone:
             return Diagnosis("first use", "the first access to a page allocates or maps it")
         if not arrays and not cost.count:  # only pages that move in every step arrive before their faults
-            return _PRODUCED
+            return _PRODUCED._replace(explanation="pages move between nodes at each of these calls")
         may_be_scattered = cost.count >= _MIN_SCATTERED and cost.share_of("hot_s") < 0.5
         scattered = _SCATTERED_WRITES if cost.share_of("write_s") > 0.2 else _SCATTERED_READS
         if cost.share_of("indexed_s") > 0.5 or (may_be_scattered and self._is_random(cost)):
@@ -83,26 +92,29 @@ class PageAnalysis:
         Blocks of an array share a page at each border.  These matter only if they take much of the time.
         """
         keys = {page.key for _, total in cost.parts for page in total.pages}
-        offsets = {key: found for key in keys if len(found := self._first_written(key, cost.site)) > 1}
+        shared = {key: found for key in keys if len(found := self._lowest_writes(key, cost.site)) > 1}
         written = {page.key for _, total in cost.parts for page in total.pages if page.writes}
         borders = len({recording.node for recording, _ in cost.parts}) - 1
-        are_many = len(written & offsets.keys()) > borders + 1 or 2 * len(offsets) > len(keys)
-        shared_s = _seconds(cost, lambda page: page.key in offsets)
+        are_many = len(written & shared.keys()) > borders + 1 or 2 * len(shared) > len(keys)
+        shared_s = _seconds(cost, lambda page: page.key in shared)
         if not are_many and 3 * shared_s < cost.seconds:
             return None
-        apart = {key for key, found in offsets.items() if 2 * len(set(found)) > len(found)}
-        if 2 * _seconds(cost, lambda page: page.key in apart) > shared_s:
-            explanation = "nodes write different bytes of the same pages"
-            return Diagnosis("false sharing", explanation, _separate(next(iter(arrays.values()), None)))
-        return _CONTENDED
+        array = next(iter(arrays.values()), None)
+        remedy = _BY_ROWS if array and _shares_rows(array, shared) else _separate(array)
+        apart = Diagnosis("false sharing", "nodes write different bytes of the same pages", remedy)
+        verdicts = {key: _explain_overlap(writes) or apart for key, writes in shared.items()}
+        return max(
+            (_CONTENDED, _SCATTERED_WRITES, apart),
+            key=lambda diagnosis: _seconds(cost, lambda page: verdicts.get(page.key) is diagnosis),
+        )
 
-    def _first_written(self, key: int, site: Site) -> list[int]:
-        """Return an offset for each node that writes to a page.  Another line may only initialize it."""
-        offsets: dict[int, int] = {}
-        for writer, node, page in self._writes.get(key, ()):
+    def _lowest_writes(self, key: int, site: Site) -> list[SampledPage]:
+        """Return each node's lowest writes to a page, in order.  Another line may only initialize it."""
+        lowest: dict[int, SampledPage] = {}
+        for writer, node, page in sorted(self._writes.get(key, ()), key=lambda it: it[2].first_written):
             if writer == site or page.writes > _FIRST_FAULTS:
-                offsets[node] = min(page.first_written, offsets.get(node, page.first_written))
-        return list(offsets.values())
+                lowest.setdefault(node, page)
+        return list(lowest.values())
 
     def _find_holder(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> int | None:
         """Return the node that alone initialized nearly all of an array, if mostly others wait at a site."""
@@ -124,6 +136,27 @@ def _seconds(cost: SiteCost, condition: Callable[[SampledPage], bool]) -> float:
     return sum(page.seconds for _, total in cost.parts for page in total.pages if condition(page))
 
 
+def _explain_overlap(writes: list[SampledPage]) -> Diagnosis | None:
+    """Explain the nodes' writes to one page, unless they seem to be to different bytes."""
+    if 2 * len({it.first_written for it in writes}) <= len(writes):
+        return _CONTENDED
+    # Interleaved slices overlap too, but each one keeps beginning at the same byte.
+    overlap = any(low.last_written >= high.first_written for low, high in itertools.pairwise(writes))
+    vary = sum(it.writes for it in writes) >= _VARIED_WRITES * sum(it.first_writes for it in writes)
+    return _SCATTERED_WRITES if overlap and vary else None
+
+
+def _shares_rows(array: ArrayRecording, shared: dict[int, list[SampledPage]]) -> bool:
+    """Return whether different nodes often write to the same row of a matrix."""
+    if not array.shape or len(array.shape) < 2 or array.order != "C" or not array.nbytes:
+        return False
+    row_bytes, split = array.nbytes // array.shape[0], 0
+    for key, writes in shared.items():
+        start = key % (1 << KEY_BITS) * array.page_size
+        split += len({(start + it.first_written) // row_bytes for it in writes}) < len(writes)
+    return 4 * split >= len(shared)
+
+
 def _separate(array: ArrayRecording | None) -> str:
     """Return the remedy for false sharing, without the options that the array has or cannot have."""
     options = []
@@ -135,5 +168,5 @@ def _separate(array: ArrayRecording | None) -> str:
     if not options:
         options.append("give each rank whole pages with node.part(array)")
     if not array or array.consistency == "sequential":
-        options.append('consistency="release"')
-    return " or ".join(options)
+        options.append('consistency="release" if it passes --check-races')
+    return ", or ".join(options)

@@ -15,10 +15,10 @@ from importlib import resources
 from itertools import islice
 from string import Template
 
-from dsm.profiling.bounded import encode, first_within
+from dsm.profiling.encoding import encode, first_within
 from dsm.profiling.model import Summary
 from dsm.profiling.pictures import picture_of
-from dsm.profiling.timelines import MAX_RANKS, Timelines, align
+from dsm.profiling.timelines import MAX_RANKS, AlignedTimelines, align
 from dsm.protocol.wire.monitoring.profile import ArrayRecording, Recording
 
 #: Modules without conflicting names, each after those that it imports.
@@ -65,7 +65,7 @@ def _excerpt(items: Iterable[object], count: int, max_bytes: int, max_items: int
     return {"items": kept, "left_out": count - len(kept)}
 
 
-def _ranks(summary: Summary, timelines: Timelines) -> Iterator[object]:
+def _ranks(summary: Summary, timelines: AlignedTimelines) -> Iterator[object]:
     for it in sorted(summary.ranks, key=lambda it: (it.rank, it.node)):
         percentages = timelines.percentages.get((it.rank, it.node))
         yield {"times": it, "series": [] if percentages is None else percentages.T.tolist()}

@@ -17,19 +17,22 @@ def render_screen(summary: Summary) -> str:
     lines = [summary.headline, *summary.notes]
     largest = sorted(summary.findings, key=lambda it: -it.seconds)[:_MAX_FINDINGS]
     if findings := [it for it in summary.findings if it in largest]:
-        head, *rows = table((" share", "line", "array", "cause"), map(_cells, findings)).split("\n")
+        arrays = {it.name for it in summary.arrays}
+        kind = "array" if all(arrays.issuperset(it.targets) for it in findings) else "object"
+        head, *rows = table((" share", "line", kind, "cause"), map(_cells, findings)).split("\n")
         lines += ["", head]
         for row, finding in zip(rows, findings, strict=True):
             lines.append(row)
-            if finding.remedy:
-                lines.append(f"        try: {printable(finding.remedy)}")
+            advice = f"        try: {printable(finding.remedy)}"
+            if finding.remedy and advice not in lines:
+                lines.append(advice)
         lines.append("")
     return "\n".join(lines) + "\n"
 
 
 def _cells(finding: Finding) -> tuple[str, str, str, str]:
-    place = f"{os.path.basename(finding.file)}:{finding.line}" if finding.file else "(no Python line)"
-    line = f"{place}  {_shorten(finding.text, _TEXT_WIDTH)}"
+    place = f"{os.path.basename(finding.file)}:{finding.line}" if finding.file else "(unknown line)"
+    line = f"{printable(place)}  {_shorten(finding.text, _TEXT_WIDTH)}"
     targets = _shorten(", ".join(finding.targets), _TARGET_WIDTH)
     return percent(finding.share).rjust(6), line, targets, finding.explanation
 

@@ -17,6 +17,8 @@ T = TypeVar("T", LineTimes, ArrayTimes)
 SMALL_SHARE, SMALL_S = 0.1, 0.05
 #: Smaller findings are left out, or get no remedy unless they come first.
 _LISTED_SHARE, _ADVISED_SHARE = 0.01, 0.05
+#: Ranks that end closer together than this may only have started at different times.
+_EARLY_S = 1.0
 _MAX_ROWS = 200
 
 
@@ -36,6 +38,8 @@ def summarize(recordings: Sequence[Recording]) -> Summary:
     if is_small:
         findings: list[Finding] = []
         notes = [f"dsm's share is small: {_mean_wait(waited_s, len(ranks))}."]
+        if waited_s > SMALL_SHARE * total_s:
+            notes.append("This run is too short for advice.")
     else:
         findings, notes = _select(find_causes(job, total_s), total_s, len(ranks))
     # A rank that polls for an answer yields its processor, so only the excess is certain to delay computing.
@@ -45,6 +49,7 @@ def summarize(recordings: Sequence[Recording]) -> Summary:
             f"Computing includes at least {percent(runnable_s / total_s)} spent waiting for a processor."
         )
     elapsed_s = max((it.ended - it.began for it in recordings), default=0.0)
+    notes += _early_end(recordings, elapsed_s)
     headline = _headline(elapsed_s, len(ranks), seconds)
     return Summary(headline, elapsed_s, seconds, is_small, notes, findings, ranks, _lines(job), _arrays(job))
 
@@ -63,7 +68,9 @@ def _select(findings: list[Finding], total_s: float, ranks: int) -> tuple[list[F
     Many programs end with one rank that checks or saves the result.  That wait comes last, because it would
     hide the costs that grow with the length of the job.
     """
-    closing = [it for it in findings if it.is_closing and it.share >= _ADVISED_SHARE]
+    closing = [
+        it for it in findings if it.is_closing and it.seconds >= max(_ADVISED_SHARE * total_s, SMALL_S)
+    ]
     rest = [it for it in findings if it not in closing]
     rest_s = sum(it.seconds for it in rest)
     if closing and _is_small(rest_s, total_s, ranks):
@@ -73,6 +80,19 @@ def _select(findings: list[Finding], total_s: float, ranks: int) -> tuple[list[F
         if finding.share < _ADVISED_SHARE:
             finding.remedy = ""
     return rest + closing, []
+
+
+def _early_end(recordings: Sequence[Recording], elapsed_s: float) -> list[str]:
+    """Return a note if a rank ran from the start but ended early, because that imbalance causes no wait."""
+    ends = [
+        (it.began - recording.began + it.seconds, it.rank)
+        for recording in recordings
+        for it in recording.ranks
+        if -SMALL_S <= it.began - recording.began < elapsed_s / 5
+    ]
+    seconds, rank = min(ends, default=(elapsed_s, 0))
+    is_early = elapsed_s - seconds > max(elapsed_s / 3, _EARLY_S)
+    return [f"Rank {rank} ended after {percent(seconds / elapsed_s)} of the job's time."] if is_early else []
 
 
 def percent(share: float) -> str:

@@ -15,7 +15,7 @@ MAX_RANKS = 2048
 _MAX_BINS = 512
 
 
-class Timelines(NamedTuple):
+class AlignedTimelines(NamedTuple):
     """`bins` equal bins, from the Unix time `began` to the end of the last recording."""
 
     began: float
@@ -25,7 +25,7 @@ class Timelines(NamedTuple):
     percentages: dict[tuple[int, int], NDArray[np.uint8]]
 
 
-def align(recordings: Sequence[Recording], max_total_bins: int) -> Timelines:
+def align(recordings: Sequence[Recording], max_total_bins: int) -> AlignedTimelines:
     """Resample the timelines, so that together they have at most `max_total_bins` bins."""
     ranks = {(it.rank, recording.node): (recording, it) for recording in recordings for it in recording.ranks}
     kept = sorted(ranks)[:MAX_RANKS]
@@ -41,7 +41,7 @@ def align(recordings: Sequence[Recording], max_total_bins: int) -> Timelines:
         # Rounding the running sums keeps a full bin at exactly 100 %.
         whole_s = np.maximum(edges[1], seconds.sum(axis=1, keepdims=True))
         percentages[key] = np.diff(np.rint(100 * seconds.cumsum(axis=1) / whole_s), prepend=0).astype("u1")
-    return Timelines(began, elapsed_s / bins, bins, percentages)
+    return AlignedTimelines(began, elapsed_s / bins, bins, percentages)
 
 
 def _resample(recording: Recording, timeline: bytes, edges: NDArray[np.float64]) -> NDArray[np.float64]:

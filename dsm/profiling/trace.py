@@ -12,8 +12,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from dsm.profiling.bounded import encode, first_within
-from dsm.profiling.timelines import Timelines, align
+from dsm.profiling.encoding import encode, first_within
+from dsm.profiling.timelines import AlignedTimelines, align
 from dsm.protocol.wire.monitoring.profile import ACTIVITIES, ACTIVITY_OF, Recording
 
 _Event = dict[str, Any]
@@ -47,7 +47,7 @@ def _metadata(kind: str, pid: int, tid: int, **args: object) -> _Event:
     return {"ph": "M", "name": kind, "pid": pid, "tid": tid, "args": args}
 
 
-def _counters(timelines: Timelines, key: tuple[int, int], pid: int) -> Iterator[_Event]:
+def _counters(timelines: AlignedTimelines, key: tuple[int, int], pid: int) -> Iterator[_Event]:
     """Yield an event for each change of a rank's percentages.  They drop to zero at the end."""
     percentages = timelines.percentages[key]
     is_used = percentages.max(axis=0) > 0

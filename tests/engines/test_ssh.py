@@ -156,7 +156,7 @@ def test_a_traceback_from_all_hosts_is_printed_once(run):
     job = run("--on-failure", "continue", code="1 / 0")
     assert job.status() == 1
     assert job.stderr.count("ZeroDivisionError") == 1
-    assert "ranks 0-1 had the traceback above" in job.stderr
+    assert "ranks 0-1 failed with the traceback above" in job.stderr
 
 
 @engines_only

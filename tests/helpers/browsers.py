@@ -44,12 +44,12 @@ def find(browser, selector):
 
 
 def wait_text(browser, selector, text, meanwhile=lambda: None):
-    """The text may be collapsed."""
+    kind = "textContent" if selector == "#bouncing" else "innerText"  # harmless pages are collapsed
 
     def is_shown(_):
         meanwhile()
         return text in browser.execute_script(
-            "return document.querySelector(arguments[0])?.textContent ?? ''", selector
+            f"return document.querySelector(arguments[0])?.{kind} ?? ''", selector
         )
 
     ui.WebDriverWait(browser, 60, 0.2).until(is_shown, f"{selector} does not show {text!r}")

@@ -22,7 +22,7 @@ SITES = [Site("p.py", 1, "access", "a"), Site("p.py", 2, "barrier", ""), Site("p
 
 def job(*ranks, waits=(), began=(0, 0), shape=(100, 900)):
     """Each rank is a list of functions that make its totals."""
-    array = ArrayRecording("a", shape, 0, 176, "sequential")
+    array = ArrayRecording("a", shape, 720_000, 176, "sequential")
     return summarize(
         [
             Recording(
@@ -69,8 +69,10 @@ def test_long_rounds_that_the_sample_missed_are_no_latency():
     assert "rank 1" in summary.findings[0].explanation
 
 
-def test_the_wait_for_a_rank_to_start_gets_no_advice():
-    (finding,) = job([rounds(4, 1)], [rounds(0.001, 1)], waits=[(BARRIER, 0, 0, 4)], began=(0, 3.9)).findings
+@pytest.mark.parametrize("count", [1, 100])
+def test_the_wait_for_a_rank_to_start_gets_no_advice(count):
+    ranks = [rounds(1e-4, count, unsampled_s=4)], [rounds(1e-4, count)]
+    (finding,) = job(*ranks, waits=[(BARRIER, 0, 0, 4)], began=(0, 3.9)).findings
     assert (finding.explanation, finding.remedy) == ("waiting for rank 1 to start", "")
 
 
@@ -96,6 +98,23 @@ def test_one_border_page_does_not_make_an_exchange_false_sharing():
 def test_short_rows_are_not_advised_to_take_a_page_each():
     summary = job(*([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, 8)), shape=(90_000,))
     assert "node.part" in summary.findings[0].remedy and "align" not in summary.findings[0].remedy
+
+
+@pytest.mark.parametrize(("offset", "remedy"), [(1000, 'order="F"'), (7200 - 4096, 'align="rows"')])
+def test_the_remedy_depends_on_whether_the_nodes_share_rows(offset, remedy):
+    summary = job(*([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, offset)))
+    assert remedy in summary.findings[0].remedy
+
+
+@pytest.mark.parametrize(("first_writes", "cause"), [(1, "scattered writes"), (20, "false sharing")])
+def test_random_writes_to_one_page_differ_from_interleaved_slices(first_writes, cause):
+    summary = job(*([faults(5, SampledPage(1, 5, 40, 40, at, 4000, first_writes))] for at in (0, 8)))
+    assert causes(summary) == [(1, cause, 10)]
+
+
+def test_a_rank_that_ends_early_is_mentioned():
+    summary = summarize([Recording(0, "", 0, 10, [RankRecording(0, 10), RankRecording(1, 2)])])
+    assert summary.notes[-1] == "Rank 1 ended after 20 % of the job's time."
 
 
 def test_threads_cannot_wait_for_more_than_all_of_the_time():

@@ -22,9 +22,11 @@ def test_the_remedy_removes_the_cause(profile, cause, target, remedy):
     def find(version, memory):
         options = ("--memory", memory) if cause == "eviction" else ()
         summary = profile(*options, slow_programs.__file__, cause.replace(" ", "_"), version).summary()
-        return [it for it in summary["findings"] if it["text"].endswith("# slow")]
+        # On a busy machine, ranks reach the barriers after their start and their setup at any time.
+        return [it for it in summary["findings"] if it["text"] != "node.barrier()" and it["remedy"]]
 
     first = find("slow", "40M")[0]
+    assert first["text"].endswith("# slow")
     assert (first["cause"], first["targets"]) == (cause, [target] if target else [])
     assert remedy in first["remedy"]
     left_s = sum(it["seconds"] for it in find("cured", "200M") if it["cause"] == cause)

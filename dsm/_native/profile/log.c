@@ -68,6 +68,14 @@ SIGNAL_SAFE static void charge(struct dsm_wait_log *log, struct dsm_site *site, 
   }
 }
 
+/* Planned pages without a fault are charged to the latest line that had one, or else to this call. */
+SIGNAL_SAFE static void charge_plan(struct dsm_wait_log *log, uint64_t ns) {
+  uint32_t last = load_once(log->last_access);
+  struct dsm_site *site = last ? &log->sites[last - 1] : find_site(log, DSM_WAIT_ACCESS, 0);
+  charge(log, site, ns);
+  site->totals.planned_ns += ns;
+}
+
 /* ---- the timeline ---- */
 
 SIGNAL_SAFE static void add_to_bins(struct dsm_wait_log *log, uint32_t kind, uint64_t start, uint64_t end) {
@@ -121,9 +129,9 @@ SIGNAL_SAFE static bool is_jump(const struct dsm_site *site, uint64_t page, uint
 SIGNAL_SAFE static void add_fault(struct dsm_site *site, const struct dsm_timer *timer, uint64_t ns) {
   uint32_t shift = timer->region->page_shift;
   uint64_t at = timer->address - timer->region->address, page = at >> shift, offset = at - (page << shift);
-  bool has_ended = timer->end;
-  struct dsm_page_sample sample = {((uint64_t)timer->object << KEY_SHIFT) + page, ns, has_ended,
-                                   has_ended && timer->is_write, offset};
+  bool has_ended = timer->end, has_written = has_ended && timer->is_write;
+  struct dsm_page_sample sample = {
+      ((uint64_t)timer->object << KEY_SHIFT) + page, ns, has_ended, has_written, offset, offset, has_written};
   dsm_totals_add_page(&site->totals, &sample);
   if (!timer->is_request) return;
   bool is_upgrade = timer->is_write && site->has_read_last && page == site->recent_pages[0]; /* as in `a[i] += 1` */
@@ -185,13 +193,14 @@ SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const
     log->last_access = 1 + (uint32_t)(site - log->sites);
     log->planned_ns = 0;
   } else if (log->planned_ns && timer->is_request) { /* the step has used its pages without a fault */
-    charge(log, find_site(log, DSM_WAIT_ACCESS, 0), log->planned_ns);
+    charge_plan(log, log->planned_ns);
     log->planned_ns = 0;
   }
   log->planned_ns += now - end;
 
   charge(log, site, ns);
-  site->totals.count += timer->is_request;
+  site->totals.count += timer->is_request && !timer->is_counted;
+  if (timer->is_main) log->unsampled_ns -= (int64_t)(now - timer->start);
   if (timer->region) add_access(site, timer, end - timer->start, rows, count);
   if (timer->kind == DSM_WAIT_BARRIER) add_to_round(log, site, timer, ns);
   add_to_bins(log, timer->kind, timer->start, end);
@@ -200,13 +209,14 @@ SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const
   unlock_log();
 }
 
-bool dsm_log_unmapping(uint64_t start, uint64_t end) {
+bool dsm_log_unmapping(const struct dsm_timer *timer, uint64_t end) {
+  uint64_t start = timer->start;
   struct dsm_wait_log *log = lock_log();
   if (!log) return false;
   uint32_t last = load_once(log->last_access);
   if (last) {
-    charge(log, &log->sites[last - 1], end - start);
-    log->sites[last - 1].totals.planned_ns += end - start;
+    charge_plan(log, end - start);
+    if (timer->is_main) log->unsampled_ns -= (int64_t)(end - start);
     add_to_bins(log, DSM_WAIT_ACCESS, start, end);
   }
   unlock_log();
@@ -216,12 +226,14 @@ bool dsm_log_unmapping(uint64_t start, uint64_t end) {
 void dsm_log_computing(uint64_t key, const char *stack, uint32_t words, uint64_t ns) {
   struct dsm_wait_log *log = words <= DSM_STACK_WORDS ? lock_log() : NULL;
   if (!log) return;
-  bool computes = !load_relaxed(&dsm_worker.control_block->is_main_waiting);
+  log->unsampled_ns += (int64_t)ns;
+  bool computes = log->unsampled_ns > 0 && !load_relaxed(&dsm_worker.control_block->is_main_waiting);
   struct dsm_site *site = computes ? try_site(log, key, DSM_WAIT_COMPUTING, 0, DSM_SITES / 2) : NULL;
   if (site) {
     memcpy(site->source.stack, stack, words * sizeof *site->source.stack);
     site->source.words = words;
-    site->totals.ns += ns;
+    site->totals.ns += (uint64_t)log->unsampled_ns;
   }
+  if (computes) log->unsampled_ns = 0;
   unlock_log();
 }

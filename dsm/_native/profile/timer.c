@@ -1,6 +1,7 @@
 /* Each thread's timer.  Waits nest, as with a fault inside a checkpoint, and only the outermost one is recorded. */
 #include "profile/timer.h"
 
+#define LAP_NS 100000000
 #define UNMAPPING_NS 10000 /* a quicker call has unmapped little or nothing */
 #define LOCKING_CALLS (DSM_CALL(LOCK_ACQUIRE) | DSM_CALL(RW_READ) | DSM_CALL(RW_WRITE))
 
@@ -16,14 +17,27 @@ SIGNAL_SAFE static bool is_main_thread(void) {
   return is_main;
 }
 
+SIGNAL_SAFE void dsm_timer_lap(void) {
+  if (!timer.start || (timer.object && !timer.region)) return; /* a call is timed in parts anyway */
+  uint64_t now = dsm_now();
+  if (now - timer.start < LAP_NS) return;
+  dsm_log_wait(&timer, now, NULL, 0);
+  timer.start = now;
+  timer.is_counted = true;
+}
+
 SIGNAL_SAFE bool dsm_timer_start(uint32_t kind, uint32_t object) {
-  if (!dsm_is_timing() || timer.start) return false;
-  if (is_main_thread()) {
+  if (!dsm_is_timing()) return false;
+  dsm_timer_lap();
+  if (timer.start) return false;
+  bool is_main = is_main_thread();
+  if (is_main) {
     store_relaxed(&dsm_worker.control_block->is_main_waiting, true);
   } else if (kind == DSM_WAIT_SIGNAL || (kind == DSM_WAIT_CALL && !object)) {
     return false; /* background threads wait for work in these, which delays nothing */
   }
-  timer = (struct dsm_timer){.start = dsm_now(), .object = object, .kind = (uint8_t)kind, .is_request = true};
+  timer = (struct dsm_timer){
+      .start = dsm_now(), .object = object, .kind = (uint8_t)kind, .is_request = true, .is_main = is_main};
   return true;
 }
 
@@ -31,7 +45,7 @@ SIGNAL_SAFE void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count) {
   if (!timer.start) return;
   dsm_log_wait(&timer, dsm_now(), rows, count);
   timer.start = timer.address = 0;
-  if (is_main_thread()) store_relaxed(&dsm_worker.control_block->is_main_waiting, false);
+  if (timer.is_main) store_relaxed(&dsm_worker.control_block->is_main_waiting, false);
 }
 
 SIGNAL_SAFE void dsm_timer_stop(void) { dsm_timer_stop_rows(NULL, 0); }
@@ -50,6 +64,7 @@ SIGNAL_SAFE bool dsm_time_access(uint32_t kind, struct dsm_region *region, uint6
 SIGNAL_SAFE void dsm_timer_asked(void) { timer.is_request = true; }
 
 SIGNAL_SAFE void dsm_timer_mapped(uint64_t page, uint64_t end) {
+  if (!timer.address) return; /* the fault is inside another wait */
   timer.page = page;
   timer.end = end;
 }
@@ -60,13 +75,6 @@ SIGNAL_SAFE void dsm_timer_exclude(uint64_t since) {
 
 SIGNAL_SAFE void dsm_timer_abandon(void) {
   if (timer.address) dsm_timer_stop();
-}
-
-SIGNAL_SAFE void dsm_timer_lap(void) {
-  if (!timer.start || !timer.region) return;
-  uint64_t now = dsm_now();
-  dsm_log_wait(&timer, now, NULL, 0);
-  timer.start = now;
 }
 
 /* ---- calls ---- */
@@ -85,23 +93,18 @@ bool dsm_time_call(uint32_t op, uint32_t object, const uint64_t *abc) {
   struct dsm_region *region = load_acquire(&dsm_worker.recent_regions[object % DSM_RECENT_REGIONS]);
   if (region && region->number == object) timer.region = region;
   timer.is_write = abc[2];
-  dsm_timer_mapped(abc[0], abc[0] + abc[1]);
+  timer.page = abc[0];
+  timer.end = abc[0] + abc[1];
   return true;
 }
 
 void dsm_timer_unmapped(void) {
   uint64_t now = dsm_now();
-  if (now - timer.start >= UNMAPPING_NS && dsm_log_unmapping(timer.start, now)) timer.start = now;
+  if (now - timer.start >= UNMAPPING_NS && dsm_log_unmapping(&timer, now)) timer.start = now;
 }
 
 void dsm_timer_answered(uint64_t withheld_at, bool is_over) {
   if (!timer.object) return; /* the call is a part of a longer operation in Python */
   timer.withheld_at = withheld_at;
   timer.is_over = is_over;
-}
-
-void dsm_publish_step(int64_t step) {
-  if (!dsm_worker.control_block) return;
-  store_relaxed(&dsm_worker.control_block->step, step);
-  store_release(&dsm_worker.control_block->has_step, true);
 }

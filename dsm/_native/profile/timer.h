@@ -18,7 +18,8 @@ struct dsm_timer {
   uint64_t page, end;        /* the pages that it has mapped */
   uint32_t object;
   uint8_t kind;
-  bool is_write;
+  bool is_main, is_write;
+  bool is_counted; /* an earlier lap has counted the request */
   bool is_request; /* it counts as one call or remote fault */
   bool is_over;    /* the call has succeeded */
 };
@@ -38,7 +39,7 @@ SIGNAL_SAFE void dsm_totals_add_round(struct dsm_totals *totals, const struct ds
 /* Record a wait until `now`.  `rows` has the addresses of any rows that it accessed. */
 SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const uint64_t *rows, uint64_t count);
 /* Charge the unmapping of planned pages to the latest line that has faulted.  False if there is none. */
-bool dsm_log_unmapping(uint64_t start, uint64_t end);
+bool dsm_log_unmapping(const struct dsm_timer *timer, uint64_t end);
 
 /* ---- timer.c: each start is like dsm_timer_start ---- */
 
@@ -47,8 +48,6 @@ SIGNAL_SAFE void dsm_timer_asked(void); /* the fault needs the manager */
 SIGNAL_SAFE void dsm_timer_mapped(uint64_t page, uint64_t end);
 SIGNAL_SAFE void dsm_timer_exclude(uint64_t since); /* this part of the fault counts as computing */
 SIGNAL_SAFE void dsm_timer_abandon(void);           /* the thread jumps out of the fault handler */
-/* Record a long access so far, because the process may be killed before it ends. */
-SIGNAL_SAFE void dsm_timer_lap(void);
 SIGNAL_SAFE void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count);
 
 /* A call is timed in parts: its posting, which has the operands, and each wait for its answer. */

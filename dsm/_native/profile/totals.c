@@ -1,8 +1,8 @@
 /* The samples in the totals of a site.  Workers add single waits to them, and the manager adds whole totals.
  *
- * Each key has one place.  In `pages` and `rounds`, the key with the lowest hash keeps the place, so ranks choose the
+ * Each key has one bucket.  In `pages` and `rounds`, the key with the lowest hash keeps the bucket, so ranks choose the
  * same keys without communicating.  Written pages come first, because plans hide most write faults.  In `hot_pages`, a
- * key keeps its place while it has cost more than its rivals together (the majority vote of Boyer and Moore).
+ * key keeps its bucket while it has cost more than its rivals together (the majority vote of Boyer and Moore).
  */
 #include "profile/timer.h"
 
@@ -11,31 +11,37 @@
 SIGNAL_SAFE static bool displaces(uint64_t key, uint64_t old) { return key && (!old || dsm_mix(key) < dsm_mix(old)); }
 
 SIGNAL_SAFE static void merge_page(struct dsm_page_sample *to, const struct dsm_page_sample *from) {
-  if (from->writes && (!to->writes || from->first_written < to->first_written)) to->first_written = from->first_written;
   to->ns += from->ns;
   to->faults += from->faults;
+  if (!from->writes) return;
+  if (!to->writes || from->last_written > to->last_written) to->last_written = from->last_written;
+  if (!to->writes || from->first_written < to->first_written) {
+    to->first_written = from->first_written;
+    to->first_writes = 0;
+  }
+  if (from->first_written == to->first_written) to->first_writes += from->first_writes;
   to->writes += from->writes;
 }
 
 SIGNAL_SAFE static void sample_page(struct dsm_totals *totals, const struct dsm_page_sample *page) {
-  struct dsm_page_sample *place = &totals->pages[page->key % DSM_SITE_SAMPLES];
-  if (place->key == page->key) {
-    merge_page(place, page);
-  } else if (!page->writes == !place->writes ? displaces(page->key, place->key) : page->writes != 0) {
-    *place = *page;
+  struct dsm_page_sample *bucket = &totals->pages[page->key % DSM_SITE_SAMPLES];
+  if (bucket->key == page->key) {
+    merge_page(bucket, page);
+  } else if (!page->writes == !bucket->writes ? displaces(page->key, bucket->key) : page->writes != 0) {
+    *bucket = *page;
   }
 }
 
 SIGNAL_SAFE static void vote_for_page(struct dsm_totals *totals, const struct dsm_page_sample *page) {
-  struct dsm_page_sample *place = &totals->hot_pages[page->key % DSM_SITE_SAMPLES];
-  uint64_t lead = place->ns;
-  if (place->key == page->key) {
-    merge_page(place, page);
+  struct dsm_page_sample *bucket = &totals->hot_pages[page->key % DSM_SITE_SAMPLES];
+  uint64_t lead = bucket->ns;
+  if (bucket->key == page->key) {
+    merge_page(bucket, page);
   } else if (page->ns > lead) {
-    *place = *page;
-    place->ns -= lead;
+    *bucket = *page;
+    bucket->ns -= lead;
   } else {
-    place->ns -= page->ns;
+    bucket->ns -= page->ns;
   }
 }
 
@@ -45,8 +51,8 @@ SIGNAL_SAFE void dsm_totals_add_page(struct dsm_totals *totals, const struct dsm
 }
 
 SIGNAL_SAFE void dsm_totals_add_round(struct dsm_totals *totals, const struct dsm_round_sample *round) {
-  struct dsm_round_sample *place = &totals->rounds[round->key % DSM_SITE_SAMPLES];
-  if (displaces(round->key, place->key)) *place = *round;
+  struct dsm_round_sample *bucket = &totals->rounds[round->key % DSM_SITE_SAMPLES];
+  if (displaces(round->key, bucket->key)) *bucket = *round;
 }
 
 void dsm_totals_add(struct dsm_totals *to, const struct dsm_totals *from) {

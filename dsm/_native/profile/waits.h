@@ -11,7 +11,7 @@
 enum {
   DSM_STACK_WORDS = 1019,
   DSM_SITES = 256,
-  DSM_SITE_SAMPLES = 61, /* a prime, so that strided pages and rounds use all places */
+  DSM_SITE_SAMPLES = 61, /* a prime, so that strided pages and rounds use all buckets */
   DSM_RECENT_PAGES = 4,
   DSM_USAGE_CELLS = 1024,
   DSM_USAGE_BYTES = 128,
@@ -43,10 +43,11 @@ struct dsm_sample {
   uint32_t stack[DSM_STACK_WORDS]; /* each frame, innermost first: line, length of the file name, its characters */
 };
 
-/* In the next two, a key is the same on all nodes, and 0 marks an empty place. */
+/* In the next two, a key is the same on all nodes, and 0 marks an empty bucket. */
 struct dsm_page_sample {
   uint64_t key, ns, faults, writes;
-  uint64_t first_written; /* the lowest offset of a write fault */
+  uint32_t first_written, last_written; /* the lowest and highest offset of a write fault */
+  uint64_t first_writes;                /* how many were at the lowest */
 };
 
 struct dsm_round_sample {
@@ -90,7 +91,8 @@ struct dsm_wait_log {
   struct dsm_round_sample round; /* at which the worker is waiting */
   uint64_t round_site;
   uint64_t blocked_ns, blocker, blocker_lead;
-  uint64_t planned_ns; /* the wait for a plan's pages, until a fault shows which line uses them */
+  uint64_t planned_ns;  /* the wait for a plan's pages, until a fault shows which line uses them */
+  int64_t unsampled_ns; /* the main thread's computing that no line has yet */
 
   uint32_t site_count, wait_count;
   uint32_t last_access; /* 0, or 1 + the site of the latest fault */
@@ -100,12 +102,14 @@ struct dsm_wait_log {
   struct dsm_site sites[DSM_SITES];
 };
 
-/* ---- the worker (timer.c) ---- */
+/* ---- the worker (timer.c, log.c and worker.c) ---- */
 
 /* Time a wait of this thread.  False if the log is off, or an outer wait includes this one; then do not stop it. */
 _Bool dsm_timer_start(uint32_t kind, uint32_t object);
 void dsm_timer_stop(void);
-/* The main thread has computed at this stack for `ns`, unless it is waiting now. */
+/* Record a long wait so far, because the process may be killed before it ends. */
+void dsm_timer_lap(void);
+/* Another `ns` have passed.  Unless the main thread is waiting, charge its computing so far to this stack. */
 void dsm_log_computing(uint64_t key, const char *stack, uint32_t words, uint64_t ns);
 void dsm_publish_step(int64_t step);
 

@@ -6,17 +6,17 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import TypeVar
 
-from msgspec.structs import fields, replace
+from msgspec.structs import replace
 
 from dsm.protocol.wire.monitoring.profile import RankRecording, Recording, SampledRound, SiteTotal
 
 WINDOW_S = 10.0
 #: Limits the history.  With a very short interval, the window is therefore shorter.
 _MAX_STATES = 64
-#: The fields that accumulate: the count and all durations.
+#: The fields that accumulate.
 _SUMS = {
-    kind: [it.name for it in fields(kind) if it.type is float or it.name == "count"]
-    for kind in (RankRecording, SiteTotal)
+    RankRecording: ("seconds", "runnable_s"),
+    SiteTotal: ("seconds", "count", "write_s", "indexed_s", "jump_s", "backward_s", "hot_s"),
 }
 _Sums = TypeVar("_Sums", RankRecording, SiteTotal)
 
@@ -73,4 +73,7 @@ def _subtract(latest: _Sums, earlier: _Sums | None) -> _Sums:
         return latest
     # An estimate such as `hot_s` can shrink.
     rest = {name: max(0, getattr(latest, name) - getattr(earlier, name)) for name in _SUMS[type(latest)]}
+    if isinstance(latest, SiteTotal) and latest.seconds:  # its sample of pages covers the whole recording
+        share = rest["seconds"] / latest.seconds
+        rest["pages"] = [replace(it, seconds=share * it.seconds) for it in latest.pages]
     return replace(latest, **rest)

@@ -116,18 +116,18 @@ class DuplicateFilter:
         if len(output.text) > MAX_BYTES:
             self._forget(rank)
         elif output.held_bytes > MAX_BYTES:
-            self._release(rank)
+            self._pass_on(rank)
 
     def _show(self, relay: Relay, data: bytes) -> None:
         self._bytes_since_traceback += len(data)
         relay.show(data)
 
     def _forget(self, rank: int) -> None:
-        self._release(rank)
+        self._pass_on(rank)
         self._outputs[rank].text.clear()
         self._outputs[rank].shown_starts.clear()
 
-    def _release(self, rank: int) -> None:
+    def _pass_on(self, rank: int) -> None:
         output = self._outputs[rank]
         has_traceback = output.held_starts and _TRACEBACK.search(output.text, output.held_starts[0])
         held, output.held, output.held_bytes = output.held, [], 0
@@ -154,11 +154,11 @@ class DuplicateFilter:
         if any(theirs.startswith(ours) or ours.startswith(theirs) for ours, _, theirs in self._pairs(rank)):
             self._loop.call_later(EXIT_S - GATHER_S, partial(self._expired, rank, hold))
         else:
-            self._release(rank)
+            self._pass_on(rank)
 
     def _expired(self, rank: int, hold: int) -> None:
         if self._outputs[rank].hold == hold:
-            self._release(rank)
+            self._pass_on(rank)
 
     def rank_ended(self, rank: int, has_failed: bool, was_killed: bool) -> None:
         """Drop the rank's traceback if it is a copy, and pass on the rest of its output."""
@@ -173,7 +173,7 @@ class DuplicateFilter:
                     self._loop.call_later(EXIT_S, self._report_copies)
                     copies.is_reported = False
                     break
-        self._release(rank)
+        self._pass_on(rank)
 
     @staticmethod
     def _drop(output: _Output, start: int) -> None:
@@ -185,7 +185,7 @@ class DuplicateFilter:
     def close(self) -> None:
         """Pass on all output that is still held, and print the remaining notes."""
         for rank in range(len(self._outputs)):
-            self._release(rank)
+            self._pass_on(rank)
         self._report_copies()
 
     def _report_copies(self) -> None:
@@ -193,7 +193,7 @@ class DuplicateFilter:
             if copies.is_reported:
                 continue
             copies.is_reported = True
-            note = f"{name_ranks(copies.whole)} had the traceback above"
+            note = f"{name_ranks(copies.whole)} failed with the traceback above"
             if len(self._showing) > 1 or self._bytes_since_traceback > _SCREEN_BYTES:
                 note += f' that ends with "{copies.last_line}"'
             if copies.partial:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from dsm.manager.core import Core
 from dsm.manager.peers.rpc import Fanout
@@ -35,6 +35,8 @@ class ProfileCollector:
         self._has_printed = False
         #: While the recordings are gathered, other workers wait, or their exit could get the printer killed.
         self._postponed: list[tuple[ProfileUpdate, Callable[[ProfileText], None]]] | None = None
+        self._launcher_fd: int | None = None
+        self._is_launcher_killing = False
         self._fanout: Fanout[RecordingAnswer] = Fanout(
             core.members,
             core.loop.call_later,
@@ -43,14 +45,25 @@ class ProfileCollector:
             lambda question, reply: reply(answer(question)),
         )
 
+    def print_through(self, launcher: int) -> None:
+        """Open a launcher's standard error.  Open MPI drops the output of ranks that it kills."""
+        path = f"/proc/{launcher}/fd/2"
+        with contextlib.suppress(OSError):
+            if not os.path.samefile(path, os.devnull):
+                self._launcher_fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY)
+
+    def note_killed_worker(self) -> None:
+        """Stop relying on workers to print the summary, if there is another way."""
+        self._is_launcher_killing = self._launcher_fd is not None
+
     def update(self, update: ProfileUpdate, reply: Callable[[ProfileText], None]) -> None:
         """Take a node's recording, and reply with the summary if its process is to print it."""
         self._updates[update.node] = update
-        if update.request:
+        if update.request and not self._is_launcher_killing:
             self._decide(update, reply)
         else:
             reply(ProfileText())
-            self._decide(update, _print)
+            self._decide(update, self._print)
 
     def _decide(self, update: ProfileUpdate, reply: Callable[[ProfileText], None]) -> None:
         if self._postponed is not None:
@@ -74,9 +87,9 @@ class ProfileCollector:
         """Write an unfinished profile, because this manager is shutting down."""
         if own and self._updates:
             self._updates[own.node] = own
-        summary = self._write([])
+        summary = self._write({self._members.node})
         if not self._has_printed:
-            _print(summary)
+            self._print(summary)
 
     def _is_over(self) -> bool:
         updates, alive = self._updates.values(), set(self._members.nodes)
@@ -90,9 +103,7 @@ class ProfileCollector:
                     node not in self._updates or answer.update.time_ns > self._updates[node].time_ns
                 ):
                     self._updates[node] = answer.update
-            text = self._write(
-                [node for node, it in self._updates.items() if it.is_active and node not in answers]
-            )
+            text = self._write(answers)
             if is_last:
                 self._updates.clear()
                 self._has_printed = False
@@ -104,10 +115,12 @@ class ProfileCollector:
         self._postponed = self._postponed or []
         self._fanout.ask(self._members.nodes, RecordingQuestion(is_last), gathered)
 
-    def _write(self, incomplete: list[int]) -> ProfileText:
+    def _write(self, current: Container[int]) -> ProfileText:
+        """Write the files.  The recordings of the `current` nodes are up to date."""
         if not self._updates:
             return ProfileText()
         updates = [it for _, it in sorted(self._updates.items())]
+        incomplete = [it.node for it in updates if it.is_active and it.node not in current]
         directory = os.fsdecode(updates[0].options.directory)
         try:
             from dsm.profiling.files import write_profile  # other jobs start faster without it
@@ -117,9 +130,7 @@ class ProfileCollector:
             logger.exception("cannot create the profile")
             return ProfileText(f"dsm: cannot create the profile: {error!r}\n")
 
-
-def _print(summary: ProfileText) -> None:
-    """Print a summary that no other process is waiting for."""
-    if summary.text:
-        with contextlib.suppress(OSError):
-            os.write(2, summary.text.encode())
+    def _print(self, summary: ProfileText) -> None:
+        if summary.text:
+            with contextlib.suppress(OSError):
+                os.write(self._launcher_fd or 2, summary.text.encode())

@@ -48,13 +48,13 @@ class NodeProfiler:
         #: When the next update is due, by the recording's age, and when the dashboard's interest ends.
         self._update_at_s = 0.0
         self._watched_until = 0
-        self._collector = ProfileCollector(core, ranks, self._answer)
+        self.collector = ProfileCollector(core, ranks, self._answer)
         self._fanout: Fanout[wire.ProfileText] = Fanout(
             core.members,
             core.loop.call_later,
             MetaKind.UPDATE_PROFILE,
             MetaKind.PROFILE,
-            self._collector.update,
+            self.collector.update,
         )
         core.sessions.on(wire.StartProfile, self._start)
         core.sessions.on(wire.EndProfile, self._end)
@@ -65,17 +65,17 @@ class NodeProfiler:
         self._watched_until = until_ns
         recorder = self._recorder or self._new_recorder()
         for session in self._core.sessions.workers.values():
-            if session.rank >= 0 and not session.left:
+            if session.rank >= 0 and not session.left and not self._options:
                 recorder.add(session)
         recorder.drain()
-        recording = recorder.recording(self._members.node, has_timelines=False)
+        recording = recorder.recording(self._members, has_timelines=False)
         if not self._options:
             recorder.sites.forget_rounds()  # the dashboard shows which rank is late now
         return recording
 
     def close(self) -> None:
-        """Save what there is of a profile, because the manager is shutting down."""
-        self._collector.close(self._update())
+        """Write an unfinished profile, because the manager is shutting down."""
+        self.collector.close(self._update())
 
     # -- the recorder ------------------------------------------------------------------------------------
 
@@ -131,15 +131,18 @@ class NodeProfiler:
         if session.worker < 0:
             if self._members.node != self._members.coordinator:
                 raise UsageError("only the coordinator can end a profile")
-            self._collector.end(answer)
+            self.collector.end(answer)
         elif self._remove(session.worker) and (body.ends_job or not self._active):
             self._send(body, answer)
         else:
             answer(wire.ProfileText())
 
     def _leave(self, session: WorkerSession) -> None:
-        if self._remove(session.worker) and not self._active:
-            self._send()
+        if self._remove(session.worker):
+            if all(it.rank != session.rank for it in self._core.sessions.workers.values()):  # not a child
+                self.collector.note_killed_worker()
+            if not self._active:
+                self._send()
 
     def _remove(self, worker: int) -> bool:
         """Stop recording a worker; return whether it was being profiled."""
@@ -157,7 +160,7 @@ class NodeProfiler:
         update = self._update(request)
         assert update is not None
         if self._members.node == self._members.coordinator:
-            self._collector.update(update, then)
+            self.collector.update(update, then)
         else:
             self._fanout.ask_one(self._members.coordinator, update, lambda it: then(it or wire.ProfileText()))
 
@@ -173,7 +176,7 @@ class NodeProfiler:
             return None
         began = time.thread_time()
         recorder.drain()
-        data = encode(recorder.recording(node, has_timelines=True))
+        data = encode(recorder.recording(self._members, has_timelines=True))
         affordable_s = (time.thread_time() - began) / _COST_SHARE
         pause_s = min(_MAX_PAUSE_S, max(_MIN_PAUSE_S, recorder.age_s / 10, affordable_s))
         self._update_at_s = recorder.age_s + pause_s

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from dsm._native import ControlBlock, ffi
 from dsm.base.limits import MAX_WORKERS_PER_NODE
+from dsm.manager.peers.messaging import ClusterView
 from dsm.manager.profile.sites import SiteTable
 from dsm.manager.profile.targets import Targets
 from dsm.manager.profile.timeline import BINS, Timelines
@@ -47,6 +48,7 @@ class Recorder:
         self._timelines = Timelines(self._ended)
         self.sites = SiteTable(targets)
         self._log = ffi.new("struct dsm_wait_log *")
+        self._has_had_peers = False
         self.ranks: dict[int, RankRecording] = {}
         self.workers: dict[int, _Recorded] = {}
 
@@ -123,15 +125,16 @@ class Recorder:
         waits[:, 0] = np.take(numbers, waits[:, 0], mode="clip")
         self._timelines.add_waits(rank, waits)
 
-    def recording(self, node: int, has_timelines: bool) -> Recording:
+    def recording(self, members: ClusterView, has_timelines: bool) -> Recording:
         """Return what the logs have contained so far."""
         sites, timelines = self.sites, self._timelines
+        self._has_had_peers |= len(members.nodes) > 1
         ranks = [
             replace(it, timeline=timelines.shares(it.rank, self._ended) if has_timelines else b"")
             for it in self.ranks.values()
         ]
         return Recording(
-            node,
+            members.node,
             socket.gethostname(),
             self._epoch_s + timelines.origin / 1e9,
             self._epoch_s + self._ended / 1e9,
@@ -142,4 +145,5 @@ class Recorder:
             list(sites.arrays.values()),
             timelines.bin_ns / 1e9,
             timelines.waits() if has_timelines else [],
+            not self._has_had_peers,
         )

@@ -125,7 +125,15 @@ class SiteTable:
         elif has_samples:
             pages = {each.key: each for each in (*it.hot_pages, *it.pages) if each.key}
             total.pages = [
-                SampledPage(key, each.ns / 1e9, each.faults, each.writes, each.first_written)
+                SampledPage(
+                    key,
+                    each.ns / 1e9,
+                    each.faults,
+                    each.writes,
+                    each.first_written,
+                    each.last_written,
+                    each.first_writes,
+                )
                 for key, each in pages.items()
             ]
         return total

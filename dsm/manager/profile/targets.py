@@ -55,6 +55,7 @@ class Targets:
             options.consistency,
             is_array=options.use == "array",
             order=layout.order if layout else "C",
+            page_size=options.page_size,
             has_aligned_rows=bool(layout and layout.align),
             has_multiple_writers=isinstance(self._pages.engine.regions.get(number), ReleaseRegion),
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import itertools
 import os
 import random
@@ -61,11 +62,25 @@ class WorkerProfile:
     def _sample(self) -> float:
         """Charge the time since the last sample to the main thread's line; return the next pause."""
         before, self._sampled_at = self._sampled_at, time.monotonic_ns()
-        if innermost := sys._current_frames().get(threading.main_thread().ident or 0):
-            frames = itertools.islice(traceback.walk_stack(innermost), _MAX_DEPTH)
-            stack = _encode(*program_frame((frame.f_code.co_filename, line or 0) for frame, line in frames))
+        if stack := _sample_main_thread():
             lib.dsm_log_computing(hash(stack) % 2**64, stack, len(stack) // 4, self._sampled_at - before)
         return _SAMPLE_S * self._random.uniform(0.5, 1.5)
+
+
+def _sample_main_thread() -> bytes:
+    # In Python 3.11, a collection inside `_current_frames` can deadlock (python/cpython#106883).
+    pauses_gc = sys.version_info < (3, 12) and gc.isenabled()
+    if pauses_gc:
+        gc.disable()
+    try:
+        innermost = sys._current_frames().get(threading.main_thread().ident or 0)
+        if innermost is None:
+            return b""
+        frames = itertools.islice(traceback.walk_stack(innermost), _MAX_DEPTH)
+        return _encode(*program_frame((frame.f_code.co_filename, line or 0) for frame, line in frames))
+    finally:
+        if pauses_gc:
+            gc.enable()
 
 
 @functools.lru_cache(1024)

@@ -25,6 +25,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from dsm._native import lib
 from dsm.errors import (
     AuthenticationError,
     DSMError,
@@ -218,6 +219,7 @@ class ManagerSession:
             if timeout_s >= 0:
                 raise TimeoutError
             if not sys.is_finalizing():
+                lib.dsm_timer_lap()
                 continue
             poll = select.poll()
             poll.register(self._socket, select.POLLIN)

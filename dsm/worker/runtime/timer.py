@@ -15,7 +15,11 @@ class Timed:
         self._kind = WAIT_KINDS.index(kind)
 
     def __enter__(self) -> None:
-        self._is_timed = lib.dsm_timer_start(self._kind, 0)
+        try:
+            self._is_timed = lib.dsm_timer_start(self._kind, 0)
+        except BaseException:  # from a signal handler; a running timer would hide all later waits
+            lib.dsm_timer_stop()
+            raise
 
     def __exit__(self, *_: object) -> None:
         if self._is_timed:

@@ -68,7 +68,7 @@ def test_ranks_that_print_together_and_exit_slowly_show_one_copy(job):
     job.print(2, "at exit\n", is_stderr=False)
     job.fail("", "", "", "")
     assert job.shown == [OTHER + CHAIN + ERROR, "", "at exit\n", ""]
-    assert job.notes == ["ranks 0-3 had the traceback above"]
+    assert job.notes == ["ranks 0-3 failed with the traceback above"]
 
 
 def test_tracebacks_that_differ_anywhere_all_appear(job):
@@ -81,8 +81,8 @@ def test_tracebacks_that_differ_anywhere_all_appear(job):
 def test_notes_tell_several_tracebacks_apart(job):
     job.fail(ERROR, OTHER, ERROR, OTHER)
     assert job.notes == [
-        'ranks 0, 2 had the traceback above that ends with "ValueError: one"',
-        'ranks 1, 3 had the traceback above that ends with "KeyError: 2"',
+        'ranks 0, 2 failed with the traceback above that ends with "ValueError: one"',
+        'ranks 1, 3 failed with the traceback above that ends with "KeyError: 2"',
     ]
 
 
@@ -144,7 +144,7 @@ def test_each_form_of_traceback_is_printed_once(launch, program, prefix, once):
     run = launch(*words, program=program, settings={"GATHER_S": 1000})
     assert run.status() == 1
     assert run.stderr.count(once) == 1
-    assert "dsm run: ranks 0-2 had the traceback above\n" in run.stderr
+    assert "dsm run: ranks 0-2 failed with the traceback above\n" in run.stderr
 
 
 def test_one_copy_appears_however_far_the_stopped_ranks_came(launch):

@@ -82,7 +82,7 @@ def test_ctrl_c_on_the_keyboard(on_terminal, terminal):
     terminal.type(b"\x03")
     assert run.status() == 130
     assert terminal.shown.count("] KeyboardInterrupt") == 1
-    assert terminal.shown.endswith("dsm run: ranks 0-1 had the traceback above\n")
+    assert terminal.shown.endswith("dsm run: ranks 0-1 failed with the traceback above\n")
 
 
 def test_a_line_replaces_the_progress_bar_of_another_rank(on_terminal, terminal):

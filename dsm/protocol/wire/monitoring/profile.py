@@ -30,6 +30,8 @@ ACTIVITY_OF: dict[WaitKind, Activity] = {
 }
 #: An array's pages are divided into at most this many equal cells.
 USAGE_CELLS = 1024
+#: The key of a sample has its region or barrier above this many bits for the page or round.
+KEY_BITS = 36
 
 
 class Site(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -44,19 +46,19 @@ class Site(msgspec.Struct, frozen=True, array_like=True, order=True):
 class SampledPage(msgspec.Struct, frozen=True, array_like=True):
     """One rank's faults on a page at one site."""
 
-    #: Identifies the region and the page on all nodes.
     key: int
     seconds: float
     faults: int
     writes: int
-    #: The lowest offset in the page at which a write faulted.
+    #: The lowest and the highest offset at which a write faulted, and how many did at the lowest.
     first_written: int
+    last_written: int = 0
+    first_writes: int = 0
 
 
 class SampledRound(msgspec.Struct, frozen=True, array_like=True):
     """One rank's part in a round of a barrier."""
 
-    #: Identifies the barrier and the round on all nodes.
     key: int
     seconds: float
     #: How long the rank had waited elsewhere since its previous barrier, and mostly at which site.
@@ -112,6 +114,7 @@ class ArrayRecording(msgspec.Struct):
     #: False for a heap or an arena, whose cells mix several regions or arrays.
     is_array: bool = True
     order: str = "C"
+    page_size: int = 4096
     has_aligned_rows: bool = False
     has_multiple_writers: bool = False
     #: A bit for each cell, the lowest first.
@@ -142,6 +145,8 @@ class Recording(msgspec.Struct, frozen=True):
     bin_s: float = 1.0
     #: The longest waits: site, rank, seconds after `began`, and duration.
     waits: list[tuple[int, int, float, float]] = []
+    #: True if the cluster has no other node.
+    is_alone: bool = False
 
 
 class StartProfile(msgspec.Struct, frozen=True, tag=True):
