@@ -163,6 +163,11 @@ def path(value: str, _what: str = "") -> str:
     return os.path.expanduser(value)
 
 
+def path_or_off(value: str, _what: str) -> str | None:
+    """Like `path`, but return None for a word such as ``off``."""
+    return None if _word(value) in _OFF else path(value)
+
+
 def directory(value: str, what: str) -> str:
     """Return the absolute path of a writable directory."""
     found = os.path.abspath(path(value))

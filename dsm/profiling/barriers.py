@@ -20,6 +20,8 @@ _BALANCE = "divide the work evenly, or into small node.tasks()"
 _VARYING = Diagnosis("late rank", "waiting for the slowest rank, which varies", _BALANCE)
 _REACH = "check that every rank reaches this barrier"
 _MAX_NAMED_RANKS = 4
+#: A rare round lasts at least this long, which is also the first part in which a long wait is logged.
+_RARE_S = 0.01
 #: A closing barrier ends after this share of the job.
 _CLOSING_SHARE = 0.9
 
@@ -64,11 +66,13 @@ class BarrierAnalysis:
             for rank in recording.ranks
             if rank.unfinished
         }
-        #: The start and end of each.
-        self._long_waits: dict[Site, list[tuple[float, float]]] = defaultdict(list)
+        #: The rank, start and end of each.
+        self._long_waits: dict[Site, list[tuple[int, float, float]]] = defaultdict(list)
         for each in job.recordings:
-            for site, _, start, seconds in each.waits:
-                self._long_waits[each.sites[site]].append((each.began + start, each.began + start + seconds))
+            for site, rank, start, seconds in each.waits:
+                self._long_waits[each.sites[site]].append(
+                    (rank, each.began + start, each.began + start + seconds)
+                )
         parties = {rank for ranks in self._waited_s.values() for rank in ranks}
         starts = [(it.began, it.rank) for each in job.recordings for it in each.ranks if it.rank in parties]
         self._last_start = max(starts, default=(0.0, 0))
@@ -96,8 +100,13 @@ class BarrierAnalysis:
         pairs = list(self._pair_with_last(cost))
         if skips_first:
             pairs = [it for it in pairs if it[0].key % (1 << KEY_BITS) > 1] or pairs
+        rare_s = self._rare_waits(cost, pairs)
+        late = [(min(seconds, sum(rare_s.values())), self._explain_rare(cost.site, rare_s))] if rare_s else []
+        if late:
+            seconds -= late[0][0]
+            pairs = [it for it in pairs if it[0].seconds < _RARE_S]
         sampled_s = sum(own.seconds for own, _ in pairs)
-        # The sample may have missed a few very long rounds.  These count as the wait for a late rank.
+        # The sample may still have missed long rounds.  These count as the wait for a late rank.
         is_typical = 2 * sampled_s * cost.count > seconds * len(pairs)
         scale = seconds / sampled_s if is_typical else cost.count / max(1, len(pairs))
         latency_s = scale * sum(last.seconds for _, last in pairs)
@@ -110,27 +119,41 @@ class BarrierAnalysis:
                 induced_s[last.blocker] += scale * blocked_s
                 delay_s -= blocked_s
             delays[last.rank] += delay_s
-        diagnosis = (
-            self._explain_delays(pairs, delays) if is_typical else self._explain_rare_delays(cost.site)
-        )
+        others = len(self._waited_s[cost.site.target]) - 1
+        induced_s = {site: min(it, others * self._job.sites[site].seconds) for site, it in induced_s.items()}
+        if is_typical:
+            diagnosis = self._explain_delays(pairs, delays)
+        else:
+            diagnosis = self._explain_rare(cost.site, self._waited_s[cost.site.target])
         if self._is_closing(cost):
             diagnosis = diagnosis._replace(
                 explanation=f"at the end: {diagnosis.explanation}", is_closing=True
             )
         return BarrierTimes(
-            latency_s, induced_s, [(seconds - latency_s - sum(induced_s.values()), diagnosis)]
+            latency_s, induced_s, [*late, (seconds - latency_s - sum(induced_s.values()), diagnosis)]
         )
 
     def _time_before_last_start(self, cost: SiteCost) -> float:
         began, _ = self._last_start
-        return sum(min(end, began) - start for start, end in self._long_waits[cost.site] if start < began)
+        return sum(min(end, began) - start for _, start, end in self._long_waits[cost.site] if start < began)
+
+    def _rare_waits(self, cost: SiteCost, pairs: list[tuple[SampledRound, _Arrival]]) -> dict[int, float]:
+        """Return each rank's time in rounds that are too long and too rare to be estimated from a sample."""
+        rare_s: dict[int, float] = defaultdict(float)
+        if len(pairs) < 0.8 * cost.count and 10 * sum(own.seconds >= _RARE_S for own, _ in pairs) < len(
+            pairs
+        ):
+            for rank, start, end in self._long_waits[cost.site]:
+                if end - start >= _RARE_S and start >= self._last_start[0]:
+                    rare_s[rank] += end - start
+        return rare_s
 
     def _is_closing(self, cost: SiteCost) -> bool:
         """Return whether the ranks wait at a site once, just before they end."""
         recording, _ = max(cost.parts, key=lambda part: part[1].seconds)
         closing = recording.began + _CLOSING_SHARE * (recording.ended - recording.began)
         is_single = all(total.count == 1 for _, total in cost.parts)
-        return is_single and any(end > closing for _, end in self._long_waits[cost.site])
+        return is_single and any(end > closing for _, _, end in self._long_waits[cost.site])
 
     def _pair_with_last(self, cost: SiteCost) -> Iterator[tuple[SampledRound, _Arrival]]:
         """Yield the site's samples of the rounds that are known best, each with the round's last arrival."""
@@ -152,12 +175,12 @@ class BarrierAnalysis:
         detail = f", the last in {100 * often:.0f} % of the rounds" if lasts.total() > 1 else ""
         return self._blame(rank, detail, _BALANCE)
 
-    def _explain_rare_delays(self, site: Site) -> Diagnosis:
-        waited_s = self._waited_s[site.target]
-        least, second, *_ = sorted(waited_s, key=waited_s.__getitem__)
-        if 2 * waited_s[least] > waited_s[second]:
-            return _VARYING
-        return self._blame(least, ", which waits least at this barrier", _BALANCE)
+    def _explain_rare(self, site: Site, waited_s: dict[int, float]) -> Diagnosis:
+        """Blame the rank that has waited clearly least."""
+        (least_s, rank), (second_s, _), *_ = sorted(
+            (waited_s.get(it, 0), it) for it in self._waited_s[site.target]
+        )
+        return self._blame(rank, " in a few long rounds", _BALANCE) if 2 * least_s < second_s else _VARYING
 
     def _explain_absence(self, site: Site) -> Diagnosis:
         parties = set(self._waited_s[site.target]) if site.target else {rank for _, rank in self._job.ranks}

@@ -69,6 +69,12 @@ def test_long_rounds_that_the_sample_missed_are_no_latency():
     assert "rank 1" in summary.findings[0].explanation
 
 
+def test_rare_pauses_are_not_charged_to_the_rank_that_is_usually_last():
+    ranks = [rounds(3e-4, count=5000)], [rounds(1e-4, count=5000, unsampled_s=1.5)]
+    first = job(*ranks, waits=[(BARRIER, 1, at, 0.5) for at in (2, 4, 6)]).findings[0]
+    assert first.explanation == "waiting for rank 0 in a few long rounds"
+
+
 @pytest.mark.parametrize("count", [1, 100])
 def test_the_wait_for_a_rank_to_start_gets_no_advice(count):
     ranks = [rounds(1e-4, count, unsampled_s=4)], [rounds(1e-4, count)]

@@ -132,3 +132,8 @@ def test_many_lines_and_destroyed_arrays_leave_the_files_small(profile):
     assert "scratch 0" in [it["name"] for it in summary["arrays"]]
     assert len(summary["arrays"]) <= 32 and len(summary["lines"]) <= 200
     assert sum(path.stat().st_size for path in job.directory.iterdir()) < 2 << 20
+
+
+def test_off_is_not_a_directory(profile, tmp_path):
+    job = profile(code="dsm.attach()", launcher=PYTHON, DSM_PROFILE="off")
+    assert (job.status(), job.stderr) == (0, "") and not (tmp_path / "off").exists()

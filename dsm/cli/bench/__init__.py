@@ -50,6 +50,7 @@ ROWS = {
     "replicas": "jobs.replicas",
     "watched": "arrays.watched",
     "dashboard": "jobs.dashboard",
+    "profile": "jobs.profile",
     "races": "jobs.races",
     "pages": "services.store",
     "get": "services.store",

@@ -494,7 +494,7 @@ class _ProgramRun:
         if self._profile:
             self._stderr.write(self, self._profile.encode())
         elif settings.profile and self._workers:
-            self._print("wrote no profile: no rank called dsm.attach(), or the first node did not answer")
+            self._print("got no profile: no rank called dsm.attach(), or the first node did not answer")
 
     def _finish_race_check(self) -> tuple[int, list[str]]:
         from dsm.cli.launch import races  # other jobs start faster without msgspec

@@ -247,8 +247,7 @@ def _apply_checkpoints(options: argparse.Namespace) -> None:
 def _apply_profile(options: argparse.Namespace) -> None:
     if options.profile is not None and not options.profile.strip():
         raise UsageError("--profile is empty: pass a directory")
-    export_flags(options, PROFILE_FLAGS)
-    if directory := settings.profile:
+    if directory := os.path.expanduser(options.profile) if options.profile else settings.profile:
         os.environ.update({"DSM_PROFILE": prepare_directory(directory), LAUNCHER_PRINTS_PROFILE: "1"})
 
 

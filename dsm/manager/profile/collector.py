@@ -88,7 +88,7 @@ class ProfileCollector:
         if own and self._updates:
             self._updates[own.node] = own
         summary = self._write({self._members.node})
-        if not self._has_printed:
+        if not self._has_printed and not any(it.options.awaits_launcher for it in self._updates.values()):
             self._print(summary)
 
     def _is_over(self) -> bool:

@@ -26,7 +26,7 @@ from dsm.worker.runtime.session import ManagerSession
 from dsm.worker.runtime.threads import Watcher
 
 #: The mean time between two samples.  It varies, so that the samples do not follow the program's steps.
-_SAMPLE_S = 0.025
+_SAMPLE_S = 0.05
 _MAX_DEPTH = 100
 
 

@@ -26,7 +26,7 @@ def shrink():
     from dsm.cli.bench.arrays import rows as indexed_rows
     from dsm.cli.bench.faults import latency, steps, topology, transports
     from dsm.cli.bench.harness import rows
-    from dsm.cli.bench.jobs import dashboard, programs, races, replicas, starting
+    from dsm.cli.bench.jobs import dashboard, profile, programs, races, replicas, starting
     from dsm.cli.bench.kernels.programs import KERNELS
     from dsm.cli.bench.services import memory, store
     from helpers.kernels import SMALL
@@ -40,7 +40,7 @@ def shrink():
     replicas._GRID = 64, 3
     for name, (size, count) in SMALL.items():
         KERNELS[name] = KERNELS[name]._replace(size=size, steps=count)
-    races._NAMES = ("stencil",)
+    profile._NAMES = races._NAMES = ("stencil",)
     collectives._CALLS = 20
     indexed_rows._SIZE = 5000
     columns._SHAPE, columns._PASSES = (40, 40), 2
