@@ -84,12 +84,9 @@ def _select(findings: list[Finding], total_s: float, ranks: int) -> tuple[list[F
 
 def _early_end(recordings: Sequence[Recording], elapsed_s: float) -> list[str]:
     """Return a note if a rank ran from the start but ended early, because that imbalance causes no wait."""
-    ends = [
-        (it.began - recording.began + it.seconds, it.rank)
-        for recording in recordings
-        for it in recording.ranks
-        if -SMALL_S <= it.began - recording.began < elapsed_s / 5
-    ]
+    ranks = [it for recording in recordings for it in recording.ranks]
+    began = min((it.began for it in recordings), default=0.0)
+    ends = [(it.began - began + it.seconds, it.rank) for it in ranks if 0 <= it.began - began < elapsed_s / 5]
     seconds, rank = min(ends, default=(elapsed_s, 0))
     is_early = elapsed_s - seconds > max(elapsed_s / 3, _EARLY_S)
     return [f"Rank {rank} ended after {percent(seconds / elapsed_s)} of the job's time."] if is_early else []

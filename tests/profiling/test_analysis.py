@@ -123,6 +123,11 @@ def test_a_rank_that_ends_early_is_mentioned():
     assert summary.notes[-1] == "Rank 1 ended after 20 % of the job's time."
 
 
+def test_a_node_that_starts_late_has_not_ended_early():
+    nodes = [Recording(n, "", at, 10, [RankRecording(n, 10 - at, began=at)]) for n, at in enumerate((0, 8))]
+    assert not any("ended" in it for it in summarize(nodes).notes)
+
+
 def test_threads_cannot_wait_for_more_than_all_of_the_time():
     summary = job([faults(40)])
     assert (summary.seconds["computing"], summary.seconds["pages"], summary.findings[0].share) == (0, 10, 1)
