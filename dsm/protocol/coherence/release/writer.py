@@ -191,7 +191,8 @@ class Writer:
             return
         if region.engine.checks_races:
             self._twinned[span] = region.placement.mine(np.arange(page, page + count))
-            self._count_opening(span, _MAX_LINGER + _EXACT_OPENINGS)
+            is_busy = region.sharing.idle_rounds <= _SHORT_LINGER  # or most comparisons would be in vain
+            self._count_opening(span, _MAX_LINGER + _EXACT_OPENINGS if is_busy else 0)
             region.effects.append(Twin(region.number, page, count))
             self.track(page, count)
             return
