@@ -212,7 +212,8 @@ def main(argv: list[str]) -> int:
         has_secret = options.listen or options.join or os.environ.get(Settings.secret.name)
         secret = load_secret(os.environ) if has_secret else None
         tls = node_identity(os.environ) if options.listen or options.join else None
-        _ = settings.memory_limit, settings.hints, settings.failure_timeout, settings.check_races  # likewise
+        # Refuse these invalid values before joining too.
+        _ = settings.memory_limit, settings.hints, settings.failure_timeout, settings.check_races
         if options.join and not options.listen:
             options.listen = "127.0.0.1:0"
         manager = Manager(

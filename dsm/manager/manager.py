@@ -141,6 +141,7 @@ class Manager:
 
         driver = RaceDriver(core, pages, release, regions)
         reports = RaceReports(core, pages, release, driver.take, heaps.find_block)
+        regions.before_destroying.append(reports.flush_all)
         self.on_launched.subscribe(reports.leave_to_launcher)
 
     def _check_empty(self) -> None:

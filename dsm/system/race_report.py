@@ -1,4 +1,4 @@
-"""Words the result of the race check, for `dsm run` and for the ranks of other launchers."""
+"""Formats the result of the race check, for `dsm run` and for the ranks of other launchers."""
 
 from __future__ import annotations
 

@@ -1416,9 +1416,14 @@ class Node(StoreCalls):
 
     def _close(self, failed: bool = False) -> None:
         """Detach from the node.  If `failed` is true, other workers are told that this one has died."""
-        report_races(self._attachment)
         if not self._attachment.claim_close():
             return
+        try:
+            report_races(self._attachment, failed)
+        finally:
+            self._detach(failed)
+
+    def _detach(self, failed: bool) -> None:
         if used := self._used_features:
             used.stop()
             # The store reuses the memory of this process's objects, so first stop all access to it.

@@ -217,7 +217,8 @@ def test_the_race_check_finds_nothing(name, tmp_path, monkeypatch):
     launcher = [sys.executable, "-m", "dsm", "run", "--check-races", "-n", "2", "--nodes", "2"]
     program = [str(EXAMPLES / f"{name}.py"), *arguments(largest(name)), *consistency(name, "release")]
     done = subprocess.run([*launcher, *program], cwd=tmp_path, capture_output=True, text=True, timeout=90)
-    assert re.fullmatch("dsm run: (no race found|nothing to check).*\n", done.stderr), done.stderr
+    closing = "nothing to check" if name == "gene_pool" else "no race found"  # it uses versioned pages
+    assert re.fullmatch(f"dsm run: {closing}.*\n", done.stderr), done.stderr
     assert done.returncode == 0
 
 

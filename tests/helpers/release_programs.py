@@ -184,3 +184,7 @@ def acquires_in_a_pin(node):
             said = str(error)
     with second:
         return said
+
+
+def count_hit(node):
+    node.array("hits", 1, "i8", consistency="release")[0] += 1

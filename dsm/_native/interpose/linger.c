@@ -33,9 +33,7 @@ static void linger(void) {
 static void before_exit(int status, void *argument __attribute__((unused))) {
   if (status != 0) return;
   linger();
-  if (getpid() != failing.pid) return;
-  fflush(NULL);
-  _exit(failing.status);
+  if (getpid() == failing.pid) exit(failing.status); /* glibc continues with the remaining handlers */
 }
 
 static bool watch_exit(void) { return lingering.pid || failing.pid || on_exit(before_exit, NULL) == 0; }

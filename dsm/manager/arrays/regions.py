@@ -35,6 +35,8 @@ class RegionRequests:
         self.on_filling: Event[int] = Event()
         #: Each ``finish(region, then)`` runs before other workers can open such a region.
         self.finishers: list[Callable[[int, Callable[[], None]], None]] = []
+        #: Each ``prepare(then)`` runs before a worker's request destroys a region.
+        self.before_destroying: list[Callable[[Callable[[], None]], None]] = []
         core.sessions.on(control.CreateRegion, self._open)
         core.sessions.on(control.OpenRegion, self._open)
         core.sessions.on(control.RegionReady, self._change)
@@ -120,6 +122,9 @@ class RegionRequests:
             frames = self._pages.frames.get(body.arena or body.region)
             for finish in self.finishers:
                 ask = partial(finish, body.region, ask)
+        else:
+            for prepare in self.before_destroying:
+                ask = partial(prepare, ask)
         if frames and frames.region.options.replicas and frames.region.options.use != "block":
             # The initial contents must survive their creator.  A heap's block has none.
             self._pages.when_saved(ask)

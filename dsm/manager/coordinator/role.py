@@ -95,7 +95,7 @@ class CoordinatorRole:
         if welcome is not None:
             self._ranks = welcome.ranks
         if welcome.checks_races if welcome else self._settings.check_races:
-            self._members.check_races()
+            self._members.enable_race_check()
         elif self._settings.check_races:
             raise UsageError(
                 "cannot join with --check-races: the cluster does not check for races. Start its first node "

@@ -77,7 +77,7 @@ class ClusterView:
         """Record that the metadata is in etcd, so the cluster survives its coordinator."""
         self.etcd = url
 
-    def check_races(self) -> None:
+    def enable_race_check(self) -> None:
         """Record that the cluster checks for races."""
         self.checks_races = True
 

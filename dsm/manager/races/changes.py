@@ -63,9 +63,12 @@ class ChangeFinder:
 
     def before_acquire(self) -> None:
         """Record the unflushed changes, which the acquire does not order."""
+        runs = 0
         for region in self._pages.engine.fence.active():
             if twins := self._pages.twins.get(region.number):
-                self._scan(region.number, twins.live_pages(), False)
+                runs += len(self._scan(region.number, twins.live_pages(), False))
+        if runs:  # or each acquire would record them again; only a releasing call publishes the interval
+            self._release.release(lambda _: None)
 
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
         """Store another node's diff, and record the unflushed changes that it overwrites."""

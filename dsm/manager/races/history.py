@@ -20,7 +20,7 @@ class WriteHistory:
     def __init__(self, info: RegionInfo) -> None:
         blocks = sparse.zeros(info.size // BLOCK_BYTES, np.int64)
         self._blocks = words(blocks)
-        weakref.finalize(self, _free, blocks)
+        weakref.finalize(self, _free, blocks).atexit = False
 
     def add(
         self, changes: Changes, node: int, time: npt.NDArray[np.int64], is_addition: bool

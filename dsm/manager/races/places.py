@@ -94,7 +94,10 @@ class WritePlaces:
             numbers.fill(new)
             return
         for old in distinct(numbers.astype(np.int64)):
+            first_of_rank = {it.rank: it for it in (*self.known[new], *self.known[old])}
             places = tuple(sorted({*self.known[old], *self.known[new]}))
+            if len(places) > MAX_PLACES:
+                places = tuple(sorted(first_of_rank.values()))
             numbers[numbers == old] = _TOO_MANY if _TOO_MANY in (old, new) else self._number(places)
 
     def _number(self, places: Places) -> int:

@@ -42,6 +42,8 @@ class _JobResults:
     def __init__(self, has_release_memory: bool) -> None:
         self.has_release_memory = has_release_memory
         self.findings = Findings()
+        #: The number of races that ranks have printed.
+        self.listed = 0
         self.writers: set[int] = set()
         self.gaps: set[str] = set()
         self.ended_ranks: set[int | None] = set()
@@ -75,7 +77,7 @@ class RaceReports:
         self._handlers: dict[type, Callable[[Any, _Reply], None]] = {
             ReportRaces: self._enqueue,
             FlushChanges: lambda _, reply: release.release(lambda _: reply(RaceReport())),
-            TakeRaces: lambda _, reply: reply(take()),
+            TakeRaces: lambda _, reply: reply(replace(take(), workers=len(core.sessions.workers))),
             NameBlocks: self._name_blocks,
         }
         self._fanout = Fanout(members, core.loop.call_later, MetaKind.ASK_RACES, MetaKind.RACES, self._answer)
@@ -86,6 +88,10 @@ class RaceReports:
     def leave_to_launcher(self) -> None:
         """Give ranks empty reports, because `dsm run` will ask."""
         self._has_launcher = True
+
+    def flush_all(self, then: Callable[[], None]) -> None:
+        """Have the changes of all nodes checked, because a region is about to lose its twins."""
+        self._fanout.ask(self._members.nodes if self._regions else (), FlushChanges(), lambda *_: then())
 
     def _note_region(self, number: int) -> None:
         self._job.has_release_memory |= number in self._regions
@@ -154,24 +160,29 @@ class RaceReports:
         self._ask_all(question)
 
     def _report(self, request: ReportRaces, reply: _Reply) -> _Steps:
-        if request.rank in self._job.ended_ranks:  # a rank of the previous job never asked
-            self._job = _JobResults(self._job.has_release_memory)
-        job = self._job
-        job.ended_ranks.add(request.rank)
-        if is_final := len(job.ended_ranks) >= request.size:
+        job, is_alone = self._job, request.size == 1
+        if not is_alone:
+            if request.rank in job.ended_ranks:  # it has attached again, or an earlier job was killed
+                job.ended_ranks, job.listed = set(), 0
+            job.ended_ranks.add(request.rank)
+        if is_final := is_alone or len(job.ended_ranks) >= request.size:
             yield FlushChanges()
-        listed, has_more = len(job.findings.races), False
+        workers, has_more = 0, False
         for part in (yield TakeRaces()):
             job.writers.update(part.writers)
             job.gaps.update(part.gaps)
+            workers += part.workers
             has_more |= part.has_more
             for race in part.races:
                 job.findings.add(race)
-        if races := job.findings.races[listed:]:
+        if races := job.findings.races[0 if is_alone else job.listed :]:
             parts = yield NameBlocks(races)
             named = {(it.first.address, it.authors): it for part in parts for it in part.races}
             races = [named.get((it.first.address, it.authors), it) for it in races]
-        if is_final:
+        if not is_alone:
+            job.listed += len(races)
+        is_bystander = is_alone and workers > 1  # it must leave the results to the job that is running
+        if is_final and not is_bystander:
             self._job = _JobResults(bool(self._regions))
         reply(
             RaceReport(

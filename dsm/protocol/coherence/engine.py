@@ -95,7 +95,7 @@ class Engine(EngineBase):
         """
         self._add_backed_up, self._drop_backed_up = add, drop
 
-    def check_races(self) -> None:
+    def enable_race_check(self) -> None:
         """Make every change to a `release` page show in a diff.  Call this before adding regions."""
         self.checks_races = True
 

@@ -50,7 +50,7 @@ class ChangeRecorder:
     engine
         The node's engine.
     send
-        ``send(node, batch)`` sends to another node, or checks the batch at once on this one.
+        ``send(node, batch)`` sends to another node, or checks the batch immediately on this one.
     places
         The authors in the recorded changes are indices into this list, which the caller extends.
     """
@@ -58,7 +58,7 @@ class ChangeRecorder:
     def __init__(
         self, engine: Engine, send: Callable[[int, ChangeBatch], None], places: list[Places]
     ) -> None:
-        engine.check_races()
+        engine.enable_race_check()
         self._engine = engine
         self._fence = engine.fence
         self._send = send

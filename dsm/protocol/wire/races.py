@@ -101,6 +101,8 @@ class RaceReport(msgspec.Struct, frozen=True, tag=True):
     is_final: bool = False
     nodes: int = 0
     has_release_memory: bool = False
+    #: In the answer to `TakeRaces`: the number of attached workers.
+    workers: int = 0
 
 
 RaceQuestion = ReportRaces | FlushChanges | TakeRaces | NameBlocks

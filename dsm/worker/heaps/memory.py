@@ -150,7 +150,6 @@ class HeapMemory:
                     heaps.HeapTaken,
                     arrived=partial(self._batch_arrived, cls),
                 )
-                self.acquire_after_frees()
                 self._store_batches()
         return int(address)
 
@@ -160,6 +159,8 @@ class HeapMemory:
 
     def _store_batches(self) -> None:
         """Map the memory of the batches that have arrived, and put their blocks into the cache."""
+        if self._batches:
+            self.acquire_after_frees()
         for number, (cls, taken) in list(self._batches.items()):
             self._map_extents()
             while not self.cache.fill(cls, taken.addresses, number):  # other threads have filled it
@@ -210,7 +211,13 @@ class HeapMemory:
             undo=lambda answer: heaps.HeapFree(self.number, self.node, answer.address, nbytes),
         )
         self._map_extents()
-        self.acquire_after_frees()
+        try:
+            self.acquire_after_frees()
+        except BaseException:
+            self.context.attachment.session.post(
+                heaps.HeapFree(self.number, self.node, allocated.address, nbytes)
+            )
+            raise
         return allocated
 
     def free(self, node: int, address: int, nbytes: int) -> None:

@@ -13,6 +13,9 @@ from dsm.system import race_report
 from dsm.worker.discovery import process_tree
 from dsm.worker.runtime.attachment import Attachment
 
+#: Other ranks learn of a failure only after this wait.
+_FAILED_TIMEOUT_S = 2.0
+
 
 def refuse_unchecked_node() -> None:
     """Raise `UsageError` if this process asks for a check that its cluster does not run."""
@@ -23,13 +26,14 @@ def refuse_unchecked_node() -> None:
         )
 
 
-def report_races(attachment: Attachment) -> None:
+def report_races(attachment: Attachment, failed: bool) -> None:
     """Have this node's last writes checked, because the program is ending or closing its node."""
-    if not lib.dsm_worker_checks_races() or attachment.closed or attachment.lost or _is_child(attachment):
+    if not lib.dsm_worker_checks_races() or attachment.session.lost or _is_child(attachment):
         return
     request = ReportRaces(attachment.rank, attachment.job_size or 1)
+    timeout_s = _FAILED_TIMEOUT_S if failed else settings.page_timeout or -1
     try:
-        report, _ = attachment.session.call(request, RaceReport, timeout_s=settings.page_timeout or -1)
+        report, _ = attachment.session.call(request, RaceReport, timeout_s=timeout_s)
     except (DSMError, TimeoutError):
         report = race_report.unanswered()
     if race_report.has_failed(report):

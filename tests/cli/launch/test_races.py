@@ -1,15 +1,19 @@
 """`--check-races` in real jobs: what it reports, what it accepts, and how the job ends."""
 
 import os
+import random
 import re
 import subprocess
 import sys
 
+import numpy as np
 import pytest
 
 from dsm.errors import UsageError
 from dsm.testing import Cluster
+from dsm.testing.cluster import Worker
 from helpers.kernels import SMALL
+from helpers.release_programs import count_hit
 
 PREAMBLE = """\
 import os, signal, time, dsm, numpy as np
@@ -154,12 +158,46 @@ def test_the_report_is_bounded_and_covers_small_and_destroyed_arrays(check):
 arrays = [node.array(f"a{number}", 1, "i8") for number in range(150)]
 for each in arrays[135:]:  # these would be packed
     each[0] += 1
-node.barrier()
+turn.fetch_add(1); wait_for(2)
 for each in arrays[135 + rank :: 2]:
     node.destroy(each)
 """)
     assert len(races_in(done)) == 10
     assert "found more than 10 races" in done.stderr
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_random_job_has_exactly_the_races_that_vector_clocks_predict(check, seed):
+    draw, steps, last, racy = random.Random(seed), [], {}, set()
+    clocks, flags = np.eye(3, dtype=int), np.zeros((2, 3), int)
+    for _ in range(200):
+        rank, (kind,) = draw.randrange(3), draw.choices(("write", "store", "load"), (1, 3, 3))
+        target = draw.randrange(10 if kind == "write" else 2)
+        steps.append((rank, kind, target))
+        if kind == "store":
+            flags[target] = np.maximum(flags[target], clocks[rank])
+            clocks[rank, rank] += 1
+        elif kind == "load":
+            clocks[rank] = np.maximum(flags[target], clocks[rank])
+        else:
+            writer, epoch = last.get(target, (rank, 0))
+            if epoch > clocks[rank, writer]:
+                racy.add(f"array 'a{target}', element [0]")
+            last[target] = rank, clocks[rank, rank]
+    code = f"""
+arrays, flags = [node.array(f"a{{n}}", 1, "u1") for n in range(10)], [node.atomic(name) for name in "fg"]
+for number, (who, kind, target) in enumerate({steps}):
+    if who == rank:
+        wait_for(number)
+        if kind == "write":
+            arrays[target][0] = number + 1
+        else:
+            flags[target].store(1) if kind == "store" else flags[target].load()
+        turn.fetch_add(1)
+wait_for(200)
+"""
+    assert 0 < len(racy) < 10
+    assert set(races_in(check(code, ranks=3, nodes=3))) == racy
 
 
 def test_a_race_is_found_in_evicted_pages(check, tmp_path):
@@ -307,7 +345,7 @@ for node.step in range(node.step, node.step + 3):
 
 def test_a_job_with_nothing_to_check_is_told_so(check):
     done = check(COUNTER, nodes=1)
-    assert ("nothing to check for races: the job has one node" in done.stderr, done.returncode) == (True, 0)
+    assert (done.stderr.count("nothing to check for races: the job has one node"), done.returncode) == (1, 0)
     done = check(COUNTER, "-x", "DSM_CONSISTENCY=sequential")
     assert ("nothing to check for races: no array has" in done.stderr, done.returncode) == (True, 0)
 
@@ -335,8 +373,16 @@ os._exit(0)
 # -- without dsm run ---------------------------------------------------------------------------------------
 
 
-def run_rank(cluster, rank, code):
-    place = {"DSM_NODE": cluster.managers[rank].socket, "DSM_RANK": str(rank), "DSM_SIZE": "2"}
+C_HANDLER = """
+import ctypes
+libc = ctypes.CDLL(None)
+libc.strdup.restype = ctypes.c_void_p
+libc["__cxa_atexit"](libc.perror, ctypes.c_void_p(libc.strdup(b"C has cleaned up")), None)
+"""
+
+
+def run_rank(cluster, rank, code, size="2"):
+    place = {"DSM_NODE": cluster.managers[rank].socket, "DSM_RANK": size and str(rank), "DSM_SIZE": size}
     environment = os.environ | place | {"DSM_CONSISTENCY": "release"}
     command = [sys.executable, "-c", PREAMBLE + code]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
@@ -349,13 +395,23 @@ def test_the_first_node_decides_and_each_job_gets_its_own_report(monkeypatch):
         monkeypatch.delenv("DSM_CHECK_RACES")
         cluster.add_node()
         assert run_rank(cluster, 0, COUNTER) == (0, "")
-        status, report = run_rank(cluster, 1, COUNTER + "node.close()")
+        status, report = run_rank(cluster, 1, C_HANDLER + COUNTER + "node.close()")
+        assert "C has cleaned up" in report
         assert (status, report.splitlines()[0]) == (66, "dsm: race in array 'hits', element [0]")
         apart = 'node.array("apart", 2)[rank] = 1'
         assert [run_rank(cluster, rank, apart) for rank in range(2)] == [
             (0, ""),
             (0, CLEAN.replace(" run", "")),
         ]
+
+
+def test_a_bystander_leaves_the_races_of_a_running_job(monkeypatch):
+    monkeypatch.setenv("DSM_CHECK_RACES", "on")
+    with Cluster(nodes=2, workers=0) as cluster:
+        cluster.workers += [Worker(cluster.managers[rank].socket, rank, 2, None) for rank in range(2)]
+        cluster.all(count_hit)
+        for _ in range(2):
+            assert "race in array 'hits'" in run_rank(cluster, 0, "", size="")[1]
 
 
 def test_a_cluster_without_the_check_refuses_nodes_and_workers_that_ask_for_it(monkeypatch):

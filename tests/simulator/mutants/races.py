@@ -37,7 +37,7 @@ def write_joins_earlier_unlock(awaits_unlocks):
     return False
 
 
-# -- rule 94: publish an interval after its changes are checked --------------------------------------------
+# -- rule 94: publish an interval after checkers get its changes -------------------------------------------
 
 
 @mutant(94, breaks=Fence.await_checkers)

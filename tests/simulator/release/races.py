@@ -15,6 +15,7 @@ import numpy as np
 
 from dsm.errors import Status
 from dsm.manager.races.history import WriteHistory
+from dsm.protocol.coherence.release.fence import _INTERNAL
 from dsm.protocol.races.checker import Checker
 from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, ChangeRecorder
 from dsm.protocol.sync.home import SyncHome
@@ -29,7 +30,7 @@ from simulator.release.program import ReleaseStyle, releases
 from simulator.release.truth import PAGE_BYTES, ReleaseTruth, Write
 from simulator.world import Violation
 
-#: The distance between the simulated bytes in a real block.  Some of them share a word of the mask.
+#: The distance between the simulated bytes in a real block.  Some of them share a 64-bit mask.
 _SPREAD = 27
 
 
@@ -142,6 +143,8 @@ class CheckedNode(CrampedNode):
     def before_acquire(self, call) -> None:
         if not releases(call):
             self.record_all()
+            if self.engine.fence._has_changes:
+                self.engine.fence.release(_INTERNAL, self.world.now)
 
     # -- an unlock waits for its release -----------------------------------------------------------------
 

@@ -184,10 +184,9 @@ class Carrier:
         is_private = is_twinned_master & ~has_copies
         is_compared = np.zeros_like(is_private)
         self.sole.note_private(pages[is_private])
-        if region.twins_all_pages:  # revoking scattered pages would cost more than comparing them
+        if region.engine.checks_races:  # revoking scattered pages would cost more than comparing them
             is_wanted = region.sharing.shared(pages) | self.sole.was_chosen(pages)
             is_compared = is_private & is_wanted & region.sharing.written_here(pages) & is_allowed
-            is_private = is_compared
         elif len(private := pages[is_private]):
             self._twinned[private] = False
             region.effects.append(DropTwins(region.number, runs_of(private)))
@@ -202,7 +201,8 @@ class Carrier:
             self.groups.append(Group(region.node, compared, runs_of(compared), _COMPARE))
         self._pages = pages[chosen | is_compared]
         self._selected_under, self._selected_at = self._conditions(), self.sole.age
-        return runs_of(pages[~(chosen | is_private)])
+        stays_writable = chosen | (is_compared if region.engine.checks_races else is_private)
+        return runs_of(pages[~stays_writable])
 
     def _make_groups(self, pages: Pages) -> None:
         """Group pages by their receiver, and ask the partners for the pages that should become private."""

@@ -18,6 +18,7 @@ _BLOCK_BYTES = 64 * 1024
 RECENT_ROUNDS = 4
 #: A page with two writers counts for this many rounds, because moving scattered homes is slow.
 _CONFLICT_ROUNDS = 512
+#: Scattered writes count for this many rounds.  After that, new faults must show that they continue.
 _SCATTERED_ROUNDS = 128
 
 
