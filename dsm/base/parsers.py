@@ -163,7 +163,7 @@ def path(value: str, _what: str = "") -> str:
     return os.path.expanduser(value)
 
 
-def path_or_off(value: str, _what: str) -> str | None:
+def optional_path(value: str, _what: str) -> str | None:
     """Like `path`, but return None for a word such as ``off``."""
     return None if _word(value) in _OFF else path(value)
 

@@ -272,7 +272,7 @@ class Settings:
     )
     profile = Variable(
         "DSM_PROFILE",
-        parsers.path_or_off,
+        parsers.optional_path,
         None,
         "Print where the time went when the job ends, and write a report to this directory.",
         flag="--profile DIR",

@@ -585,18 +585,3 @@ int dsm_worker_waits(struct dsm_control_block *control_block, uint32_t worker, u
   }
   return (int)found;
 }
-
-int dsm_worker_samples(struct dsm_control_block *control_block, uint32_t worker, uint64_t until, void *out,
-                       uint32_t max_samples) {
-  if (worker >= DSM_WORKERS || !control_block->members[worker].control_block) return -ENOENT;
-  struct dsm_worker_control_block *from = control_block->members[worker].control_block;
-  store_relaxed(&from->sample_until, until);
-  if (atomic_exchange(&from->samples_locked, 1)) return 0;
-  uint64_t count = from->samples_seen;
-  if (count > DSM_SAMPLES) count = DSM_SAMPLES;
-  if (count > max_samples) count = max_samples;
-  memcpy(out, from->samples, count * sizeof *from->samples);
-  from->samples_seen = 0;
-  store_release(&from->samples_locked, 0);
-  return (int)count;
-}

@@ -1,4 +1,4 @@
-/* The manager's side of the wait log (waits.h).  It never waits for a worker. */
+/* The manager's side of the wait log (waits.h) and of the samples (samples.c).  It never waits for a worker. */
 #include "manager/member.h"
 
 bool dsm_log_drain(struct dsm_control_block *control_block, uint32_t worker, const struct dsm_log_options *options,
@@ -27,4 +27,19 @@ bool dsm_worker_step(struct dsm_control_block *control_block, uint32_t worker, i
   if (!from || !load_acquire(&from->has_step)) return false;
   *step = load_relaxed(&from->step);
   return true;
+}
+
+int dsm_worker_samples(struct dsm_control_block *control_block, uint32_t worker, uint64_t until, void *out,
+                       uint32_t max_samples) {
+  if (worker >= DSM_WORKERS || !dsm_control_block_member(control_block, worker)->control_block) return -ENOENT;
+  struct dsm_worker_control_block *from = dsm_control_block_member(control_block, worker)->control_block;
+  store_relaxed(&from->sample_until, until);
+  if (atomic_exchange(&from->samples_locked, 1)) return 0;
+  uint64_t count = from->samples_seen;
+  if (count > DSM_SAMPLES) count = DSM_SAMPLES;
+  if (count > max_samples) count = max_samples;
+  memcpy(out, from->samples, count * sizeof *from->samples);
+  from->samples_seen = 0;
+  store_release(&from->samples_locked, 0);
+  return (int)count;
 }

@@ -38,7 +38,7 @@ SIGNAL_SAFE void dsm_totals_add_round(struct dsm_totals *totals, const struct ds
 
 /* Record a wait until `now`.  `rows` has the addresses of any rows that it accessed. */
 SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const uint64_t *rows, uint64_t count);
-/* Charge the unmapping of planned pages to the latest line that has faulted.  False if there is none. */
+/* Charge the unmapping of planned pages to the latest line that has faulted.  False if no line has. */
 bool dsm_log_unmapping(const struct dsm_timer *timer, uint64_t end);
 
 /* ---- timer.c: each start is like dsm_timer_start ---- */
