@@ -79,7 +79,7 @@ class ArrayTimes(msgspec.Struct):
 
 
 class Summary(msgspec.Struct):
-    """Where a job's time went.  Findings, lines and arrays are sorted by cost, but closing waits are last."""
+    """Where a job's time went.  Findings, lines and arrays are sorted by cost, but one-off waits are last."""
 
     #: Such as "41.2 s on 4 ranks: 22 % computing, 78 % waiting for pages".
     headline: str

@@ -64,8 +64,8 @@ class PageAnalysis:
         if not arrays and not cost.count:  # only pages that move in every step arrive before their faults
             return _PRODUCED._replace(explanation="pages move between nodes at each of these calls")
         may_be_scattered = cost.count >= _MIN_SCATTERED and cost.share_of("hot_s") < 0.5
-        scattered = _SCATTERED_WRITES if cost.share_of("write_s") > 0.2 else _SCATTERED_READS
-        if cost.share_of("indexed_s") > 0.5 or (may_be_scattered and self._is_random(cost)):
+        scattered = _SCATTERED_WRITES if cost.share_of("write_s") else _SCATTERED_READS
+        if _is_random(cost):
             return scattered
         if diagnosis := self._explain_writers(cost, arrays):
             return diagnosis
@@ -81,10 +81,6 @@ class PageAnalysis:
                 "let each rank initialize the part that it uses, as in array[node.part(array)] = ...",
             )
         return Diagnosis("first use", "the first access to a page allocates or fetches it")
-
-    def _is_random(self, cost: SiteCost) -> bool:
-        """In a random order, every second fault goes to a lower page."""
-        return cost.share_of("backward_s") > 0.25 and cost.share_of("jump_s") > 0.6
 
     def _explain_writers(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> Diagnosis | None:
         """Compare where several nodes begin to write in the site's pages.
@@ -129,6 +125,17 @@ class PageAnalysis:
         held = int.from_bytes(array.initialized).bit_count() / min(array.pages, USAGE_CELLS)
         own_s = sum(total.seconds for recording, total in cost.parts if recording.node == node)
         return node if held >= _HELD_SHARE and 2 * own_s < cost.seconds else None
+
+
+def _is_random(cost: SiteCost) -> bool:
+    """Return whether a site uses fancy indices, or faults in a random order."""
+    indexed = cost.share_of("indexed_s")
+    if indexed > 0.05 and indexed + cost.share_of("jump_s") > 0.5:  # announced pages may leave again
+        return True
+    # Every second random fault goes to a lower page.  Pages that a plan fetches show no order.
+    return cost.count >= _MIN_SCATTERED and 2 * cost.share_of("backward_s") > max(
+        0.15, 0.4 * (1 - cost.share_of("hot_s"))
+    )
 
 
 def _seconds(cost: SiteCost, condition: Callable[[SampledPage], bool]) -> float:

@@ -34,8 +34,7 @@ def summarize(recordings: Sequence[Recording]) -> Summary:
     seconds = {activity: sum(it.seconds[activity] for it in ranks) for activity in ACTIVITIES}
     total_s = sum(seconds.values())
     waited_s = total_s - seconds["computing"]
-    is_small = _is_small(waited_s, total_s, len(ranks))
-    if is_small:
+    if _is_small(waited_s, total_s, len(ranks)):
         findings: list[Finding] = []
         notes = [f"dsm's share is small: {_mean_wait(waited_s, len(ranks))}."]
         if waited_s > SMALL_SHARE * total_s:
@@ -51,7 +50,9 @@ def summarize(recordings: Sequence[Recording]) -> Summary:
     elapsed_s = max((it.ended - it.began for it in recordings), default=0.0)
     notes += _early_end(recordings, elapsed_s)
     headline = _headline(elapsed_s, len(ranks), seconds)
-    return Summary(headline, elapsed_s, seconds, is_small, notes, findings, ranks, _lines(job), _arrays(job))
+    return Summary(
+        headline, elapsed_s, seconds, not findings, notes, findings, ranks, _lines(job), _arrays(job)
+    )
 
 
 def _is_small(seconds: float, total_s: float, ranks: int) -> bool:
@@ -65,21 +66,20 @@ def _mean_wait(waited_s: float, ranks: int) -> str:
 def _select(findings: list[Finding], total_s: float, ranks: int) -> tuple[list[Finding], list[str]]:
     """Return the findings that are worth reading, and any note.
 
-    Many programs end with one rank that checks or saves the result.  That wait comes last, because it would
-    hide the costs that grow with the length of the job.
+    Ranks start at different times, and many programs end with one rank that checks or saves the result.
+    These waits come last, because they would hide the costs that grow with the length of the job.
     """
-    closing = [
-        it for it in findings if it.is_closing and it.seconds >= max(_ADVISED_SHARE * total_s, SMALL_S)
-    ]
-    rest = [it for it in findings if it not in closing]
+    once = [it for it in findings if it.is_closing or it.cause == "start"]
+    rest = [it for it in findings if it not in once]
     rest_s = sum(it.seconds for it in rest)
-    if closing and _is_small(rest_s, total_s, ranks):
-        return closing, [f"Until the last barrier, dsm's share is small: {_mean_wait(rest_s, ranks)}."]
+    once = [it for it in once if it.seconds >= max(_ADVISED_SHARE * total_s, SMALL_S)]
+    if _is_small(rest_s, total_s, ranks):
+        return once, [f"Between the start and the end, dsm's share is small: {_mean_wait(rest_s, ranks)}."]
     rest[1:] = [it for it in rest[1:] if it.share >= _LISTED_SHARE]
     for finding in rest[1:]:
         if finding.share < _ADVISED_SHARE:
             finding.remedy = ""
-    return rest + closing, []
+    return rest + once, []
 
 
 def _early_end(recordings: Sequence[Recording], elapsed_s: float) -> list[str]:

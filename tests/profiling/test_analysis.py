@@ -128,6 +128,15 @@ def test_a_node_that_starts_late_has_not_ended_early():
     assert not any("ended" in it for it in summarize(nodes).notes)
 
 
+@pytest.mark.parametrize(
+    "parts",
+    [{"jump_s": 2.5, "backward_s": 1.2, "hot_s": 2}, {"indexed_s": 1, "jump_s": 3.5, "backward_s": 0.3}],
+)
+def test_random_writes_are_recognized_beside_plans_and_turns(parts):
+    summary = job(*([faults(5, SampledPage(1, 0.1, 1, 1, at), write_s=0.5, **parts)] for at in (0, 800)))
+    assert causes(summary) == [(1, "scattered writes", 10)]
+
+
 def test_threads_cannot_wait_for_more_than_all_of_the_time():
     summary = job([faults(40)])
     assert (summary.seconds["computing"], summary.seconds["pages"], summary.findings[0].share) == (0, 10, 1)
