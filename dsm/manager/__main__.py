@@ -227,7 +227,7 @@ def main(argv: list[str]) -> int:
         Guard(manager, options.guard_fd)
     if options.report_fd is not None:
         _report_group_configs(manager, options.report_fd)
-        manager.on_launched()
+        manager.job.leave_races_to_launcher()
     if options.private:
         _end_with_workers(manager, options.owner)
     if options.drain_after:

@@ -57,8 +57,6 @@ class Manager:
         members = core.members
         #: The last worker has left or died, and its writes are safe.
         self.on_empty: Event[[]] = Event()
-        #: The node belongs to a job of `dsm run`.
-        self.on_launched: Event[[]] = Event()
         self.role = CoordinatorRole(core.loop, members, core.acceptor, core.coordinator, ranks, core.settings)
         self._joining = Joining(core.loop, core.dialer, members, core.inbox)
         if listen:
@@ -142,7 +140,6 @@ class Manager:
         driver = RaceDriver(core, pages, release, regions)
         reports = RaceReports(core, pages, release, driver.take, heaps.find_block)
         regions.before_destroying.append(reports.flush_all)
-        self.on_launched.subscribe(reports.leave_to_launcher)
 
     def _check_empty(self) -> None:
         if not self.core.sessions.workers:

@@ -42,7 +42,7 @@ def messages(report: RaceReport) -> Iterator[str]:
 
 def _closing_line(report: RaceReport) -> str:
     if report.nodes < 2:
-        return "nothing to check for races: the job has one node. Use more, as with `-n 2 --nodes 2`"
+        return "nothing to check for races: the job has one node. Try `dsm run -n 2 --nodes 2`"
     if not report.has_release_memory:
         return 'nothing to check for races: no array has consistency="release". Set DSM_CONSISTENCY=release'
     if len(report.writers) < 2:
@@ -71,4 +71,5 @@ def _line(place: WritePlace) -> str:
     if not place.file:
         return "an unknown line"
     source = linecache.getline(place.file, place.line) if os.path.isfile(place.file) else ""
-    return f"{place.file}:{place.line}  {source.strip()[:_MAX_SOURCE_LENGTH]}".rstrip()
+    caveat = " or in a later step" if place.is_old else ""
+    return f"{place.file}:{place.line}{caveat}  {source.strip()[:_MAX_SOURCE_LENGTH]}".rstrip()

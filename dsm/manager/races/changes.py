@@ -51,7 +51,9 @@ class ChangeFinder:
         """Record the changes in the payloads of a diff."""
         for runs, payload in parts:
             self._record(effect.region, count_of(runs), lib.dsm_changes_in_diff, *_native(payload))
-        if not effect.keep:
+        if effect.keep:
+            self._places.age(effect.region, pages_of(effect.runs))
+        else:
             self._places.forget(effect.region, pages_of(effect.runs))
 
     def compare(self, effect: SendDiff) -> Runs:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from dsm._native import ffi, lib
 from dsm.manager.core import Core
@@ -22,7 +23,7 @@ from dsm.protocol.wire.races import MAX_PLACES, Places, WritePlace
 
 _HEAD_WORDS = 5
 _SAME_STACK = 0xFFFFFFFF
-#: The first two numbers in `WritePlaces.known`.
+#: The first two numbers in `WritePlaces.known`.  The others come in pairs: odd ones have old places.
 _NONE, _TOO_MANY = range(2)
 #: A report must fit into one answer.
 _MAX_PATH_LENGTH = 400
@@ -61,6 +62,11 @@ class WritePlaces:
         """Record that no worker can write to these pages."""
         self._read_all()
         self._table(region)[pages] = _NONE
+
+    def age(self, region: int, pages: Pages) -> None:
+        """Record that these pages stay writable after a release, so later writes will have no fault."""
+        numbers = self.of(region, pages)
+        self._table(region)[pages] = numbers | (numbers != _NONE)
 
     def _table(self, region: int) -> npt.NDArray[np.uint16]:
         if region not in self._tables:
@@ -105,5 +111,5 @@ class WritePlaces:
             if len(places) > MAX_PLACES or len(self.known) >= MAX_AUTHORS:
                 return _TOO_MANY
             self._numbers[places] = len(self.known)
-            self.known.append(places)
+            self.known += places, tuple(replace(it, is_old=True) for it in places)
         return self._numbers[places]

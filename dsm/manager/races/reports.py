@@ -71,7 +71,6 @@ class RaceReports:
         self._release = release
         self._find_block = find_block
         self._job = _JobResults(False)
-        self._has_launcher = False
         #: The first report is in progress.
         self._reports: deque[_Steps] = deque()
         self._handlers: dict[type, Callable[[Any, _Reply], None]] = {
@@ -84,10 +83,6 @@ class RaceReports:
         core.sessions.on(ReportRaces, self._requested)
         pages.events.on_added.subscribe(self._note_region)
         members.on_node_lost.subscribe(self._note_loss)
-
-    def leave_to_launcher(self) -> None:
-        """Give ranks empty reports, because `dsm run` will ask."""
-        self._has_launcher = True
 
     def flush_all(self, then: Callable[[], None]) -> None:
         """Have the changes of all nodes checked, because a region is about to lose its twins."""
@@ -107,10 +102,7 @@ class RaceReports:
             else:
                 session.answer(number, report)
 
-        if self._has_launcher and request.rank is not None:
-            answered(RaceReport())
-        else:
-            self._release.release(lambda _: self._ask(self._members.coordinator, request, answered))
+        self._release.release(lambda _: self._ask(self._members.coordinator, request, answered))
 
     # -- questions between nodes -------------------------------------------------------------------------
 

@@ -50,6 +50,7 @@ class Job:
         self._pidfd = open_pidfd(os.getpid())
         #: The process for which this node was started, until it attaches or exits.
         self.owner: int | None = None
+        self._launcher_reports_races = False
         #: Set under mpirun, mpiexec and srun.
         self._scripts: RankScripts | None = None
         #: Set if such a job spans several hosts.
@@ -78,6 +79,10 @@ class Job:
 
         if self._loop.watch_exit(pid, exited):
             self.owner = pid
+
+    def leave_races_to_launcher(self) -> None:
+        """Tell workers not to report races, because `dsm run` does."""
+        self._launcher_reports_races = True
 
     def follow(self, daemon: int, variable: str, plan: HostPlan | None, on_empty: Event[[]]) -> None:
         """Watch the ranks that a launcher's daemon has started.  With a `plan`, stop when the job ends."""
@@ -124,6 +129,7 @@ class Job:
                 store_key=self._store_key,
                 tls=self._members.tls,
                 shares_rank=reply.shares_rank,
+                launcher_reports_races=self._launcher_reports_races,
             )
             fds = (self._node_fd, session.control_block_fd, self._doorbell_fd, session.nudge_fd, self._pidfd)
             if self._host is None:

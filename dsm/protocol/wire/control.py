@@ -74,6 +74,8 @@ class Attached(msgspec.Struct, frozen=True, tag=True, rename={"store_key": "depo
     tls: bool = False
     #: True if the worker has only inherited its rank, like a child of the process that holds it.
     shares_rank: bool = False
+    #: True if `dsm run` prints the result of the race check.
+    launcher_reports_races: bool = False
 
 
 class FindAncestor(msgspec.Struct, frozen=True, tag=True):

@@ -18,6 +18,8 @@ class WritePlace(msgspec.Struct, frozen=True, array_like=True, order=True):
     rank: int
     file: str
     line: int
+    #: True if the page has stayed writable through a release since.
+    is_old: bool = False
 
 
 Places = Annotated[tuple[WritePlace, ...], msgspec.Meta(max_length=MAX_PLACES)]

@@ -28,7 +28,7 @@ def refuse_unchecked_node() -> None:
 
 def report_races(attachment: Attachment, failed: bool) -> None:
     """Have this node's last writes checked, because the program is ending or closing its node."""
-    if not lib.dsm_worker_checks_races() or attachment.session.lost or _is_child(attachment):
+    if not lib.dsm_worker_checks_races() or attachment.session.lost or _leaves_report(attachment):
         return
     request = ReportRaces(attachment.rank, attachment.job_size or 1)
     timeout_s = _FAILED_TIMEOUT_S if failed else settings.page_timeout or -1
@@ -43,6 +43,8 @@ def report_races(attachment: Attachment, failed: bool) -> None:
         os.write(2, text.encode(errors="backslashreplace"))
 
 
-def _is_child(attachment: Attachment) -> bool:
-    """A child leaves the report to its parent, whose exit status the user sees."""
+def _leaves_report(attachment: Attachment) -> bool:
+    """A process leaves the report to `dsm run` or to its parent, whose exit status the user sees."""
+    if attachment.attached.launcher_reports_races:
+        return True
     return attachment.is_guest or attachment.attached.shares_rank or process_tree.is_multiprocessing_child()

@@ -143,6 +143,17 @@ node.barrier()
     assert races["array 'wide', element [33333]"] == both(r"wide[33_333] = rank + 1.1  # \x1b[2J")
 
 
+def test_the_line_of_a_page_that_stayed_writable_is_marked(check):
+    done = check("""
+a = node.array("a", 3, "i8")
+for _ in range(50):
+    a[rank] += 1
+    node.barrier()
+a[2] = rank + 1
+""")
+    assert done.stderr.count("or in a later step  a[rank] += 1") == 2, done.stderr
+
+
 def test_all_workers_of_a_node_that_could_have_written_are_named(check):
     done = check(COUNTER + "turn.fetch_add(1); wait_for(3)", ranks=3)
     (writers,) = races_in(done).values()
@@ -365,7 +376,7 @@ if rank == 1:
 os._exit(0)
 """
     done = check(code, "--page-timeout", "2")
-    assert "the race check is incomplete" in done.stderr
+    assert done.stderr.count("the race check is incomplete") == 1
     assert "no race found" not in done.stderr
     assert done.returncode
 
