@@ -58,7 +58,7 @@ def test_it_points_at_a_late_rank_and_not_at_harmless_pages(browser):
     with Cluster(2) as cluster, dashboard(cluster.managers[0].socket, 0.3) as site:
         browser.get(site.url)
         for selector, text in (
-            (".finding h3", "late rank"),
+            (".finding h3", "Late rank"),
             (".finding .explanation", "rank 1"),
             ("#bouncing details:not([open])", "Harmless"),
             ("#ranks", socket.gethostname()),
