@@ -8,6 +8,7 @@
 #define LOCK_ATTEMPTS 1000             /* then the wait is dropped, because the manager may be stopped */
 #define EDGE_BYTES 256                 /* a scan enters a page this close to its edge */
 #define SCAN_BYTES (UINT64_C(8) << 20) /* and faults at least this often, despite read-ahead */
+#define MARKED_ROWS 128                /* of one index; later calls choose others */
 #define KEY_SHIFT 36                   /* the key of a sample has the region or barrier above the page or round */
 
 #define load_once(field) __atomic_load_n(&(field), __ATOMIC_RELAXED)
@@ -157,7 +158,8 @@ SIGNAL_SAFE static void add_access(struct dsm_site *site, const struct dsm_timer
     site->totals.indexed_ns += ns;
   }
   mark_cells(timer->is_write ? site->written : site->read, timer->region, timer->page, timer->end);
-  for (uint64_t i = 0; i < count; i += 1 + count / DSM_USAGE_CELLS) mark_address(site, timer, rows[i]);
+  uint64_t step = 1 + count / MARKED_ROWS;
+  for (uint64_t i = (dsm_mix(timer->start) >> 32) % step; i < count; i += step) mark_address(site, timer, rows[i]);
   if (timer->is_write && !site->written_at) site->written_at = timer->start;
 }
 
