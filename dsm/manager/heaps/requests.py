@@ -18,6 +18,8 @@ from collections.abc import Callable
 from functools import partial, reduce
 from typing import Any
 
+from msgspec.structs import replace
+
 from dsm.base.types import HeapOptions, HeapRecord, RegionInfo
 from dsm.base.units import show_bytes
 from dsm.errors import (
@@ -56,6 +58,8 @@ CLEAN_UP_EACH = 1024
 
 #: Requests that concern all of a node's pools for a heap, including those that it has inherited.
 _FOR_ALL_POOLS = heaps.HeapTrim, heaps.HeapFigures, heaps.HeapCheck
+#: Requests that can return memory to a pool.
+_FREEING = heaps.HeapFree, heaps.HeapFreeMany, heaps.HeapGrow
 #: Replies by request type if this node has no pool for the heap.  All other requests are refused.
 _REPLIES_WITHOUT_POOL: dict[type, heaps.NodeReply] = {
     heaps.HeapTrim: heaps.HeapDone(),
@@ -82,6 +86,8 @@ class HeapRequests:
         self._pools = self._backups.companies[core.members.node].pools
         self._router = PoolRouter(core.members, core.loop.call_later, self._replicator, self._answer_node)
         self._backing = backing
+        #: The heaps to whose pools other nodes may have returned memory.
+        self._freed_remotely: set[int] = set()
         core.sessions.on(heaps.OpenHeap, self._open)
         core.sessions.on(heaps.FindHeap, self._open)
         core.sessions.on(heaps.DestroyHeap, partial(relay, core.coordinator, meta.Finished))
@@ -224,11 +230,14 @@ class HeapRequests:
 
     def _dropped(self, number: int, done: Callable[[], None]) -> None:
         self._backups.drop(number)
+        self._freed_remotely.discard(number)
         done()
 
     # -- memory for a worker -----------------------------------------------------------------------------
 
     def _answer_safely(self, session: WorkerSession, number: int, heap: int, body: heaps.WorkerReply) -> None:
+        if heap in self._freed_remotely and isinstance(body, heaps.HeapTaken | heaps.HeapAllocated):
+            body = replace(body, follows_remote_frees=True)
         self._backups.when_safe(self._node, heap, partial(session.answer, number, body))
 
     def _take(self, session: WorkerSession, number: int, body: heaps.HeapTake) -> None:
@@ -398,6 +407,8 @@ class HeapRequests:
         if request_id and (earlier := led.earlier_reply(request_id)):
             finish(earlier)
         elif body.heap in led.pools:
+            if isinstance(body, _FREEING):
+                self._freed_remotely.add(body.heap)
             self._answer(led.pools[body.heap], body, finish)
         else:
             refusal = heaps.HeapRefused(Status.CLOSED, str(closed(body.heap)))

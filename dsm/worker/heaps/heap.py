@@ -417,13 +417,16 @@ class Heap:
             return False
         memory = self._memory
         if isinstance(block, PoolBlock) and nbytes != before:
+            if nbytes < before:
+                memory.release_before_free(block._home)
+            elif nbytes > block._usable() and self.options.consistency == "release":
+                return False  # the last writes to the memory after the block may not be visible here
             grown = memory.call(
                 heaps.HeapGrow(memory.number, block._home, block._address, nbytes, before), heaps.HeapGrown
             )
             if not grown.grown:
                 return False
             block._size = grown.usable
-            memory.acquire_after_frees()
         if nbytes > before:
             _native.lib.dsm_zero(block._place() + before, nbytes - before)
         block._nbytes = nbytes

@@ -159,10 +159,9 @@ class HeapMemory:
 
     def _store_batches(self) -> None:
         """Map the memory of the batches that have arrived, and put their blocks into the cache."""
-        if self._batches:
-            self.acquire_after_frees()
         for number, (cls, taken) in list(self._batches.items()):
             self._map_extents()
+            self._acquire_after_frees(taken)
             while not self.cache.fill(cls, taken.addresses, number):  # other threads have filled it
                 self._send_batch(cls)
             self._batches.pop(number, None)
@@ -212,7 +211,7 @@ class HeapMemory:
         )
         self._map_extents()
         try:
-            self.acquire_after_frees()
+            self._acquire_after_frees(allocated)
         except BaseException:
             self.context.attachment.session.post(
                 heaps.HeapFree(self.number, self.node, allocated.address, nbytes)
@@ -265,9 +264,9 @@ class HeapMemory:
         if node != self.node and self.options.consistency == "release":
             self.context.release()
 
-    def acquire_after_frees(self) -> None:
-        """For the race check, order the writes to reused memory after those before `release_before_free`."""
-        if self.options.consistency == "release" and _native.lib.dsm_worker_checks_races():
+    def _acquire_after_frees(self, answer: heaps.HeapTaken | heaps.HeapAllocated) -> None:
+        """Complete `release_before_free`.  A write that equals a stale copy would cause no diff."""
+        if answer.follows_remote_frees and self.options.consistency == "release":
             self.context.acquire()
 
     # -- extents -----------------------------------------------------------------------------------------

@@ -265,6 +265,38 @@ def test_blocks_under_release_consistency(workers):
     assert workers[0].call(programs.check, "released") is None
 
 
+def _allocate_zeros(node, name, nbytes, count):
+    heap = node.heap(name, manager="pooled", consistency="release")
+    blocks = [heap.alloc(nbytes) for _ in range(count)]
+    node.release()
+    return [block.address for block in blocks]
+
+
+def _with_blocks(node, name, nbytes, addresses, action):
+    node.acquire()
+    blocks = [node.heap(name, manager="pooled", consistency="release").block(it, nbytes) for it in addresses]
+    largest = max(block.array().max() for block in blocks)
+    for block in blocks:
+        if action == "rehome":
+            node.rehome(block.array())
+        elif action == "fill and free":
+            block.array()[:] = 9
+            block.free()
+    return largest
+
+
+@pytest.mark.parametrize(("nbytes", "count"), [(4096, 64), (MIB, 1)])
+def test_memory_that_its_new_home_has_freed_is_zeroed_despite_a_stale_copy(workers, nbytes, count):
+    name, owner, other = f"stale {nbytes}", workers[0], workers[2]
+    old = owner.call(_allocate_zeros, name, nbytes, count)
+    for worker, action in ((other, "rehome"), (owner, "read"), (other, "fill and free")):
+        worker.call(_with_blocks, name, nbytes, old, action)
+    owner.call(programs.figures, name)  # the blocks have returned to their node
+    new = owner.call(_allocate_zeros, name, nbytes, count)
+    assert set(new) & set(old)
+    assert owner.call(_with_blocks, name, nbytes, new, "read") == 0
+
+
 def _churn(node, name, seed, rounds):
     """Allocate, check and free blocks at random, also those of other workers; return the remaining ones."""
     rng = random.Random(seed)

@@ -70,6 +70,8 @@ class HeapTaken(msgspec.Struct, frozen=True, tag=True):
     #: Region numbers of extents that are new to this worker, and of those that were removed.
     extents: tuple[int, ...] = ()
     gone: tuple[int, ...] = ()
+    #: True if other nodes have freed blocks of this pool, so this node's copies of them may be stale.
+    follows_remote_frees: bool = False
 
 
 class HeapReturn(msgspec.Struct, frozen=True, tag=True):
@@ -111,6 +113,7 @@ class HeapAllocated(msgspec.Struct, frozen=True, tag=True):
     fresh: bool
     extents: tuple[int, ...] = ()
     gone: tuple[int, ...] = ()
+    follows_remote_frees: bool = False
 
 
 class HeapFree(msgspec.Struct, frozen=True, tag=True):
