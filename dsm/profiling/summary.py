@@ -73,7 +73,9 @@ def _select(findings: list[Finding], total_s: float, ranks: int) -> tuple[list[F
     rest = [it for it in findings if it not in once]
     rest_s = sum(it.seconds for it in rest)
     once = [it for it in once if it.seconds >= max(_ADVISED_SHARE * total_s, SMALL_S)]
-    if _is_small(rest_s, total_s, ranks):
+    # Even equal work ends a few percent apart.  That is no cost of dsm, so it is judged separately.
+    late_s = sum(it.seconds for it in rest if it.cause == "late rank")
+    if _is_small(max(late_s, rest_s - late_s), total_s, ranks):
         return once, [f"Between the start and the end, dsm's share is small: {_mean_wait(rest_s, ranks)}."]
     rest[1:] = [it for it in rest[1:] if it.share >= _LISTED_SHARE]
     for finding in rest[1:]:

@@ -59,6 +59,10 @@ def test_ranks_may_enter_a_round_from_different_lines():
     assert (finding.line, finding.explanation) == (2, "waiting for rank 0, the last in 100 % of the rounds")
 
 
+def test_slightly_uneven_ranks_do_not_make_a_small_share_large():
+    assert job([rounds(0.12), faults(0.6)], [rounds(0.001), faults(0.6)]).is_small
+
+
 def test_equal_waits_blame_no_rank():
     assert causes(job(*[[rounds(1e-4, count=50_000)]] * 2)) == [(2, "latency", 10)]
 
