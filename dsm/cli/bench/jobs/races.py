@@ -31,7 +31,7 @@ def _races(progress: Progress) -> Iterator[BenchRow]:
         ]
         checked_job, checked_steps, job, steps = zip(*times, strict=True)
         yield combine(f"races, {name}, job", "s", checked_job, job, target=3)
-        yield combine(f"races, {name}, steps", "s", checked_steps, steps)
+        yield combine(f"races, {name}, steps", "s", checked_steps, steps, target=3)
 
 
 ROWS = {"races": _races}
