@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import linecache
-import os
 from collections.abc import Iterator
 
 from dsm.base.text import printable
 from dsm.protocol.wire.races import Author, Race, RaceReport, WritePlace
+from dsm.system.files.source_text import source_text
 
 #: The exit status of a job with a race, or with an incomplete check.  ThreadSanitizer uses the same.
 RACE_STATUS = 66
@@ -70,6 +69,6 @@ def _origins(author: Author) -> list[str]:
 def _line(place: WritePlace) -> str:
     if not place.file:
         return "an unknown line"
-    source = linecache.getline(place.file, place.line) if os.path.isfile(place.file) else ""
     caveat = " or in a later step" if place.is_old else ""
-    return f"{place.file}:{place.line}{caveat}  {source.strip()[:_MAX_SOURCE_LENGTH]}".rstrip()
+    source = source_text(place.file, place.line)[:_MAX_SOURCE_LENGTH]
+    return f"{place.file}:{place.line}{caveat}  {source}".rstrip()

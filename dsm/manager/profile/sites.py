@@ -10,7 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dsm._native import ffi, lib
-from dsm.manager.profile.source import program_line, source_text
+from dsm.manager.profile.source import program_line
 from dsm.manager.profile.targets import Targets
 from dsm.protocol.wire.monitoring.profile import (
     WAIT_KINDS,
@@ -20,6 +20,7 @@ from dsm.protocol.wire.monitoring.profile import (
     Site,
     SiteTotal,
 )
+from dsm.system.files.source_text import source_text
 
 #: From half of either limit, new sites lose their target.  At the limit, they also lose their line.
 MAX_SITES, MAX_TOTALS = 1024, 8192
