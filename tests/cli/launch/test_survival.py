@@ -186,7 +186,9 @@ def test_continue_keeps_the_remaining_pages_usable(run):
     os.kill(*managers, signal.SIGKILL)
     assert job.status() == 128 + signal.SIGKILL
     assert job.stdout.count("went on True") == 2
-    assert job.stderr.count("NodeLostError") >= 2
+    # Their tracebacks are equal, and printed once, if both ranks notice the loss at the same line.
+    is_merged = "ranks 2-3 failed with the traceback above" in job.stderr
+    assert job.stderr.count("NodeLostError") >= (1 if is_merged else 2)
 
 
 #: A program that tries again, as the documentation says.
