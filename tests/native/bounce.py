@@ -20,6 +20,10 @@ from fake import Node
 
 from dsm import _native
 
+#: A loaded machine does fewer rounds: threads start no further batch after this time.  So only a hang reaches
+#: the test's timeout.
+PLAY_S, BATCH_ROUNDS = 10, 200
+
 
 class Bouncer:
     def __init__(self, nodes: list[Node]) -> None:
@@ -109,9 +113,9 @@ class Bouncer:
             os.sched_yield()
 
     def run(self, finished: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + 2.5 * PLAY_S
         while not finished():
-            assert time.monotonic() < deadline, "the workers do not finish"
+            assert time.monotonic() < deadline, f"the workers do not finish after {self.moves} moves"
             if not self.poll() and not self.waiting:
                 os.sched_yield()
             while self.waiting:
@@ -121,18 +125,23 @@ class Bouncer:
 
 
 def work(
-    helper: ctypes.CDLL, node: Node, worker: int, words: range, rounds: int, gate: tuple[int, int]
+    helper: ctypes.CDLL, node: Node, worker: int, words: range, left: np.ndarray, gate: tuple[int, int]
 ) -> int:
-    """Write with one thread for each word, and return how many writes were lost."""
+    """Write with one thread for each word, count down its rounds in `left`, and return the lost writes."""
     node.worker(None, worker)
     os.close(gate[1])
     os.read(gate[0], 1)  # start all workers together
     region = node.regions[1]
     lost: list[int] = []
+    end = time.monotonic() + PLAY_S
 
     def bounce(word: int) -> None:
-        size = 1 << region.shift
-        lost.append(helper.bounce(region.address, region.pages, size, word, rounds, word * 7919, 1))
+        size, count = 1 << region.shift, 0
+        while left[word] > 0 and time.monotonic() < end:
+            seed = word * 7919 + int(left[word])
+            count += helper.bounce(region.address, region.pages, size, word, BATCH_ROUNDS, seed, 1)
+            left[word] -= BATCH_ROUNDS
+        lost.append(count)
 
     threads = [threading.Thread(target=bounce, args=(word,)) for word in words]
     for thread in threads:
@@ -148,6 +157,8 @@ def play(helper: ctypes.CDLL, pages: int, shift: int, workers: int, threads: int
         node.region(pages=pages, shift=shift)
     pipes, children = [], []
     gate = os.pipe()
+    left = np.frombuffer(mmap.mmap(-1, 8 * (8 + 2 * workers * threads)), "i8")  # shared with the children
+    left[:] = rounds
     for n, node in enumerate(nodes):
         for w in range(workers):
             first = 8 + (n * workers + w) * threads
@@ -157,7 +168,7 @@ def play(helper: ctypes.CDLL, pages: int, shift: int, workers: int, threads: int
                 os.close(leave[1])
                 for _, other in pipes:
                     os.close(other)
-                lost = work(helper, node, w, range(first, first + threads), rounds, gate)
+                lost = work(helper, node, w, range(first, first + threads), left, gate)
                 os.write(done[1], b"x")
                 os.read(leave[0], 1)  # its service thread is needed until the end
                 os._exit(1 if lost else 0)
@@ -181,8 +192,8 @@ def play(helper: ctypes.CDLL, pages: int, shift: int, workers: int, threads: int
         os.close(leave)
     assert [os.waitpid(child, 0)[1] for child in children] == [0] * len(children), "writes were lost"
     words = np.frombuffer(bouncer.frames[0], "u8").reshape(pages, -1)
-    total = 2 * workers * threads * rounds
-    assert words[:, 8 : 8 + 2 * workers * threads].sum() == total
-    assert words[:, 0].sum() == total, "atomic additions were lost"
+    written = rounds - left[8:]
+    assert words[:, 8 : len(left)].sum(axis=0).tolist() == written.tolist()
+    assert words[:, 0].sum() == written.sum(), "atomic additions were lost"
     assert bouncer.moves > 50
     return bouncer

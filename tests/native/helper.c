@@ -94,7 +94,7 @@ uint64_t bounce(_Atomic uint64_t *base, uint64_t pages, uint64_t page_bytes, uin
     uint64_t page = (seed >> 16) % pages;
     _Atomic uint64_t *at = base + page * page_bytes / 8 + word;
     uint64_t value = atomic_load_explicit(at, memory_order_relaxed);
-    if (value != expected[page]) lost++;
+    if (expected[page] && value != expected[page]) lost++;
     atomic_store_explicit(at, value + 1, memory_order_relaxed);
     expected[page] = value + 1;
     if (shared) atomic_fetch_add(base + page * page_bytes / 8, 1);
