@@ -32,6 +32,8 @@ class Soak:
     """A context manager for one job.  All its processes share one processor."""
 
     def __init__(self, replicas: int = 0) -> None:
+        #: Times the operations, in seconds.
+        self.clock = time.perf_counter
         self._replicas = replicas
         self._cpus = {max(os.sched_getaffinity(0))}
         self._cluster = Cluster(2, 0, cpus=self._cpus, replicas=replicas)
@@ -73,13 +75,18 @@ class Soak:
                 reports += 1
                 self._print_progress(elapsed)
 
+    def processor_time(self) -> float:
+        """Return the seconds for which the lasting processes have run."""
+        lasting = [*self._cluster.managers[:2], *self._cluster.workers]
+        return sum(time.clock_gettime(~each.pid << 3 | 2) for each in lasting)  # as clock_getcpuclockid does
+
     def _time(self, name, operation) -> None:
-        start = time.perf_counter()
+        start = self.clock()
         self._cluster.all(program.reference, 0)
-        middle = time.perf_counter()
+        middle = self.clock()
         operation()
         times, references = self._times[name]
-        times.append(time.perf_counter() - middle)
+        times.append(self.clock() - middle)
         references.append(middle - start)
 
     def _visit(self, manager) -> None:

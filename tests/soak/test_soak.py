@@ -3,13 +3,11 @@
 import mmap
 import os
 import time
-from itertools import accumulate, count
-from types import SimpleNamespace
 
 import pytest
 
 from dsm.testing import ForkServer
-from soak import growth, job
+from soak import growth
 from soak.job import MODULES, Soak
 
 _leaked = []
@@ -18,6 +16,7 @@ _leaked = []
 def test_a_short_soak_shows_no_growth(monkeypatch):
     monkeypatch.setitem(growth.TOLERANCES, "private KiB", 2048)  # the allocators are still warming up
     with ForkServer(MODULES), Soak() as soak:
+        soak.clock = soak.processor_time  # other tests can delay every sample in so short a window
         soak.run(0, rounds=32)
         assert soak.report() == []
 
@@ -27,13 +26,14 @@ def leak(node, turn):
         _leaked.append((b"x" * 200_000, mmap.mmap(-1, 1), mmap.mmap(-1, 1), os.dup(0)))
     else:
         node.array(f"leaked {turn}", 1 << 20, "u1")[:] = 1
+    end = time.thread_time() + turn**2 * 50e-6
+    while time.thread_time() < end:
+        pass
 
 
-def test_planted_leaks_are_detected(monkeypatch):
-    # Other tests' load would hide a real slowdown.  On this clock, only the step takes longer in each round.
-    clock = accumulate(seconds for turn in count() for seconds in (0, 1, turn))
-    monkeypatch.setattr(job, "time", SimpleNamespace(monotonic=time.monotonic, perf_counter=clock.__next__))
+def test_planted_leaks_are_detected():
     with Soak() as soak:
+        soak.clock = soak.processor_time
         soak.run(0, [leak], rounds=32, visits=False)
         grown = set(soak.report())
     assert grown >= {"worker 0: private KiB", "worker 0: maps", "worker 0: descriptors", "time: leak"}
