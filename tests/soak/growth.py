@@ -53,7 +53,7 @@ def rises(found: list[float], tolerance: float) -> bool:
 
 
 def slows_down(times, references) -> bool:
-    """Return whether an operation gets slower, both by the clock and compared with its references."""
+    """Return whether an operation gets slower, both absolutely and compared with its references."""
     absolute = levels(times)
     relative = [time / reference for time, reference in zip(absolute, levels(references), strict=True)]
     return all(rises(each, SLOWDOWN * each[0]) for each in (absolute, relative))
