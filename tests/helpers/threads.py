@@ -63,6 +63,12 @@ def interrupt_when(condition):
     return thread
 
 
+def interrupt_next_wait():
+    """Send Ctrl-C to the calling thread once it waits for the manager; return the thread that does it."""
+    earlier = calls._long.copy()
+    return interrupt_when(lambda: any(call.slots for call in calls._long - earlier))
+
+
 class InterruptAtStep:
     """Run `action` once, in place of a signal handler, at a chosen step of the ``with`` block.
 

@@ -299,6 +299,10 @@ class Manager:
             self.home.create(found)
         self.answer(session, number, control.SyncOpened(found))
 
+    def CloseSync(self, session, number, body):
+        """This manager keeps all objects."""
+        self.answer(session, number, control.Done())
+
     def CountWorkers(self, session, number, body):
         self.answer(session, number, control.WorkerCount(len(self.workers)))
 

@@ -1,12 +1,11 @@
 """Events in user programs."""
 
 import pickle
-import threading
 
 import pytest
 
 import dsm
-from helpers.threads import interrupt_when, run_in_threads
+from helpers.threads import interrupt_next_wait, run_in_threads
 
 
 def test_waiting_threads_continue_when_the_event_is_set(node):
@@ -31,10 +30,9 @@ def test_a_woken_thread_sees_what_was_written_before_set(node):
 
 
 def test_ctrl_c_ends_a_wait(node):
-    event, waiting = node.event("interrupted"), threading.Event()
-    interrupter = interrupt_when(waiting.is_set)
+    event = node.event("interrupted")
+    interrupter = interrupt_next_wait()
     with pytest.raises(KeyboardInterrupt):
-        waiting.set()
         event.wait()
     interrupter.join()
     event.set()

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 import dsm
-from helpers.threads import DEADLINE_S, interrupt_next_call, interrupt_when, run_in_threads
+from helpers.threads import DEADLINE_S, interrupt_next_call, interrupt_next_wait, run_in_threads
 
 
 def test_writers_exclude_each_other_and_readers_see_whole_writes(node):
@@ -155,10 +155,8 @@ def test_ctrl_c_cancels_the_request(node, how):
     holder = threading.Thread(target=hold)
     holder.start()
     held.wait(DEADLINE_S)
-    waiting = threading.Event()
-    interrupter = interrupt_when(waiting.is_set)
+    interrupter = interrupt_next_wait()
     with pytest.raises(KeyboardInterrupt):
-        waiting.set()
         getattr(rw, f"acquire_{how}")()
     interrupter.join()
     go.set()

@@ -9,7 +9,7 @@ import pytest
 
 import dsm
 from dsm.worker.runtime import calls
-from helpers.threads import interrupt_next_call, interrupt_when, run_in_threads
+from helpers.threads import interrupt_next_call, interrupt_next_wait, run_in_threads
 
 
 def test_at_most_as_many_threads_enter_as_there_are_units(node):
@@ -97,10 +97,9 @@ def test_a_with_block_raises_after_its_timeout(node):
 
 
 def test_ctrl_c_cancels_the_request(node):
-    semaphore, waiting = node.semaphore("interrupted", 0), threading.Event()
-    interrupter = interrupt_when(waiting.is_set)
+    semaphore = node.semaphore("interrupted", 0)
+    interrupter = interrupt_next_wait()
     with pytest.raises(KeyboardInterrupt):
-        waiting.set()
         semaphore.acquire()
     interrupter.join()
     semaphore.release()

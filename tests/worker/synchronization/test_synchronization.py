@@ -11,7 +11,7 @@ import pytest
 import dsm
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization import locks
-from helpers.threads import DEADLINE_S, interrupt_next_call, interrupt_when, is_taken, run_in_threads
+from helpers.threads import DEADLINE_S, interrupt_next_call, interrupt_next_wait, is_taken, run_in_threads
 from helpers.waiting import wait_until
 
 # ---- locks -----------------------------------------------------------------------------------------
@@ -101,10 +101,8 @@ def test_ctrl_c_cancels_the_request(node):
     holder = threading.Thread(target=hold)
     holder.start()
     held.wait(DEADLINE_S)
-    waiting = threading.Event()
-    interrupter = interrupt_when(waiting.is_set)
+    interrupter = interrupt_next_wait()
     with pytest.raises(KeyboardInterrupt):
-        waiting.set()
         lock.acquire()
     interrupter.join()
     go.set()
@@ -371,10 +369,8 @@ def test_a_broken_barrier_names_the_worker_that_stopped_waiting(node):
 
 
 def test_an_interrupted_barrier_works_after_a_reset(node):
-    waiting = threading.Event()
-    interrupter = interrupt_when(waiting.is_set)
+    interrupter = interrupt_next_wait()
     with pytest.raises(KeyboardInterrupt):
-        waiting.set()
         node.barrier("cell", parties=2)
     interrupter.join()
     node.reset_barrier("cell", parties=2)
@@ -443,10 +439,8 @@ def test_pins_may_overlap(node):
 
 def test_ctrl_c_ends_a_prefetch(node, needs_fake):
     a = node.array("hang-1", 1000)
-    waiting = threading.Event()
-    interrupter = interrupt_when(waiting.is_set)
+    interrupter = interrupt_next_wait()
     with pytest.raises(KeyboardInterrupt):
-        waiting.set()
         node.prefetch(a)
     interrupter.join()
 
