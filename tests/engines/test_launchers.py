@@ -62,7 +62,10 @@ def test_jacobi_and_columns_with_latency_and_loss(engine, size, lossy_hosts):
 def test_a_race_fails_the_job(engine, lossy_hosts, monkeypatch, tmp_path):
     monkeypatch.setenv("DSM_CHECK_RACES", "on")
     program = tmp_path / "count.py"
-    program.write_text("import dsm\ndsm.attach().array('hits', 1, 'i8', consistency='release')[0] += 1")
+    program.write_text(
+        "import dsm\nnode = dsm.attach()\n"
+        "node.array('hits', 1, 'i8', consistency='release')[0] += 2**node.rank"
+    )
     with checked(engine, lossy_hosts) as launcher:
         done = launcher.run(*launcher.python(2), str(program))
     assert done.stderr.count("race in array 'hits', element [0]") == 1, done.stderr

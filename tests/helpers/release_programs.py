@@ -187,4 +187,4 @@ def acquires_in_a_pin(node):
 
 
 def count_hit(node):
-    node.array("hits", 1, "i8", consistency="release")[0] += 1
+    node.array("hits", 1, "i8", consistency="release")[0] += 2**node.rank

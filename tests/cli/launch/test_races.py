@@ -24,7 +24,8 @@ def wait_for(number):  # a relaxed atomic fixes the timing, but orders no memory
     while turn.load() < number:
         time.sleep(0.001)
 """
-COUNTER = 'hits = node.array("hits", 1, "i8")\nhits[0] += 1\n'
+# Ranks add different amounts, because the check may miss two stores of the same value.
+COUNTER = 'hits = node.array("hits", 1, "i8")\nhits[0] += 2**rank\n'
 CLEAN = "dsm run: no race found in the writes of 2 nodes\n"
 
 
@@ -130,7 +131,7 @@ if rank == 0:
     print(hex(small.address))
     node.add_at(sums, [4], 1)
 else:
-    sums[4] += 1
+    sums[4] += 2
 node.barrier()
 """)
     races = races_in(done)
@@ -168,7 +169,7 @@ def test_the_report_is_bounded_and_covers_small_and_destroyed_arrays(check):
     done = check("""
 arrays = [node.array(f"a{number}", 1, "i8") for number in range(150)]
 for each in arrays[135:]:  # these would be packed
-    each[0] += 1
+    each[0] += 2**rank
 turn.fetch_add(1); wait_for(2)
 for each in arrays[135 + rank :: 2]:
     node.destroy(each)
@@ -335,7 +336,7 @@ for step in range(10):
     node.barrier()
     table[random.choice(4096, 200, replace=False), rank] += 1
 assert node.statistics().faults_write < 500
-table[1234, 7] += 1
+table[1234, 7] += 2**rank
 node.barrier()
 assert table[:, :2].sum() == 2 * (4096 + 2000)
 """)
