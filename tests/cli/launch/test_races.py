@@ -69,7 +69,7 @@ node.barrier()
 wait_for({wait})
 total = grid.sum()
 for _ in range(1000):
-    hits[2] += 1
+    hits[2] += 2**rank
 grid[50 * rank :][:52] = rank + 1.1
 halves[rank] = 2.1
 halves[1 - rank] = 3.7
@@ -91,7 +91,7 @@ turn.fetch_add(1)
 def test_the_report_names_elements_ranks_and_lines(check, wait, then, options):
     done = check(CLASSICS.format(wait=wait, then=then), *options)
     assert races_in(done) == {
-        "array 'hits', element [2]": both("hits[2] += 1"),
+        "array 'hits', element [2]": both("hits[2] += 2**rank"),
         "array 'grid', element [50, 0] (and others up to element [51, 89])": both(
             "grid[50 * rank :][:52] = rank + 1.1"
         ),
@@ -109,10 +109,10 @@ def test_writes_next_to_a_critical_section_are_not_ordered_by_it(check):
 before, after = (node.array(name, 1, "i8", home=1) for name in ("before", "after"))
 lock = node.lock("lock")
 wait_for(rank)
-before[0] += 1
+before[0] += 2**rank
 with lock:
     pass
-after[0] += 1
+after[0] += 2**rank
 turn.fetch_add(1)
 node.barrier()
 """)
