@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
-import signal
-import threading
+import pytest
 
 from dsm.testing import Cluster
+from helpers.threads import interrupt_next_wait
 from helpers.waiting import wait_until
 
 
@@ -28,10 +26,11 @@ def _pin(node):
 
 
 def _pin_interrupted(node):
-    with contextlib.suppress(KeyboardInterrupt):
-        threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
-        _pin(node)
-    return True
+    array = node.array("pinned", 8192, "i8")
+    interrupter = interrupt_next_wait()
+    with pytest.raises(KeyboardInterrupt), node.pin(array, write=True):
+        pass
+    interrupter.join()
 
 
 def test_a_worker_killed_while_it_waits_for_a_pin_leaves_its_node_alive():

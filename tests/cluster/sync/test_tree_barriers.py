@@ -112,7 +112,6 @@ def time_out(node, name, parties):
 def be_interrupted(node, name, parties):
     signal.signal(signal.SIGALRM, signal.default_int_handler)
     with pytest.raises(KeyboardInterrupt):
-        signal.setitimer(signal.ITIMER_REAL, 0.2)
         node.barrier(name, parties)
 
 
@@ -129,7 +128,11 @@ def be_interrupted_after_c(node, name, parties):
 def test_a_party_that_stops_waiting_breaks_one_round(group, stop_waiting):
     *early, impatient, late = group.workers
     futures = group.seat(early)
-    group.start(impatient, stop_waiting).result()
+    stopped = group.start(impatient, stop_waiting)
+    if stop_waiting is be_interrupted:
+        wait_until(lambda: group.waiting() == len(early) + 1)
+        os.kill(impatient.pid, signal.SIGALRM)
+    stopped.result()
     for future in (*futures, group.start(late, meet)):
         with pytest.raises(dsm.BrokenBarrierError, match="stopped waiting"):
             future.result()

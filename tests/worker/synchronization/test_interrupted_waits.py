@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -37,6 +38,21 @@ def use_event(node, name, interrupted):
     assert node.event(name).wait(DEADLINE_S)
 
 
+def use_rwlock(node, name, interrupted):
+    with held_by_a_reader(node.rwlock(name)), interrupted:
+        node.rwlock(name).acquire_write(timeout=BRIEF_S)
+    assert node.rwlock(name).acquire_write(timeout=DEADLINE_S)
+    node.rwlock(name).release()
+
+
+@contextlib.contextmanager
+def held_by_a_reader(rwlock):
+    with ThreadPoolExecutor(1) as holder:
+        holder.submit(rwlock.acquire_read).result()
+        yield
+        holder.submit(rwlock.release).result()
+
+
 @contextlib.contextmanager
 def interrupted_by(interrupt):
     with contextlib.suppress(KeyboardInterrupt, dsm.WaitTimeoutError), interrupt:
@@ -45,7 +61,7 @@ def interrupted_by(interrupt):
 
 # Python drops a KeyboardInterrupt that is raised in a finalizer.
 @pytest.mark.filterwarnings("ignore:.*Descriptors.close:pytest.PytestUnraisableExceptionWarning")
-@pytest.mark.parametrize("use", [use_barrier, use_semaphore, use_event])
+@pytest.mark.parametrize("use", [use_barrier, use_semaphore, use_event, use_rwlock])
 def test_an_object_works_after_ctrl_c_at_any_step(node, use):
     for at in itertools.count(1):
         interrupt = InterruptAtStep(at, ctrl_c, ())
