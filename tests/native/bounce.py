@@ -20,9 +20,12 @@ from fake import Node
 
 from dsm import _native
 
-#: A loaded machine does fewer rounds: threads start no further batch after this time.  So only a hang reaches
-#: the test's timeout.
-PLAY_S, BATCH_ROUNDS = 10, 200
+#: Each thread does at least one batch of this many rounds.
+BATCH_ROUNDS = 200
+#: Threads start no further batch after this time, so a loaded machine does fewer rounds.
+PLAY_S = 10
+#: The manager reports a hang after this time, just before the script's timeout of 30 s.
+HANG_S = 25
 
 
 class Bouncer:
@@ -113,7 +116,7 @@ class Bouncer:
             os.sched_yield()
 
     def run(self, finished: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 2.5 * PLAY_S
+        deadline = time.monotonic() + HANG_S
         while not finished():
             assert time.monotonic() < deadline, f"the workers do not finish after {self.moves} moves"
             if not self.poll() and not self.waiting:
@@ -137,10 +140,12 @@ def work(
 
     def bounce(word: int) -> None:
         size, count = 1 << region.shift, 0
-        while left[word] > 0 and time.monotonic() < end:
+        while left[word] > 0:
             seed = word * 7919 + int(left[word])
             count += helper.bounce(region.address, region.pages, size, word, BATCH_ROUNDS, seed, 1)
             left[word] -= BATCH_ROUNDS
+            if time.monotonic() > end:
+                break
         lost.append(count)
 
     threads = [threading.Thread(target=bounce, args=(word,)) for word in words]

@@ -88,7 +88,7 @@ void touch_on_alternate_stack(volatile uint8_t *at, size_t bytes) {
 /* Increment a word in each of `pages` pages, in random order.  Return how often the previous value was lost. */
 uint64_t bounce(_Atomic uint64_t *base, uint64_t pages, uint64_t page_bytes, uint64_t word, uint64_t rounds,
                 uint32_t seed, int shared) {
-  uint64_t expected[64] = {0}, lost = 0;
+  uint64_t expected[64] = {0}, lost = 0; /* 0 until this call has written to the page */
   for (uint64_t i = 0; i < rounds; i++) {
     seed = seed * 1664525u + 1013904223u;
     uint64_t page = (seed >> 16) % pages;
