@@ -186,7 +186,7 @@ def test_continue_keeps_the_remaining_pages_usable(run):
     os.kill(*managers, signal.SIGKILL)
     assert job.status() == 128 + signal.SIGKILL
     assert job.stdout.count("went on True") == 2
-    # Their tracebacks are equal, and printed once, if both ranks notice the loss at the same line.
+    # If both ranks notice the loss at the same line, dsm run prints their equal tracebacks once.
     is_merged = "ranks 2-3 failed with the traceback above" in job.stderr
     assert job.stderr.count("NodeLostError") >= (1 if is_merged else 2)
 
