@@ -94,7 +94,11 @@ class DirectBlocks:
                 use="block",
                 heap=memory.options.name,
             )
-            region, _ = memory.context.regions.create(options, ready=False)
+            try:
+                region, _ = memory.context.regions.create(options, ready=False)
+            except UnknownNameError:
+                memory.check_exists()
+                raise
             memory.context.attachment.session.post(control.RegionReady(region.number))
             block._own, block._address = region, region.address
             memory.cache.count(1, 0, 0, 0)
@@ -115,6 +119,7 @@ class DirectBlocks:
                 except UnknownNameError:
                     block._freed = True
                     memory.context.regions.drop(block._own.number)
+                    memory.check_exists()
                     raise self._freed_twice(block, "another process") from None
                 memory.cache.count(0, 1, 0, 0)
             block._freed, block._address = True, 0

@@ -17,6 +17,7 @@ import contextlib
 import math
 from bisect import bisect
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -48,7 +49,7 @@ from dsm.worker.heaps.block import NO_CLASS, UNKNOWN_SIZE, Block, BlockRef, Pool
 from dsm.worker.heaps.direct_blocks import DirectBlock, DirectBlocks
 from dsm.worker.heaps.memory import HeapContext, HeapMemory
 from dsm.worker.heaps.statistics import HeapStatistics, statistics_of
-from dsm.worker.runtime import current
+from dsm.worker.runtime import current, region_labels
 from dsm.worker.runtime.session import Descriptors
 from dsm.worker.runtime.threads import RequestLock, finishes_elsewhere
 
@@ -456,6 +457,7 @@ class Heap:
                     block._usable()  # checks a block that was opened by address
             memory.release_before_free(block._home)
         if not address or self._live.get(address) is not block or self._live.pop(address, None) is not block:
+            memory.check_open()  # closing the heap forgets its blocks
             raise UsageError(
                 f"double free: this process has already freed the block of {block._nbytes} bytes of heap "
                 f"{self.name!r}; free it once"
@@ -598,25 +600,30 @@ class HeapTable:
         `given` contains the names of the options that must match those of an existing heap.  If `prepare` is
         false, an eager heap gets no memory yet.
         """
-        with self._context.lock:  # the request lists this process's caches, which must not change meanwhile
-            return self._ask(heaps.OpenHeap(options, given, tuple(self._open), prepare))
+        return self._ask(partial(heaps.OpenHeap, options, given, prepare=prepare))
 
     def find(self, number: int) -> Heap:
-        """Return the existing heap with that number."""
+        """Return the heap that a reference names; raise `ClosedError` if it was destroyed."""
         found = self._open.get(number)
         if found is not None:
             return found
-        with self._context.lock:
-            return self._ask(heaps.FindHeap(number, tuple(self._open)))
+        try:
+            return self._ask(partial(heaps.FindHeap, number))
+        except UnknownNameError as error:
+            raise region_labels.ClosedError(str(error)) from None
 
-    def _ask(self, body: heaps.OpenHeap | heaps.FindHeap) -> Heap:
-        opened, received = self._context.attachment.session.call(body, heaps.HeapOpened)
-        number = opened.heap.number
-        heap = self._open.get(number)
-        if heap is None:
-            self._close_destroyed()
-            heap = self._open[number] = Heap(self._context, opened, received, self._forget)
-        return heap
+    def _ask(self, request: Callable[..., heaps.OpenHeap | heaps.FindHeap]) -> Heap:
+        with self._context.lock:  # the request lists this process's caches, so none may be added meanwhile
+            cached = self._open.copy()  # any thread may still close one of these heaps
+            opened, received = self._context.attachment.session.call(
+                request(cached=tuple(cached)), heaps.HeapOpened
+            )
+            number = opened.heap.number
+            heap = self._open.get(number) or cached.get(number)
+            if heap is None:
+                self._close_destroyed()
+                heap = self._open[number] = Heap(self._context, opened, received, self._forget)
+            return heap
 
     def _forget(self, number: int) -> None:
         self._open.pop(number, None)

@@ -12,7 +12,6 @@ the manager acknowledges it.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable
 from functools import partial
@@ -121,6 +120,9 @@ class HeapMemory:
             if not self.context.attachment.closed:
                 self.close()
             raise
+        except UnknownNameError:  # the pool asked for an extent before it learned of the destruction
+            self.check_exists()
+            raise
 
     def close(self) -> None:
         """Record that the heap was destroyed or the node was closed."""
@@ -134,6 +136,15 @@ class HeapMemory:
             name = self.options.name
             why = "its node was closed" if self.context.attachment.closed else "it was destroyed"
             raise ClosedError(f"heap {name!r} is closed: {why}; open it again with node.heap({name!r})")
+
+    def check_exists(self) -> None:
+        """Like `check_open`, but ask the coordinator, which deletes a heap before any of its regions."""
+        request = heaps.FindHeap(self.number, cached=(self.number,))
+        try:
+            self.context.attachment.session.call(request, heaps.HeapOpened)
+        except UnknownNameError:
+            self.close()
+        self.check_open()
 
     # -- small blocks: the cache -------------------------------------------------------------------------
 
@@ -286,13 +297,16 @@ class HeapMemory:
             self.extents.pop(number, None)
 
     def _map_extents(self) -> None:
+        """Map the pool's new extents.  Until then, their addresses may be reused for other regions."""
         if not self._unmapped:
             return
         regions = self.context.regions
         with self.context.lock:
             for number in sorted(self._unmapped):
-                with contextlib.suppress(ClosedError, UnknownNameError):  # the pool has already dropped it
+                try:
                     self.extents[number] = regions.get(number) or regions.open(number)
+                except (ClosedError, UnknownNameError):
+                    self.check_exists()  # if the heap exists, the pool has dropped an extent without blocks
                 self._unmapped.discard(number)
 
     def find_region(self, address: int) -> Region | None:
@@ -302,7 +316,8 @@ class HeapMemory:
             return mapped if mapped.options.heap == self.options.name else None
         for info in self.context.attachment.inventory().regions:
             if info.options.heap == self.options.name and 0 <= address - info.address < info.size:
-                return regions.open(info.region)
+                return regions.reopen(info.region)
+        self.check_exists()
         return None
 
     def region_of(self, address: int) -> tuple[Region, int]:

@@ -1,5 +1,6 @@
 """Opening blocks by address, and what a worker keeps of memory that others have freed."""
 
+import pickle
 import weakref
 from unittest import mock
 
@@ -7,6 +8,8 @@ import numpy as np
 import pytest
 
 import dsm
+from dsm.protocol.wire import control
+from dsm.protocol.wire.memory import heaps
 from helpers.waiting import wait_until
 
 
@@ -110,3 +113,92 @@ def test_only_views_keep_an_extent_that_another_worker_has_destroyed(four, metho
     four.workers[3].call(free, method, rows)
     four.workers[3].call(call_heap, method, method)
     four.all(drop_view)
+
+
+def destroy_elsewhere(heap):
+    """Destroy a heap as another worker would, without telling the `Heap` object."""
+    heap._memory.context.attachment.session.call(heaps.DestroyHeap(heap._memory.number), control.Done)
+
+
+def allocate_during_destruction(node, name, nbytes):
+    heap, open_region = node.heap(name), node._regions.open
+
+    def open_too_late(number):
+        patch.stop()
+        destroy_elsewhere(heap)
+        return open_region(number)
+
+    patch = mock.patch.object(node._regions, "open", open_too_late)
+    patch.start()
+    for _ in range(2):
+        with pytest.raises(dsm.ClosedError, match="it was destroyed"):
+            heap.alloc(nbytes)
+
+
+@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize("nbytes", [100, 1 << 20])
+def test_no_block_comes_from_an_extent_that_was_destroyed_before_it_was_mapped(four, nbytes, rank):
+    four.workers[rank].call(allocate_during_destruction, f"unmapped {nbytes} {rank}", nbytes)
+
+
+def allocate_after_a_trim(node):
+    heap = node.heap("trimmed")
+    with mock.patch.object(heap._memory, "_map_extents"):  # as if Ctrl-C had interrupted it
+        heap.alloc(1 << 20).free()
+    heap.trim()
+    assert not heap.array(100).any()
+
+
+def test_a_heap_outlives_an_extent_that_was_trimmed_before_it_was_mapped(four):
+    four.workers[2].call(allocate_after_a_trim)
+
+
+def open_during_destruction(node):
+    heap, session = node.heap("reopened"), node._attachment.session
+
+    def answer_too_late(*request):
+        patch.stop()
+        answer = session.call(*request)
+        heap.destroy()
+        return answer
+
+    patch = mock.patch.object(session, "call", answer_too_late)
+    patch.start()
+    assert node.heap("reopened").closed
+    assert not node.heap("reopened").array(100).any()
+
+
+def test_opening_a_heap_may_overlap_with_its_destruction(four):
+    four.workers[2].call(open_during_destruction)
+
+
+def open_block_after_destruction(node, address):
+    heap = node.heap("gone")
+    pickled = pickle.dumps(heap)
+    destroy_elsewhere(heap)
+    with pytest.raises(dsm.ClosedError, match="it was destroyed"):
+        heap.block(address, 64)
+    with pytest.raises(dsm.ClosedError):
+        pickle.loads(pickled)
+
+
+def test_addresses_and_references_of_a_destroyed_heap_are_closed(four):
+    [(address, _)] = four.workers[0].call(allocate, "gone", [64])
+    four.workers[2].call(open_block_after_destruction, address)
+
+
+def use_direct_block_during_destruction(node, method):
+    heap, regions = node.heap(f"direct {method}", manager="direct"), node._regions
+    request = getattr(regions, method)
+
+    def too_late(*arguments, **options):
+        destroy_elsewhere(heap)
+        return request(*arguments, **options)
+
+    with mock.patch.object(regions, method, too_late), pytest.raises(dsm.ClosedError, match="is closed"):
+        heap.free(heap.array(100))
+
+
+@pytest.mark.parametrize("method", ["create", "destroy"])
+def test_a_direct_block_reports_the_destruction_of_its_heap(four, method):
+    four.workers[2].call(use_direct_block_during_destruction, method)
