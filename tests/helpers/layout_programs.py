@@ -1,5 +1,6 @@
 """Programs that make the same stores to shared and private arrays.  Each runs as worker `me` of `size`."""
 
+import importlib
 import math
 
 import numpy as np
@@ -19,6 +20,10 @@ def _check_equal(shared, private):
 
 def _barrier(node, size):
     node.barrier(f"team of {size}", size, timeout=20)
+
+
+def import_extensions(node):
+    importlib.import_module("ml_dtypes")
 
 
 def deal_rows(node, me, size, shape, dtype, options, is_copy):

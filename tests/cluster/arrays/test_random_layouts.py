@@ -13,7 +13,8 @@ from dsm.testing import Cluster
 from helpers import layout_programs
 
 DTYPES = hnp.scalar_dtypes() | hnp.byte_string_dtypes() | hnp.array_dtypes(allow_subarrays=True)
-if importlib.util.find_spec("ml_dtypes"):
+HAS_EXTENSIONS = bool(importlib.util.find_spec("ml_dtypes"))
+if HAS_EXTENSIONS:
     from ml_dtypes import bfloat16, float8_e5m2
 
     DTYPES |= st.sampled_from([bfloat16, float8_e5m2, [("w", bfloat16, 3)]]).map(np.dtype)
@@ -34,6 +35,9 @@ TEAMS = st.builds(lambda ranks, size: ranks[:size], st.permutations(range(8)), s
 @pytest.fixture(scope="module")
 def run():
     with Cluster(nodes=4, workers=2) as cluster:
+        if HAS_EXTENSIONS:  # the import takes seconds, so no worker may wait for it at a barrier
+            for worker in cluster.workers:
+                worker.call(layout_programs.import_extensions)
 
         def run(team, function, *arguments):
             workers = [cluster.workers[rank] for rank in team]
