@@ -3,6 +3,7 @@
 import mmap
 import os
 import time
+from itertools import accumulate, count
 
 import pytest
 
@@ -26,19 +27,31 @@ def leak(node, turn):
         _leaked.append((b"x" * 200_000, mmap.mmap(-1, 1), mmap.mmap(-1, 1), os.dup(0)))
     else:
         node.array(f"leaked {turn}", 1 << 20, "u1")[:] = 1
-    end = time.thread_time() + turn**2 * 50e-6
-    while time.thread_time() < end:
-        pass
 
 
 def test_planted_leaks_are_detected():
     with Soak() as soak:
-        soak.clock = soak.processor_time
+        # Load changes even processor times twofold.  On this clock, only the step gets slower.
+        soak.clock = accumulate(seconds for turn in count() for seconds in (0, 1, turn)).__next__
         soak.run(0, [leak], rounds=32, visits=False)
         grown = set(soak.report())
     assert grown >= {"worker 0: private KiB", "worker 0: maps", "worker 0: descriptors", "time: leak"}
     assert grown >= {"manager 1: shared KiB", "manager 1: descriptors"}
     assert "worker 1: descriptors" not in grown
+
+
+def compute(node, turn):
+    end = time.thread_time() + 0.1
+    while time.thread_time() < end:
+        pass
+
+
+def test_processor_time_includes_both_workers():
+    with Soak() as soak:
+        soak.clock = soak.processor_time
+        soak.run(0, [compute], rounds=1, visits=False)
+        [seconds], _ = soak._times["compute"]
+    assert seconds > 0.15  # the kernel counts the last tick of a running process late
 
 
 @pytest.mark.parametrize(
