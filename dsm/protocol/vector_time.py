@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import operator
 from typing import TypeAlias
 
 #: The element at index n is the number of intervals of node n.  Missing elements count as 0.
@@ -20,12 +21,12 @@ def join(a: Time, b: Time) -> Time:
     """Return the earliest time that includes everything that happened before `a` or `b`."""
     if not a or not b or a == b:
         return a or b
-    return tuple(itertools.starmap(max, itertools.zip_longest(a, b, fillvalue=0)))
+    return (*map(max, a, b), *a[len(b) :], *b[len(a) :])
 
 
 def covers(a: Time, b: Time) -> bool:
     """Return whether everything that happened before `b` also happened before `a`."""
-    return len(a) >= len(b) and all(x >= y for x, y in zip(a, b, strict=False))
+    return len(a) >= len(b) and all(map(operator.ge, a, b))
 
 
 def at(time: Time, node: int) -> int:

@@ -2,28 +2,51 @@
 #include "races/races.h"
 #include "release/diff.h"
 #include "release/lines.h"
+#include "release/runs.h"
 
-uint64_t dsm_changes_in_diff(const uint8_t *payload, uint64_t length, struct dsm_change *out) {
+static uint64_t page_of(const struct dsm_checked_region *region, uint64_t block) {
+  return block >> (region->page_shift - DSM_BLOCK_SHIFT);
+}
+
+uint64_t dsm_changes_in_diff(const struct dsm_checked_region *region, const uint8_t *payload, uint64_t length,
+                             struct dsm_change *out) {
   uint64_t found = 0;
   for (const uint8_t *at = payload; at < payload + length; found++) {
     at = dsm_read_entry(at, &out[found].block, out[found].mask, NULL);
+    out[found].places = region->places[page_of(region, out[found].block)];
   }
   return found;
 }
 
-uint64_t dsm_changes_in_frames(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *pages,
-                               uint64_t count, int keep, struct dsm_change *out) {
+uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep,
+                               uint64_t *cursor, uint64_t *changed, uint64_t room, struct dsm_change *out) {
+  uint32_t shift = region->page_shift - DSM_BLOCK_SHIFT; /* from pages to blocks */
   uint64_t found = 0;
-  for (const uint64_t *page = pages; page < pages + count; page++) {
-    for (uint64_t at = *page << page_shift; at < (*page + 1) << page_shift; at += DSM_BLOCK) {
+  for (; cursor[0] < count; cursor[0]++, cursor[1] = 0) {
+    const uint64_t *run = runs + 2 * cursor[0];
+    for (; cursor[1] < run[1] << shift; cursor[1]++) {
+      if (found == room) return found;
+      uint64_t block = (run[0] << shift) + cursor[1], at = block << DSM_BLOCK_SHIFT;
+      bool ends_run = cursor[1] + 1 == run[1] << shift && cursor[0] + 1 < count;
+      uint64_t ahead = ends_run ? (run[2] << region->page_shift) - at : DSM_BLOCK;
       struct dsm_changes changes;
-      dsm_take_lines((const uint8_t *)(frames + at), (uint8_t *)(twins + at), keep, DSM_BLOCK, &changes);
+      dsm_take_lines((const uint8_t *)(region->frames + at), (uint8_t *)(region->twins + at), keep, ahead, &changes);
       if (!changes.present) continue;
-      out[found].block = (uint32_t)(at >> DSM_BLOCK_SHIFT);
+      dsm_note_page(block >> shift, changed, &cursor[2]);
+      out[found].block = (uint32_t)block;
+      out[found].places = region->places[block >> shift];
       memcpy(out[found++].mask, changes.masks, sizeof changes.masks);
     }
   }
   return found;
+}
+
+void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep) {
+  for (const uint64_t *run = runs; run < runs + 2 * count; run += 2) {
+    for (uint16_t *places = region->places + run[0], *end = places + run[1]; places < end; places++) {
+      *places = keep && *places ? *places | 1 : 0;
+    }
+  }
 }
 
 #define EACH_BYTE UINT64_C(0x0101010101010101)
@@ -64,19 +87,20 @@ static bool replace_block(uint64_t *frame, const uint64_t *twin, const uint64_t 
   return any;
 }
 
-uint64_t dsm_changes_overwritten(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *pages,
-                                 uint64_t count, const uint8_t *payload, uint64_t length, struct dsm_change *out) {
+uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
+                                 const uint8_t *payload, uint64_t length, struct dsm_change *out) {
   _Alignas(64) uint64_t values[DSM_BLOCK / 8] = {0};
-  const uint64_t *end = pages + count;
+  struct dsm_selection selection = {runs, runs + 2 * count};
   uint64_t found = 0;
   for (const uint8_t *entry = payload, *next; entry < payload + length; entry = next) {
     struct dsm_change change;
     next = dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)values);
-    uint64_t at = (uint64_t)change.block << DSM_BLOCK_SHIFT;
-    while (pages < end && *pages < at >> page_shift) pages++;
-    if (pages == end || *pages != at >> page_shift) continue;
-    if (replace_block((uint64_t *)(frames + at), (uint64_t *)(twins + at), values, change.mask)) out[found++] = change;
-    dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)(twins + at));
+    uint64_t page = page_of(region, change.block), at = (uint64_t)change.block << DSM_BLOCK_SHIFT;
+    if (region->twin_states[page] != DSM_TWIN_LIVE || !dsm_is_selected(&selection, page)) continue;
+    uint64_t *twin = (uint64_t *)(region->twins + at);
+    change.places = region->places[page];
+    if (replace_block((uint64_t *)(region->frames + at), twin, values, change.mask)) out[found++] = change;
+    dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)twin);
   }
   return found;
 }

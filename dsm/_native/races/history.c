@@ -5,6 +5,8 @@
  * stored as bit planes: plane p is a mask with bit p of every index.  So a change updates 64 bytes in one step, and a
  * block that was written once needs one plane.  A full table first drops the writes that no byte refers to, so its size
  * does not depend on the length of the job.
+ *
+ * A block's history is about as large as the block.  So many batches are recorded together, a few blocks at a time.
  */
 #include "races/races.h"
 
@@ -14,17 +16,23 @@
 #include <string.h>
 
 #define WORDS 64
+#define GROUP_WORDS 8  /* loops skip the groups in which a mask is empty */
+#define KNOWN_NODES 4
 #define FEW_PLANES 5   /* smaller tables grow without compaction, which would be due too often */
 #define MOST_PLANES 14 /* 4096 writes and index 0 fill less than half of such a table */
+#define FEW_WRITES 4   /* for up to this many racing writes, it is faster to test their bytes than those of a change */
+#define TILE_BLOCKS 32 /* their histories fit into the processor's cache */
 
 struct write {
   uint64_t interval;
-  uint32_t author;
-  uint16_t node, is_addition;
+  struct dsm_author author;
 };
 
 struct history {
   uint32_t planes, used;
+  struct {
+    uint16_t node, index; /* no write up to this index can race with that node, whose time only grows */
+  } ordered[KNOWN_NODES];
   uint64_t bits[][WORDS]; /* followed by the table, which has room for 1 << planes writes */
 };
 
@@ -51,7 +59,7 @@ static uint64_t take_alike(const struct history *history, uint32_t word, uint64_
 static struct history *allocate(uint32_t planes) {
   size_t bytes = sizeof(struct history) + planes * sizeof(uint64_t[WORDS]) + (sizeof(struct write) << planes);
   struct history *history = calloc(1, bytes);
-  if (history) *history = (struct history){planes, 1};
+  if (history) *history = (struct history){.planes = planes, .used = 1};
   return history;
 }
 
@@ -61,6 +69,7 @@ static struct history *grown(struct history *old) {
   struct history *new = allocate(old->planes + 1);
   if (!new) return NULL;
   new->used = old->used;
+  memcpy(new->ordered, old->ordered, sizeof new->ordered);
   memcpy(new->bits, old->bits, old->planes * sizeof *old->bits);
   memcpy(writes_of(new), writes_of(old), old->used * sizeof(struct write));
   return new;
@@ -100,54 +109,117 @@ static bool reserve(struct history **history) {
   return (*history)->used <= room / 2 || replace(history, grown(*history));
 }
 
-static bool races(const struct write *earlier, const struct write *write, const uint64_t *time) {
-  if (earlier->node == write->node || (earlier->is_addition && write->is_addition)) return false;
-  return earlier->interval > time[earlier->node];
+static uint64_t time_of(const struct dsm_change_batch *batch, uint32_t node) {
+  return node < batch->time_length ? batch->time[node] : 0;
 }
 
-static bool find_conflict(struct history *history, const struct dsm_change *change, const struct write *write,
-                          const uint64_t *time, struct dsm_conflict *out) {
-  const struct write *writes = writes_of(history);
-  uint32_t index = history->used - 1;
-  while (index && !races(&writes[index], write, time)) index--;
-  if (!index) return false;
-  *out = (struct dsm_conflict){.change = {.block = change->block, .author = change->author}};
-  for (uint32_t word = 0; word < WORDS; word++) {
-    uint64_t racing = 0;
-    for (uint64_t left = change->mask[word]; left;) {
-      uint64_t alike = take_alike(history, word, &left, &index);
-      if (races(&writes[index], write, time)) racing |= alike;
+static bool races(const struct write *earlier, const struct dsm_change_batch *batch) {
+  if (earlier->author.node == batch->node || (earlier->author.is_addition && batch->is_addition)) return false;
+  return earlier->interval > time_of(batch, earlier->author.node);
+}
+
+static bool is_empty(const uint64_t *group) {
+  uint64_t any = 0;
+  for (uint32_t i = 0; i < GROUP_WORDS; i++) any |= group[i];
+  return !any;
+}
+
+/* True if a byte of the mask has this index. */
+static bool overlaps(const struct history *history, uint32_t index, const uint64_t *mask) {
+  for (uint32_t word = 0; word < WORDS; word += GROUP_WORDS) {
+    uint64_t left[GROUP_WORDS];
+    memcpy(left, mask + word, sizeof left);
+    if (is_empty(left)) continue;
+    for (uint32_t p = 0; p < history->planes; p++) {
+      uint64_t bit = in_plane(index, p);
+#pragma GCC unroll 8
+      for (uint32_t i = 0; i < GROUP_WORDS; i++) left[i] &= ~(history->bits[p][word + i] ^ bit);
     }
+    if (!is_empty(left)) return true;
+  }
+  return false;
+}
+
+/* False if there is certainly no conflict. */
+static bool may_conflict(struct history *history, const uint64_t *mask, const struct dsm_change_batch *batch) {
+  const struct write *writes = writes_of(history);
+  uint32_t slot = batch->node % KNOWN_NODES;
+  uint32_t index = history->ordered[slot].node == batch->node ? history->ordered[slot].index + 1u : 1;
+  while (index < history->used && !races(&writes[index], batch)) index++;
+  if (!batch->is_addition) { /* an addition has the time of its callers, too */
+    history->ordered[slot].node = batch->node;
+    history->ordered[slot].index = (uint16_t)(index - 1);
+  }
+  for (uint32_t racing = 0; index < history->used; index++) {
+    if (races(&writes[index], batch) && (++racing > FEW_WRITES || overlaps(history, index, mask))) return true;
+  }
+  return false;
+}
+
+/* Fill in a conflict, except for its block and its later author. */
+static bool find_conflict(struct history *history, const uint64_t *mask, const struct dsm_change_batch *batch,
+                          struct dsm_conflict *out) {
+  const struct write *writes = writes_of(history);
+  bool is_found = false;
+  for (uint32_t word = 0, index; word < WORDS; word++) {
+    uint64_t racing = 0;
+    for (uint64_t left = mask[word]; left;) {
+      uint64_t alike = take_alike(history, word, &left, &index);
+      if (races(&writes[index], batch)) racing |= alike;
+    }
+    out->mask[word] = racing;
     if (!racing) continue;
-    if (!out->bytes) {
-      out->first = 64 * word + (uint32_t)__builtin_ctzll(racing);
+    if (!is_found) {
+      out->first = (uint16_t)(64 * word + (uint32_t)__builtin_ctzll(racing));
       out->earlier = writes[index_at(history, word, __builtin_ctzll(racing))].author;
     }
-    out->last = 64 * word + 63 - (uint32_t)__builtin_clzll(racing);
-    out->bytes += (uint32_t)__builtin_popcountll(racing);
-    out->change.mask[word] = racing;
+    out->last = (uint16_t)(64 * word + 63 - (uint32_t)__builtin_clzll(racing));
+    is_found = true;
   }
-  return out->bytes;
+  return is_found;
 }
 
 static void record(struct history *restrict history, const uint64_t *restrict mask, const struct write *write) {
   uint32_t index = history->used++;
   writes_of(history)[index] = *write;
-  for (uint32_t p = 0; p < history->planes; p++) {
-    uint64_t *plane = history->bits[p], bit = in_plane(index, p);
-    for (uint32_t word = 0; word < WORDS; word++) plane[word] ^= (plane[word] ^ bit) & mask[word];
+  for (uint32_t word = 0; word < WORDS; word += GROUP_WORDS) {
+    if (is_empty(mask + word)) continue;
+    for (uint32_t p = 0, planes = history->planes; p < planes; p++) {
+      uint64_t *group = history->bits[p] + word, bit = in_plane(index, p);
+#pragma GCC unroll 8
+      for (uint32_t i = 0; i < GROUP_WORDS; i++) group[i] ^= (group[i] ^ bit) & mask[word + i];
+    }
   }
 }
 
-int64_t dsm_history_add(uint64_t *blocks, const struct dsm_change *changes, uint64_t count, uint32_t node,
-                        const uint64_t *time, int is_addition, struct dsm_conflict *out) {
+/* Consume a batch's first change.  Returns the number of conflicts, or -ENOMEM. */
+static int add_change(uint64_t *blocks, struct dsm_change_batch *batch, struct dsm_conflict *out) {
+  const struct dsm_change *change = batch->changes++;
+  struct history **history = (struct history **)&blocks[change->block];
+  const struct write write = {time_of(batch, batch->node) + 1, {change->places, batch->node, batch->is_addition}};
+  batch->count--;
+  if (!reserve(history)) return -ENOMEM;
+  bool is_conflict = may_conflict(*history, change->mask, batch) && find_conflict(*history, change->mask, batch, out);
+  if (is_conflict) {
+    out->block = change->block;
+    out->later = write.author;
+  }
+  record(*history, change->mask, &write);
+  return is_conflict;
+}
+
+int64_t dsm_history_add(uint64_t *blocks, struct dsm_change_batch *batches, uint64_t count, struct dsm_conflict *out) {
   int64_t found = 0;
-  for (const struct dsm_change *change = changes; change < changes + count; change++) {
-    struct history **history = (struct history **)&blocks[change->block];
-    const struct write write = {time[node] + 1, change->author, (uint16_t)node, (uint16_t)is_addition};
-    if (!reserve(history)) return -ENOMEM;
-    found += find_conflict(*history, change, &write, time, out + found);
-    record(*history, change->mask, &write);
+  for (uint64_t tile = 0, next; tile != UINT64_MAX; tile = next) {
+    next = UINT64_MAX;
+    for (struct dsm_change_batch *batch = batches; batch < batches + count; batch++) {
+      while (batch->count && batch->changes->block < tile + TILE_BLOCKS) {
+        int conflicts = add_change(blocks, batch, out + found);
+        if (conflicts < 0) return conflicts;
+        found += conflicts;
+      }
+      if (batch->count && batch->changes->block < next) next = batch->changes->block;
+    }
   }
   return found;
 }

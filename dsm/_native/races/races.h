@@ -7,7 +7,7 @@
 /* The bytes that a node has changed in a block of 4096.  Python and the wire use the same layout. */
 struct dsm_change {
   uint32_t block;
-  uint32_t author;   /* an index into a list that Python keeps */
+  uint32_t places;   /* the node's number for the source lines that could write to the page */
   uint64_t mask[64]; /* bit b % 64 of word b / 64 is set if byte b changed */
 };
 
@@ -16,26 +16,51 @@ struct dsm_change {
  * These functions return the number of changes in `out`, which needs room for one per block.  Payloads must be valid.
  * release/diff.h explains the other arguments. */
 
-uint64_t dsm_changes_in_diff(const uint8_t *payload, uint64_t length, struct dsm_change *out);
-/* Compare `count` ascending pages with their twins.  With `keep`, the compared contents become the twins. */
-uint64_t dsm_changes_in_frames(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *pages,
-                               uint64_t count, int keep, struct dsm_change *out);
-/* Store a diff in `count` ascending pages and their twins, and list the unflushed changes that it overwrites. */
-uint64_t dsm_changes_overwritten(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *pages,
-                                 uint64_t count, const uint8_t *payload, uint64_t length, struct dsm_change *out);
+struct dsm_checked_region {
+  uint64_t frames, twins;
+  const uint8_t *twin_states;
+  uint16_t *places; /* for each page; 0 if no worker can write to it, and odd after a release */
+  uint32_t page_shift;
+};
+
+uint64_t dsm_changes_in_diff(const struct dsm_checked_region *region, const uint8_t *payload, uint64_t length,
+                             struct dsm_change *out);
+/* Like dsm_diff, for `room` changes.  With `keep`, the compared contents become the twins. */
+uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep,
+                               uint64_t *cursor, uint64_t *changed, uint64_t room, struct dsm_change *out);
+/* Store a diff in those pages of the runs that have a twin, and in these twins.  List the unflushed changes that it
+ * overwrites. */
+uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
+                                 const uint8_t *payload, uint64_t length, struct dsm_change *out);
+/* Update the places of pages after a flush.  With `keep`, the pages stay writable. */
+void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep);
 
 /* ---- the last write to each byte (history.c) ---- */
 
-struct dsm_conflict {
-  struct dsm_change change;    /* only the bytes that conflict */
-  uint32_t earlier;            /* the author of the earlier write to the first of them */
-  uint32_t first, last, bytes; /* two offsets in the block, and the number of bytes */
+/* Changes with ascending blocks, from one interval of a node. */
+struct dsm_change_batch {
+  const struct dsm_change *changes;
+  uint64_t count;
+  const uint64_t *time; /* the node's vector time; further elements count as 0 */
+  uint32_t time_length;
+  uint16_t node, is_addition;
 };
 
-/* Record the changes of a node, whose vector time has an element for every node.  `blocks` has one word for each block,
+struct dsm_author {
+  uint32_t places;
+  uint16_t node, is_addition;
+};
+
+struct dsm_conflict {
+  uint32_t block;
+  uint16_t first, last;             /* offsets in the block */
+  struct dsm_author earlier, later; /* of the first byte */
+  uint64_t mask[64];                /* only the bytes that conflict */
+};
+
+/* Record the changes of `count` batches in their order, and consume the batches.  `blocks` has one word for each block,
  * initially zero.  Returns the number of conflicts in `out`, at most one for each change, or -ENOMEM. */
-int64_t dsm_history_add(uint64_t *blocks, const struct dsm_change *changes, uint64_t count, uint32_t node,
-                        const uint64_t *time, int is_addition, struct dsm_conflict *out);
+int64_t dsm_history_add(uint64_t *blocks, struct dsm_change_batch *batches, uint64_t count, struct dsm_conflict *out);
 void dsm_history_free(uint64_t *blocks, uint64_t count);
 
 /* ---- the source lines of writes (write_log.c) ---- */

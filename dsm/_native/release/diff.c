@@ -23,6 +23,7 @@
  */
 #include "release/diff.h"
 #include "release/lines.h"
+#include "release/runs.h"
 
 #include <fcntl.h>
 
@@ -57,18 +58,6 @@ static uint64_t present_in(const uint8_t *body) {
   uint64_t present;
   memcpy(&present, body, sizeof present);
   return present;
-}
-
-/* Add a page to ascending rows (page, count), unless the last row contains it. */
-static void note_page(uint64_t page, uint64_t *rows, uint64_t *count) {
-  if (*count) {
-    uint64_t *last = rows + 2 * (*count - 1);
-    if (last[0] + last[1] == page) last[1]++;
-    if (last[0] + last[1] > page) return;
-  }
-  rows[2 * *count] = page;
-  rows[2 * *count + 1] = 1;
-  ++*count;
 }
 
 /* ---- making a diff ---- */
@@ -176,7 +165,7 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
       bool ends_run = cursor[1] + 1 == blocks && cursor[0] + 1 < count;
       uint64_t next = ends_run ? runs[2 * cursor[0] + 2] << shift : block + 1;
       uint64_t bytes = diff_block(frames, twins, options, block, next, out + used);
-      if (bytes) note_page(block >> shift, changed, &cursor[2]);
+      if (bytes) dsm_note_page(block >> shift, changed, &cursor[2]);
       used += bytes;
     }
   }
@@ -215,7 +204,7 @@ int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t pa
       if (!differs(frame, twin, bytes)) continue;
       /* This second look at the frame loses no write, because the whole page is reported as changed. */
       if (keep) memcpy(twin, frame, bytes);
-      note_page(page, changed, &rows);
+      dsm_note_page(page, changed, &rows);
     }
   }
   return (int64_t)rows;
@@ -311,18 +300,6 @@ static void store(uint8_t *frame, const struct part *part) {
   }
 }
 
-/* The pages to store.  Entries and rows both ascend, so `rows` moves along with the entries. */
-struct selection {
-  const uint64_t *rows; /* NULL: all pages */
-  const uint64_t *end;
-};
-
-static inline bool selected(struct selection *selection, uint64_t page) {
-  if (!selection->rows) return true;
-  while (selection->rows < selection->end && selection->rows[0] + selection->rows[1] <= page) selection->rows += 2;
-  return selection->rows < selection->end && selection->rows[0] <= page;
-}
-
 #define FAULT_AROUND_BYTES 65536 /* by default, the kernel maps this much of a file at a read fault */
 
 /* Allocate frames [page, end) and map them in this process.  That takes 2 us a page, while a store into a hole takes 6
@@ -343,14 +320,14 @@ static void prepare(uint64_t frames, int frames_fd, uint32_t page_shift, uint64_
 
 /* Prepare the frames to which this process has not stored before. */
 static void prepare_new(uint64_t frames, int frames_fd, uint32_t page_shift, uint8_t *prepared, const uint8_t *payload,
-                        uint64_t length, struct selection selection) {
+                        uint64_t length, struct dsm_selection selection) {
   uint32_t shift = page_shift - DSM_BLOCK_SHIFT;
   uint64_t low = 0, end = 0;
   for (const uint8_t *at = payload; at < payload + length;) {
     struct part part = part_at(at);
     uint64_t page = part.entry.block >> shift;
     at = part.next;
-    if (prepared[page] || !selected(&selection, page)) continue;
+    if (prepared[page] || !dsm_is_selected(&selection, page)) continue;
     prepared[page] = 1;
     if (page != end) {
       prepare(frames, frames_fd, page_shift, low, end);
@@ -366,11 +343,11 @@ int dsm_patch(uint64_t frames, int frames_fd, uint64_t pages, uint32_t page_shif
   uint32_t shift = page_shift - DSM_BLOCK_SHIFT;
   int result = check(payload, length, pages << shift);
   if (result < 0) return result;
-  struct selection selection = {runs, runs + 2 * count};
+  struct dsm_selection selection = {runs, runs + 2 * count};
   prepare_new(frames, frames_fd, page_shift, prepared, payload, length, selection);
   for (const uint8_t *at = payload; at < payload + length;) {
     struct part part = part_at(at);
-    if (selected(&selection, part.entry.block >> shift)) {
+    if (dsm_is_selected(&selection, part.entry.block >> shift)) {
       store((uint8_t *)(frames + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT)), &part);
     }
     at = part.next;
@@ -380,13 +357,13 @@ int dsm_patch(uint64_t frames, int frames_fd, uint64_t pages, uint32_t page_shif
 
 void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
                      uint64_t length, const uint64_t *runs, uint64_t count) {
-  struct selection selection = {runs, runs + 2 * count};
+  struct dsm_selection selection = {runs, runs + 2 * count};
   for (const uint8_t *at = payload; at < payload + length;) {
     struct part part = part_at(at);
     uint64_t page = part.entry.block >> (page_shift - DSM_BLOCK_SHIFT);
     uint8_t *twin = (uint8_t *)(twins + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT));
     at = part.next;
-    if (states[page] != DSM_TWIN_LIVE || !selected(&selection, page)) continue;
+    if (states[page] != DSM_TWIN_LIVE || !dsm_is_selected(&selection, page)) continue;
     if (part.entry.encoding == MASK && at < payload + length) { /* dsm_blend reads into the next entry */
       dsm_blend(part.body, twin, part.body + MASK_BYTES);
     } else {
@@ -423,11 +400,11 @@ int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *pay
   uint32_t shift = page_shift - DSM_BLOCK_SHIFT;
   int result = check(payload, length, pages << shift);
   if (result < 0) return result;
-  struct selection selection = {runs, runs + 2 * count};
+  struct dsm_selection selection = {runs, runs + 2 * count};
   uint64_t used = 0;
   for (const uint8_t *at = payload; at < payload + length;) {
     struct part part = part_at(at);
-    if (selected(&selection, part.entry.block >> shift)) {
+    if (dsm_is_selected(&selection, part.entry.block >> shift)) {
       memcpy(out + used, at, (size_t)(part.next - at));
       used += (uint64_t)(part.next - at);
     }
@@ -443,7 +420,7 @@ int64_t dsm_patch_runs(uint64_t pages, uint32_t page_shift, const uint8_t *paylo
   uint64_t count = 0;
   for (const uint8_t *at = payload; at < payload + length;) {
     struct part part = part_at(at);
-    note_page(part.entry.block >> shift, runs, &count);
+    dsm_note_page(part.entry.block >> shift, runs, &count);
     at = part.next;
   }
   return (int64_t)count;
@@ -502,7 +479,7 @@ uint64_t dsm_patch_overlap(uint32_t page_shift, const uint8_t *first, uint64_t f
   while (first < first_end && second < second_end) {
     struct part a = part_at(first), b = part_at(second);
     if (a.entry.block == b.entry.block && parts_overlap(&a, &b)) {
-      note_page(a.entry.block >> (page_shift - DSM_BLOCK_SHIFT), runs, &count);
+      dsm_note_page(a.entry.block >> (page_shift - DSM_BLOCK_SHIFT), runs, &count);
     }
     if (a.entry.block <= b.entry.block) first = a.next;
     if (b.entry.block <= a.entry.block) second = b.next;

@@ -12,8 +12,8 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.races.places import WritePlaces
 from dsm.protocol.coherence.messages import Runs, SendDiff
-from dsm.protocol.coherence.release.runs import Pages, count_of, pages_of, runs_of, union
-from dsm.protocol.races.recorder import BATCH_BLOCKS, BLOCK_BYTES, CHANGE, ChangeRecorder, changed_pages
+from dsm.protocol.coherence.release.runs import count_of, pages_of, runs_of
+from dsm.protocol.races.recorder import BATCH_BLOCKS, BLOCK_BYTES, CHANGE, ChangeRecorder
 
 
 class ChangeFinder:
@@ -28,7 +28,12 @@ class ChangeFinder:
         self._places = places
         #: Regions whose creator is writing their first contents.  That happens before all other accesses.
         self._filling: set[int] = set()
+        #: Region -> its ``struct dsm_checked_region``.
+        self._regions: dict[int, Any] = {}
+        #: Room for the changes that C finds.
+        self._room = ffi.new("struct dsm_change[]", BATCH_BLOCKS)
         pages.events.on_dropped.subscribe(self._filling.discard)
+        pages.events.on_dropped.subscribe(lambda region: self._regions.pop(region, None))
 
     def begin_filling(self, region: int) -> None:
         """Ignore the changes to a region that other workers cannot open yet."""
@@ -49,16 +54,15 @@ class ChangeFinder:
 
     def diffed(self, effect: SendDiff, parts: list[tuple[Runs, memoryview]]) -> None:
         """Record the changes in the payloads of a diff."""
+        region = self._update(effect.region)
         for runs, payload in parts:
-            self._record(effect.region, count_of(runs), lib.dsm_changes_in_diff, *_native(payload))
-        if effect.keep:
-            self._places.age(effect.region, pages_of(effect.runs))
-        else:
-            self._places.forget(effect.region, pages_of(effect.runs))
+            room = self._room_for(effect.region, runs)
+            self._record(effect.region, room, lib.dsm_changes_in_diff(region, *_native(payload), room))
+        lib.dsm_places_flushed(region, words(effect.runs), len(effect.runs), effect.keep)
 
     def compare(self, effect: SendDiff) -> Runs:
         """Like `Twins.compare`, and record the changes."""
-        changed = self._scan(effect.region, pages_of(effect.runs), effect.keep)
+        changed = self._scan(effect.region, effect.runs, effect.keep)
         if not effect.keep:
             self._pages.twins[effect.region].drop(effect.runs)
         return changed
@@ -67,46 +71,49 @@ class ChangeFinder:
         """Record the unflushed changes, which the acquire does not order."""
         runs = 0
         for region in self._pages.engine.fence.active():
-            if twins := self._pages.twins.get(region.number):
-                runs += len(self._scan(region.number, twins.live_pages(), False))
+            if (twins := self._pages.twins.get(region.number)) and len(pages := twins.live_pages()):
+                runs += len(self._scan(region.number, runs_of(pages), False))
         if runs:  # or each acquire would record them again; only a releasing call publishes the interval
             self._release.release(lambda _: None)
 
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
         """Store another node's diff, and record the unflushed changes that it overwrites."""
-        pages = pages_of(runs)
-        has_twin = self._pages.twins[region].table.state_array[pages] == lib.DSM_TWIN_LIVE
-        if len(twinned := pages[has_twin]):
-            arguments = *self._locate(region, twinned), *_native(payload)
-            self._record(region, len(twinned), lib.dsm_changes_overwritten, *arguments)
-        if len(twinned) < len(pages):
-            self._pages.frames[region].apply(payload, runs_of(pages[~has_twin]))
+        table, room = self._pages.twins[region].table, self._room_for(region, runs)
+        arguments = self._update(region), words(runs), len(runs), *_native(payload)
+        self._record(region, room, lib.dsm_changes_overwritten(*arguments, room))
+        if not table.has(runs):
+            pages = pages_of(runs)
+            others = pages[table.state_array[pages] != lib.DSM_TWIN_LIVE]
+            self._pages.frames[region].apply(payload, runs_of(others))
 
-    def _scan(self, region: int, pages: Pages, keep: bool) -> Runs:
-        size, changed = self._pages.frames[region].page_size, []
-        step = BATCH_BLOCKS * BLOCK_BYTES // size
-        for low in range(0, len(pages), step):
-            part = pages[low : low + step]
-            found = self._record(
-                region, len(part), lib.dsm_changes_in_frames, *self._locate(region, part), keep
-            )
-            changed.append(runs_of(found if size == BLOCK_BYTES else found[np.diff(found, prepend=-1) > 0]))
-        return union(changed)
+    def _scan(self, region: int, runs: Runs, keep: bool) -> Runs:
+        """Compare pages with their twins, record the changes, and return the changed pages."""
+        changed, cursor = np.empty((count_of(runs), 2), np.int64), ffi.new("uint64_t[3]")
+        arguments = self._update(region), words(runs), len(runs), keep, cursor, words(changed)
+        while cursor[0] < len(runs):
+            self._record(region, self._room, lib.dsm_changes_in_frames(*arguments, BATCH_BLOCKS, self._room))
+        return changed[: cursor[2]].copy()
 
-    def _locate(self, region: int, pages: Pages) -> tuple[Any, ...]:
-        frames, twins = self._pages.frames[region], self._pages.twins[region].table.twins
-        return frames.address, twins, frames.page_size.bit_length() - 1, words(pages), len(pages)
+    def _update(self, region: int) -> Any:
+        """Bring the places of all pages up to date, and return the region's structure."""
+        self._places.update()
+        if region not in self._regions:
+            frames, table = self._pages.frames[region], self._pages.twins[region].table
+            places = ffi.from_buffer("uint16_t[]", self._places.table(region))
+            fields = frames.address, table.twins, table.states, places, frames.page_size.bit_length() - 1
+            self._regions[region] = ffi.new("struct dsm_checked_region *", fields)
+        return self._regions[region]
 
-    def _record(self, region: int, most_pages: int, find: Callable[..., int], *arguments: Any) -> Pages:
-        """Record the changes that a function of ``changes.c`` finds, and return the page of each."""
-        frames = self._pages.frames[region]
-        room = np.empty(most_pages * frames.page_size // BLOCK_BYTES, CHANGE)
-        changes = room[: find(*arguments, ffi.from_buffer("struct dsm_change[]", room))]
-        pages = changed_pages(changes, frames.page_size)
-        if len(changes) and region not in self._filling:
-            changes["author"] = self._places.of(region, pages)
-            self._recorder.record(frames.region, changes)
-        return pages
+    def _room_for(self, region: int, runs: Runs) -> Any:
+        blocks = count_of(runs) * self._pages.frames[region].page_size // BLOCK_BYTES
+        if blocks <= BATCH_BLOCKS:
+            return self._room
+        return ffi.from_buffer("struct dsm_change[]", np.empty(blocks, CHANGE))
+
+    def _record(self, region: int, room: Any, count: int) -> None:
+        if count and region not in self._filling:
+            changes = memoryview(ffi.buffer(room, count * CHANGE.itemsize))
+            self._recorder.record(self._pages.frames[region].region, changes)
 
 
 def _native(payload: memoryview) -> tuple[Any, int]:

@@ -38,13 +38,14 @@ class RaceDriver:
         release.set_observer(finder)
         regions.on_filling.subscribe(finder.begin_filling)
         regions.finishers.append(finder.end_filling)
-        pages.events.on_dropped.subscribe(self._checker.drop_region)
+        pages.events.on_dropped.subscribe(self._drop_region)
         members.on(MetaKind.CHECK, self._received)
         members.on(MetaKind.CHECKED, lambda link, *_: pages.run(partial(recorder.acknowledged, link.node)))
         members.on_node_lost.subscribe(lambda node: pages.run(partial(recorder.node_lost, node)))
 
     def take(self) -> RaceReport:
         """Return and forget the results so far."""
+        self._check_backlog()
         found = self._findings
         report = RaceReport(found.races, found.has_more, list(self._gaps), list(self._writers))
         self._findings, self._writers, self._gaps = Findings(), set(), set()
@@ -52,24 +53,30 @@ class RaceDriver:
 
     def _send(self, node: int, batch: ChangeBatch) -> None:
         if node == self._members.node:
-            self._check(node, batch)
+            self._collect(node, batch)
         elif link := self._members.reach(node):
             self._members.send(link, MetaKind.CHECK, batch)
-            link.flush()  # so that the checker works while this node compares further pages
 
     def _received(self, link: Link, _request: int, batch: ChangeBatch) -> None:
-        self._members.send(link, MetaKind.CHECKED)  # no later batch can overtake this one now
-        link.flush()
-        self._check(link.node, batch)
+        self._members.send(link, MetaKind.CHECKED)
+        self._collect(link.node, batch)
 
-    def _check(self, node: int, batch: ChangeBatch) -> None:
-        frames = self._frames.get(batch.region)
-        if frames is None:
-            return
-        self._writers.add(node)
-        try:
-            for conflict in self._checker.check(frames.region, node, batch):
-                self._findings.add(describe(frames.region, conflict))
-        except MemoryError:
-            self._checker.drop_region(batch.region)
-            self._gaps.add(f"node {self._members.node} ran out of memory")
+    def _collect(self, node: int, batch: ChangeBatch) -> None:
+        if frames := self._frames.get(batch.region):
+            self._checker.receive(frames.region, node, batch)
+            self._writers.add(node)
+            if self._checker.is_full:
+                self._check_backlog()
+
+    def _check_backlog(self) -> None:
+        for number, (info, _) in list(self._checker.backlog.items()):
+            try:
+                for conflict in self._checker.check(number):
+                    self._findings.add(describe(info, conflict))
+            except MemoryError:
+                self._checker.drop_region(number)
+                self._gaps.add(f"node {self._members.node} ran out of memory")
+
+    def _drop_region(self, number: int) -> None:
+        self._check_backlog()
+        self._checker.drop_region(number)

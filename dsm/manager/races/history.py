@@ -10,8 +10,8 @@ import numpy.typing as npt
 from dsm._native import ffi, lib, words
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.races.checker import CONFLICT
-from dsm.protocol.races.recorder import BLOCK_BYTES, Changes
+from dsm.protocol.races.checker import CONFLICT, NodeChanges
+from dsm.protocol.races.recorder import BLOCK_BYTES
 
 
 class WriteHistory:
@@ -22,16 +22,19 @@ class WriteHistory:
         self._blocks = words(blocks)
         weakref.finalize(self, _free, blocks).atexit = False
 
-    def add(
-        self, changes: Changes, node: int, time: npt.NDArray[np.int64], is_addition: bool
-    ) -> npt.NDArray[np.void]:
+    def add(self, batches: list[NodeChanges]) -> npt.NDArray[np.void]:
         """Record changes, and return their conflicts; raise `MemoryError` if there is no room."""
-        conflicts = np.empty(len(changes), CONFLICT)
-        given, out = (
-            ffi.from_buffer("struct dsm_change[]", changes),
-            ffi.from_buffer("struct dsm_conflict[]", conflicts),
-        )
-        count = lib.dsm_history_add(self._blocks, given, len(changes), node, words(time), is_addition, out)
+        arrays = [  # C has pointers to them
+            (ffi.from_buffer("struct dsm_change[]", it.changes), ffi.new("uint64_t[]", it.time))
+            for it in batches
+        ]
+        native = [
+            (changes, len(changes), time, len(time), it.node, it.is_addition)
+            for it, (changes, time) in zip(batches, arrays, strict=True)
+        ]
+        conflicts = np.empty(sum(len(changes) for changes, _ in arrays), CONFLICT)
+        out = ffi.from_buffer("struct dsm_conflict[]", conflicts)
+        count = lib.dsm_history_add(self._blocks, native, len(native), out)
         if count < 0:
             raise MemoryError
         return conflicts[:count]

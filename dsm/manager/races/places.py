@@ -17,14 +17,13 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.profile.source import program_line
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.release.runs import Pages, distinct
-from dsm.protocol.races.checker import MAX_AUTHORS
-from dsm.protocol.wire.races import MAX_PLACES, Places, WritePlace
+from dsm.protocol.coherence.release.runs import distinct
+from dsm.protocol.wire.races import MAX_PLACE_SETS, MAX_PLACES, Places, WritePlace
 
 _HEAD_WORDS = 5
 _SAME_STACK = 0xFFFFFFFF
-#: The first two numbers in `WritePlaces.known`.  The others come in pairs: odd ones have old places.
-_NONE, _TOO_MANY = range(2)
+#: The second number in `WritePlaces.known`; 0 means no places.  The others come in pairs: odd ones are old.
+_TOO_MANY = 1
 #: A report must fit into one answer.
 _MAX_PATH_LENGTH = 400
 
@@ -50,25 +49,11 @@ class WritePlaces:
         self._buffer = ffi.new("uint32_t[]", lib.DSM_WRITE_LOG_WORDS)
         core.sessions.on_workers_changed.subscribe(self._open_logs)
         core.sessions.on_leaving.subscribe(lambda session: self._read(session, self._logs.pop(session)))
-        core.loop.before_wait.append(self._read_all)
+        core.loop.before_wait.append(self.update)
         pages.events.on_dropped.subscribe(lambda region: self._tables.pop(region, None))
 
-    def of(self, region: int, pages: Pages) -> npt.NDArray[np.uint16]:
-        """Return the number of each page's places."""
-        self._read_all()
-        return self._table(region)[pages]
-
-    def forget(self, region: int, pages: Pages) -> None:
-        """Record that no worker can write to these pages."""
-        self._read_all()
-        self._table(region)[pages] = _NONE
-
-    def age(self, region: int, pages: Pages) -> None:
-        """Record that these pages stay writable after a release, so later writes will have no fault."""
-        numbers = self.of(region, pages)
-        self._table(region)[pages] = numbers | (numbers != _NONE)
-
-    def _table(self, region: int) -> npt.NDArray[np.uint16]:
+    def table(self, region: int) -> npt.NDArray[np.uint16]:
+        """Return the number of each page's places, as of the last `update`."""
         if region not in self._tables:
             self._tables[region] = sparse.zeros(self._frames[region].region.pages, np.uint16)
         return self._tables[region]
@@ -78,13 +63,14 @@ class WritePlaces:
             if session not in self._logs:
                 self._logs[session] = _WorkerLog(self._core.control_block.open_write_log(worker), {})
 
-    def _read_all(self) -> None:
+    def update(self) -> None:
+        """Read the workers' logs."""
         for session, log in self._logs.items():
             self._read(session, log)
 
     def _read(self, session: WorkerSession, log: _WorkerLog) -> None:
         at, end = 0, lib.dsm_write_log_take(log.native, self._buffer)
-        words = ffi.unpack(self._buffer, end)
+        words = ffi.unpack(self._buffer, end) if end else []
         while at + _HEAD_WORDS <= end:
             region, page, count, slot, length = words[at : at + _HEAD_WORDS]
             at += _HEAD_WORDS
@@ -93,7 +79,7 @@ class WritePlaces:
                 log.slots[slot] = self._number((WritePlace(session.rank, file[-_MAX_PATH_LENGTH:], line),))
                 at += length
             if region in self._frames:
-                self._add(self._table(region)[page : page + count], log.slots.get(slot, _TOO_MANY))
+                self._add(self.table(region)[page : page + count], log.slots.get(slot, _TOO_MANY))
 
     def _add(self, numbers: npt.NDArray[np.uint16], new: int) -> None:
         if not np.count_nonzero(numbers):
@@ -108,7 +94,7 @@ class WritePlaces:
 
     def _number(self, places: Places) -> int:
         if places not in self._numbers:
-            if len(places) > MAX_PLACES or len(self.known) >= MAX_AUTHORS:
+            if len(places) > MAX_PLACES or len(self.known) >= MAX_PLACE_SETS:
                 return _TOO_MANY
             self._numbers[places] = len(self.known)
             self.known += places, tuple(replace(it, is_old=True) for it in places)

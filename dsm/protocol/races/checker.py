@@ -3,35 +3,56 @@
 A change belongs to its node's open interval.  An earlier write of another node happened before it only if the
 change's vector time includes that write's interval.  Changes arrive in an order that respects happens-before.
 So if any two writes to a byte are concurrent, two consecutive ones are, and the last write is enough.
+
+No node waits for the result, so the checker collects batches in a backlog, and checks many together.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from typing import NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
-from dsm.base.limits import MAX_NODES
 from dsm.base.types import RegionInfo
 from dsm.errors import WireError
-from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, Changes
-from dsm.protocol.wire.races import Author, ChangeBatch
+from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, blocks_and_places
+from dsm.protocol.vector_time import Time, join
+from dsm.protocol.wire.races import Author, ChangeBatch, Places
 
+_AUTHOR = [("places", "<u4"), ("node", "<u2"), ("is_addition", "<u2")]
 #: ``struct dsm_conflict``.
-CONFLICT = np.dtype([*CHANGE.descr, *((name, "<u4") for name in ("earlier", "first", "last", "bytes"))])
-#: Further authors lose their places.  Only a program that keeps generating code has so many.
-MAX_AUTHORS = 1 << 14
+CONFLICT = np.dtype(
+    [
+        ("block", "<u4"),
+        ("first", "<u2"),
+        ("last", "<u2"),
+        ("earlier", _AUTHOR),
+        ("later", _AUTHOR),
+        ("mask", "<u8", 64),
+    ]
+)
+#: The backlog is full at either limit.
+_BACKLOG_BATCHES, _BACKLOG_BYTES = 256, 8 << 20
+_END_OF_TIME = (1 << 63) - 1
+
+
+class NodeChanges(NamedTuple):
+    """A `ChangeBatch` in the backlog."""
+
+    node: int
+    time: Time
+    is_addition: bool
+    changes: bytes
 
 
 class History(Protocol):
     """The last write to each byte of a region."""
 
-    def add(
-        self, changes: Changes, node: int, time: npt.NDArray[np.int64], is_addition: bool
-    ) -> npt.NDArray[np.void]:
-        """Record changes, and return a `CONFLICT` for each one that races with the last writes."""
+    def add(self, batches: list[NodeChanges]) -> npt.NDArray[np.void]:
+        """Record changes in order, and return a `CONFLICT` for each one that races with the last writes."""
 
 
 class Conflict(NamedTuple):
@@ -49,51 +70,49 @@ class Checker:
         self._new_history = new_history
         self._dead = dead
         self._histories: dict[int, History] = {}
-        self._authors: list[Author] = []
-        self._numbers: dict[Author, int] = {}
+        #: Node -> its sets of places, by number.
+        self._places: defaultdict[int, dict[int, Places]] = defaultdict(dict)
+        #: Region -> its description and its unchecked batches, in order of arrival.
+        self.backlog: dict[int, tuple[RegionInfo, list[NodeChanges]]] = {}
+        self._batches = self._bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """True if it is time to `check` all regions in the backlog."""
+        return self._batches >= _BACKLOG_BATCHES or self._bytes >= _BACKLOG_BYTES
 
     def drop_region(self, number: int) -> None:
-        """Forget the writes to a region."""
+        """Forget the checked writes to a region."""
         self._histories.pop(number, None)
 
-    def check(self, info: RegionInfo, node: int, batch: ChangeBatch) -> list[Conflict]:
-        """Record the changes of a node; raise `WireError` if they are malformed."""
-        changes = _decode(info, batch)
-        numbers = [self._number(Author(node, places, batch.is_addition)) for places in batch.places]
-        changes["author"] = np.take(numbers, changes["author"]) if len(numbers) > 1 else numbers[0]
-        time = np.zeros(MAX_NODES, np.int64)
-        time[: len(batch.time)] = batch.time
+    def receive(self, info: RegionInfo, node: int, batch: ChangeBatch) -> None:
+        """Add the changes of a node to the backlog; raise `WireError` if they are malformed."""
+        changes, time = batch.changes, batch.time
+        is_whole = changes and len(changes) % CHANGE.itemsize == 0
+        if not is_whole or max(blocks_and_places(changes)[0]) * BLOCK_BYTES >= info.size:
+            raise WireError(f"malformed changes of region {info.region}")
         for dead in self._dead:  # survivors may repeat the work that it never released
-            time[dead] = np.iinfo(np.int64).max
-        if info.region not in self._histories:
-            self._histories[info.region] = self._new_history(info)
-        found = self._histories[info.region].add(changes, node, time, batch.is_addition)
-        return self._by_authors(found) if len(found) else []
+            time = join(time, (0,) * dead + (_END_OF_TIME,))
+        self._places[node].update(batch.places)
+        _, batches = self.backlog.setdefault(info.region, (info, []))
+        batches.append(NodeChanges(node, time, batch.is_addition, changes))
+        self._batches += 1
+        self._bytes += len(changes)
 
-    def _number(self, author: Author) -> int:
-        if author not in self._numbers and len(self._authors) >= MAX_AUTHORS:
-            author = Author(author.node, (), author.is_addition)
-        number = self._numbers.setdefault(author, len(self._authors))
-        if number == len(self._authors):
-            self._authors.append(author)
-        return number
+    def check(self, number: int) -> list[Conflict]:
+        """Remove a region from the backlog, and return the conflicts of its changes."""
+        info, batches = self.backlog.pop(number)
+        self._batches -= len(batches)
+        self._bytes -= sum(len(batch.changes) for batch in batches)
+        if number not in self._histories:
+            self._histories[number] = self._new_history(info)
+        found = self._histories[number].add(batches)[["block", "first", "last", "earlier", "later"]]
+        spans: dict[tuple[tuple[int, int, int], ...], tuple[int, int]] = {}
+        for block, first, last, *authors in found.tolist():
+            first, last = block * BLOCK_BYTES + first, block * BLOCK_BYTES + last
+            low, high = spans.get(tuple(authors), (first, last))
+            spans[tuple(authors)] = min(low, first), max(high, last)
+        return [Conflict(*span, (self._author(*a), self._author(*b))) for (a, b), span in spans.items()]
 
-    def _by_authors(self, found: npt.NDArray[np.void]) -> list[Conflict]:
-        spans: dict[tuple[int, int], list[int]] = {}
-        for block, author, earlier, first, last in found[
-            ["block", "author", "earlier", "first", "last"]
-        ].tolist():
-            start = block * BLOCK_BYTES
-            spans.setdefault((earlier, author), [start + first, 0])[1] = start + last
-        authors = self._authors
-        return [Conflict(first, last, (authors[a], authors[b])) for (a, b), (first, last) in spans.items()]
-
-
-def _decode(info: RegionInfo, batch: ChangeBatch) -> Changes:
-    if batch.changes and len(batch.changes) % CHANGE.itemsize == 0:
-        changes = np.frombuffer(bytearray(batch.changes), CHANGE)
-        if int(changes["block"].max()) * BLOCK_BYTES < info.size and changes["author"].max() < len(
-            batch.places
-        ):
-            return changes
-    raise WireError(f"malformed changes of region {info.region}")
+    def _author(self, places: int, node: int, is_addition: int) -> Author:
+        return Author(node, self._places[node].get(places, ()), bool(is_addition))

@@ -11,25 +11,22 @@ Recording a change twice does no harm.
 from __future__ import annotations
 
 import itertools
+from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable
-from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from dsm.base.types import RegionInfo
 from dsm.errors import WireError
 from dsm.protocol.coherence.engine import Engine
-from dsm.protocol.coherence.release.runs import Pages, distinct
 from dsm.protocol.vector_time import join
 from dsm.protocol.wire.races import ChangeBatch, Places
 
 BLOCK_BYTES = 4096
 #: ``struct dsm_change``.
-CHANGE = np.dtype([("block", "<u4"), ("author", "<u4"), ("mask", "<u8", 64)])
-#: An array of `CHANGE` with ascending blocks.
-Changes: TypeAlias = npt.NDArray[np.void]
+CHANGE = np.dtype([("block", "<u4"), ("places", "<u4"), ("mask", "<u8", 64)])
+_CHANGE_BYTES = CHANGE.itemsize
 
 #: A message has at most this many changes, and a checker at most this many unacknowledged messages.
 BATCH_BLOCKS, _WINDOW = 1024, 8
@@ -37,9 +34,10 @@ BATCH_BLOCKS, _WINDOW = 1024, 8
 _MIN_PART_BLOCKS = 16
 
 
-def changed_pages(changes: Changes, page_size: int) -> Pages:
-    """Return the page of each change."""
-    return changes["block"].astype(np.int64) // (page_size // BLOCK_BYTES)
+def blocks_and_places(changes: bytes | memoryview) -> tuple[list[int], list[int]]:
+    """Return these fields of an array of `CHANGE`.  For a few changes, numpy would be much slower."""
+    words = memoryview(changes).cast("I")
+    return words[:: _CHANGE_BYTES // 4].tolist(), words[1 :: _CHANGE_BYTES // 4].tolist()
 
 
 class ChangeRecorder:
@@ -52,7 +50,7 @@ class ChangeRecorder:
     send
         ``send(node, batch)`` sends to another node, or checks the batch immediately on this one.
     places
-        The authors in the recorded changes are indices into this list, which the caller extends.
+        The places in the recorded changes are indices into this list, which the caller extends.
     """
 
     def __init__(
@@ -67,33 +65,30 @@ class ChangeRecorder:
         #: Checker -> the batches that wait for room in its window.
         self._unsent: dict[int, deque[ChangeBatch]] = {}
 
-    def record(self, info: RegionInfo, changes: Changes) -> None:
-        """Have changes checked as part of the open interval."""
+    def record(self, info: RegionInfo, changes: memoryview) -> None:
+        """Have the bytes of an array of `CHANGE` checked as part of the open interval.  Its blocks ascend."""
         self._fence.note_changes()
         if added := self._fence.regions[info.region].unreleased:
-            pages = changed_pages(changes, info.options.page_size)
+            array = np.frombuffer(changes, CHANGE)
+            pages = array["block"] // (info.options.page_size // BLOCK_BYTES)
             is_added = np.isin(pages, np.concatenate(list(added.values())))
-            self._distribute(info, changes[is_added], True)
-            changes = changes[~is_added]
+            self._distribute(info, memoryview(array[is_added].tobytes()), True)
+            changes = memoryview(array[~is_added].tobytes())
         self._distribute(info, changes, False)
 
-    def _distribute(self, info: RegionInfo, changes: Changes, is_addition: bool) -> None:
+    def _distribute(self, info: RegionInfo, changes: memoryview, is_addition: bool) -> None:
         """Each member checks one contiguous part of a region, which is often the part that it writes."""
         fence = self._fence
         time = join(fence.time, fence.adders_time) if is_addition else fence.time
         part_blocks = max(_MIN_PART_BLOCKS, -(-info.size // BLOCK_BYTES // len(info.members)))
-        while len(changes):
-            blocks = changes["block"][:BATCH_BLOCKS]
-            part = blocks.item(0) // part_blocks
-            count = blocks.searchsorted((part + 1) * part_blocks)
-            batch, changes = changes[:count], changes[count:]
-            authors = distinct(batch["author"])
-            batch["author"] = np.searchsorted(authors, batch["author"]) if len(authors) > 1 else 0
-            places = [self._places[author] for author in authors]
-            self._post(
-                self._checker(info, part),
-                ChangeBatch(info.region, time, is_addition, places, batch.tobytes()),
-            )
+        (blocks, numbers), first = blocks_and_places(changes), 0
+        while first < len(blocks):
+            part = blocks[first] // part_blocks
+            end = min(bisect_left(blocks, (part + 1) * part_blocks), first + BATCH_BLOCKS)
+            places = {number: self._places[number] for number in set(numbers[first:end])}
+            data = bytes(changes[first * _CHANGE_BYTES : end * _CHANGE_BYTES])
+            self._post(self._checker(info, part), ChangeBatch(info.region, time, is_addition, places, data))
+            first = end
 
     def _checker(self, info: RegionInfo, part: int) -> int:
         engine = self._engine

@@ -8,6 +8,8 @@ from dsm.base.limits import MAX_NODES
 
 #: A report lists at most this many races, and an author has at most this many places.
 MAX_RACES, MAX_PLACES = 10, 3
+#: A node numbers at most this many sets of places.  Only a program that keeps generating code needs more.
+MAX_PLACE_SETS = 1 << 14
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
@@ -41,9 +43,9 @@ class ChangeBatch(msgspec.Struct, frozen=True, array_like=True):
     region: int
     time: Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MAX_NODES)]
     is_addition: bool
-    #: The author of each change is an index into this list.
-    places: list[Places]
-    #: An array of ``struct dsm_change``.
+    #: The places of the changes, by the sender's numbers.
+    places: dict[Annotated[int, msgspec.Meta(ge=0, lt=MAX_PLACE_SETS)], Places]
+    #: An array of ``struct dsm_change`` with ascending blocks.
     changes: bytes
 
 

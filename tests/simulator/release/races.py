@@ -32,6 +32,8 @@ from simulator.world import Violation
 
 #: The distance between the simulated bytes in a real block.  Some of them share a 64-bit mask.
 _SPREAD = 27
+#: A checker waits for this many batches of a region, or for the end of a round.
+_BACKLOG = 3
 
 
 class RaceOracle(ReleaseTruth):
@@ -100,13 +102,22 @@ class CheckedNode(CrampedNode):
 
     def _send_batch(self, node: int, batch: ChangeBatch) -> None:
         if node == self.number:
-            self.checker.check(self._infos[batch.region], node, batch)
+            self._collect(node, batch)
         else:
             self.tell(node, batch)
 
     def _batch_arrived(self, sender: int, batch: ChangeBatch) -> None:
-        self.checker.check(self._infos[batch.region], sender, batch)
+        self._collect(sender, batch)
         self.tell(sender, Checked())
+
+    def _collect(self, sender: int, batch: ChangeBatch) -> None:
+        self.checker.receive(self._infos[batch.region], sender, batch)
+        if len(self.checker.backlog[batch.region][1]) == _BACKLOG:
+            self.checker.check(batch.region)
+
+    def check_backlog(self) -> None:
+        for region in list(self.checker.backlog):
+            self.checker.check(region)
 
     # -- changes -----------------------------------------------------------------------------------------
 
@@ -118,7 +129,7 @@ class CheckedNode(CrampedNode):
             changes = np.zeros(len(pages), CHANGE)
             changes["block"] = np.array(pages) * info.options.page_size // BLOCK_BYTES
             changes["mask"] = np.packbits(bits, axis=1, bitorder="little").view(np.uint64)
-            self.recorder.record(info, changes)
+            self.recorder.record(info, memoryview(changes.tobytes()))
 
     def _record_unflushed(self, region: int, candidates: list[Byte]) -> None:
         frames, twins = self.regions[region].frames, self.regions[region].twins
@@ -209,11 +220,14 @@ class CheckedCluster(ReleaseCluster):
 
     def _round(self, max_events: int) -> None:
         super()._round(max_events)
+        if self._is_exact:
+            for node in self.nodes:
+                node.post((node.record_all, None))
+            self.world.run(max_events)
+        for node in self.nodes:
+            node.check_backlog()
         if not self._is_exact:
             return
-        for node in self.nodes:
-            node.post((node.record_all, None))
-        self.world.run(max_events)
         for number, oracle in self.truths.items():
             if missed := oracle.conflicts - oracle.reported:
                 raise Violation(f"r{number}: missed races on (page, byte) {sorted(missed)}")
