@@ -64,6 +64,9 @@ class PageCounts:
 
     def each(self, pages: npt.NDArray[np.int64]) -> None:
         """Increment the counter of each of `pages`, which must be distinct."""
+        if len(pages) == 1:
+            self.one(pages.item(0))
+            return
         lows = self._lows[pages]
         lows += 1
         self._lows[pages] = lows

@@ -21,6 +21,8 @@ NONE: Runs = np.empty((0, 2), np.int64)
 NONE.flags.writeable = False
 NO_PAGES: Pages = NONE[:, 0]
 _MASK_PAGES = 64
+#: Up to this many runs, plain Python is faster than numpy.
+_FEW_RUNS = 16
 
 
 def pages_of(runs: Runs) -> Pages:
@@ -128,12 +130,26 @@ def union(parts: Iterable[Runs]) -> Runs:
     table = rows[0] if len(rows) == 1 else np.concatenate(rows)
     if len(table) == 1:
         return table
+    if len(table) <= _FEW_RUNS:
+        return _union_of_few(table.tolist())
     table = table[np.argsort(table[:, 0], kind="stable")]
     ends = np.maximum.accumulate(table[:, 0] + table[:, 1])
     starts = np.flatnonzero(np.concatenate(([True], table[1:, 0] > ends[:-1])))
     lows = table[starts, 0]
     highs = ends[np.append(starts[1:], len(table)) - 1]
     return np.stack((lows, highs - lows), axis=1)
+
+
+def _union_of_few(rows: list[list[int]]) -> Runs:
+    rows.sort()
+    runs = rows[:1]
+    for page, count in rows[1:]:
+        last = runs[-1]
+        if page > sum(last):
+            runs.append([page, count])
+        else:
+            last[1] = max(last[1], page + count - last[0])
+    return np.array(runs, np.int64)
 
 
 def count_of(runs: Runs) -> int:
