@@ -19,8 +19,6 @@ from dsm.manager.core import Core
 from dsm.manager.events import Event
 from dsm.manager.eviction.install import install_eviction
 from dsm.manager.heaps.install import install_heaps
-from dsm.manager.heaps.requests import HeapRequests
-from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.install import install_pages
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.peers.install import install_peers
@@ -116,7 +114,7 @@ class Manager:
             core, self.role, pages, residency, pins, remote, rows, sync, heaps, store, profiler, ranks
         )
         self.administration = install_status(parts, memory)
-        self._install_race_check(pages, release, regions, heaps)
+        self._install_race_check(parts, release, regions)
         self.job, self.pages, self._store = job, pages, store
 
         # These follow all features.  Home recovery must know an epoch before its takeovers begin, and C may
@@ -126,9 +124,7 @@ class Manager:
         loop.before_wait.append(partial(core.inbox.route_pending_messages, members.reach))
         pages.fast.start(core.paths, loop)
 
-    def _install_race_check(
-        self, pages: PageDriver, release: ReleaseDriver, regions: RegionRequests, heaps: HeapRequests
-    ) -> None:
+    def _install_race_check(self, parts: Parts, release: ReleaseDriver, regions: RegionRequests) -> None:
         core = self.core
         if not core.members.checks_races:
             why = "this cluster does not check for races"
@@ -137,8 +133,8 @@ class Manager:
         from dsm.manager.races.driver import RaceDriver  # other managers start faster without these
         from dsm.manager.races.reports import RaceReports
 
-        driver = RaceDriver(core, pages, release, regions)
-        reports = RaceReports(core, pages, release, driver.take, heaps.find_block)
+        driver = RaceDriver(core, parts.pages, release, regions, parts.remote)
+        reports = RaceReports(core, parts.pages, release, driver.take, parts.heaps.find_block)
         regions.before_destroying.append(reports.flush_all)
 
     def _check_empty(self) -> None:

@@ -49,6 +49,7 @@ class BarrierNode:
         self.cluster, self.number = cluster, number
         self.regions, self.backup_batch, self.is_idle = cluster.is_fenced, None, True
         self.time, self.log = (), Log()
+        self.checked_bytes = (number == 1) << 30  # one node delays its releases
         #: The interval that contains the latest write.
         self.written = 0
         self.links = {
@@ -57,7 +58,7 @@ class BarrierNode:
             if other != number
         }
         self.threads = {}
-        self.sync = Sync(number, self.links, self._wake, cluster.set_timer, Ordering(self, self))
+        self.sync = Sync(number, self.links, self._wake, self._call_later, Ordering(self, self))
         fd = os.memfd_create("control_block")
         os.ftruncate(fd, node_control_block_bytes())
         self.local_barriers = LocalBarriers(fd)
@@ -66,6 +67,12 @@ class BarrierNode:
 
     def later(self, queue, action, *arguments):
         self.cluster.queues[self.number, queue].append(partial(action, *arguments))
+
+    def _call_later(self, seconds, action):
+        if seconds:
+            self.cluster.timers.append(action)
+        else:
+            self.later("loop", action)
 
     def _send(self, node, header, payload):
         receiver, fields = self.cluster.nodes[node], unpack(header)
@@ -195,9 +202,6 @@ class BarrierCluster:
         self.home.sync.create(info)
         for node in self.nodes:
             node.sync.add_object(info)
-
-    def set_timer(self, seconds, action):
-        self.timers.append(action)
 
     def run(self):
         episodes = self.interruptions, self.change_of_parties, self.slow_round, self.reset, self.timeout

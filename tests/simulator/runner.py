@@ -56,7 +56,12 @@ from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
 from simulator.release.exchanges import EXCHANGE_PARTS
-from simulator.release.races import CHECKED_EXCHANGE_PARTS, CHECKED_PARTS, CheckedCluster
+from simulator.release.races import (
+    CHECKED_EXCHANGE_PARTS,
+    CHECKED_PARTS,
+    CHECKED_REMOTE_PARTS,
+    CheckedCluster,
+)
 from simulator.remote import REMOTE_PARTS, RemoteAccessCluster
 from simulator.rows import with_rows
 from simulator.turns import TURNS_PARTS, TurnsCluster
@@ -93,6 +98,9 @@ MODELS = {
     "races": Model(CheckedCluster, CHECKED_PARTS, races.mutant, 2_000, frozenset(TRANSITIONS)),
     "races_exchanges": Model(
         CheckedCluster, CHECKED_EXCHANGE_PARTS, Mutants(), 2_000, frozenset(TRANSITIONS)
+    ),
+    "races_remote": Model(
+        CheckedCluster, CHECKED_REMOTE_PARTS, races.remote_mutant, 2_000, frozenset(TRANSITIONS)
     ),
     "adaptive": Model(AdaptiveCluster, ADAPTIVE_PARTS, adaptive.mutant, 3_000, BOUNDED_ONLY),
     "bounded": Model(

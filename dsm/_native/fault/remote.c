@@ -45,11 +45,18 @@ void dsm_remote_unlock(uint32_t generation) {
   dsm_futex_wake(&dsm_worker.control_block->remote_locked);
 }
 
+/* Under the race check, the manager also stores to its own read-only pages. */
+static bool is_absent_page(struct dsm_region *region, uint64_t page, bool is_store) {
+  return dsm_is_missing(region, page, is_store && region->logs_writes);
+}
+
 /* True if a row is in the region, and this node has no copy of its pages. */
-static bool is_absent(struct dsm_region *region, uint64_t start, uint64_t bytes) {
+static bool is_absent(const struct access *access, uint64_t start) {
+  struct dsm_region *region = access->region;
   uint64_t offset = start - region->address, size = region->end - region->address;
-  return offset < size && bytes <= size - offset && dsm_is_missing(region, offset >> region->page_shift, false) &&
-         dsm_is_missing(region, (offset + bytes - 1) >> region->page_shift, false);
+  return offset < size && access->bytes <= size - offset &&
+         is_absent_page(region, offset >> region->page_shift, access->is_store) &&
+         is_absent_page(region, (offset + access->bytes - 1) >> region->page_shift, access->is_store);
 }
 
 /* True if the node has since fetched most pages of the latest remote rows, as `numpy.take` of these rows would. */
@@ -57,7 +64,7 @@ static bool was_in_vain(struct dsm_region *region) {
   uint32_t fetched = 0;
   for (uint32_t i = 0; i < DSM_REMOTE_SAMPLES; i++) {
     uint64_t sample = atomic_exchange(&region->remote.samples[i], 0);
-    fetched += sample && sample <= region->pages && !dsm_is_missing(region, sample - 1, false);
+    fetched += sample && sample <= region->pages && !is_absent_page(region, sample - 1, true);
   }
   return fetched > DSM_REMOTE_SAMPLES / 2;
 }
@@ -78,7 +85,7 @@ static bool are_sparse(const struct access *access, bool is_gated) {
   struct dsm_region *region = access->region;
   uint64_t rows = 0, pages = 0, runs = 0, last = UINT64_MAX;
   for (const uint64_t *start = access->starts; start < access->starts + access->count; start++) {
-    if (!is_absent(region, *start, access->bytes)) continue;
+    if (!is_absent(access, *start)) continue;
     uint64_t page = (*start - region->address) >> region->page_shift;
     rows++;
     pages += page != last;
@@ -108,7 +115,7 @@ static uint32_t list_absent(const struct access *access, uint64_t *next) {
   uint32_t count = 0;
   for (; *next < access->count && count < sizeof area->served; ++*next) {
     if ((count + 1) * access->bytes > sizeof area->rows) break;
-    if (!is_absent(access->region, access->starts[*next], access->bytes)) continue;
+    if (!is_absent(access, access->starts[*next])) continue;
     if (access->is_store) {
       memcpy(area->rows + count * access->bytes, access->rows + *next * access->bytes, access->bytes);
     }
@@ -144,6 +151,7 @@ static int post_rows(const struct access *access, uint64_t *next, uint32_t *coun
   int slot = *count ? dsm_slot_take(&status) : -1;
   const uint64_t abc[3] = {dsm_worker.control_block->remote.offsets[0] >> region->page_shift, *count, access->bytes};
   uint32_t op = access->is_store ? DSM_OP_REMOTE_STORE : DSM_OP_REMOTE_LOAD;
+  if (slot >= 0 && access->is_store && region->logs_writes) dsm_log_write(region->number, 0, 0);
   if (slot >= 0) dsm_slot_post((uint32_t)slot, op, region->number, abc, 0);
   dsm_leave_and_unblock(region, &mask);
   return slot;

@@ -41,6 +41,20 @@ uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const ui
   return found;
 }
 
+uint64_t dsm_changes_in_rows(const uint64_t *offsets, uint64_t count, uint64_t bytes, uint32_t places,
+                             struct dsm_change *out) {
+  uint64_t found = 0;
+  for (const uint64_t *offset = offsets; offset < offsets + count; offset++) {
+    for (uint64_t at = *offset, end = at + bytes; at < end; at = (at | 63) + 1) {
+      uint32_t block = (uint32_t)(at >> DSM_BLOCK_SHIFT);
+      if (!found || out[found - 1].block != block) out[found++] = (struct dsm_change){.block = block, .places = places};
+      uint64_t ones = end - at < 64 ? (UINT64_C(1) << (end - at)) - 1 : UINT64_MAX;
+      out[found - 1].mask[at / 64 % DSM_WORDS] |= ones << at % 64;
+    }
+  }
+  return found;
+}
+
 void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep) {
   for (const uint64_t *run = runs; run < runs + 2 * count; run += 2) {
     for (uint16_t *places = region->places + run[0], *end = places + run[1]; places < end; places++) {

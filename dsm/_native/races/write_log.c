@@ -2,7 +2,7 @@
  *
  * The log is a ring of words in the worker's control block.  An entry is:
  *
- *   region, page, count   the pages
+ *   region, page, count   the pages; none before a remote store
  *   slot                  names the stack, until a later entry puts another stack into this slot
  *   words, stack          as in `struct dsm_sample`; SAME_STACK and nothing if the slot already has this stack
  *

@@ -4,6 +4,8 @@
  * changes no page's state, home or copyset, and issues no write notice.  Python handles every message with a page that
  * would have to be refused, and adopts the unanswered exchanges whenever the wait returns (ordering rule 89).
  *
+ * Under the race check, Python must record every change (ordering rule 93).  So C runs only the releases that have none.
+ *
  * The messages are short, so a node applies its partner's changes while it still has the pages in its cache.
  */
 #include "release/exchange.h"
@@ -28,17 +30,30 @@ static void log_change(struct dsm_carried_region *region, uint8_t *counts, uint6
 
 /* ---- the sender ---- */
 
+static bool has_changes(const struct dsm_exchange_group *group) {
+  const struct dsm_carried_region *region = group->region;
+  for (const uint64_t *page = group->pages; page < group->pages + group->count; page++) {
+    uint64_t run[2] = {*page, 1}, changed[2];
+    const region_t *table = region->table;
+    if (dsm_compare(table->frames, region->twins, table->pages, shift_of(table), run, 1, false, changed)) return true;
+  }
+  return false;
+}
+
 bool dsm_exchange_is_ready(const struct dsm_exchanges *all, uint64_t round) {
+  if (all->tree || (all->review_period && round % all->review_period == 0)) return false;
   for (const struct dsm_exchange_group *group = all->groups; group < all->groups + all->group_count; group++) {
     if (group->region->idle_rounds >= group->region->max_idle_rounds) return false;
     if (longest_diff(group->region->table) > DSM_INLINE_BYTES) return false;
+    if (all->is_checked && has_changes(group)) return false;
   }
-  return !all->tree && (!all->review_period || round % all->review_period);
+  return true;
 }
 
 void dsm_exchange_begin(struct dsm_exchanges *all, struct dsm_tree *tree) {
   all->tree = tree;
-  all->next_index = all->next_group = 0;
+  all->next_index = 0;
+  all->next_group = all->is_checked ? all->group_count : 0;
   for (uint32_t i = 0; i < all->group_count; i++) {
     struct dsm_carried_region *region = all->groups[i].region;
     if (i && region == all->groups[i - 1].region) continue;
@@ -186,5 +201,5 @@ static bool take_exchange(struct dsm_exchanges *all, struct dsm_path *path, uint
 bool dsm_exchange_receive(struct dsm_exchanges *all, struct dsm_path *path, uint32_t sender,
                           const struct dsm_header *header, const uint8_t *payload) {
   if (header->kind == DIFFED) return take_answer(all, sender, header);
-  return header->kind == EXCHANGE && take_exchange(all, path, sender, header, payload);
+  return header->kind == EXCHANGE && !all->is_checked && take_exchange(all, path, sender, header, payload);
 }

@@ -44,6 +44,7 @@ struct dsm_exchange {
 struct dsm_exchanges {
   /* Set by Python: */
   struct dsm_fast *fast_path;
+  _Bool is_checked; /* for races */
   uint32_t group_count;
   struct dsm_exchange_group *groups; /* those of one region are adjacent */
   uint64_t review_period;            /* Python runs the rounds whose numbers are multiples of this; 0: none */

@@ -10,9 +10,11 @@ import numpy as np
 from dsm._native import ffi, lib, words
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
+from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.races.places import WritePlaces
 from dsm.protocol.coherence.messages import Runs, SendDiff
 from dsm.protocol.coherence.release.runs import count_of, pages_of, runs_of
+from dsm.protocol.coherence.remote_access import Numbers, RowCall
 from dsm.protocol.races.recorder import BATCH_BLOCKS, BLOCK_BYTES, CHANGE, ChangeRecorder
 
 
@@ -56,7 +58,7 @@ class ChangeFinder:
         """Record the changes in the payloads of a diff."""
         region = self._update(effect.region)
         for runs, payload in parts:
-            room = self._room_for(effect.region, runs)
+            room = self._room_for(self._count_blocks(effect.region, runs))
             self._record(effect.region, room, lib.dsm_changes_in_diff(region, *_native(payload), room))
         lib.dsm_places_flushed(region, words(effect.runs), len(effect.runs), effect.keep)
 
@@ -78,13 +80,20 @@ class ChangeFinder:
 
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
         """Store another node's diff, and record the unflushed changes that it overwrites."""
-        table, room = self._pages.twins[region].table, self._room_for(region, runs)
+        table, room = self._pages.twins[region].table, self._room_for(self._count_blocks(region, runs))
         arguments = self._update(region), words(runs), len(runs), *_native(payload)
         self._record(region, room, lib.dsm_changes_overwritten(*arguments, room))
         if not table.has(runs):
             pages = pages_of(runs)
             others = pages[table.state_array[pages] != lib.DSM_TWIN_LIVE]
             self._pages.frames[region].apply(payload, runs_of(others))
+
+    def stored(self, call: RowCall, offsets: Numbers) -> None:
+        """Record all bytes of rows that were stored by remote access, which has no twins."""
+        size, places = call.rows.itemsize, self._places.of_remote_store(call.waiter >> SLOT_BITS)
+        room = self._room_for(len(offsets) * (size // BLOCK_BYTES + 2))
+        count = lib.dsm_changes_in_rows(words(np.sort(offsets)), len(offsets), size, places, room)
+        self._record(call.region, room, count)
 
     def _scan(self, region: int, runs: Runs, keep: bool) -> Runs:
         """Compare pages with their twins, record the changes, and return the changed pages."""
@@ -104,8 +113,10 @@ class ChangeFinder:
             self._regions[region] = ffi.new("struct dsm_checked_region *", fields)
         return self._regions[region]
 
-    def _room_for(self, region: int, runs: Runs) -> Any:
-        blocks = count_of(runs) * self._pages.frames[region].page_size // BLOCK_BYTES
+    def _count_blocks(self, region: int, runs: Runs) -> int:
+        return count_of(runs) * self._pages.frames[region].page_size // BLOCK_BYTES
+
+    def _room_for(self, blocks: int) -> Any:
         if blocks <= BATCH_BLOCKS:
             return self._room
         return ffi.from_buffer("struct dsm_change[]", np.empty(blocks, CHANGE))

@@ -12,6 +12,7 @@ from dsm.manager.peers.link import Link
 from dsm.manager.races.changes import ChangeFinder
 from dsm.manager.races.history import WriteHistory
 from dsm.manager.races.places import WritePlaces
+from dsm.protocol.coherence.remote_access import RemoteAccess
 from dsm.protocol.races.checker import Checker
 from dsm.protocol.races.findings import Findings, describe
 from dsm.protocol.races.recorder import ChangeRecorder
@@ -23,7 +24,12 @@ class RaceDriver:
     """One node's part in the race check."""
 
     def __init__(
-        self, core: Core, pages: PageDriver, release: ReleaseDriver, regions: RegionRequests
+        self,
+        core: Core,
+        pages: PageDriver,
+        release: ReleaseDriver,
+        regions: RegionRequests,
+        remote: RemoteAccess,
     ) -> None:
         members = self._members = core.members
         self._frames = pages.frames
@@ -36,6 +42,7 @@ class RaceDriver:
         recorder = ChangeRecorder(pages.engine, self._send, places.known)
         finder = ChangeFinder(pages, release, recorder, places)
         release.set_observer(finder)
+        remote.on_checked_store = finder.stored
         regions.on_filling.subscribe(finder.begin_filling)
         regions.finishers.append(finder.end_filling)
         pages.events.on_dropped.subscribe(self._drop_region)

@@ -5,7 +5,8 @@ The workers log this in their control blocks (``dsm/_native/races/write_log.c``)
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -28,10 +29,13 @@ _TOO_MANY = 1
 _MAX_PATH_LENGTH = 400
 
 
-class _WorkerLog(NamedTuple):
+@dataclass
+class _WorkerLog:
     native: Any
     #: Slot of a stack -> the number of its place.
     slots: dict[int, int]
+    #: The number for the worker's latest remote store.
+    remote_store: int = _TOO_MANY
 
 
 class WritePlaces:
@@ -58,6 +62,11 @@ class WritePlaces:
             self._tables[region] = sparse.zeros(self._frames[region].region.pages, np.uint16)
         return self._tables[region]
 
+    def of_remote_store(self, worker: int) -> int:
+        """Return the number of the place at which a worker is storing rows remotely."""
+        self.update()
+        return self._logs[self._core.sessions.workers[worker]].remote_store
+
     def _open_logs(self) -> None:
         for worker, session in self._core.sessions.workers.items():
             if session not in self._logs:
@@ -78,7 +87,9 @@ class WritePlaces:
                 file, line = program_line(ffi.buffer(self._buffer)[4 * at : 4 * (at + length)])
                 log.slots[slot] = self._number((WritePlace(session.rank, file[-_MAX_PATH_LENGTH:], line),))
                 at += length
-            if region in self._frames:
+            if not count:
+                log.remote_store = log.slots.get(slot, _TOO_MANY)
+            elif region in self._frames:
                 self._add(self.table(region)[page : page + count], log.slots.get(slot, _TOO_MANY))
 
     def _add(self, numbers: npt.NDArray[np.uint16], new: int) -> None:

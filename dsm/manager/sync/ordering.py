@@ -29,6 +29,7 @@ _COUNT = struct.Struct("<H")
 _WIDE = 1 << 15
 #: Room for the numbers that precede the payload in a cluster with replicas.
 _PREFIX_BYTES = 32
+_LONG_RELEASE_BYTES = 2 << 20
 
 
 class Ordering:
@@ -74,6 +75,11 @@ class Ordering:
     def has_waiting_calls(self) -> bool:
         """Whether a worker's call is waiting for a memory release."""
         return bool(self._waiting)
+
+    @property
+    def has_long_release(self) -> bool:
+        """Whether the race check will keep the manager busy for milliseconds in the next memory release."""
+        return self._fence.checked_bytes >= _LONG_RELEASE_BYTES
 
     # -- order of a worker's calls -------------------------------------------------------------------------
 

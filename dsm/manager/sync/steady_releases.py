@@ -19,7 +19,6 @@ from dsm.manager.sync.local_barriers import LocalBarriers
 from dsm.manager.sync.tree_barriers import TreeBarriers
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.carried.carrier import Group
-from dsm.protocol.coherence.release.carried.sharing import RECENT_ROUNDS
 from dsm.protocol.coherence.release.region import ReleaseRegion
 
 #: The diff of a page of this size fits into one of C's messages.
@@ -50,7 +49,7 @@ class _CarriedRegion:
             "twin_states": twins.states,
             "sources": ffi.from_buffer("uint16_t[]", region.sources),
             "changed": words(self._changed),
-            "max_idle_rounds": RECENT_ROUNDS,
+            "max_idle_rounds": region.sharing.recent_rounds,
         }
         self.native = ffi.new("struct dsm_carried_region *", fields)
 
@@ -97,7 +96,7 @@ class SteadyRounds:
 
     def hand_over(self) -> None:
         """Tell C which barriers it may serve during the next wait, and which pages they exchange."""
-        if not (self._fence.regions or self._is_on):
+        if not (self._is_on or (self._fence.regions and self._fence.is_idle)):
             return
         active = self._fence.active()
         self._is_on = self._barriers.serve_steady(partial(self._is_steady, active))
@@ -115,7 +114,13 @@ class SteadyRounds:
         if self._paused_period is not None and self._paused_period == self._period:
             return False
         self._paused_period = None
-        if not fence.is_idle or fence.backup_batch or fence.replicated or fence.evictions:
+        if (
+            not fence.is_idle
+            or fence.has_changes
+            or fence.backup_batch
+            or fence.replicated
+            or fence.evictions
+        ):
             return False
         return all(region.is_steady and self._has_plain_frames(region.number) for region in active)
 
@@ -143,6 +148,7 @@ class SteadyRounds:
             self._lists = lists
             self._native.groups = self._groups = ffi.new("struct dsm_exchange_group[]", groups)
         self._native.group_count = len(self._groups)
+        self._native.is_checked = self._pages.engine.checks_races
         self._native.review_period = min((it.writer.carrier.sole.period for it in active), default=0)
 
     # -- from C to the engine ----------------------------------------------------------------------------

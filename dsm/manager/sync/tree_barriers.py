@@ -302,8 +302,19 @@ class TreeBarriers:
     def gathered(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
         """Handle a thread's report that it has filled a local barrier."""
         local_barrier = self._open.get(number)
-        if local_barrier is not None and local_barrier.gather():
-            self.release(number)
+        if local_barrier is None or not local_barrier.gather():
+            return
+
+        def release() -> None:
+            if self._open.get(number) is local_barrier:
+                self.release(number)
+
+        if (
+            self._ordering.has_long_release
+        ):  # read the links first: another node may still need a page for its step
+            self._call_later(0, partial(self._call_later, 0, release))
+        else:
+            release()
 
     def release(self, number: int) -> None:
         """Perform the memory release for a full local barrier, and continue its round."""

@@ -3,6 +3,8 @@
 The owner acts like one of its own workers, so no page changes its state.  It declines the rows that they
 may not access, and names the node to ask next.  The thread accesses the remaining rows through their pages
 (docs/internals/remote-access.md).
+
+The race check rules out a single writer.  There, the home of a page without copies acts as its owner.
 """
 
 from __future__ import annotations
@@ -18,10 +20,11 @@ import numpy.typing as npt
 from dsm.base.limits import MAX_NODES, MAX_REMOTE_BYTES, MAX_UNREAD_BYTES, REMOTE_EXPIRY_NS, REMOTE_STORE_NS
 from dsm.errors import Status, WireError
 from dsm.protocol.coherence.adaptive import AdaptiveRegion
-from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE, State
+from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 
 Numbers: TypeAlias = npt.NDArray[np.int64]
@@ -121,11 +124,28 @@ class _History:
                 self.uses[used] = 0
 
 
-def _is_within(region: SequentialRegion, offsets: Numbers, size: int) -> bool:
+def _is_within(region: AnyRegion, offsets: Numbers, size: int) -> bool:
     """Return whether there are rows, and each is in the region and on at most two pages."""
     end = region.table.pages * region.page_size
     is_small = 0 < size <= region.page_size and 0 < len(offsets) * size <= MAX_REMOTE_BYTES
     return is_small and int(offsets.min()) >= 0 and int(offsets.max()) + size <= end
+
+
+def _permits(region: AnyRegion, pages: Numbers, is_store: bool) -> npt.NDArray[np.bool_]:
+    states = region.table.states[pages]
+    if not isinstance(region, ReleaseRegion):
+        return (_MAY_STORE if is_store else _MAY_LOAD).take(states)
+    # A twin would show a store as the home's own.  A copy would miss it, or may have newer writes.
+    has_frame = states == State.SHARED.value if is_store else _MAY_LOAD.take(states)
+    is_private = region.placement.mine(pages) & (region.table.copysets.words[pages] == 0)
+    return np.asarray(has_frame & is_private)
+
+
+def _store(region: AnyRegion, memory: RowMemory, offsets: Numbers, rows: npt.NDArray[np.void]) -> None:
+    memory.store(offsets, rows)
+    if isinstance(region, ReleaseRegion):  # no state shows that these pages change
+        pages = np.sort(np.concatenate((offsets, offsets + rows.itemsize - 1)) // region.page_size)
+        region.table.versions.each(pages[np.diff(pages, prepend=-1) > 0])
 
 
 class RemoteAccess(msgspec.Struct, eq=False):
@@ -157,19 +177,25 @@ class RemoteAccess(msgspec.Struct, eq=False):
     _clocks: dict[int, tuple[int, int]] = msgspec.field(default_factory=dict)
     #: The rows that other nodes have loaded or stored for this one.
     rows_served: int = 0
+    #: For the race check: called with a store and the offsets of some rows that have taken effect.
+    on_checked_store: Callable[[RowCall, Numbers], None] | None = None
 
-    def _usable(self, number: int) -> SequentialRegion | None:
-        """Return a region if its only copy of a writable page is the frame."""
+    def _usable(self, number: int) -> AnyRegion | None:
+        """Return a region if its rows can be accessed remotely."""
         region = self._engine.regions.get(number)
+        if type(region) is ReleaseRegion:
+            is_plain = not (region.replica or region.placement.phase or self._engine.is_limited(number))
+            return region if self.on_checked_store and is_plain else None
         if type(region) is SequentialRegion or (type(region) is AdaptiveRegion and not region.is_frozen):
             return region
         return None
 
-    def _next_nodes(self, region: SequentialRegion, pages: Numbers) -> Numbers:
+    def _next_nodes(self, region: AnyRegion, pages: Numbers) -> Numbers:
         """Return the owners of the pages in this node's directory, and the directories of the others."""
         here = self._engine.node
         nodes = region.placement.directories(pages)
-        nodes = np.where(nodes == here, region.table.owners[pages].astype(np.int64) - 1, nodes)
+        if region.has_one_writer:
+            nodes = np.where(nodes == here, region.table.owners[pages].astype(np.int64) - 1, nodes)
         is_elsewhere = (nodes >= 0) & (nodes < MAX_NODES) & (nodes != here)
         return np.where(is_elsewhere & (region.table.states[pages] == State.INVALID.value), nodes, NOWHERE)
 
@@ -184,11 +210,35 @@ class RemoteAccess(msgspec.Struct, eq=False):
         if call.region not in self._histories:
             self._histories[call.region] = _History(region.table.pages, region.page_size, self._room)
         history, pages = self._histories[call.region], call.offsets // region.page_size
-        chosen = np.flatnonzero(history.count_uses(pages, self._engine.is_limited(call.region)))
+        if isinstance(region, ReleaseRegion):  # a fetched page would be compared at every release
+            chosen = np.flatnonzero(~self._store_here(region, call))
+        else:
+            chosen = np.flatnonzero(history.count_uses(pages, self._engine.is_limited(call.region)))
         guesses = history.owners[pages[chosen]].astype(np.int64) - 1
         call.began = self._engine.ages
         self.calls.append(call)
         self._route(call, chosen, np.where(guesses < 0, self._engine.node, guesses), 0, now)
+
+    def _store_here(self, region: ReleaseRegion, call: RowCall) -> npt.NDArray[np.bool_]:
+        """Store rows whose home is this node, so that their pages need no twins.  Return which they are."""
+        size = call.rows.itemsize
+        if not call.is_store or (memory := self._memory(call.region, size)) is None:
+            return np.zeros(len(call.offsets), np.bool_)
+        is_owned = self._owned(region, call.offsets, size, True)
+        is_owned[is_owned] = memory.accessible(call.offsets[is_owned])
+        _store(region, memory, call.offsets[is_owned], call.rows[is_owned])
+        self._note_served(call, np.flatnonzero(is_owned))
+        return is_owned
+
+    def _note_served(self, call: RowCall, served: Numbers) -> None:
+        call.served[served] = True
+        if (
+            self.on_checked_store
+            and call.is_store
+            and len(served)
+            and call.region in self._engine.fence.regions
+        ):
+            self.on_checked_store(call, call.offsets[served])  # ordering rule 93
 
     def _route(self, call: RowCall, chosen: Numbers, nodes: Numbers, hops: int, now: int) -> None:
         """Send rows to their next nodes, and end the call if no request is in flight."""
@@ -240,11 +290,14 @@ class RemoteAccess(msgspec.Struct, eq=False):
             return
         if not call.is_store:
             call.rows[served] = np.frombuffer(answer.rows, call.rows.dtype)
-        call.served[served] = True
+        self._note_served(call, served)
         self.rows_served += len(served)
         self._route(call, asked.chosen[is_left], nodes[is_left], asked.hops, now)
 
     def _end(self, call: RowCall, status: Status, node: int) -> None:
+        if region := self._engine.fence.regions.get(call.region):
+            declined = len(call.served) - int(np.count_nonzero(call.served))
+            region.requester.expect_declined(declined if 2 * declined < len(call.served) else 0)
         self._remove(call)
         self._wake(call.waiter, status, node)
 
@@ -278,18 +331,15 @@ class RemoteAccess(msgspec.Struct, eq=False):
                 loaded = memory.load(offsets[is_owned]).data
             elif now < request.deadline:
                 rows = np.frombuffer(request.rows, f"V{size}")
-                memory.store(offsets[is_owned], rows if is_owned.all() else rows[is_owned])
+                _store(region, memory, offsets[is_owned], rows if is_owned.all() else rows[is_owned])
             else:
                 nodes[is_owned] = self._engine.node  # the answer's clock allows another attempt
         self._send(node, RemoteAnswer(request.number, now, nodes.data, loaded))
 
-    def _owned(
-        self, region: SequentialRegion, offsets: Numbers, size: int, is_store: bool
-    ) -> npt.NDArray[np.bool_]:
+    def _owned(self, region: AnyRegion, offsets: Numbers, size: int, is_store: bool) -> npt.NDArray[np.bool_]:
         """Return which rows are on pages that this node may access and has not pinned (ordering rule 84)."""
         first, last = offsets // region.page_size, (offsets + size - 1) // region.page_size
-        states, permits = region.table.states, _MAY_STORE if is_store else _MAY_LOAD
-        is_owned: npt.NDArray[np.bool_] = permits.take(states[first]) & permits.take(states[last])
+        is_owned = _permits(region, first, is_store) & _permits(region, last, is_store)
         for page, end, _ in region.pins:
             is_owned &= (last < page) | (first >= end)
         return is_owned

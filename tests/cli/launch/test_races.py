@@ -343,6 +343,78 @@ assert table[:, :2].sum() == 2 * (4096 + 2000)
     assert (list(races_in(done)), done.returncode) == (["array 'table', element [1234, 7]"], 66), done.stderr
 
 
+SPARSE_UPDATES = """
+table = node.array("table", (80_000, 64), "i8")
+table[node.part(table)] = 1
+draws = np.random.default_rng(0).permutation(80_000)[: 20 * node.size * 500].reshape(20, node.size, 500)
+for step, rows in enumerate([*draws, *draws[:, ::-1]]):
+    node.barrier()
+    table[rows[rank]] += 1
+node.barrier()
+"""
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_sparse_updates_stay_remote_and_are_ordered_by_barriers(check, nodes):
+    code = """
+counts = node.statistics()
+assert counts.rows_remote > 15_000 and counts.pages_in < 2000, counts
+node.barrier()
+assert (table[draws.ravel()] == 3).all() and table.sum() == 64 * (80_000 + 2 * draws.size)
+"""
+    done = check(SPARSE_UPDATES + code, ranks=nodes, nodes=nodes)
+    assert (done.stderr, done.returncode) == (CLEAN.replace("2", str(nodes)), 0), done.stderr
+
+
+def test_a_remote_store_of_the_same_value_still_races(check):
+    code = """
+rows = np.append(draws[0, rank], 77)
+values = table[rows] + 1
+turn.fetch_add(1); wait_for(2)
+table[rows] = values
+node.barrier()
+"""
+    done = check(SPARSE_UPDATES + code)
+    race = "array 'table', element [77, 0] (and others up to element [77, 63])"
+    assert races_in(done) == {race: both("table[rows] = values")}, done.stderr
+
+
+def test_barriers_without_changes_run_in_c_and_hide_no_write(check):
+    done = check("""
+a = node.array("a", 300_000)
+part, events = a[node.part(a)], []
+for step in range(60):
+    part += 1.1
+    node.barrier()
+    a[150_000 + rank] += 1.1
+    node.barrier()
+    before = node.statistics().python_events
+    for _ in range(3):
+        node.barrier()
+    events.append(node.statistics().python_events - before)
+assert np.median(events) == 0, events
+a[149_999] = rank + 1.1
+for _ in range(3):
+    node.barrier()
+assert np.allclose(a[:149_999], 66) and np.allclose(a[150_000:150_002], 132)
+""")
+    assert (list(races_in(done)), done.returncode) == (["array 'a', element [149999]"], 66), done.stderr
+
+
+def test_pages_that_a_partner_keeps_reading_are_not_fetched_in_each_step(check):
+    done = check("""
+a = node.array("a", (1000, 512), home=0)
+for step in range(40):
+    if rank == 0:
+        a += 1
+    node.barrier()
+    assert (a == step + 1).all()
+    node.barrier()
+assert node.statistics().pages_in < 12 * 1000
+""")
+    assert done.returncode == 0, done.stderr
+
+
 def test_a_resumed_job_has_no_race_with_its_checkpoint(check):
     code = """
 a = node.array("a", (2, 200_000))

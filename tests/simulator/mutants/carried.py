@@ -53,7 +53,7 @@ class FourWriters(ReleaseShape):
 @mutant(breaks=Carrier.end_round, style=Crowded)
 def carried_page_forgotten(end_round, carrier):
     """A carried page stays writable, but is left out of the next round."""
-    carrier._pages = NO_PAGES
+    carrier.pages = NO_PAGES
     return end_round(carrier)
 
 
@@ -117,7 +117,7 @@ def third_copy_ignored(has_sole_copy, region, node, pages):
 @mutant(86, breaks=Carrier._conditions, **EXCHANGING)
 def new_reader_ignored(conditions, carrier):
     """A home keeps exchanging a page that a third node has fetched."""
-    return carrier.region.table.states[carrier._pages].tobytes()
+    return carrier.region.table.states[carrier.pages].tobytes()
 
 
 @mutant(86, breaks=Flushes._end_exchange, **EXCHANGING)

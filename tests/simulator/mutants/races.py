@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 from dsm.protocol.coherence.release.base import ReleaseBase
+from dsm.protocol.coherence.release.carried.carrier import Carrier
 from dsm.protocol.coherence.release.fence import Fence
+from dsm.protocol.coherence.remote_access import RemoteAccess
 from simulator.mutants import Mutants
 from simulator.release.exchanges import EXCHANGING
 from simulator.release.frames import TwinningNode
 from simulator.release.races import CheckedNode
 
-mutant = Mutants()
+mutant, remote_mutant = Mutants(), Mutants()
 
 # -- rule 93: record each change in its own interval -------------------------------------------------------
 
@@ -37,6 +41,13 @@ def write_joins_earlier_unlock(awaits_unlocks):
     return False
 
 
+@mutant(86, breaks=Carrier.diffed, **EXCHANGING)
+def compared_page_never_noticed(diffed, carrier, number, *arguments):
+    """A page that was private when it was selected gets no notices after another node has fetched it."""
+    if carrier._flushes[number].kind:
+        diffed(carrier, number, *arguments)
+
+
 # -- rule 94: publish an interval after checkers get its changes -------------------------------------------
 
 
@@ -48,3 +59,25 @@ def checker_not_awaited(await_checkers, fence, is_waiting):
 @mutant(94, breaks=Fence.note_changes, **EXCHANGING)
 def exchange_closes_no_interval(note_changes, fence):
     """A release without write notices does not advance the node's vector time."""
+
+
+# -- remote access ---------------------------------------------------------------------------------------
+
+
+@remote_mutant(84, breaks=RemoteAccess._owned)
+def copies_ignored(owned, access, region, *arguments):
+    """A home serves rows of a page that other nodes have copied."""
+    with mock.patch.object(region.table.copysets, "words", region.table.copysets.words * 0):
+        return owned(access, region, *arguments)
+
+
+@remote_mutant(84, breaks=RemoteAccess._owned)
+def stored_beside_twin(owned, access, region, offsets, size, is_store):
+    """A home stores rows in a page that has a twin."""
+    return owned(access, region, offsets, size, False)
+
+
+@remote_mutant(93, breaks=RemoteAccess._note_served)
+def remote_store_unrecorded(note_served, access, call, served):
+    """A node does not record the rows that it has stored remotely."""
+    call.served[served] = True

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from dsm.errors import Status
 from dsm.manager.races.history import WriteHistory
+from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.protocol.coherence.release.fence import _INTERNAL
+from dsm.protocol.coherence.remote_access import RemoteAccess, RowCall
 from dsm.protocol.races.checker import Checker
 from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, ChangeRecorder
 from dsm.protocol.sync.home import SyncHome
@@ -25,7 +27,7 @@ from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster, ReleaseShap
 from simulator.release.eviction import CrampedNode
 from simulator.release.exchanges import Neighbours, Partners
 from simulator.release.frames import Byte, touched_pages
-from simulator.release.node import Pending
+from simulator.release.node import Pending, ReleaseThread
 from simulator.release.program import ReleaseStyle, releases
 from simulator.release.truth import PAGE_BYTES, ReleaseTruth, Write
 from simulator.world import Violation
@@ -154,7 +156,7 @@ class CheckedNode(CrampedNode):
     def before_acquire(self, call) -> None:
         if not releases(call):
             self.record_all()
-            if self.engine.fence._has_changes:
+            if self.engine.fence.has_changes:
                 self.engine.fence.release(_INTERNAL, self.world.now)
 
     # -- an unlock waits for its release -----------------------------------------------------------------
@@ -165,6 +167,87 @@ class CheckedNode(CrampedNode):
         if pending.call.kind == Op.LOCK_RELEASE and self.awaits_unlocks and not pending.thread.worker.dead:
             pending.thread.woken(int(Status.OK))
         super()._send(pending, time)
+
+
+class _ThreadRows(NamedTuple):
+    """The `RowMemory` for a thread's access to one cell, in the frames of the serving node."""
+
+    node: RemoteCheckedNode
+    thread: ReleaseThread
+
+    def accessible(self, offsets):
+        return np.ones(len(offsets), np.bool_)
+
+    def load(self, offsets):
+        for truth, frame, page, offset in self._bytes(offsets):
+            truth.found(self.thread, page, offset, frame[offset])
+        return np.zeros(len(offsets), "V1")
+
+    def store(self, offsets, rows) -> None:
+        number = self.node.world.fresh_value()
+        for truth, frame, page, offset in self._bytes(offsets):
+            truth.wrote(self.thread, page, offset, number)
+            frame[offset] = number
+            self.node.losses.tally["bytes stored remotely"] += 1
+
+    def _bytes(self, offsets):
+        word = self.thread.program[self.thread.position]
+        home, [(page, first, _)] = self.node.regions[word.region], word.accesses
+        for offset in range(first, first + word.width) if len(offsets) else ():
+            yield home.truth, home.frames[page], page, offset
+
+
+class RemoteCheckedNode(CheckedNode):
+    """Usually tries remote access instead of a fault.  A row of one byte stands for the thread's cell."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.remote = RemoteAccess(self.engine, self._rows, lambda: 0, self.tell, self._ended)
+        self.remote.on_checked_store = self._stored
+        #: Waiter -> its call, and the arguments of its fault.
+        self._calls: dict[int, tuple[RowCall, tuple]] = {}
+        self.receivers[RemoteRequest] = self._serve
+        self.receivers[RemoteAnswer] = lambda sender, it: self.remote.answered(sender, it, self.world.now)
+
+    def fault(self, what) -> None:
+        thread, region, page, write = what
+        is_one_cell = not thread.worker.dead and len(thread.program[thread.position].accesses) == 1
+        if not is_one_cell or self.world.random.random() < 0.1:
+            super().fault(what)
+            return
+        offsets = np.array([page * self._infos[region].options.page_size])
+        call = RowCall(thread.waiter, region, write, offsets, np.zeros(1, "V1"), np.zeros(1, np.bool_))
+        self._calls[thread.waiter], self._served_thread = (replace(call), what), thread
+        self.engine.nodes = tuple(node.number for node in self.network.nodes)
+        self.remote.begin(call, self.world.now)
+
+    def lost(self, number: int) -> None:
+        super().lost(number)
+        self.remote.node_lost(number)
+
+    def _serve(self, sender: int, request: RemoteRequest) -> None:
+        requester = self.network.node(sender)
+        self._served_thread = requester.slots[requester.remote.asked[request.number].call.waiter]
+        self.remote.serve(sender, request, self.world.now)
+
+    def _rows(self, region: int, size: int) -> _ThreadRows:
+        return _ThreadRows(self, self._served_thread)
+
+    def _stored(self, call: RowCall, offsets) -> None:
+        thread = self.slots[call.waiter]
+        word = thread.program[thread.position]
+        [(page, first, _)] = word.accesses
+        self._record(call.region, [(page, offset, 0) for offset in range(first, first + word.width)])
+
+    def _ended(self, waiter: int, status: int, node: int) -> None:
+        call, what = self._calls.pop(waiter)
+        if not call.served[0]:
+            self.post((super().fault, what))
+            return
+        thread = what[0]
+        self.release(waiter)
+        thread.waiting, thread.waiter = False, 0
+        thread._next()
 
 
 class MostlyLoneThreads(ReleaseShape):
@@ -238,3 +321,4 @@ CHECKED_PARTS = replace(
     RELEASE_PARTS, node=CheckedNode, truth=RaceOracle, shape=MostlyLoneThreads, style=Racy
 )
 CHECKED_EXCHANGE_PARTS = replace(CHECKED_PARTS, shape=Couple, style=Neighbours)
+CHECKED_REMOTE_PARTS = replace(CHECKED_PARTS, node=RemoteCheckedNode)

@@ -68,7 +68,7 @@ class Fence:
         self.evictions = ReleaseEvictions()
         self._batch_bytes: int | None = None
         #: For the race check: whether the open interval has recorded changes, and unacknowledged ones.
-        self._has_changes = self._awaits_checkers = False
+        self.has_changes = self._awaits_checkers = False
         #: For the race check: everything that happened before the additions that this node has served.
         self.adders_time: Time = ()
 
@@ -128,7 +128,7 @@ class Fence:
 
     def note_changes(self) -> None:
         """Make the next round close an interval even without write notices, to order its changes."""
-        self._has_changes = True
+        self.has_changes = True
 
     def note_adder(self, time: Time) -> None:
         """Record the vector time of a node that asks this one to add values."""
@@ -144,6 +144,12 @@ class Fence:
     def is_idle(self) -> bool:
         """True while no release or acquire is waiting or in progress."""
         return not self._queue and not self._current
+
+    @property
+    def checked_bytes(self) -> int:
+        """The size of the carried pages under the race check; otherwise 0."""
+        regions = self.active() if self._engine.checks_races else ()
+        return sum(len(it.writer.carrier.pages) * it.page_size for it in regions)
 
     def release(self, ticket: int, now: int) -> None:
         """Send the writes of this node to the homes of their pages; ends with `Released`."""
@@ -239,7 +245,7 @@ class Fence:
             regions = self.active()
             # Carried diffs have an interval of their own (ordering rule 81).
             self._close_interval({it.number: it.writer.carrier.end_round() for it in regions})
-            self._close_interval({it.number: it.end_round() for it in regions}, self._has_changes)
+            self._close_interval({it.number: it.end_round() for it in regions}, self.has_changes)
             # A new set, because iterating over a set takes as long as at its largest.
             self._engine.active = {it.number for it in regions if it.is_active}
             effects += [
@@ -252,7 +258,7 @@ class Fence:
     def _close_interval(self, changed: dict[int, Runs], even_if_empty: bool = False) -> None:
         pages = {number: runs for number, runs in changed.items() if len(runs)}
         if pages or even_if_empty:
-            self._has_changes = False
+            self.has_changes = False
             node = self._engine.node
             number = at(self.time, node) + 1
             self.log.learn([Interval(node, number, pages)])

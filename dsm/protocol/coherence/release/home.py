@@ -255,6 +255,8 @@ class Home:
             return
         value = region.node + 1 if region.placement.is_mine(page) else requester + 1
         if value != requester + 1:
+            if region.engine.checks_races and region.table.copysets.of(page) >> requester & 1:
+                region.sharing.note_refetched(page, count)
             region.table.copysets.add(slice(page, page + count), 1 << requester)
         self._send(message, page, count, fresh, flags & ~_HOME, value)
 
@@ -335,6 +337,7 @@ class Home:
             region.effects.append(Raise(region.number, page, count, _READ_LEVEL))
             self.requester.serve_waiters(page, count)
         if not replica:
+            self.writer.end_lingering(pages)
             self.writer.updates.add_credit(message.node, len(pages))
             if message.value:
                 self.writer.updates.send(message.node, message.value, pages, (mine, payload))

@@ -221,8 +221,11 @@ class AccessPatterns:
     def scattered_window(self, page: int, write: bool) -> tuple[int, int] | None:
         """Record a fault; return its window (page, count) if it has had scattered ones in this interval."""
         size, faults = self._max_group, self._scattered_faults[write]
-        is_isolated, self._last_fault = abs(page - self._last_fault) > _PIECE, page
-        if not is_isolated:
+        last, self._last_fault = self._last_fault, page
+        is_scan = (
+            write and 0 < page - last <= 2 * size and self.region.table.present_end(last, page, True) == page
+        )
+        if is_scan or abs(page - last) <= _PIECE:
             return None
         window = page // size
         faults[window] += 1 + sum(

@@ -90,7 +90,7 @@ class ReleaseRegion(ReleaseBase):
         super().__init__(engine, info, Homes(engine.node, info), table)
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
-        self.sharing = WriteSharing(info.pages, info.options.page_size)
+        self.sharing = WriteSharing(info.pages, info.options.page_size, engine.checks_races)
         self.sources = sparse.zeros(info.pages, np.uint16)
         self.unreleased = {}
         patterns = AccessPatterns(self, info.options.page_size)
@@ -149,7 +149,7 @@ class ReleaseRegion(ReleaseBase):
     @property
     def is_steady(self) -> bool:
         """True if the region's next round, and the exchanges that it receives, can run in C."""
-        return not (self.is_busy or self.pins or self.engine.checks_races) and self.writer.is_steady
+        return not (self.is_busy or self.pins) and self.writer.is_steady
 
     def lowered(self, token: int) -> None:
         """Continue after every worker has acknowledged a `Lower` or `LowerRuns` of this region."""

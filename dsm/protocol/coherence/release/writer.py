@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 import numpy as np
+import numpy.typing as npt
 
 from dsm.base.limits import SOLE_WRITER_RELEASES
 from dsm.protocol.coherence.messages import DiffPart, Level, LowerRuns, Message, Runs, SendDiff, Twin
@@ -51,6 +52,8 @@ _MAX_LINGER = 8
 _SHORT_LINGER = 2
 #: The race check learns source lines from faults, so pages linger only after this many further openings.
 _EXACT_OPENINGS = 3
+#: Comparing this much in vain takes about as long as the fault and the revocation that lingering saves.
+_MAX_VAIN_BYTES = 8 << 20
 #: Without replicas, pages linger only if the round has at most this fraction of a bulk window.
 _LINGER_SHARE = 32
 #: A page with several writers counts as *contested* until a single one has changed it this many times.
@@ -121,7 +124,7 @@ class Writer:
         #: Nonzero if another node has recently ended a page's streak.  Further write notices count down.
         self._contested = sparse.zeros(region.table.pages, np.uint8)
         self.updates = Updates(region, self.flushes)
-        self.carrier = Carrier(region, self.flushes, self.updates, self._twinned)
+        self.carrier = Carrier(region, self.flushes, self.updates, self._twinned, self._lingers)
 
     @property
     def is_busy(self) -> bool:
@@ -191,7 +194,8 @@ class Writer:
             return
         if region.engine.checks_races:
             self._twinned[span] = region.placement.mine(np.arange(page, page + count))
-            is_busy = region.sharing.idle_rounds <= _SHORT_LINGER  # or most comparisons would be in vain
+            vain_bytes = (region.sharing.idle_rounds - _SHORT_LINGER) * count * region.page_size
+            is_busy = region.sharing.has_recent_writes and vain_bytes <= _MAX_VAIN_BYTES
             self._count_opening(span, _MAX_LINGER + _EXACT_OPENINGS if is_busy else 0)
             region.effects.append(Twin(region.number, page, count))
             self.track(page, count)
@@ -318,8 +322,7 @@ class Writer:
         pinned = live & region.pinned(pages, write=True)
         if region.twins_all_pages:
             self._idle[pages] += 1
-            delay = 0 if region.replica else _EXACT_OPENINGS
-            pinned |= live & mine & (self._idle[pages] + delay < self._opened[pages])
+            pinned |= live & mine & self._lingers(pages)
         if np.count_nonzero(pinned):
             self._flush_pinned(pages[pinned & (~mine | self._twinned[pages])], pages[pinned])
             live &= ~pinned
@@ -332,6 +335,10 @@ class Writer:
         self.lowering[token] = lowered
         region.effects.append(LowerRuns(region.number, runs, _READ_LEVEL, token))
         return runs
+
+    def _lingers(self, pages: Pages) -> npt.NDArray[np.bool_]:
+        delay = 0 if self.region.replica else _EXACT_OPENINGS
+        return np.less(self._idle[pages] + delay, self._opened[pages])
 
     def _flush_pinned(self, twinned: Pages, pages: Pages) -> None:
         """Send the changes made so far to pinned pages, and keep tracking these pages."""
@@ -418,6 +425,11 @@ class Writer:
         if given.any():
             self._changed.append(runs_of(pages[given]))
         self._written = [(low, number) for low, number in runs_of(pages[~given]).tolist()]
+
+    def end_lingering(self, pages: Pages) -> None:
+        """Record that another node has changed these pages.  The race check applies diffs to twins slowly."""
+        if self.region.engine.checks_races:
+            self._opened[pages] = 0
 
     def end_streaks(self, pages: Pages) -> None:
         """Record that other nodes have changed these pages."""

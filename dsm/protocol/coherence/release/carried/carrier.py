@@ -7,7 +7,7 @@ node has a page, its diffs go there as `exchanges`.  Otherwise, its home passes 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -38,7 +38,7 @@ _DIFF, _EXCHANGE, _PRIVATIZE = int(Kind.DIFF), int(Kind.EXCHANGE), int(Kind.PRIV
 _FLUSH_BYTES = MAX_DIFF_BYTES // 8 * 7
 #: The race check carries many pages with few changes, and Python runs all its exchanges.
 _CHECKED_EXCHANGE_BYTES = 8 * _FLUSH_BYTES
-#: Instead of a kind of message: pages without copies, whose changes only the race check needs.
+#: Instead of a kind of message: pages that had no copies when selected, which only the race check carries.
 _COMPARE = 0
 _NO_PARTNER = -1
 #: The number of copies that a home has reported for a page.
@@ -56,23 +56,35 @@ class Group(NamedTuple):
 
 
 class Carrier:
-    """The carried pages of one region.  `twinned` marks the pages that have a twin at their home."""
+    """The carried pages of one region.
+
+    `twinned` marks the pages that have a twin at their home.  ``lingers(pages)`` returns which of them the
+    writer would keep writable.
+    """
 
     #: Rounds after which the pages are selected again, even if none has become writable.
     review_rounds = 8
 
     def __init__(
-        self, region: ReleaseBase, flushes: Flushes, updates: Updates, twinned: npt.NDArray[np.bool_]
+        self,
+        region: ReleaseBase,
+        flushes: Flushes,
+        updates: Updates,
+        twinned: npt.NDArray[np.bool_],
+        lingers: Callable[[Pages], npt.NDArray[np.bool_]],
     ) -> None:
         self.region = region
         self._flushes = flushes
         self._updates = updates
         self._twinned = twinned
+        self._lingers = lingers
         self.sole = SoleWriters(region.table.pages)
         self._copies = sparse.zeros(region.table.pages, np.uint8)
         #: The pages that the last round has left writable, and their `_conditions` when they were selected.
-        self._pages = NO_PAGES
+        self.pages = NO_PAGES
         self._selected_under = b""
+        #: The same pages without those that are only compared.
+        self._sent = NO_PAGES
         self._selected_at = 0
         self._may_exchange = True
         #: The same pages in groups; empty if they need a review.
@@ -83,12 +95,12 @@ class Carrier:
     @property
     def has_pages(self) -> bool:
         """True if the last round has left pages writable."""
-        return len(self._pages) > 0
+        return len(self.pages) > 0
 
     @property
     def only_exchanges(self) -> bool:
         """True if `groups` is up to date, and none of them needs write notices."""
-        return all(group.kind == _EXCHANGE for group in self.groups) and self._is_unchanged()
+        return all(group.kind != _DIFF for group in self.groups) and self._is_unchanged()
 
     def request_review(self) -> None:
         """Select the pages again in the next round, because some may have lost their twins or homes."""
@@ -105,12 +117,12 @@ class Carrier:
     def begin_round(self, written: Runs, interval: int, is_allowed: bool) -> Runs:
         """Flush the carried pages, including new ones among `written`; return the other tracked pages."""
         region, others = self.region, NONE
-        if not len(self._pages) and not (is_allowed and len(written)):
+        if not len(self.pages) and not (is_allowed and len(written)):
             return written
         if len(written):
-            others = self._select(pages_of(union([written, runs_of(self._pages)])), is_allowed)
+            others = self._select(pages_of(union([written, runs_of(self.pages)])), is_allowed)
         elif not is_allowed or self._is_review_due() or not self._is_unchanged():
-            others = self._select(self._pages, is_allowed)
+            others = self._select(self.pages, is_allowed)
         for receiver, pages, runs, kind in self.groups:
             number = region.engine.next_request()
             self._flushes[number] = Flush(receiver, pages, True, interval, kind)
@@ -127,6 +139,9 @@ class Carrier:
             self._exchange(number, flush, pages, parts)
             return
         if flush.kind == _COMPARE:
+            if len(copied := pages[region.table.copysets.words[pages] != 0]):  # fetched since the selection
+                self._changes.append(runs_of(copied))
+                self.request_review()
             return
         self._changes.append(changed)
         interval = flush.interval if len(parts) == 1 else 0  # ordering rule 81
@@ -162,9 +177,9 @@ class Carrier:
     # -- selecting the pages -------------------------------------------------------------------------------
 
     def _conditions(self) -> bytes:
-        """Return the states and copysets of the carried pages (ordering rule 86)."""
+        """Return the states of the carried pages, and the copysets of the sent ones (ordering rule 86)."""
         table = self.region.table
-        return table.states[self._pages].tobytes() + table.copysets.words[self._pages].tobytes()
+        return table.states[self.pages].tobytes() + table.copysets.words[self._sent].tobytes()
 
     def _is_unchanged(self) -> bool:
         return bool(self.groups) and self._conditions() == self._selected_under
@@ -172,12 +187,13 @@ class Carrier:
     def _is_review_due(self) -> bool:
         rounds = self.sole.age - self._selected_at
         is_batch_due = 2 * rounds >= self.sole.period and any(it.kind == _EXCHANGE for it in self.groups)
-        return is_batch_due or rounds >= self.review_rounds
+        return is_batch_due or rounds >= self.review_rounds * (1 + self.region.engine.checks_races)
 
     def _select(self, pages: Pages, is_allowed: bool) -> Runs:
         """Choose the carried pages among the tracked ones, and return those that need an ordinary flush."""
         region = self.region
         region.sharing.prolong(self.sole.candidates(pages))
+        is_shared = region.sharing.shared(pages)
         is_writable = region.table.states[pages] == _EXCLUSIVE
         has_copies = region.table.copysets.words[pages] != 0
         is_twinned_master = self._twinned[pages] & is_writable
@@ -185,12 +201,12 @@ class Carrier:
         is_compared = np.zeros_like(is_private)
         self.sole.note_private(pages[is_private])
         if region.engine.checks_races:  # revoking scattered pages would cost more than comparing them
-            is_wanted = region.sharing.shared(pages) | self.sole.was_chosen(pages)
+            is_wanted = is_shared | self.sole.was_chosen(pages) | self._lingers(pages)
             is_compared = is_private & is_wanted & region.sharing.written_here(pages) & is_allowed
         elif len(private := pages[is_private]):
             self._twinned[private] = False
             region.effects.append(DropTwins(region.number, runs_of(private)))
-        chosen = region.sharing.shared(pages) & is_writable & is_allowed
+        chosen = is_shared & is_writable & is_allowed
         chosen &= (is_twinned_master & has_copies) | ~region.placement.mine(pages)
         self.groups = []
         if np.count_nonzero(chosen):
@@ -199,7 +215,7 @@ class Carrier:
             self.sole.reset()
         if len(compared := pages[is_compared]):
             self.groups.append(Group(region.node, compared, runs_of(compared), _COMPARE))
-        self._pages = pages[chosen | is_compared]
+        self.pages, self._sent = pages[chosen | is_compared], pages[chosen]
         self._selected_under, self._selected_at = self._conditions(), self.sole.age
         stays_writable = chosen | (is_compared if region.engine.checks_races else is_private)
         return runs_of(pages[~stays_writable])

@@ -15,7 +15,9 @@ from dsm.protocol.coherence.release.runs import Pages
 
 _BLOCK_BYTES = 64 * 1024
 #: A change is recent for this many rounds: enough for two arrays, and two barriers in each step.
-RECENT_ROUNDS = 4
+_RECENT_ROUNDS = 4
+#: The race check also has the arrays that would keep a single writer, whose steps may have more barriers.
+_CHECKED_RECENT_ROUNDS = 8
 #: A page with two writers counts for this many rounds, because moving scattered homes is slow.
 _CONFLICT_ROUNDS = 512
 #: Scattered writes count for this many rounds.  After that, new faults must show that they continue.
@@ -35,10 +37,12 @@ class WriteSharing:
         "_own",
         "_scattered",
         "_shift",
+        "recent_rounds",
         "round",
     )
 
-    def __init__(self, pages: int, page_size: int) -> None:
+    def __init__(self, pages: int, page_size: int, is_checked: bool = False) -> None:
+        self.recent_rounds = _CHECKED_RECENT_ROUNDS if is_checked else _RECENT_ROUNDS
         self._shift = max(1, _BLOCK_BYTES // page_size).bit_length() - 1
         #: The number of this node's latest round.  It counts only those in which the region was active.
         self.round = 1
@@ -69,7 +73,7 @@ class WriteSharing:
     @property
     def idle_rounds(self) -> int:
         """The number of rounds since this node last changed a page."""
-        return self.round + RECENT_ROUNDS - self._last_own
+        return self.round + self.recent_rounds - self._last_own
 
     def catch_up(self, rounds: int, idle_rounds: int, own: Pages, others: Pages) -> None:
         """Count C's rounds, as if this node had made all its changes just before the last `idle_rounds`."""
@@ -98,27 +102,33 @@ class WriteSharing:
             self._scattered = sparse.zeros(len(self._own), np.int64)
         self._scattered[self._blocks(page, count)] = self.round + _SCATTERED_ROUNDS
         self._last_conflict = max(self._last_conflict, self.round + _SCATTERED_ROUNDS)
-        self._last_own = self.round + RECENT_ROUNDS
+        self._last_own = self.round + self.recent_rounds
+
+    def note_refetched(self, page: int, count: int) -> None:
+        """Do the same if only this node keeps changing a range that another one has fetched again."""
+        blocks = self._blocks(page, count)
+        if self._own[blocks].min() >= self.round > self._others[blocks].max():
+            self.note_scattered(page, count)
 
     def _blocks(self, page: int, count: int) -> slice:
         return slice(page >> self._shift, ((page + count - 1) >> self._shift) + 1)
 
     def note_own(self, pages: Pages) -> None:
         """Record that the current round has found pages changed."""
-        self._own[pages >> self._shift] = self._last_own = self.round + RECENT_ROUNDS
+        self._own[pages >> self._shift] = self._last_own = self.round + self.recent_rounds
         self._is_changed[pages] = True
         self._changed.append(pages)
 
     def note_others(self, pages: Pages) -> None:
         """Record that other nodes have changed pages."""
         blocks = pages >> self._shift
-        self._others[blocks] = self.round + RECENT_ROUNDS
+        self._others[blocks] = self.round + self.recent_rounds
         if len(conflicts := blocks[self._is_changed[pages]]):
             self._conflicts[conflicts] = self._last_conflict = self.round + _CONFLICT_ROUNDS
 
     def prolong(self, pages: Pages) -> None:
         """Keep the blocks of these pages write-shared, even if other nodes have stopped changing them."""
-        self._others[pages >> self._shift] = self.round + RECENT_ROUNDS
+        self._others[pages >> self._shift] = self.round + self.recent_rounds
 
     def written_here(self, pages: Pages) -> npt.NDArray[np.bool_]:
         """Return whether this node has recently changed the block of each page."""
