@@ -50,7 +50,7 @@ static bool is_absent_page(struct dsm_region *region, uint64_t page, bool is_sto
   return dsm_is_missing(region, page, is_store && region->logs_writes);
 }
 
-/* True if a row is in the region, and this node has no copy of its pages. */
+/* True if a row is in the region, and its pages are absent. */
 static bool is_absent(const struct access *access, uint64_t start) {
   struct dsm_region *region = access->region;
   uint64_t offset = start - region->address, size = region->end - region->address;
@@ -59,7 +59,8 @@ static bool is_absent(const struct access *access, uint64_t start) {
          is_absent_page(region, (offset + access->bytes - 1) >> region->page_shift, access->is_store);
 }
 
-/* True if the node has since fetched most pages of the latest remote rows, as `numpy.take` of these rows would. */
+/* True if the node has since fetched most pages of the latest remote rows, as `numpy.take` of these rows would.
+ * Under the race check, only writable pages count. */
 static bool was_in_vain(struct dsm_region *region) {
   uint32_t fetched = 0;
   for (uint32_t i = 0; i < DSM_REMOTE_SAMPLES; i++) {

@@ -17,7 +17,7 @@
 
 #define WORDS 64
 #define GROUP_WORDS 8  /* loops skip the groups in which a mask is empty */
-#define KNOWN_NODES 4
+#define KNOWN_NODES 4  /* a block remembers for this many writers which writes cannot race with them */
 #define FEW_PLANES 5   /* smaller tables grow without compaction, which would be due too often */
 #define MOST_PLANES 14 /* 4096 writes and index 0 fill less than half of such a table */
 #define FEW_WRITES 4   /* for up to this many racing writes, it is faster to test their bytes than those of a change */

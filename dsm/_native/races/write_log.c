@@ -6,7 +6,8 @@
  *   slot                  names the stack, until a later entry puts another stack into this slot
  *   words, stack          as in `struct dsm_sample`; SAME_STACK and nothing if the slot already has this stack
  *
- * An entry is complete before its pages become writable.  If the ring is full, their lines stay unknown.
+ * An entry is complete before its pages become writable.  If the ring is full, their lines stay unknown, and
+ * a remote store gets the line of the previous one.
  */
 #include "worker.h"
 

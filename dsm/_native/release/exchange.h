@@ -57,7 +57,7 @@ struct dsm_exchanges {
   uint8_t payloads[32][65536];
 };
 
-/* True if C can perform the memory release of this round of a barrier. */
+/* True if C can perform the memory release of this round of a barrier, at which all threads have arrived. */
 bool dsm_exchange_is_ready(const struct dsm_exchanges *all, uint64_t round);
 void dsm_exchange_begin(struct dsm_exchanges *all, struct dsm_tree *tree);
 /* True if dsm_exchange_advance has more to send now. */

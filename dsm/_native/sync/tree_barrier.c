@@ -27,11 +27,16 @@ struct dsm_barriers {
 
 /* ---- rounds ---- */
 
-int dsm_tree_gather(struct dsm_tree *tree) {
+/* True if all of the node's own parties have arrived.  Lists them in `seated`. */
+static bool list_seated(struct dsm_tree *tree) {
   uint32_t own = tree->first[0];
-  if (!own || tree->stage != DSM_GATHERING) return 0;
-  if (dsm_local_barrier_list(tree->local_barriers, tree->object, tree->seated, own) < own) return 0;
-  for (uint32_t i = 0; i < own; i++) {
+  if (!own || tree->stage != DSM_GATHERING) return false;
+  return dsm_local_barrier_list(tree->local_barriers, tree->object, tree->seated, own) >= own;
+}
+
+int dsm_tree_gather(struct dsm_tree *tree) {
+  if (!list_seated(tree)) return 0;
+  for (uint32_t i = 0; i < tree->first[0]; i++) {
     tree->times[i] = tree->seated[i].since;
     if (!tree->seated[i].has_value) continue;
     tree->gathered_bytes = dsm_value_append(tree->local_barriers, tree->seated[i].waiter / DSM_SLOTS, tree->values,
@@ -173,7 +178,9 @@ static void continue_release(struct dsm_path *path) {
 
 static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
   struct dsm_tree *tree = event->op == DSM_OP_GATHERED ? find_tree(path, event->object) : NULL;
-  if (!tree || (tree->is_fenced && !dsm_exchange_is_ready(exchanges_of(path), tree->round))) return false;
+  if (!tree) return false;
+  /* A report can be stale, and the race check must not compare pages before the last thread has arrived. */
+  if (tree->is_fenced && !(list_seated(tree) && dsm_exchange_is_ready(exchanges_of(path), tree->round))) return false;
   if (!dsm_tree_gather(tree)) return false;
   if (tree->is_fenced) {
     dsm_exchange_begin(exchanges_of(path), tree);

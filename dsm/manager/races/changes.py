@@ -13,9 +13,12 @@ from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.races.places import WritePlaces
 from dsm.protocol.coherence.messages import Runs, SendDiff
-from dsm.protocol.coherence.release.runs import count_of, pages_of, runs_of
+from dsm.protocol.coherence.release.runs import NONE, count_of, pages_of, runs_of
 from dsm.protocol.coherence.remote_access import Numbers, RowCall
 from dsm.protocol.races.recorder import BATCH_BLOCKS, BLOCK_BYTES, CHANGE, ChangeRecorder
+
+#: No entry of a diff is shorter (``diff.c``).
+_ENTRY_HEAD_BYTES = 8
 
 
 class ChangeFinder:
@@ -58,7 +61,7 @@ class ChangeFinder:
         """Record the changes in the payloads of a diff."""
         region = self._update(effect.region)
         for runs, payload in parts:
-            room = self._room_for(self._count_blocks(effect.region, runs))
+            room = self._room_for(self._most_entries(effect.region, runs, payload))
             self._record(effect.region, room, lib.dsm_changes_in_diff(region, *_native(payload), room))
         lib.dsm_places_flushed(region, words(effect.runs), len(effect.runs), effect.keep)
 
@@ -80,13 +83,15 @@ class ChangeFinder:
 
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
         """Store another node's diff, and record the unflushed changes that it overwrites."""
-        table, room = self._pages.twins[region].table, self._room_for(self._count_blocks(region, runs))
-        arguments = self._update(region), words(runs), len(runs), *_native(payload)
-        self._record(region, room, lib.dsm_changes_overwritten(*arguments, room))
+        table, others = self._pages.twins[region].table, NONE
         if not table.has(runs):
             pages = pages_of(runs)
-            others = pages[table.state_array[pages] != lib.DSM_TWIN_LIVE]
-            self._pages.frames[region].apply(payload, runs_of(others))
+            others = runs_of(pages[table.state_array[pages] != lib.DSM_TWIN_LIVE])
+            self._pages.frames[region].apply(payload, others)
+        if count_of(others) < count_of(runs):
+            room = self._room_for(self._most_entries(region, runs, payload))
+            arguments = self._update(region), words(runs), len(runs), *_native(payload)
+            self._record(region, room, lib.dsm_changes_overwritten(*arguments, room))
 
     def stored(self, call: RowCall, offsets: Numbers) -> None:
         """Record all bytes of rows that were stored by remote access, which has no twins."""
@@ -113,8 +118,9 @@ class ChangeFinder:
             self._regions[region] = ffi.new("struct dsm_checked_region *", fields)
         return self._regions[region]
 
-    def _count_blocks(self, region: int, runs: Runs) -> int:
-        return count_of(runs) * self._pages.frames[region].page_size // BLOCK_BYTES
+    def _most_entries(self, region: int, runs: Runs, payload: memoryview) -> int:
+        blocks = count_of(runs) * self._pages.frames[region].page_size // BLOCK_BYTES
+        return min(blocks, len(payload) // _ENTRY_HEAD_BYTES)
 
     def _room_for(self, blocks: int) -> Any:
         if blocks <= BATCH_BLOCKS:

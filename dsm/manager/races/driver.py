@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from dsm.manager.arrays.regions import RegionRequests
@@ -42,7 +43,7 @@ class RaceDriver:
         recorder = ChangeRecorder(pages.engine, self._send, places.known)
         finder = ChangeFinder(pages, release, recorder, places)
         release.set_observer(finder)
-        remote.on_checked_store = finder.stored
+        remote.set_recorder(finder.stored)
         regions.on_filling.subscribe(finder.begin_filling)
         regions.finishers.append(finder.end_filling)
         pages.events.on_dropped.subscribe(self._drop_region)
@@ -66,13 +67,16 @@ class RaceDriver:
 
     def _received(self, link: Link, _request: int, batch: ChangeBatch) -> None:
         self._members.send(link, MetaKind.CHECKED)
-        self._collect(link.node, batch)
+        self._collect(link.node, batch, link.flush)  # the sender's release should not wait for a check
 
-    def _collect(self, node: int, batch: ChangeBatch) -> None:
+    def _collect(
+        self, node: int, batch: ChangeBatch, before_check: Callable[[], None] = lambda: None
+    ) -> None:
         if frames := self._frames.get(batch.region):
             self._checker.receive(frames.region, node, batch)
             self._writers.add(node)
             if self._checker.is_full:
+                before_check()
                 self._check_backlog()
 
     def _check_backlog(self) -> None:

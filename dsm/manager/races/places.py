@@ -23,7 +23,8 @@ from dsm.protocol.wire.races import MAX_PLACE_SETS, MAX_PLACES, Places, WritePla
 
 _HEAD_WORDS = 5
 _SAME_STACK = 0xFFFFFFFF
-#: The second number in `WritePlaces.known`; 0 means no places.  The others come in pairs: odd ones are old.
+#: In `WritePlaces.known`, 0 means no places and 1 means too many.  The other numbers come in pairs, and the
+#: odd one marks old places.
 _TOO_MANY = 1
 #: A report must fit into one answer.
 _MAX_PATH_LENGTH = 400

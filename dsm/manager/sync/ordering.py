@@ -29,6 +29,7 @@ _COUNT = struct.Struct("<H")
 _WIDE = 1 << 15
 #: Room for the numbers that precede the payload in a cluster with replicas.
 _PREFIX_BYTES = 32
+#: Comparing and checking this much takes about a millisecond.
 _LONG_RELEASE_BYTES = 2 << 20
 
 

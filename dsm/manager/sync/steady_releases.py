@@ -114,13 +114,8 @@ class SteadyRounds:
         if self._paused_period is not None and self._paused_period == self._period:
             return False
         self._paused_period = None
-        if (
-            not fence.is_idle
-            or fence.has_changes
-            or fence.backup_batch
-            or fence.replicated
-            or fence.evictions
-        ):
+        is_busy = not fence.is_idle or fence.has_changes
+        if is_busy or fence.backup_batch or fence.replicated or fence.evictions:
             return False
         return all(region.is_steady and self._has_plain_frames(region.number) for region in active)
 

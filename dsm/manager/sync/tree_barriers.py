@@ -309,9 +309,8 @@ class TreeBarriers:
             if self._open.get(number) is local_barrier:
                 self.release(number)
 
-        if (
-            self._ordering.has_long_release
-        ):  # read the links first: another node may still need a page for its step
+        # Another node may still need a page for its step.  The second timer follows a read of the links.
+        if self._ordering.has_long_release:
             self._call_later(0, partial(self._call_later, 0, release))
         else:
             release()

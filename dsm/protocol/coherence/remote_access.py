@@ -4,7 +4,8 @@ The owner acts like one of its own workers, so no page changes its state.  It de
 may not access, and names the node to ask next.  The thread accesses the remaining rows through their pages
 (docs/internals/remote-access.md).
 
-The race check rules out a single writer.  There, the home of a page without copies acts as its owner.
+The race check rules out a single writer.  There, a home serves the pages that have no copies, and stores only
+to those without a twin.
 """
 
 from __future__ import annotations
@@ -143,7 +144,7 @@ def _permits(region: AnyRegion, pages: Numbers, is_store: bool) -> npt.NDArray[n
 
 def _store(region: AnyRegion, memory: RowMemory, offsets: Numbers, rows: npt.NDArray[np.void]) -> None:
     memory.store(offsets, rows)
-    if isinstance(region, ReleaseRegion):  # no state shows that these pages change
+    if not region.has_one_writer:  # no state shows that these pages change
         pages = np.sort(np.concatenate((offsets, offsets + rows.itemsize - 1)) // region.page_size)
         region.table.versions.each(pages[np.diff(pages, prepend=-1) > 0])
 
@@ -178,14 +179,25 @@ class RemoteAccess(msgspec.Struct, eq=False):
     #: The rows that other nodes have loaded or stored for this one.
     rows_served: int = 0
     #: For the race check: called with a store and the offsets of some rows that have taken effect.
-    on_checked_store: Callable[[RowCall, Numbers], None] | None = None
+    _record: Callable[[RowCall, Numbers], None] = lambda call, offsets: None
+
+    def set_recorder(self, record: Callable[[RowCall, Numbers], None]) -> None:
+        """Show the race check this node's later stores to `release` regions."""
+        self._record = record
+
+    def _checked(self, number: int) -> ReleaseRegion | None:
+        """Return a region if it is checked for races."""
+        return self._engine.fence.regions.get(number) if self._engine.checks_races else None
 
     def _usable(self, number: int) -> AnyRegion | None:
         """Return a region if its rows can be accessed remotely."""
+        if checked := self._checked(number):
+            return (
+                None
+                if checked.replica or checked.placement.phase or self._engine.is_limited(number)
+                else checked
+            )
         region = self._engine.regions.get(number)
-        if type(region) is ReleaseRegion:
-            is_plain = not (region.replica or region.placement.phase or self._engine.is_limited(number))
-            return region if self.on_checked_store and is_plain else None
         if type(region) is SequentialRegion or (type(region) is AdaptiveRegion and not region.is_frozen):
             return region
         return None
@@ -210,16 +222,16 @@ class RemoteAccess(msgspec.Struct, eq=False):
         if call.region not in self._histories:
             self._histories[call.region] = _History(region.table.pages, region.page_size, self._room)
         history, pages = self._histories[call.region], call.offsets // region.page_size
-        if isinstance(region, ReleaseRegion):  # a fetched page would be compared at every release
-            chosen = np.flatnonzero(~self._store_here(region, call))
-        else:
+        if region.has_one_writer:
             chosen = np.flatnonzero(history.count_uses(pages, self._engine.is_limited(call.region)))
+        else:  # no page should move, because it would be compared at every release
+            chosen = np.flatnonzero(~self._store_here(region, call))
         guesses = history.owners[pages[chosen]].astype(np.int64) - 1
         call.began = self._engine.ages
         self.calls.append(call)
         self._route(call, chosen, np.where(guesses < 0, self._engine.node, guesses), 0, now)
 
-    def _store_here(self, region: ReleaseRegion, call: RowCall) -> npt.NDArray[np.bool_]:
+    def _store_here(self, region: AnyRegion, call: RowCall) -> npt.NDArray[np.bool_]:
         """Store rows whose home is this node, so that their pages need no twins.  Return which they are."""
         size = call.rows.itemsize
         if not call.is_store or (memory := self._memory(call.region, size)) is None:
@@ -232,13 +244,8 @@ class RemoteAccess(msgspec.Struct, eq=False):
 
     def _note_served(self, call: RowCall, served: Numbers) -> None:
         call.served[served] = True
-        if (
-            self.on_checked_store
-            and call.is_store
-            and len(served)
-            and call.region in self._engine.fence.regions
-        ):
-            self.on_checked_store(call, call.offsets[served])  # ordering rule 93
+        if call.is_store and len(served) and self._checked(call.region):
+            self._record(call, call.offsets[served])  # ordering rule 93
 
     def _route(self, call: RowCall, chosen: Numbers, nodes: Numbers, hops: int, now: int) -> None:
         """Send rows to their next nodes, and end the call if no request is in flight."""
@@ -295,9 +302,9 @@ class RemoteAccess(msgspec.Struct, eq=False):
         self._route(call, asked.chosen[is_left], nodes[is_left], asked.hops, now)
 
     def _end(self, call: RowCall, status: Status, node: int) -> None:
-        if region := self._engine.fence.regions.get(call.region):
-            declined = len(call.served) - int(np.count_nonzero(call.served))
-            region.requester.expect_declined(declined if 2 * declined < len(call.served) else 0)
+        if (region := self._checked(call.region)) and 2 * np.count_nonzero(call.served) > len(call.served):
+            pages = call.offsets[~call.served] // region.page_size
+            region.requester.expect_declined(len(set(pages.tolist())))
         self._remove(call)
         self._wake(call.waiter, status, node)
 

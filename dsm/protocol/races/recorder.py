@@ -4,7 +4,7 @@ A release ends only after the checkers have acknowledged all changes.  So if one
 their checker gets them in that order (ordering rule 94).
 
 The driver must `record` every change before it becomes invisible or the node's time advances: in each diff,
-before an acquire, and when another node's diff overwrites it (ordering rule 93).
+before an acquire, when another node's diff overwrites it, and after a remote store (ordering rule 93).
 Recording a change twice does no harm.
 """
 
@@ -48,7 +48,7 @@ class ChangeRecorder:
     engine
         The node's engine.
     send
-        ``send(node, batch)`` sends to another node, or checks the batch immediately on this one.
+        ``send(node, batch)`` sends to another node, or passes the batch to this node's checker.
     places
         The places in the recorded changes are indices into this list, which the caller extends.
     """

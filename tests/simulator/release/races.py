@@ -203,7 +203,7 @@ class RemoteCheckedNode(CheckedNode):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.remote = RemoteAccess(self.engine, self._rows, lambda: 0, self.tell, self._ended)
-        self.remote.on_checked_store = self._stored
+        self.remote.set_recorder(self._stored)
         #: Waiter -> its call, and the arguments of its fault.
         self._calls: dict[int, tuple[RowCall, tuple]] = {}
         self.receivers[RemoteRequest] = self._serve

@@ -73,8 +73,8 @@ class ReleaseRequester(Requester):
         #: Number of further faults to hide from read-ahead.  A worker that initializes its part of an array
         #: faults once per block.  Following that stride would claim the blocks of the next node.
         self._unpredicted = 0
-        #: Number of further faults for rows that remote access has declined.
-        self._declined = 0
+        #: The engine's interval when remote access last declined pages, and how many have yet to fault.
+        self._declined = 0, 0
         #: With replicas: the number of pages asked for since the last pause.
         self._work = 0
         self.rehomings = RehomeRequests(region, writer, self.pulls, self.pull)
@@ -110,8 +110,9 @@ class ReleaseRequester(Requester):
     def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> None:
         """Request the pages that are likely to follow a fault."""
         patterns, table = self._patterns, self.region.table
-        if self._declined:
-            self._declined -= 1
+        interval, declined = self._declined
+        if declined and interval == self.region.engine.interval[0]:
+            self._declined = interval, declined - 1
         elif patterns.written[page]:
             if table.state[page] in _FETCHING:
                 self.ask_ahead(page, patterns.write_group(page)[1] - page, False)
@@ -128,9 +129,9 @@ class ReleaseRequester(Requester):
         elif write or not patterns.note_vacated_fault(page):
             super().look_ahead(page, worker, write, is_requested)
 
-    def expect_declined(self, rows: int) -> None:
-        """Do not read ahead for these rows, because remote access would also decline the new copies."""
-        self._declined = rows
+    def expect_declined(self, pages: int) -> None:
+        """Do not read ahead for this many faults, because remote access would also decline the new copies."""
+        self._declined = self.region.engine.interval[0], pages
 
     @property
     def _opens_scattered(self) -> bool:

@@ -138,8 +138,8 @@ class Writer:
 
     @property
     def is_steady(self) -> bool:
-        """True if the next round would only exchange the same pages as the last one."""
-        return not (self._written or self._changed) and self._may_carry and self.carrier.only_exchanges
+        """True if the next round would only exchange or compare the same pages as the last one."""
+        return not (self._written or self._changed) and self._may_carry and self.carrier.sends_no_diffs
 
     @property
     def has_backlog(self) -> bool:

@@ -78,6 +78,8 @@ class Carrier:
         self._updates = updates
         self._twinned = twinned
         self._lingers = lingers
+        if region.engine.checks_races:  # changes stay recent twice as long
+            self.review_rounds *= 2
         self.sole = SoleWriters(region.table.pages)
         self._copies = sparse.zeros(region.table.pages, np.uint8)
         #: The pages that the last round has left writable, and their `_conditions` when they were selected.
@@ -87,7 +89,7 @@ class Carrier:
         self._sent = NO_PAGES
         self._selected_at = 0
         self._may_exchange = True
-        #: The same pages in groups; empty if they need a review.
+        #: `pages` in groups; empty if they need a review.
         self.groups: list[Group] = []
         #: The carried pages for which the current round must issue write notices.
         self._changes: list[Runs] = []
@@ -98,8 +100,8 @@ class Carrier:
         return len(self.pages) > 0
 
     @property
-    def only_exchanges(self) -> bool:
-        """True if `groups` is up to date, and none of them needs write notices."""
+    def sends_no_diffs(self) -> bool:
+        """True if `groups` is up to date, and none of them needs an ordinary diff."""
         return all(group.kind != _DIFF for group in self.groups) and self._is_unchanged()
 
     def request_review(self) -> None:
@@ -187,7 +189,7 @@ class Carrier:
     def _is_review_due(self) -> bool:
         rounds = self.sole.age - self._selected_at
         is_batch_due = 2 * rounds >= self.sole.period and any(it.kind == _EXCHANGE for it in self.groups)
-        return is_batch_due or rounds >= self.review_rounds * (1 + self.region.engine.checks_races)
+        return is_batch_due or rounds >= self.review_rounds
 
     def _select(self, pages: Pages, is_allowed: bool) -> Runs:
         """Choose the carried pages among the tracked ones, and return those that need an ordinary flush."""

@@ -105,7 +105,7 @@ class WriteSharing:
         self._last_own = self.round + self.recent_rounds
 
     def note_refetched(self, page: int, count: int) -> None:
-        """Do the same if only this node keeps changing a range that another one has fetched again."""
+        """Carry a range that another node has fetched again, if only this node changes it."""
         blocks = self._blocks(page, count)
         if self._own[blocks].min() >= self.round > self._others[blocks].max():
             self.note_scattered(page, count)
