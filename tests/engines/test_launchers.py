@@ -150,3 +150,16 @@ def test_the_examples_that_take_a_list_of_hosts(engine, hosts):
     with checked(engine, hosts) as launcher:
         said = launcher.output(EXAMPLES / f"clusters/{engine.__name__}.sh", "alpha:2,beta:2")
         assert "workers: 4, nodes: 2" in said and "checked" in said
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm, openmpi, mpich, ssh])
+def test_the_examples_have_no_race(engine, hosts, monkeypatch, tmp_path):
+    monkeypatch.setenv("DSM_CHECK_RACES", "on")
+    script, log = EXAMPLES / f"clusters/{engine.__name__}.sh", tmp_path / "log"
+    log.touch()
+    with checked(engine, hosts) as launcher:
+        batch = "sbatch", "--wait", "-D", ROOT, "-o", log, script
+        done = launcher.run(*batch) if engine is slurm else launcher.run(script, "alpha:2,beta:2")
+    assert "no race found in the writes of 2 nodes" in done.stderr + log.read_text()
+    assert done.returncode == 0

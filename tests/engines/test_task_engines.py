@@ -71,6 +71,22 @@ def test_an_engine_runs_the_example_after_clients_that_died_failed_or_closed(eng
 
 
 @engines_only
+@both
+def test_the_example_has_no_race(engine, monkeypatch, capfd):
+    monkeypatch.setenv("DSM_CHECK_RACES", "on")
+    run(engine, "example_on_two_hosts")
+    assert capfd.readouterr().out.count("no race found") == 1
+
+
+@pytest.mark.parametrize("engine", ["dask", pytest.param("ray", marks=engines_only)])
+def test_the_client_reports_a_race_between_tasks(engine, capfd):
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        run(engine, "racing_tasks")
+    assert capfd.readouterr().err.count("race in array 'hits', element [0]") == 1
+    assert failure.value.returncode == 66
+
+
+@engines_only
 def test_dask_neither_reads_nor_counts_shared_pages():
     run("dask", "large_arrays")
 

@@ -158,6 +158,23 @@ def profile(engine):
     assert engine.call("beta", np.sum, a) == len(a)
 
 
+def store_together(amount):
+    node = dsm.attach()
+    started = node.atomic("started", relaxed=True)
+    hits = node.array("hits", 1, "i8", consistency="release")
+    hits[0] = amount
+    started.fetch_add(1)
+    wait_until(lambda: started.load() == 2, TIMEOUT_S, "the other task")
+
+
+def racing_tasks(engine):
+    engine.start(beta=1, gamma=1)
+    os.environ["DSM_CHECK_RACES"] = "on"
+    engine.connect()
+    for task in [engine.submit("beta", store_together, 1), engine.submit("gamma", store_together, 2)]:
+        engine.get(task)
+
+
 class ColumnWriter:
     def write(self, rank):
         return engine_programs.columns(rank, 64)
@@ -333,6 +350,11 @@ def large_arrays(engine):
         lambda dask_worker: dask_worker.periodic_callbacks["memory_monitor"].callback(), nanny=True
     )
     assert engine.call("beta", os.getpid) == pid
+
+
+def example_on_two_hosts(engine):
+    engine.start(beta=1, gamma=1)
+    assert b"checked" in run_example(engine, engine.address)
 
 
 def local_example(engine):

@@ -95,6 +95,11 @@ class Attachment:
             self._release()
             raise
 
+    @property
+    def is_main(self) -> bool:
+        """False in a forked child, and in any child of multiprocessing."""
+        return os.getpid() == self._first_pid and not is_multiprocessing_child()
+
     def start_profile(self) -> None:
         """Start profiling this process if DSM_PROFILE is set."""
         if directory := settings.profile:
@@ -105,12 +110,11 @@ class Attachment:
     def end_profile(self, failed: bool) -> None:
         """Stop profiling, and print the summary if the job ends with this process."""
         if self._profile:
-            is_main = os.getpid() == self._first_pid and not is_multiprocessing_child()
             is_failed_rank = (
                 failed and bool(self.job_size) and not (self.place.guest or self.attached.shares_rank)
             )
             is_owner = self.is_founder or (self.place.private and not self.place.guest and self.rank == 0)
-            self._profile.end(is_main and (is_failed_rank or is_owner))
+            self._profile.end(self.is_main and (is_failed_rank or is_owner))
 
     def set_upkeep(self, upkeep: Callable[[], float | None]) -> None:
         """Run a function in the thread that receives answers; see `Watcher`."""

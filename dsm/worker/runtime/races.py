@@ -10,7 +10,6 @@ from dsm.base.settings import settings
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.races import RaceReport, ReportRaces
 from dsm.system import race_report
-from dsm.worker.discovery import process_tree
 from dsm.worker.runtime.attachment import Attachment
 
 #: Other ranks learn of a failure only after this wait.
@@ -47,4 +46,5 @@ def _leaves_report(attachment: Attachment) -> bool:
     """A process leaves the report to `dsm run` or to its parent, whose exit status the user sees."""
     if attachment.attached.launcher_reports_races:
         return True
-    return attachment.is_guest or attachment.attached.shares_rank or process_tree.is_multiprocessing_child()
+    is_guest = attachment.is_guest and not attachment.is_founder  # a client of Dask or Ray reports for all
+    return is_guest or attachment.attached.shares_rank or not attachment.is_main
