@@ -4,7 +4,7 @@
  * changes no page's state, home or copyset, and issues no write notice.  Python handles every message with a page that
  * would have to be refused, and adopts the unanswered exchanges whenever the wait returns (ordering rule 89).
  *
- * Under the race check, Python must record every change (ordering rule 93).  So C runs only the releases that have none.
+ * Under the race check, Python must record every change (ordering rule 93).  So C runs only releases that have none.
  *
  * The messages are short, so a node applies its partner's changes while it still has the pages in its cache.
  */
