@@ -89,6 +89,10 @@ class TwinTable:
         runs = _ALIKE.finditer(ffi.buffer(self.states), page, page + count)
         return [(run.lastindex == 1, *run.span()) for run in runs]
 
+    def differs(self, runs: Runs) -> bool:
+        """Return whether a page of `runs` differs from its twin.  Each page must have one."""
+        return bool(lib.dsm_differs(self._arguments[0], self.twins, self._shift, words(runs), len(runs)))
+
     def compare(self, runs: Runs, keep: bool) -> Runs:
         """Return the pages of `runs` that differ from their twins.  With `keep`, update these twins."""
         changed: Runs = np.empty((sum(runs[:, 1].tolist()), 2), np.int64)

@@ -21,12 +21,14 @@ def join(a: Time, b: Time) -> Time:
     """Return the earliest time that includes everything that happened before `a` or `b`."""
     if not a or not b or a == b:
         return a or b
+    if len(a) == len(b):
+        return tuple(map(max, a, b))
     return (*map(max, a, b), *a[len(b) :], *b[len(a) :])
 
 
 def covers(a: Time, b: Time) -> bool:
     """Return whether everything that happened before `b` also happened before `a`."""
-    return len(a) >= len(b) and all(map(operator.ge, a, b))
+    return a == b or (len(a) >= len(b) and all(map(operator.ge, a, b)))
 
 
 def at(time: Time, node: int) -> int:

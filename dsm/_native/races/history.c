@@ -23,6 +23,9 @@
 #define FEW_WRITES 4   /* for up to this many racing writes, it is faster to test their bytes than those of a change */
 #define TILE_BLOCKS 32 /* their histories fit into the processor's cache */
 
+/* GCC does not vectorize the loops over a group by itself. */
+typedef uint64_t pair_t __attribute__((vector_size(16), aligned(8), may_alias));
+
 struct write {
   uint64_t interval;
   struct dsm_author author;
@@ -56,6 +59,34 @@ static uint64_t take_alike(const struct history *history, uint32_t word, uint64_
   return alike;
 }
 
+static bool is_empty(const uint64_t *group) {
+  uint64_t any = 0;
+#pragma GCC unroll 8
+  for (uint32_t i = 0; i < GROUP_WORDS; i++) any |= group[i];
+  return !any;
+}
+
+/* The next two take the mask of the group that starts at `word`. */
+
+/* Keep only the bytes with this index. */
+static inline void select_index(const struct history *history, uint32_t word, uint32_t index, uint64_t *restrict mask) {
+  for (uint32_t p = 0; p < history->planes; p++) {
+    uint64_t other = ~in_plane(index, p);
+    const pair_t *group = (const pair_t *)(history->bits[p] + word);
+#pragma GCC unroll 4
+    for (uint32_t i = 0; i < GROUP_WORDS / 2; i++) ((pair_t *)mask)[i] &= group[i] ^ other;
+  }
+}
+
+static inline void set_index(struct history *history, uint32_t word, uint32_t index, const uint64_t *restrict mask) {
+  for (uint32_t p = 0, planes = history->planes; p < planes; p++) {
+    uint64_t bit = in_plane(index, p);
+    pair_t *group = (pair_t *)(history->bits[p] + word);
+#pragma GCC unroll 4
+    for (uint32_t i = 0; i < GROUP_WORDS / 2; i++) group[i] ^= (group[i] ^ bit) & ((const pair_t *)mask)[i];
+  }
+}
+
 static struct history *allocate(uint32_t planes) {
   size_t bytes = sizeof(struct history) + planes * sizeof(uint64_t[WORDS]) + (sizeof(struct write) << planes);
   struct history *history = calloc(1, bytes);
@@ -80,14 +111,21 @@ static struct history *compacted(struct history *old) {
   if (!new) return NULL;
   uint16_t moved[1 << MOST_PLANES];
   memset(moved, 0, old->used * sizeof *moved);
-  for (uint32_t word = 0, index; word < WORDS; word++) {
-    for (uint64_t left = UINT64_MAX; left;) {
-      uint64_t alike = take_alike(old, word, &left, &index);
-      if (index && !moved[index]) {
-        moved[index] = (uint16_t) new->used;
-        writes_of(new)[new->used++] = writes_of(old)[index];
+  for (uint32_t word = 0; word < WORDS; word += GROUP_WORDS) {
+    uint64_t left[GROUP_WORDS], alike[GROUP_WORDS];
+    memset(left, 0xff, sizeof left);
+    for (uint32_t first = 0; first < GROUP_WORDS; first++) {
+      while (left[first]) {
+        uint32_t index = index_at(old, word + first, __builtin_ctzll(left[first]));
+        if (index && !moved[index]) {
+          moved[index] = (uint16_t) new->used;
+          writes_of(new)[new->used++] = writes_of(old)[index];
+        }
+        memset(alike, 0xff, sizeof alike);
+        select_index(old, word, index, alike);
+        set_index(new, word, moved[index], alike);
+        for (uint32_t i = 0; i < GROUP_WORDS; i++) left[i] &= ~alike[i];
       }
-      for (uint32_t p = 0; p < new->planes; p++) new->bits[p][word] |= alike & in_plane(moved[index], p);
     }
   }
   return new;
@@ -118,23 +156,13 @@ static bool races(const struct write *earlier, const struct dsm_change_batch *ba
   return earlier->interval > time_of(batch, earlier->author.node);
 }
 
-static bool is_empty(const uint64_t *group) {
-  uint64_t any = 0;
-  for (uint32_t i = 0; i < GROUP_WORDS; i++) any |= group[i];
-  return !any;
-}
-
 /* True if a byte of the mask has this index. */
 static bool overlaps(const struct history *history, uint32_t index, const uint64_t *mask) {
   for (uint32_t word = 0; word < WORDS; word += GROUP_WORDS) {
     uint64_t left[GROUP_WORDS];
     memcpy(left, mask + word, sizeof left);
     if (is_empty(left)) continue;
-    for (uint32_t p = 0; p < history->planes; p++) {
-      uint64_t bit = in_plane(index, p);
-#pragma GCC unroll 8
-      for (uint32_t i = 0; i < GROUP_WORDS; i++) left[i] &= ~(history->bits[p][word + i] ^ bit);
-    }
+    select_index(history, word, index, left);
     if (!is_empty(left)) return true;
   }
   return false;
@@ -183,12 +211,7 @@ static void record(struct history *restrict history, const uint64_t *restrict ma
   uint32_t index = history->used++;
   writes_of(history)[index] = *write;
   for (uint32_t word = 0; word < WORDS; word += GROUP_WORDS) {
-    if (is_empty(mask + word)) continue;
-    for (uint32_t p = 0, planes = history->planes; p < planes; p++) {
-      uint64_t *group = history->bits[p] + word, bit = in_plane(index, p);
-#pragma GCC unroll 8
-      for (uint32_t i = 0; i < GROUP_WORDS; i++) group[i] ^= (group[i] ^ bit) & mask[word + i];
-    }
+    if (!is_empty(mask + word)) set_index(history, word, index, mask + word);
   }
 }
 

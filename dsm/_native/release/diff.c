@@ -185,10 +185,23 @@ uint64_t dsm_diff_carried(uint64_t frames, uint64_t twins, uint32_t page_shift, 
 
 /* memcmp is unsafe here.  It loads the first differing byte twice, and returns 0 if a worker has changed that byte back
  * in between, even if later bytes differ. */
-static bool differs(const uint8_t *frame, uint8_t *twin, uint64_t bytes) {
-  _Alignas(64) uint8_t unused[64];
-  for (uint64_t at = 0; at < bytes; at += 64) {
-    if (dsm_take(frame + at, twin + at, unused, false)) return true;
+static bool differs(const uint8_t *frame, const uint8_t *twin, uint64_t bytes) {
+  typedef uint64_t pair_t __attribute__((vector_size(16)));
+  const volatile pair_t *now = (const void *)frame;
+  const pair_t *old = (const void *)twin;
+  for (uint64_t at = 0; at < bytes / sizeof(pair_t); at += 16) {
+    pair_t any = {0};
+#pragma GCC unroll 16
+    for (uint32_t i = 0; i < 16; i++) any |= now[at + i] ^ old[at + i];
+    if (any[0] | any[1]) return true;
+  }
+  return false;
+}
+
+int dsm_differs(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *runs, uint64_t count) {
+  for (const uint64_t *run = runs; run < runs + 2 * count; run += 2) {
+    uint64_t at = run[0] << page_shift;
+    if (differs((void *)(frames + at), (void *)(twins + at), run[1] << page_shift)) return true;
   }
   return false;
 }

@@ -41,6 +41,8 @@ uint64_t dsm_diff_carried(uint64_t frames, uint64_t twins, uint32_t page_shift, 
 /* Like dsm_diff, but only list the changed pages.  Returns the number of rows in `changed`. */
 int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
                     uint64_t count, int keep, uint64_t *changed);
+/* True if a page of these valid runs differs from its twin.  Stops at the first difference. */
+int dsm_differs(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *runs, uint64_t count);
 
 /* The next three return -EBADMSG, and have no effect, if the payload is malformed or has blocks outside the region. */
 

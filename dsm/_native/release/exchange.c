@@ -33,9 +33,8 @@ static void log_change(struct dsm_carried_region *region, uint8_t *counts, uint6
 static bool has_changes(const struct dsm_exchange_group *group) {
   const struct dsm_carried_region *region = group->region;
   for (const uint64_t *page = group->pages; page < group->pages + group->count; page++) {
-    uint64_t run[2] = {*page, 1}, changed[2];
-    const region_t *table = region->table;
-    if (dsm_compare(table->frames, region->twins, table->pages, shift_of(table), run, 1, false, changed)) return true;
+    const uint64_t run[2] = {*page, 1};
+    if (dsm_differs(region->table->frames, region->twins, shift_of(region->table), run, 1)) return true;
   }
   return false;
 }

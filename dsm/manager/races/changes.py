@@ -13,7 +13,7 @@ from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.races.places import WritePlaces
 from dsm.protocol.coherence.messages import Runs, SendDiff
-from dsm.protocol.coherence.release.runs import NONE, count_of, pages_of, runs_of
+from dsm.protocol.coherence.release.runs import count_of, pages_of, runs_of
 from dsm.protocol.coherence.remote_access import Numbers, RowCall
 from dsm.protocol.races.recorder import BATCH_BLOCKS, BLOCK_BYTES, CHANGE, ChangeRecorder
 
@@ -57,6 +57,10 @@ class ChangeFinder:
         else:
             then()
 
+    def differs(self, region: int, runs: Runs) -> bool:
+        """Return whether one of these pages differs from its twin."""
+        return self._pages.twins[region].table.differs(runs)
+
     def diffed(self, effect: SendDiff, parts: list[tuple[Runs, memoryview]]) -> None:
         """Record the changes in the payloads of a diff."""
         region = self._update(effect.region)
@@ -83,15 +87,16 @@ class ChangeFinder:
 
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
         """Store another node's diff, and record the unflushed changes that it overwrites."""
-        table, others = self._pages.twins[region].table, NONE
+        table = self._pages.twins[region].table
         if not table.has(runs):
             pages = pages_of(runs)
             others = runs_of(pages[table.state_array[pages] != lib.DSM_TWIN_LIVE])
             self._pages.frames[region].apply(payload, others)
-        if count_of(others) < count_of(runs):
-            room = self._room_for(self._most_entries(region, runs, payload))
-            arguments = self._update(region), words(runs), len(runs), *_native(payload)
-            self._record(region, room, lib.dsm_changes_overwritten(*arguments, room))
+            if count_of(others) == len(pages):
+                return
+        room = self._room_for(self._most_entries(region, runs, payload))
+        arguments = self._update(region), words(runs), len(runs), *_native(payload)
+        self._record(region, room, lib.dsm_changes_overwritten(*arguments, room))
 
     def stored(self, call: RowCall, offsets: Numbers) -> None:
         """Record all bytes of rows that were stored by remote access, which has no twins."""

@@ -42,6 +42,7 @@ class RaceDriver:
         places = WritePlaces(core, pages)
         recorder = ChangeRecorder(pages.engine, self._send, places.known)
         finder = ChangeFinder(pages, release, recorder, places)
+        pages.engine.enable_race_check(finder.differs)
         release.set_observer(finder)
         remote.set_recorder(finder.stored)
         regions.on_filling.subscribe(finder.begin_filling)
@@ -75,7 +76,7 @@ class RaceDriver:
         if frames := self._frames.get(batch.region):
             self._checker.receive(frames.region, node, batch)
             self._writers.add(node)
-            if self._checker.is_full:
+            if self._checker.is_due:
                 before_check()
                 self._check_backlog()
 

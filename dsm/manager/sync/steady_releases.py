@@ -20,6 +20,7 @@ from dsm.manager.sync.tree_barriers import TreeBarriers
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.carried.carrier import Group
 from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.release.runs import NO_PAGES
 
 #: The diff of a page of this size fits into one of C's messages.
 _MAX_STEADY_PAGE_BYTES = 32 * 1024
@@ -58,12 +59,16 @@ class _CarriedRegion:
         region, native = self.region, self.native
         if not (native.rounds or native.changed_count):
             return
-        pages = self._changed[: native.changed_count]
-        sent, received = self._sent[pages], self._received[pages]
-        region.table.versions.add(pages, sent.astype(np.int64) + received)
-        region.sharing.catch_up(native.rounds, native.idle_rounds, pages[sent > 0], pages[received > 0])
+        own = others = NO_PAGES
+        if native.changed_count:
+            pages = self._changed[: native.changed_count]
+            sent, received = self._sent[pages], self._received[pages]
+            region.table.versions.add(pages, sent.astype(np.int64) + received)
+            own, others = pages[sent > 0], pages[received > 0]
+            self._sent[pages] = self._received[pages] = 0
+        region.sharing.catch_up(native.rounds, native.idle_rounds, own, others)
         region.writer.carrier.note_rounds(native.rounds)
-        self._sent[pages] = self._received[pages] = native.rounds = native.changed_count = 0
+        native.rounds = native.changed_count = 0
 
 
 class SteadyRounds:
@@ -101,7 +106,8 @@ class SteadyRounds:
         active = self._fence.active()
         self._is_on = self._barriers.serve_steady(partial(self._is_steady, active))
         if self._is_on:
-            self._set_groups(active)
+            # Small regions come first, because the race check compares pages only until it finds a change.
+            self._set_groups(sorted(active, key=lambda region: len(region.writer.carrier.pages)))
         else:
             self._native.group_count = 0
 

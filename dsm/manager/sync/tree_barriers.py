@@ -290,8 +290,8 @@ class TreeBarriers:
 
         Returns whether there are any (ordering rule 89).
         """
-        fenced = [local_barrier for local_barrier in self._open.values() if local_barrier.plan.is_fenced]
-        quiet = [it for it in fenced if covers(it.common_time, join(it.time, self._ordering.time))]
+        fenced, now = [it for it in self._open.values() if it.plan.is_fenced], self._ordering.time
+        quiet = [it for it in fenced if covers(it.common_time, now) and covers(it.common_time, it.time)]
         is_served = bool(quiet) and not self._ordering.has_waiting_calls and is_steady()
         for local_barrier in fenced:
             local_barrier.serve(is_served and local_barrier in quiet)

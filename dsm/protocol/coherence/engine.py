@@ -95,9 +95,10 @@ class Engine(EngineBase):
         """
         self._add_backed_up, self._drop_backed_up = add, drop
 
-    def enable_race_check(self) -> None:
+    def enable_race_check(self, may_differ: Callable[[int, Runs], bool]) -> None:
         """Make every change to a `release` page show in a diff.  Call this before adding regions."""
         self.checks_races = True
+        self.may_differ = may_differ
 
     def add_region(self, info: RegionInfo) -> None:
         """Start managing the pages of a region."""

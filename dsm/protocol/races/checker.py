@@ -36,6 +36,9 @@ CONFLICT = np.dtype(
 )
 #: The backlog is full at either limit.
 _BACKLOG_BATCHES, _BACKLOG_BYTES = 256, 8 << 20
+#: It is also due whenever the highest interval passes a multiple of this.  Nodes that synchronize see that
+#: in the same step, so they check in parallel instead of waiting for each other in turn.
+_PERIOD_INTERVALS = 64
 _END_OF_TIME = (1 << 63) - 1
 
 
@@ -75,11 +78,14 @@ class Checker:
         #: Region -> its description and its unchecked batches, in order of arrival.
         self.backlog: dict[int, tuple[RegionInfo, list[NodeChanges]]] = {}
         self._batches = self._bytes = 0
+        #: The period of the latest interval that a batch has named, now and at the last check.
+        self._period = self._checked_period = 0
 
     @property
-    def is_full(self) -> bool:
+    def is_due(self) -> bool:
         """True if it is time to `check` all regions in the backlog."""
-        return self._batches >= _BACKLOG_BATCHES or self._bytes >= _BACKLOG_BYTES
+        is_full = self._batches >= _BACKLOG_BATCHES or self._bytes >= _BACKLOG_BYTES
+        return is_full or self._period > self._checked_period
 
     def drop_region(self, number: int) -> None:
         """Forget the checked writes to a region."""
@@ -91,6 +97,7 @@ class Checker:
         is_whole = changes and len(changes) % CHANGE.itemsize == 0
         if not is_whole or max(blocks_and_places(changes)[0]) * BLOCK_BYTES >= info.size:
             raise WireError(f"malformed changes of region {info.region}")
+        self._period = max(self._period, max(time, default=0) // _PERIOD_INTERVALS)
         for dead in self._dead:  # survivors may repeat the work that it never released
             time = join(time, (0,) * dead + (_END_OF_TIME,))
         self._places[node].update(batch.places)
@@ -102,6 +109,7 @@ class Checker:
     def check(self, number: int) -> list[Conflict]:
         """Remove a region from the backlog, and return the conflicts of its changes."""
         info, batches = self.backlog.pop(number)
+        self._checked_period = self._period
         self._batches -= len(batches)
         self._bytes -= sum(len(batch.changes) for batch in batches)
         if number not in self._histories:

@@ -34,14 +34,14 @@ BATCH_BLOCKS, _WINDOW = 1024, 8
 _MIN_PART_BLOCKS = 16
 
 
-def blocks_and_places(changes: bytes | memoryview) -> tuple[list[int], list[int]]:
-    """Return these fields of an array of `CHANGE`.  For a few changes, numpy would be much slower."""
+def blocks_and_places(changes: bytes | memoryview) -> tuple[memoryview, memoryview]:
+    """Return views of these fields of an array of `CHANGE`.  For a few changes, numpy is much slower."""
     words = memoryview(changes).cast("I")
-    return words[:: _CHANGE_BYTES // 4].tolist(), words[1 :: _CHANGE_BYTES // 4].tolist()
+    return words[:: _CHANGE_BYTES // 4], words[1 :: _CHANGE_BYTES // 4]
 
 
 class ChangeRecorder:
-    """Sends the changes of one node.  Create it before the engine has regions.
+    """Sends the changes of one node.
 
     Parameters
     ----------
@@ -56,7 +56,6 @@ class ChangeRecorder:
     def __init__(
         self, engine: Engine, send: Callable[[int, ChangeBatch], None], places: list[Places]
     ) -> None:
-        engine.enable_race_check()
         self._engine = engine
         self._fence = engine.fence
         self._send = send

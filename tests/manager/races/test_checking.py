@@ -1,6 +1,7 @@
 """The parts of the race check: the history of writes, the checker, the recorder and the names of elements."""
 
 import ctypes
+import mmap
 
 import numpy as np
 import pytest
@@ -93,6 +94,16 @@ def test_a_diff_reveals_exactly_the_unflushed_writes_that_it_overwrites():
     assert (twin == theirs).all()
 
 
+def test_runs_differ_from_their_twins_exactly_if_one_of_their_bytes_does():
+    frames, twins = np.frombuffer(mmap.mmap(-1, 10 * 4096), "u1").reshape(2, -1)
+    table = diffs.TwinTable(frames.ctypes.data, -1, twins.ctypes.data, 5, 4096)
+    runs = np.array([[0, 1], [2, 2]])
+    for at in range(len(frames)):
+        frames[at] = 1
+        assert table.differs(runs) == (at // 4096 in (0, 2, 3))
+        frames[at] = 0
+
+
 ALL = np.ones(4096, bool)
 
 
@@ -110,10 +121,23 @@ def test_the_backlog_is_bounded(blocks, batches):
     batch = ChangeBatch(1, (), False, {}, b"".join(change(ALL, block=block) for block in range(blocks)))
     for _ in range(2):
         for _ in range(batches):
-            assert not checker.is_full
+            assert not checker.is_due
             checker.receive(info, 0, batch)
-        assert checker.is_full
+        assert checker.is_due
         assert checker.check(1) == []
+
+
+def test_nodes_that_synchronize_check_their_backlogs_in_the_same_steps():
+    def due_steps(node, batches):
+        checker = Checker(WriteHistory, ())
+        for step in range(200):
+            for _ in range(batches):
+                checker.receive(region(), node, ChangeBatch(1, (step, step // 2), False, {}, change(ALL)))
+            if checker.is_due:
+                checker.check(1)
+                yield step
+
+    assert list(due_steps(0, batches=1)) == list(due_steps(1, batches=3)) == [64, 128, 192]
 
 
 def test_a_later_death_does_not_hide_a_race_in_the_backlog():

@@ -41,6 +41,12 @@ def write_joins_earlier_unlock(awaits_unlocks):
     return False
 
 
+@mutant(93, breaks=CheckedNode.differs, **EXCHANGING)
+def changed_group_skipped(differs, node, region, runs):
+    """A round takes changed carried pages for unchanged, and does not flush them."""
+    return False
+
+
 @mutant(86, breaks=Carrier.diffed, **EXCHANGING)
 def compared_page_never_noticed(diffed, carrier, number, *arguments):
     """A page that was private when it was selected gets no notices after another node has fetched it."""

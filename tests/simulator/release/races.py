@@ -17,6 +17,7 @@ from dsm.errors import Status
 from dsm.manager.races.history import WriteHistory
 from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.protocol.coherence.release.fence import _INTERNAL
+from dsm.protocol.coherence.release.runs import pages_of
 from dsm.protocol.coherence.remote_access import RemoteAccess, RowCall
 from dsm.protocol.races.checker import Checker
 from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, ChangeRecorder
@@ -85,6 +86,7 @@ class CheckedNode(CrampedNode):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._infos = {}
+        self.engine.enable_race_check(self.differs)
         self.recorder = ChangeRecorder(self.engine, self._send_batch, [()])
         self.checker = Checker(partial(_WatchedHistory, self), self.engine.dead)
         self.receivers[ChangeBatch] = self._batch_arrived
@@ -122,6 +124,10 @@ class CheckedNode(CrampedNode):
             self.checker.check(region)
 
     # -- changes -----------------------------------------------------------------------------------------
+
+    def differs(self, region: int, runs) -> bool:
+        frames, twins = self.regions[region].frames, self.regions[region].twins
+        return any(list(frames[page]) != list(twins[page]) for page in pages_of(runs).tolist())
 
     def _record(self, region: int, changed: list[Byte]) -> None:
         if pages := touched_pages(changed):

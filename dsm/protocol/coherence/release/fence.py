@@ -190,9 +190,7 @@ class Fence:
         try:
             while True:
                 if self._current:
-                    if self._is_saving or any(region.is_busy for region in self.active()):
-                        return
-                    if self._awaits_checkers and self._current[0].time is None:
+                    if self._must_wait():
                         return
                     self._finish()
                 if not self._queue:
@@ -200,6 +198,12 @@ class Fence:
                 self._begin()
         finally:
             self._is_advancing = False
+
+    def _must_wait(self) -> bool:
+        if self._is_saving or (self._awaits_checkers and self._current[0].time is None):
+            return True
+        regions = self.regions
+        return any(regions[number].is_busy for number in self._engine.active if number in regions)
 
     def _begin(self) -> None:
         """Start the first ticket in the queue, together with those of the same kind directly behind it."""

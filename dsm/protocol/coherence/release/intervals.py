@@ -43,7 +43,7 @@ class Interval(msgspec.Struct, frozen=True, gc=False):
     @property
     def size(self) -> int:
         """Number of runs.  The log limits the total over all intervals."""
-        return sum(len(runs) for runs in self.pages.values())
+        return sum(map(len, self.pages.values()))
 
 
 class Log:

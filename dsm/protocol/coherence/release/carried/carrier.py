@@ -121,11 +121,13 @@ class Carrier:
         region, others = self.region, NONE
         if not len(self.pages) and not (is_allowed and len(written)):
             return written
-        if len(written):
-            others = self._select(pages_of(union([written, runs_of(self.pages)])), is_allowed)
-        elif not is_allowed or self._is_review_due() or not self._is_unchanged():
-            others = self._select(self.pages, is_allowed)
-        for receiver, pages, runs, kind in self.groups:
+        if len(written) or not is_allowed or self._is_review_due() or not self._is_unchanged():
+            tracked = pages_of(union([written, runs_of(self.pages)])) if len(written) else self.pages
+            others = self._select(tracked, is_allowed)
+            groups = self.groups  # the driver may not have made their twins yet
+        else:
+            groups = [it for it in self.groups if region.engine.may_differ(region.number, it.runs)]
+        for receiver, pages, runs, kind in groups:
             number = region.engine.next_request()
             self._flushes[number] = Flush(receiver, pages, True, interval, kind)
             region.effects.append(
@@ -187,9 +189,10 @@ class Carrier:
         return bool(self.groups) and self._conditions() == self._selected_under
 
     def _is_review_due(self) -> bool:
-        rounds = self.sole.age - self._selected_at
-        is_batch_due = 2 * rounds >= self.sole.period and any(it.kind == _EXCHANGE for it in self.groups)
-        return is_batch_due or rounds >= self.review_rounds
+        rounds, period = self.sole.age - self._selected_at, self.sole.period
+        if 2 * rounds < period:  # Python runs the race check's rounds, but need not review more often than C
+            return rounds >= self.review_rounds and not self.region.engine.checks_races
+        return rounds >= self.review_rounds or any(it.kind == _EXCHANGE for it in self.groups)
 
     def _select(self, pages: Pages, is_allowed: bool) -> Runs:
         """Choose the carried pages among the tracked ones, and return those that need an ordinary flush."""

@@ -38,9 +38,11 @@ class Exchanges:
         region, partner = self.region, message.node
         pages = pages_of(runs)
         is_copy = region.placement.directories(pages) == partner
-        is_usable = region.has_sole_copy(partner, pages)  # ordering rule 86
-        is_usable |= self._patchable(pages, is_copy, message, payload, overlap)
-        is_usable &= _HAS_FRAME.take(region.table.states[pages])
+        copies = np.count_nonzero(is_copy)
+        is_usable = self._patchable(pages, is_copy, message, payload, overlap) if copies else is_copy
+        if copies < len(pages):
+            is_usable = is_usable | region.has_sole_copy(partner, pages)  # ordering rule 86
+        is_usable = is_usable & _HAS_FRAME.take(region.table.states[pages])
         usable, refused = pages[is_usable], NO_PAGES
         if len(usable) < len(pages):
             is_accepted = is_usable | (is_copy & self._requester.needs_no_notice(pages))

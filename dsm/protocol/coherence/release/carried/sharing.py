@@ -82,7 +82,8 @@ class WriteSharing:
             self.begin_round(rounds - idle_rounds)
             self.note_own(own)
         self.round += idle_rounds
-        self.note_others(others)
+        if len(others):
+            self.note_others(others)
 
     def begin_round(self, rounds: int = 1) -> None:
         """Count rounds of this node."""
