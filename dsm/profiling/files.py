@@ -27,7 +27,7 @@ def write_profile(directory: str, encoded: Sequence[bytes], incomplete: Sequence
     """
     recordings = [msgspec.msgpack.decode(each, type=Recording) for each in encoded]
     trim_written(recordings)
-    summary = summarize(recordings)
+    summary = summarize(recordings, incomplete)
     if incomplete:
         nodes = f"node{'s' * (len(incomplete) > 1)} {join_numbers(incomplete)}"
         summary.notes.append(f"The last seconds of {nodes}, which did not answer, are missing.")

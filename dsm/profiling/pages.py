@@ -172,6 +172,8 @@ def _separate(array: ArrayRecording | None) -> str:
         if rows_per_page <= 8 or array.shape[0] <= USAGE_CELLS:  # otherwise, the padding would be excessive
             name = json.dumps(array.name, ensure_ascii=False) if array.name[0] != "(" else "None"
             options.append(f'node.array({name}, ..., align="rows")')
+    if array and not array.is_array and array.name.startswith("(heap "):
+        options.append(f"give each rank its own block from heap.alloc(..., align={array.page_size})")
     if not options:
         options.append("give each rank whole pages with node.part(array)")
     if not array or array.consistency == "sequential":

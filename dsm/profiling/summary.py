@@ -22,8 +22,11 @@ _EARLY_S = 1.0
 _MAX_ROWS = 200
 
 
-def summarize(recordings: Sequence[Recording]) -> Summary:
-    """Add up the times, and explain the waits unless they are small."""
+def summarize(recordings: Sequence[Recording], incomplete: Sequence[int] = ()) -> Summary:
+    """Add up the times, and explain the waits unless they are small.
+
+    The recordings of the `incomplete` nodes end before their ranks did.
+    """
     job = JobCosts(recordings)
     ranks = [
         RankTimes(it.rank, recording.node, recording.host, it.step, job.ranks[recording.node, it.rank])
@@ -48,7 +51,7 @@ def summarize(recordings: Sequence[Recording]) -> Summary:
             f"Computing includes at least {percent(runnable_s / total_s)} spent waiting for a processor."
         )
     elapsed_s = max((it.ended - it.began for it in recordings), default=0.0)
-    notes += _early_end(recordings, elapsed_s)
+    notes += _early_end([it for it in recordings if it.node not in incomplete], elapsed_s)
     headline = _headline(elapsed_s, len(ranks), seconds)
     return Summary(
         headline, elapsed_s, seconds, not findings, notes, findings, ranks, _lines(job), _arrays(job)

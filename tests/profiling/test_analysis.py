@@ -20,9 +20,9 @@ ACCESS, BARRIER, OTHER_BARRIER = range(3)
 SITES = [Site("p.py", 1, "access", "a"), Site("p.py", 2, "barrier", ""), Site("p.py", 3, "barrier", "")]
 
 
-def job(*ranks, waits=(), began=(0, 0), shape=(100, 900)):
+def job(*ranks, waits=(), began=(0, 0), shape=(100, 900), name="a"):
     """Each rank is a list of functions that make its totals."""
-    array = ArrayRecording("a", shape, 720_000, 176, "sequential")
+    array = ArrayRecording(name, shape, 720_000, 176, "sequential", is_array=shape is not None)
     return summarize(
         [
             Recording(
@@ -105,6 +105,11 @@ def test_one_border_page_does_not_make_an_exchange_false_sharing():
     assert causes(summary) == [(1, "true sharing", 10)]
 
 
+def test_heap_blocks_are_advised_to_take_a_page_each():
+    ranks = ([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, 8))
+    assert "heap.alloc(..., align=4096)" in job(*ranks, shape=None, name="(heap h)").findings[0].remedy
+
+
 def test_short_rows_are_not_advised_to_take_a_page_each():
     summary = job(*([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, 8)), shape=(90_000,))
     assert "node.part" in summary.findings[0].remedy and "align" not in summary.findings[0].remedy
@@ -125,6 +130,11 @@ def test_random_writes_to_one_page_differ_from_interleaved_slices(first_writes, 
 def test_a_rank_that_ends_early_is_mentioned():
     summary = summarize([Recording(0, "", 0, 10, [RankRecording(0, 10), RankRecording(1, 2)])])
     assert summary.notes[-1] == "Rank 1 ended after 20 % of the job's time."
+
+
+def test_a_silent_node_has_not_ended_early():
+    nodes = [Recording(n, "", 0, end, [RankRecording(n, end)]) for n, end in enumerate((10, 1))]
+    assert not any("ended" in it for it in summarize(nodes, incomplete=[1]).notes)
 
 
 def test_a_node_that_starts_late_has_not_ended_early():

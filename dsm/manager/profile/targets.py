@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TypeVar
 
-from dsm.base.types import JOB_BARRIER, RegionInfo, SyncObject
+from dsm.base.types import FENCE, JOB_BARRIER, RegionInfo, SyncObject
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.sync.router import Sync
 from dsm.protocol.coherence.release.region import ReleaseRegion
@@ -38,7 +38,7 @@ class Targets:
     def object_name(self, number: int) -> str:
         """Return the name of a synchronization object; empty if it is unknown or belongs to the job."""
         info = self._sync.objects.get(number) or self._objects.get(number)
-        return info.name if info and not info.name.startswith(JOB_BARRIER) else ""
+        return info.name if info and not info.name.startswith((JOB_BARRIER, FENCE)) else ""
 
     def array(self, number: int) -> ArrayRecording | None:
         """Describe a region, without its usage."""
