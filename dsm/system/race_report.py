@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from dsm.base.settings import settings
 from dsm.base.text import printable
 from dsm.protocol.wire.races import Author, Race, RaceReport, WritePlace
 from dsm.system.files.source_text import source_text
@@ -11,6 +12,8 @@ from dsm.system.files.source_text import source_text
 #: The exit status of a job with a race, or with an incomplete check.  ThreadSanitizer uses the same.
 RACE_STATUS = 66
 _MAX_SOURCE_LENGTH = 100
+#: Time for the coordinator to gather the other nodes' races, after it has stopped waiting for a silent one.
+_GATHERING_S = 5.0
 _ADVICE = (
     "Two nodes changed the same bytes without synchronization, so an update can be lost. Order the writes "
     "with a lock or barrier. Each line is where a rank began to write to the page; the racing write may be a "
@@ -21,6 +24,11 @@ _ADVICE = (
 def has_failed(report: RaceReport) -> bool:
     """Return whether the job must exit with `RACE_STATUS`."""
     return report.has_races or bool(report.gaps and report.is_final)
+
+
+def timeout_s() -> float | None:
+    """Return how long a successful job waits for its report; None if there is no limit."""
+    return settings.page_timeout + _GATHERING_S if settings.page_timeout else None
 
 
 def unanswered() -> RaceReport:
@@ -43,7 +51,10 @@ def _closing_line(report: RaceReport) -> str:
     if report.nodes < 2:
         return "nothing to check for races: the job has one node. Try `dsm run -n 2 --nodes 2`"
     if not report.has_release_memory:
-        return 'nothing to check for races: no array has consistency="release". Set DSM_CONSISTENCY=release'
+        return (
+            'nothing to check for races: no array has consistency="release". Set DSM_CONSISTENCY=release, or '
+            "DSM_HEAP_CONSISTENCY=release for heaps. A consistency= argument in the program overrides both"
+        )
     if len(report.writers) < 2:
         who = f"only node {report.writers[0]}" if report.writers else "no node"
         return f'no race found: {who} changed arrays with consistency="release"'

@@ -498,6 +498,7 @@ class _ProgramRun:
 
     def _finish_race_check(self) -> tuple[int, list[str]]:
         from dsm.cli.launch import races  # other jobs start faster without msgspec
+        from dsm.system import race_report
 
         if self._options.nodes == 1:
             return races.one_node()
@@ -506,7 +507,7 @@ class _ProgramRun:
         if asked := next((it for it in managers if not it.has_ended()), None):
             asked.request_races(lambda status, messages: verdicts.append((status, messages)))
             has_failed = self._status is not None or self._first_failed is not None
-            timeout_s = INTERRUPT_S if has_failed else settings.page_timeout or None
+            timeout_s = INTERRUPT_S if has_failed else race_report.timeout_s()
             self._loop.run_until(lambda: bool(verdicts) or self._killed or asked.has_ended(), timeout_s)
         return verdicts[0] if verdicts else races.no_answer()
 

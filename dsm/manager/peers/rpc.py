@@ -198,8 +198,9 @@ class Fanout(Generic[T]):
         body: object,
         then: Gathered[T],
         check: Callable[[T], None] = lambda answer: None,
+        timeout_s: float | None = None,
     ) -> None:
-        """Ask several nodes, which may include this one, and wait for up to `TIMEOUT_S`.
+        """Ask several nodes, which may include this one.
 
         Parameters
         ----------
@@ -212,10 +213,12 @@ class Fanout(Generic[T]):
             ascending order.
         check
             Raises `WireError` if its argument does not answer this question.
+        timeout_s
+            The longest wait: `TIMEOUT_S` by default, and unlimited if 0.
         """
         number = self._begin(set(nodes), body, then, check)
-        if number in self._waiting:
-            self._call_later(TIMEOUT_S, lambda: self._finish(number))
+        if number in self._waiting and timeout_s != 0:
+            self._call_later(timeout_s or TIMEOUT_S, lambda: self._finish(number))
 
     def ask_one(self, node: int, body: object, then: Callable[[T | None], None]) -> None:
         """Ask one other node, and wait without a timeout.  Calls ``then(None)`` if the node is lost."""

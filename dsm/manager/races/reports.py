@@ -7,21 +7,21 @@ requests go to the coordinator's node.  It answers them one at a time, and lists
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator
-from functools import partial
+from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
+from dsm.base.settings import settings
 from dsm.errors import Status
 from dsm.manager.core import Core
-from dsm.manager.events import countdown
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.peers.rpc import Fanout
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.races.findings import Findings, in_block
 from dsm.protocol.wire.membership import MetaKind
+from dsm.protocol.wire.monitoring.status import SilentNode
 from dsm.protocol.wire.races import (
     FlushChanges,
     NameBlocks,
@@ -128,28 +128,31 @@ class RaceReports:
     def _enqueue(self, request: ReportRaces, reply: _Reply) -> None:
         self._reports.append(self._report(request, reply))
         if len(self._reports) == 1:
-            self._ask_all(next(self._reports[0]))
+            self._begin_report()
 
-    def _ask_all(self, question: RaceQuestion) -> None:
-        answers: list[RaceReport] = []
-        done = countdown(len(self._members.nodes), partial(self._continue, answers))
+    def _begin_report(self) -> None:
+        self._ask_all(next(self._reports[0]), settings.page_timeout)
 
-        def answered(report: RaceReport | None) -> None:
-            answers.append(report or RaceReport(gaps=[_NODE_LOST]))
-            done()
+    def _ask_all(self, question: RaceQuestion, timeout_s: float | None) -> None:
+        def gathered(answers: dict[int, RaceReport], silent: Sequence[SilentNode]) -> None:
+            late = {it.node for it in silent}.intersection(self._members.nodes)
+            if len(late) < len(silent):
+                self._job.gaps.add(_NODE_LOST)
+            self._job.gaps.update(f"node {node} did not answer" for node in late)
+            # After a timeout, the caller waits only briefly for the races that the other nodes have found.
+            self._continue(list(answers.values()), None if late else timeout_s)
 
-        for node in list(self._members.nodes):
-            self._ask(node, question, answered)
+        self._fanout.ask(self._members.nodes, question, gathered, timeout_s=timeout_s)
 
-    def _continue(self, answers: list[RaceReport]) -> None:
+    def _continue(self, answers: list[RaceReport], timeout_s: float | None) -> None:
         try:
             question = self._reports[0].send(answers)
         except StopIteration:
             self._reports.popleft()
-            if not self._reports:
-                return
-            question = next(self._reports[0])
-        self._ask_all(question)
+            if self._reports:
+                self._begin_report()
+        else:
+            self._ask_all(question, timeout_s)
 
     def _report(self, request: ReportRaces, reply: _Reply) -> _Steps:
         job, is_alone = self._job, request.size == 1

@@ -30,7 +30,7 @@ def report_races(attachment: Attachment, failed: bool) -> None:
     if not lib.dsm_worker_checks_races() or attachment.session.lost or _leaves_report(attachment):
         return
     request = ReportRaces(attachment.rank, attachment.job_size or 1)
-    timeout_s = _FAILED_TIMEOUT_S if failed else settings.page_timeout or -1
+    timeout_s = _FAILED_TIMEOUT_S if failed else race_report.timeout_s() or -1
     try:
         report, _ = attachment.session.call(request, RaceReport, timeout_s=timeout_s)
     except (DSMError, TimeoutError):

@@ -454,6 +454,23 @@ os._exit(0)
     assert done.returncode
 
 
+def test_a_stopped_node_does_not_hide_the_races_that_others_have_found(check):
+    code = """
+node.barrier()
+if rank == 0:
+    os.mkdir("passed")
+else:
+    while not os.path.exists("passed"):
+        time.sleep(0.001)
+    os.kill(node._attachment.attached.manager_pid, signal.SIGSTOP)
+os._exit(0)
+"""
+    done = check(COUNTER + code, "--page-timeout", "2")
+    assert list(races_in(done)) == ["array 'hits', element [0]"]
+    assert "incomplete: node 1 did not answer" in done.stderr
+    assert done.returncode == 66
+
+
 # -- without dsm run ---------------------------------------------------------------------------------------
 
 
