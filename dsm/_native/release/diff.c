@@ -184,15 +184,16 @@ uint64_t dsm_diff_carried(uint64_t frames, uint64_t twins, uint32_t page_shift, 
 }
 
 /* memcmp is unsafe here.  It loads the first differing byte twice, and returns 0 if a worker has changed that byte back
- * in between, even if later bytes differ. */
+ * in between, even if later bytes differ.  The arguments describe whole, aligned blocks. */
 static bool differs(const uint8_t *frame, const uint8_t *twin, uint64_t bytes) {
-  typedef uint64_t pair_t __attribute__((vector_size(16)));
-  const volatile pair_t *now = (const void *)frame;
-  const pair_t *old = (const void *)twin;
-  for (uint64_t at = 0; at < bytes / sizeof(pair_t); at += 16) {
-    pair_t any = {0};
+  enum { STEP_PAIRS = 16 };
+  typedef uint64_t aligned_pair_t __attribute__((vector_size(16)));
+  const volatile aligned_pair_t *now = (const void *)frame;
+  const aligned_pair_t *old = (const void *)twin;
+  for (uint64_t at = 0; at < bytes / sizeof(aligned_pair_t); at += STEP_PAIRS) {
+    aligned_pair_t any = {0};
 #pragma GCC unroll 16
-    for (uint32_t i = 0; i < 16; i++) any |= now[at + i] ^ old[at + i];
+    for (uint32_t i = 0; i < STEP_PAIRS; i++) any |= now[at + i] ^ old[at + i];
     if (any[0] | any[1]) return true;
   }
   return false;

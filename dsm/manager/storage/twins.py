@@ -205,6 +205,10 @@ class Twins:
             self._drop(table, runs)
         return changed
 
+    def differs(self, runs: Runs) -> bool:
+        """Return whether `compare` would find a changed page."""
+        return self._table_with(runs).differs(runs)
+
     def _table_with(self, runs: Runs) -> diffs.TwinTable:
         if self._table is None or not self._table.has(runs):
             low, high = runs[0, 0], runs[-1].sum()

@@ -96,7 +96,10 @@ class Engine(EngineBase):
         self._add_backed_up, self._drop_backed_up = add, drop
 
     def enable_race_check(self, may_differ: Callable[[int, Runs], bool]) -> None:
-        """Make every change to a `release` page show in a diff.  Call this before adding regions."""
+        """Make every change to a `release` page show in a diff.  Call this before adding regions.
+
+        Rounds skip the carried pages for which `may_differ` returns False.
+        """
         self.checks_races = True
         self.may_differ = may_differ
 

@@ -78,7 +78,7 @@ class Checker:
         #: Region -> its description and its unchecked batches, in order of arrival.
         self.backlog: dict[int, tuple[RegionInfo, list[NodeChanges]]] = {}
         self._batches = self._bytes = 0
-        #: The period of the latest interval that a batch has named, now and at the last check.
+        #: The period of the highest interval that a batch has named, now and at the last check.
         self._period = self._checked_period = 0
 
     @property

@@ -43,7 +43,7 @@ def write_joins_earlier_unlock(awaits_unlocks):
 
 @mutant(93, breaks=CheckedNode.differs, **EXCHANGING)
 def changed_group_skipped(differs, node, region, runs):
-    """A round takes changed carried pages for unchanged, and does not flush them."""
+    """A round skips carried pages that have changed."""
     return False
 
 

@@ -63,6 +63,7 @@ class Carrier:
     """
 
     #: Rounds after which the pages are selected again, even if none has become writable.
+    #: The race check also waits for half of `SoleWriters.period`.
     review_rounds = 8
 
     def __init__(
@@ -124,7 +125,7 @@ class Carrier:
         if len(written) or not is_allowed or self._is_review_due() or not self._is_unchanged():
             tracked = pages_of(union([written, runs_of(self.pages)])) if len(written) else self.pages
             others = self._select(tracked, is_allowed)
-            groups = self.groups  # the driver may not have made their twins yet
+            groups = self.groups  # skip none, because the driver may not have made their twins yet
         else:
             groups = [it for it in self.groups if region.engine.may_differ(region.number, it.runs)]
         for receiver, pages, runs, kind in groups:
@@ -190,7 +191,7 @@ class Carrier:
 
     def _is_review_due(self) -> bool:
         rounds, period = self.sole.age - self._selected_at, self.sole.period
-        if 2 * rounds < period:  # Python runs the race check's rounds, but need not review more often than C
+        if 2 * rounds < period:
             return rounds >= self.review_rounds and not self.region.engine.checks_races
         return rounds >= self.review_rounds or any(it.kind == _EXCHANGE for it in self.groups)
 
