@@ -1,6 +1,7 @@
 """The analysis of constructed recordings.  Each rank has its own node, and runs for 10 s."""
 
 import pytest
+from msgspec.structs import replace
 
 from dsm.profiling.screen import render_screen
 from dsm.profiling.summary import summarize
@@ -23,10 +24,11 @@ SITES = [Site("p.py", 1, "access", "a"), Site("p.py", 2, "barrier", ""), Site("p
 def job(*ranks, waits=(), began=(0, 0), shape=(100, 900), name="a"):
     """Each rank is a list of functions that make its totals."""
     array = ArrayRecording(name, shape, 720_000, 176, "sequential", is_array=shape is not None)
+    sites = [replace(it, target=name) if it.target == "a" else it for it in SITES]
     return summarize(
         [
             Recording(
-                rank, "host", 0, 10, [RankRecording(rank, 10, began=began[rank])], SITES, [""] * 3,
+                rank, "host", 0, 10, [RankRecording(rank, 10, began=began[rank])], sites, [""] * 3,
                 [total(rank) for total in totals], [array], waits=[it for it in waits if it[1] == rank],
             )
             for rank, totals in enumerate(ranks)
