@@ -366,17 +366,19 @@ assert (table[draws.ravel()] == 3).all() and table.sum() == 64 * (80_000 + 2 * d
     assert (done.stderr, done.returncode) == (CLEAN.replace("2", str(nodes)), 0), done.stderr
 
 
-def test_a_remote_store_of_the_same_value_still_races(check):
-    code = """
-rows = np.append(draws[0, rank], 77)
-values = table[rows] + 1
-turn.fetch_add(1); wait_for(2)
-table[rows] = values
+@pytest.mark.parametrize("first", [0, 1])
+def test_a_remote_store_of_the_same_value_still_races(check, first):
+    code = f"""
+rows, before = np.append(draws[0, rank], 77), node.statistics().rows_remote
+wait_for(rank != {first})
+table[rows] = 7
+turn.fetch_add(1)
+assert node.statistics().rows_remote > before
 node.barrier()
 """
     done = check(SPARSE_UPDATES + code)
     race = "array 'table', element [77, 0] (and others up to element [77, 63])"
-    assert races_in(done) == {race: both("table[rows] = values")}, done.stderr
+    assert (races_in(done), done.returncode) == ({race: both("table[rows] = 7")}, 66), done.stderr
 
 
 def test_barriers_without_changes_run_in_c_and_hide_no_write(check):
