@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from dsm.base.settings import settings
@@ -26,9 +27,14 @@ def has_failed(report: RaceReport) -> bool:
     return report.has_races or bool(report.gaps and report.is_final)
 
 
-def timeout_s() -> float | None:
-    """Return how long a successful job waits for its report; None if there is no limit."""
-    return settings.page_timeout + _GATHERING_S if settings.page_timeout else None
+def node_timeout_s() -> float:
+    """Return `ReportRaces.timeout_s` for a successful job."""
+    return settings.page_timeout or math.inf
+
+
+def answer_timeout_s(timeout_s: float) -> float | None:
+    """Return how long to wait for the answer to a `ReportRaces` with this timeout; None for no limit."""
+    return timeout_s + _GATHERING_S if timeout_s < math.inf else None
 
 
 def unanswered() -> RaceReport:

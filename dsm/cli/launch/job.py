@@ -505,9 +505,10 @@ class _ProgramRun:
         managers: list[_AnyManager] = [*self._managers]
         verdicts: list[tuple[int, list[str]]] = []
         if asked := next((it for it in managers if not it.has_ended()), None):
-            asked.request_races(lambda status, messages: verdicts.append((status, messages)))
             has_failed = self._status is not None or self._first_failed is not None
-            timeout_s = INTERRUPT_S if has_failed else race_report.timeout_s()
+            node_timeout_s = INTERRUPT_S if has_failed else race_report.node_timeout_s()
+            asked.request_races(node_timeout_s, lambda status, messages: verdicts.append((status, messages)))
+            timeout_s = race_report.answer_timeout_s(node_timeout_s)
             self._loop.run_until(lambda: bool(verdicts) or self._killed or asked.has_ended(), timeout_s)
         return verdicts[0] if verdicts else races.no_answer()
 

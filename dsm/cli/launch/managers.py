@@ -171,11 +171,11 @@ class LaunchedManager(ChildProcess):
         """Tell the manager that a rank of the job has died."""
         self._tell(f"died {rank} {node}")
 
-    def request_races(self, then: Callable[[int, list[str]], None]) -> None:
+    def request_races(self, timeout_s: float, then: Callable[[int, list[str]], None]) -> None:
         """Finish the job's race check; call `then` with its exit status and messages."""
         from dsm.cli.launch.races import request_verdict  # other jobs start faster without msgspec
 
-        request_verdict(self._loop, self.socket, then)
+        request_verdict(self._loop, self.socket, timeout_s, then)
 
     def _close_ready(self) -> None:
         if self._ready_fd >= 0:

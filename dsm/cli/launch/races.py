@@ -27,7 +27,9 @@ def no_answer() -> tuple[int, list[str]]:
     return verdict(race_report.unanswered())
 
 
-def request_verdict(loop: Loop, address: str, then: Callable[[int, list[str]], None]) -> None:
+def request_verdict(
+    loop: Loop, address: str, timeout_s: float, then: Callable[[int, list[str]], None]
+) -> None:
     """Ask the manager at a local socket.  Call `then` with the verdict once it answers or exits."""
 
     def receive(_: int) -> None:
@@ -39,7 +41,7 @@ def request_verdict(loop: Loop, address: str, then: Callable[[int, list[str]], N
 
     try:
         connection = control_socket.connect(address, 0)
-        control_socket.send_call(connection, 1, ReportRaces())
+        control_socket.send_call(connection, 1, ReportRaces(timeout_s=timeout_s))
     except (DSMError, OSError):
         then(*no_answer())
     else:

@@ -11,6 +11,7 @@ None of them waits for a node that is lost.
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -214,11 +215,11 @@ class Fanout(Generic[T]):
         check
             Raises `WireError` if its argument does not answer this question.
         timeout_s
-            The longest wait: `TIMEOUT_S` by default, and unlimited if 0.
+            The longest wait: `TIMEOUT_S` by default.  It may be infinite.
         """
         number = self._begin(set(nodes), body, then, check)
-        if number in self._waiting and timeout_s != 0:
-            self._call_later(timeout_s or TIMEOUT_S, lambda: self._finish(number))
+        if number in self._waiting and timeout_s != math.inf:
+            self._call_later(TIMEOUT_S if timeout_s is None else timeout_s, lambda: self._finish(number))
 
     def ask_one(self, node: int, body: object, then: Callable[[T | None], None]) -> None:
         """Ask one other node, and wait without a timeout.  Calls ``then(None)`` if the node is lost."""

@@ -2,22 +2,25 @@
 
 `dsm run` asks once, after all workers have exited.  Under other launchers, each rank asks as it ends.  All
 requests go to the coordinator's node.  It answers them one at a time, and lists each race only once.
+
+All steps of a request share one deadline.  After it, each waits only briefly, so that a stopped node does not
+hide the races that the others have found.
 """
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from dsm.base.settings import settings
 from dsm.errors import Status
 from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
-from dsm.manager.peers.rpc import Fanout
+from dsm.manager.peers.rpc import TIMEOUT_S, Fanout
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.races.findings import Findings, in_block
 from dsm.protocol.wire.membership import MetaKind
@@ -34,8 +37,8 @@ from dsm.protocol.wire.races import (
 
 _NODE_LOST = "a node died or left"
 _Reply = Callable[[RaceReport], None]
-#: Yields questions to all nodes, and receives their answers.
-_Steps = Generator[RaceQuestion, list[RaceReport], None]
+#: Yields each question with the nodes to ask.  Receives the answers, and the live nodes that gave none.
+_Steps = Generator[tuple[RaceQuestion, set[int]], tuple[list[RaceReport], set[int]], None]
 
 
 class _JobResults:
@@ -46,6 +49,8 @@ class _JobResults:
         self.listed = 0
         self.writers: set[int] = set()
         self.gaps: set[str] = set()
+        #: Nodes that have not answered in time.  Only the final report waits for them again.
+        self.silent: set[int] = set()
         self.ended_ranks: set[int | None] = set()
 
 
@@ -68,11 +73,11 @@ class RaceReports:
     ) -> None:  # fmt: skip
         members = self._members = core.members
         self._regions = pages.engine.fence.regions
-        self._release = release
+        self._loop = core.loop
         self._find_block = find_block
         self._job = _JobResults(False)
-        #: The first report is in progress.
-        self._reports: deque[_Steps] = deque()
+        #: The reports with their monotonic deadlines.  The first one is in progress.
+        self._reports: deque[tuple[_Steps, float]] = deque()
         self._handlers: dict[type, Callable[[Any, _Reply], None]] = {
             ReportRaces: self._enqueue,
             FlushChanges: lambda _, reply: release.release(lambda _: reply(RaceReport())),
@@ -102,7 +107,12 @@ class RaceReports:
             else:
                 session.answer(number, report)
 
-        self._release.release(lambda _: self._ask(self._members.coordinator, request, answered))
+        def forward(*_: object) -> None:
+            left_s = max(deadline - time.monotonic(), 0.0)
+            self._ask(self._members.coordinator, replace(request, timeout_s=left_s), answered)
+
+        deadline = time.monotonic() + request.timeout_s
+        self._fanout.ask([self._members.node], FlushChanges(), forward, timeout_s=request.timeout_s)
 
     # -- questions between nodes -------------------------------------------------------------------------
 
@@ -126,33 +136,29 @@ class RaceReports:
     # -- on the coordinator's node -----------------------------------------------------------------------
 
     def _enqueue(self, request: ReportRaces, reply: _Reply) -> None:
-        self._reports.append(self._report(request, reply))
+        self._reports.append((self._report(request, reply), time.monotonic() + request.timeout_s))
         if len(self._reports) == 1:
             self._begin_report()
 
     def _begin_report(self) -> None:
-        self._ask_all(next(self._reports[0]), settings.page_timeout)
+        self._ask_all(*next(self._reports[0][0]))
 
-    def _ask_all(self, question: RaceQuestion, timeout_s: float | None) -> None:
-        def gathered(answers: dict[int, RaceReport], silent: Sequence[SilentNode]) -> None:
-            late = {it.node for it in silent}.intersection(self._members.nodes)
-            if len(late) < len(silent):
-                self._job.gaps.add(_NODE_LOST)
-            self._job.gaps.update(f"node {node} did not answer" for node in late)
-            # After a timeout, the caller waits only briefly for the races that the other nodes have found.
-            self._continue(list(answers.values()), None if late else timeout_s)
+    def _ask_all(self, question: RaceQuestion, nodes: set[int]) -> None:
+        left_s = self._reports[0][1] - time.monotonic()
+        self._fanout.ask(nodes, question, self._continue, timeout_s=max(left_s, TIMEOUT_S))
 
-        self._fanout.ask(self._members.nodes, question, gathered, timeout_s=timeout_s)
-
-    def _continue(self, answers: list[RaceReport], timeout_s: float | None) -> None:
+    def _continue(self, answers: dict[int, RaceReport], silent: Sequence[SilentNode]) -> None:
+        late = {it.node for it in silent}.intersection(self._members.nodes)
+        if len(late) < len(silent):
+            self._job.gaps.add(_NODE_LOST)
         try:
-            question = self._reports[0].send(answers)
+            step = self._reports[0][0].send((list(answers.values()), late))
         except StopIteration:
             self._reports.popleft()
             if self._reports:
-                self._begin_report()
+                self._loop.call_later(0, self._begin_report)  # a long queue would overflow the stack
         else:
-            self._ask_all(question, timeout_s)
+            self._ask_all(*step)
 
     def _report(self, request: ReportRaces, reply: _Reply) -> _Steps:
         job, is_alone = self._job, request.size == 1
@@ -160,10 +166,17 @@ class RaceReports:
             if request.rank in job.ended_ranks:  # it has attached again, or an earlier job was killed
                 job.ended_ranks, job.listed = set(), 0
             job.ended_ranks.add(request.rank)
+        nodes, unflushed = set(self._members.nodes), set[int]()
         if is_final := is_alone or len(job.ended_ranks) >= request.size:
-            yield FlushChanges()
+            _, unflushed = yield FlushChanges(), nodes
+        else:
+            nodes -= job.silent
+        parts, silent = yield TakeRaces(), nodes
+        job.silent |= silent
+        job.gaps.update(f"node {it} did not answer" for it in silent)
+        job.gaps.update(f"node {it} could not flush its last writes" for it in unflushed - silent)
         workers, has_more = 0, False
-        for part in (yield TakeRaces()):
+        for part in parts:
             job.writers.update(part.writers)
             job.gaps.update(part.gaps)
             workers += part.workers
@@ -171,7 +184,7 @@ class RaceReports:
             for race in part.races:
                 job.findings.add(race)
         if races := job.findings.races[0 if is_alone else job.listed :]:
-            parts = yield NameBlocks(races)
+            parts, _ = yield NameBlocks(races), nodes - silent
             named = {(it.first.address, it.authors): it for part in parts for it in part.races}
             races = [named.get((it.first.address, it.authors), it) for it in races]
         if not is_alone:

@@ -1,5 +1,6 @@
 """The messages of the race check (docs/internals/races.md)."""
 
+import math
 from typing import Annotated
 
 import msgspec
@@ -73,6 +74,8 @@ class ReportRaces(msgspec.Struct, frozen=True, tag=True):
     rank: int | None = None
     #: The number of ranks after whose requests the job is over.
     size: int = 1
+    #: How long to wait for a silent node.  Gathering the races of the others then takes a few more seconds.
+    timeout_s: Annotated[float, msgspec.Meta(ge=0)] = math.inf
 
 
 class FlushChanges(msgspec.Struct, frozen=True, tag=True):

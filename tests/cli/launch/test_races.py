@@ -1,8 +1,10 @@
 """`--check-races` in real jobs: what it reports, what it accepts, and how the job ends."""
 
+import contextlib
 import os
 import random
 import re
+import signal
 import subprocess
 import sys
 
@@ -10,6 +12,8 @@ import numpy as np
 import pytest
 
 from dsm.errors import UsageError
+from dsm.protocol.wire.races import ReportRaces
+from dsm.system.network import control_socket
 from dsm.testing import Cluster
 from dsm.testing.cluster import Worker
 from helpers.kernels import SMALL
@@ -456,21 +460,29 @@ os._exit(0)
     assert done.returncode
 
 
-def test_a_stopped_node_does_not_hide_the_races_that_others_have_found(check):
-    code = """
+STOP_LAST_NODE = """
+wide = node.array("wide", 1 << 20)
+wide[rank :: node.size] = 1
 node.barrier()
-if rank == 0:
-    os.mkdir("passed")
-else:
-    while not os.path.exists("passed"):
+wide[rank :: node.size] = 2  # its release will need every node
+os.mkdir(f"passed {rank}")
+if rank == node.size - 1:
+    while not all(os.path.exists(f"passed {it}") for it in range(rank)):
         time.sleep(0.001)
     os.kill(node._attachment.attached.manager_pid, signal.SIGSTOP)
-os._exit(0)
+    os.mkdir("stopped")
+while not os.path.exists("stopped"):
+    time.sleep(0.001)
 """
-    done = check(COUNTER + code, "--page-timeout", "2")
+
+
+@pytest.mark.parametrize("nodes, page_timeout, status", [(2, "2", 0), (3, "2", 0), (2, "60", 3)])
+def test_a_stopped_node_does_not_hide_the_races_that_others_have_found(check, nodes, page_timeout, status):
+    code = COUNTER + STOP_LAST_NODE + f"os._exit({status})"
+    done = check(code, "--page-timeout", page_timeout, ranks=nodes, nodes=nodes)
     assert list(races_in(done)) == ["array 'hits', element [0]"]
-    assert "incomplete: node 1 did not answer" in done.stderr
-    assert done.returncode == 66
+    assert re.findall(r"node (\d) did not answer", done.stderr) == [str(nodes - 1)]
+    assert done.returncode == (status or 66)
 
 
 # -- without dsm run ---------------------------------------------------------------------------------------
@@ -515,6 +527,19 @@ def test_a_bystander_leaves_the_races_of_a_running_job(monkeypatch):
         cluster.all(count_hit)
         for _ in range(2):
             assert "race in array 'hits'" in run_rank(cluster, 0, "", size="")[1]
+
+
+def test_ranks_that_end_together_wait_for_a_stopped_node_at_the_same_time(monkeypatch):
+    monkeypatch.setenv("DSM_CHECK_RACES", "on")
+    with Cluster(nodes=2, workers=0) as cluster, contextlib.ExitStack() as stack:
+        first, second = cluster.managers
+        os.kill(second.pid, signal.SIGSTOP)
+        stack.callback(os.kill, second.pid, signal.SIGCONT)
+        sockets = [stack.enter_context(control_socket.connect(first.socket, 30)) for _ in range(30)]
+        for rank, connection in enumerate(sockets):
+            control_socket.send_call(connection, 1, ReportRaces(rank, len(sockets), timeout_s=2))
+        reports = [control_socket.receive_answer(it)[0].body for it in reversed(sockets)]
+    assert [it.gaps for it in reports if it.is_final] == [["node 1 did not answer"]]
 
 
 def test_a_cluster_without_the_check_refuses_nodes_and_workers_that_ask_for_it(monkeypatch):

@@ -186,9 +186,9 @@ class _HostAgent:
         for manager in self._managers or ():
             manager.rank_died(rank, node)
 
-    def _request_races(self) -> None:
+    def _request_races(self, timeout_s: float) -> None:
         for manager in self._managers or ():
-            manager.request_races(lambda *verdict: self._tunnel.send("races", *verdict))
+            manager.request_races(timeout_s, lambda *verdict: self._tunnel.send("races", *verdict))
 
     def _signal(self, rank: int | None, number: int) -> None:
         if rank is None:
