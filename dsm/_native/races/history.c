@@ -66,7 +66,7 @@ static bool is_empty(const uint64_t *group) {
   return !any;
 }
 
-/* The next two take the mask of the group that starts at `word`. */
+/* In the next two functions, `mask` covers the group that starts at `word`. */
 
 /* Keep only the bytes with this index. */
 static inline void select_index(const struct history *history, uint32_t word, uint32_t index, uint64_t *restrict mask) {

@@ -184,7 +184,7 @@ uint64_t dsm_diff_carried(uint64_t frames, uint64_t twins, uint32_t page_shift, 
 }
 
 /* memcmp is unsafe here.  It loads the first differing byte twice, and returns 0 if a worker has changed that byte back
- * in between, even if later bytes differ.  The arguments describe whole, aligned blocks. */
+ * in between, even if later bytes differ.  Addresses must be multiples of 16, and `bytes` of 256. */
 static bool differs(const uint8_t *frame, const uint8_t *twin, uint64_t bytes) {
   enum { STEP_PAIRS = 16 };
   typedef uint64_t aligned_pair_t __attribute__((vector_size(16)));

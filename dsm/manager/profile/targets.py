@@ -38,7 +38,7 @@ class Targets:
     def object_name(self, number: int) -> str:
         """Return the name of a synchronization object; empty if it is unknown or belongs to the job."""
         info = self._sync.objects.get(number) or self._objects.get(number)
-        return info.name if info and not info.name.startswith((JOB_BARRIER, FENCE)) else ""
+        return info.name if info and info.name != FENCE and not info.name.startswith(JOB_BARRIER) else ""
 
     def array(self, number: int) -> ArrayRecording | None:
         """Describe a region, without its usage."""

@@ -57,7 +57,7 @@ class ChangeFinder:
         else:
             then()
 
-    def differs(self, region: int, runs: Runs) -> bool:
+    def needs_flush(self, region: int, runs: Runs) -> bool:
         """Return whether one of these pages differs from its twin.  If not, they count as flushed."""
         if self._pages.twins[region].differs(runs):
             return True

@@ -63,7 +63,7 @@ class Carrier:
     """
 
     #: Rounds after which the pages are selected again, even if none has become writable.
-    #: The race check also waits for half of `SoleWriters.period`.
+    #: Under the race check, a review also needs at least half of `SoleWriters.period` rounds.
     review_rounds = 8
 
     def __init__(
@@ -125,7 +125,7 @@ class Carrier:
         if len(written) or not is_allowed or self._is_review_due() or not self._is_unchanged():
             tracked = pages_of(union([written, runs_of(self.pages)])) if len(written) else self.pages
             others = self._select(tracked, is_allowed)
-            groups = self.groups  # skip none, because the driver may not have made their twins yet
+            groups = self.groups  # the driver may not have made the new twins yet, so flush every group
         else:
             groups = [it for it in self.groups if region.engine.may_differ(region.number, it.runs)]
         for receiver, pages, runs, kind in groups:
