@@ -29,7 +29,7 @@ from dsm.cli.status.diagnosis import diagnose
 from dsm.cli.version import versions
 from dsm.errors import DSMError
 from dsm.inspection import find_clusters
-from dsm.system.capacity import find_capacity
+from dsm.system.capacity import find_capacity, processor_count
 from dsm.system.secret import MAX_SECRET_BYTES, trim_secret
 
 #: Variables of other libraries that change how numerical programs run.
@@ -96,7 +96,7 @@ def _machine() -> Iterator[str]:
         yield "distribution unknown"
     yield f"libc {' '.join(platform.libc_ver()) or 'unknown'}"
     models = re.findall(r"^model name\s*:\s*(.+)$", read("/proc/cpuinfo"), re.MULTILINE)
-    usable = len(os.sched_getaffinity(0))
+    usable = processor_count()
     yield f"processors {usable} usable of {os.cpu_count()}: {models[0] if models else platform.machine()}"
     for line in read("/proc/meminfo").splitlines():
         if line.startswith(

@@ -1,4 +1,4 @@
-"""Finds out how much memory this process's machine or cgroup has, and how short of memory it is.
+"""Finds out how much memory and how many processors this process's machine or cgroup has.
 
 Both versions of cgroups are supported.  The limit of any ancestor applies too, so the lowest one counts.
 With ``vm.overcommit_memory=2``, the kernel refuses new frames at its commit limit, even if memory is free.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import re
 from collections.abc import Iterator
@@ -92,14 +93,30 @@ def _uncommitted(proc: str) -> int:
     return max(0, numbers["CommitLimit"] - numbers["Committed_AS"] - reserve) << 10
 
 
+def processor_count(proc: str = "/proc") -> int:
+    """Return how many processors this process can keep busy, given its affinity and any CPU quota."""
+    count = len(os.sched_getaffinity(0))
+    for directory in _cgroups("cpu", proc):
+        quota, _, period = _read(f"{directory}/cpu.max").partition(" ")
+        if not quota:
+            quota, period = (_read(f"{directory}/cpu.cfs_{name}_us") for name in ("quota", "period"))
+        if quota.isdecimal() and period.isdecimal():  # "max" and -1 mean no quota
+            count = min(count, math.ceil(int(quota) / int(period)))
+    return count
+
+
 def memory_cgroups(proc: str = "/proc") -> Iterator[str]:
     """Yield the directories of this process's memory cgroup and of its visible ancestors, nearest first."""
+    return _cgroups("memory", proc)
+
+
+def _cgroups(controller: str, proc: str) -> Iterator[str]:
     paths = {}
     for line in _read(f"{proc}/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         paths.update(dict.fromkeys(controllers.split(","), path))
-    path = paths.get("memory") or paths.get("", "/")
-    kind = r"cgroup \S+ \S*\bmemory\b" if "memory" in paths else "cgroup2 "
+    path = paths.get(controller) or paths.get("", "/")
+    kind = rf"cgroup \S+ \S*\b{controller}\b" if controller in paths else "cgroup2 "
     mounts = re.findall(rf"^\S+ \S+ \S+ (\S+) (\S+) .* - {kind}", _read(f"{proc}/self/mountinfo"), re.M)
     for mount in reversed(mounts):  # a later mount hides an earlier one
         root, point = (re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), each) for each in mount)

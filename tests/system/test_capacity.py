@@ -1,10 +1,10 @@
-"""The memory of the machine or cgroup, read from imitations of the kernel's files."""
+"""The memory and processors of the machine or cgroup, read from imitations of the kernel's files."""
 
 import os
 
 import pytest
 
-from dsm.system.capacity import Capacity, find_capacity
+from dsm.system.capacity import Capacity, find_capacity, processor_count
 
 MIB = 1 << 20
 
@@ -98,3 +98,20 @@ def test_strict_overcommit_leaves_only_the_uncommitted_memory(tmp_path):
     assert found.share(2, 1) == Capacity(800 * MIB).share(2, 1)
     write(tmp_path, meminfo=f"CommitLimit: {900 << 10} kB\nCommitted_AS: {880 << 10} kB")
     assert found.available() == 10 * MIB
+
+
+@pytest.mark.parametrize(
+    ("outer", "inner", "expected"),
+    [(None, None, 64), (None, 4, 4), (3, 8, 3), (8, 2.5, 3), (0.1, None, 1), (100, None, 64)],
+)
+@pytest.mark.parametrize("version", [1, 2])
+def test_the_lowest_cpu_quota_limits_the_processors(tmp_path, monkeypatch, version, outer, inner, expected):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
+    for path, processors in (("a", outer), ("a/b", inner)):
+        quota = processors and int(processors * 50_000)
+        if version == 1:
+            write(tmp_path / "v 1" / path, cpu_cfs_quota_us=quota or -1, cpu_cfs_period_us=50_000)
+        else:
+            write(tmp_path / "v2" / path, cpu_max=f"{quota or 'max'} 50000")
+    find(tmp_path, "5:cpuset:/c\n4:cpu,cpuacct:/a/b\n0::/" if version == 1 else "0::/a/b")
+    assert processor_count(str(tmp_path)) == expected

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from dsm.base import limits
 from dsm.base.settings import settings
 from dsm.base.units import show_bytes
-from dsm.system.capacity import find_capacity
+from dsm.system.capacity import find_capacity, processor_count
 from dsm.system.processes import proc
 
 OK, NOTE, BAD = "ok", "note", "BAD"
@@ -89,7 +89,7 @@ def kernel() -> Iterator[Finding]:
 
 def processors() -> Iterator[Finding]:
     """Check how many processors this process may use."""
-    usable = len(os.sched_getaffinity(0))
+    usable = processor_count()
     yield Finding(
         OK if usable > 1 else NOTE,
         f"{usable} processors: a node's manager uses one of them while it serves pages",

@@ -14,6 +14,7 @@ import subprocess
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from dsm.base.settings import settings
+from dsm.system.capacity import processor_count
 from dsm.system.loop import Loop
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import rank_variables
@@ -147,7 +148,7 @@ def worker_environment(socket: str, rank: int, size: int, local_size: int) -> di
     ``DSM_SIZE``          number of ranks
     ``DSM_PROGRESS``      on if standard error is a terminal, unless already set
     ``OMP_NUM_THREADS``   processors / ranks unless already set, so that the ranks do not start
-                          more BLAS threads than there are processors
+                          more BLAS threads than the processors or a CPU quota allow
     ``PYTHONUNBUFFERED``  1 unless already set, so that output appears at once and none is lost
                           if the worker is killed
     ====================  ====================================================================
@@ -161,8 +162,8 @@ def worker_environment(socket: str, rank: int, size: int, local_size: int) -> di
     environment.pop("DSM_PRIVATE", None)  # it would override DSM_NODE
     environment.update(rank_variables(socket, rank, size))
     environment["DSM_PROGRESS"] = "on" if settings.shows_progress else "off"
-    if size > 1:
-        processors = len(os.sched_getaffinity(0))
+    processors = processor_count()
+    if size > 1 or processors < len(os.sched_getaffinity(0)):  # libraries see the affinity, but no quota
         environment.setdefault("OMP_NUM_THREADS", str(max(1, processors // local_size)))
     environment.setdefault("PYTHONUNBUFFERED", "1")
     return environment

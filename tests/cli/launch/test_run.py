@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from dsm.cli.launch.job import deal_ranks
+from dsm.system.capacity import processor_count
+from dsm.system.processes import children
 from helpers import processes
 
 
@@ -68,11 +70,21 @@ def test_workers_share_the_processors_unless_omp_num_threads_is_set(launch):
     program = "print(os.environ['OMP_NUM_THREADS'])"
     run = launch("-n", 2, program=program)
     assert run.status() == 0
-    share = max(1, len(os.sched_getaffinity(0)) // 2)
+    share = max(1, processor_count() // 2)
     assert run.stdout == f"{share}\n" * 2
     run = launch("-n", 2, program=program, environment={"OMP_NUM_THREADS": "7"})
     assert run.status() == 0
     assert run.stdout == "7\n" * 2
+
+
+@pytest.mark.parametrize(
+    ("allowed", "size", "threads"), [(8, 4, "2"), (8, 1, "8"), (2, 4, "1"), (64, 1, None)]
+)
+def test_a_cpu_quota_limits_the_threads_of_workers(monkeypatch, allowed, size, threads):
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
+    monkeypatch.setattr(children, "processor_count", lambda: allowed)
+    assert children.worker_environment("@dsm-0", 0, size, size).get("OMP_NUM_THREADS") == threads
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
