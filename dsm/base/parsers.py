@@ -9,16 +9,19 @@ import codecs
 import math
 import os
 import re
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
 
 from dsm.base import limits
 from dsm.base.arguments import short_repr
 from dsm.base.units import bytes_of, milliseconds_of, seconds_of
 from dsm.errors import TooLargeError, UsageError
 
+_T = TypeVar("_T")
+
 _ON = ("1", "on", "true", "yes")
 _OFF = ("0", "off", "false", "no")
+_STORES = ("embedded", "etcd")
 #: Log levels, with their values in `logging`.
 LOG_LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 
@@ -58,13 +61,30 @@ def resume_switch(value: str, what: str) -> bool | str:
     return "force" if _word(value) == "force" else switch(value, what)
 
 
+def is_switch_word(value: str) -> bool:
+    """Return whether `switch` accepts this text."""
+    return _word(value) in _ON + _OFF
+
+
+def spelled(value: _T, words: Iterable[str]) -> _T | str:
+    """Return the word that `value` stands for, or else `value` itself, for the caller to check.
+
+    >>> [spelled(value, ["first-touch", "C"]) for value in ("First_Touch ", "c", "last", 2)]
+    ['first-touch', 'C', 'last', 2]
+    """
+    if not isinstance(value, str):
+        return value
+    typed = re.sub("[_ ]", "-", _word(value))
+    return next((word for word in words if word.lower() == typed), value)
+
+
 def one_of(words: tuple[str, ...], advice: str = "") -> Callable[[Any, str], str]:
     """Return a parser that accepts only `words`."""
 
     def word(value: object, what: str) -> str:
-        if _word(value) not in words:
+        if (found := spelled(_word(value), words)) not in words:
             raise _invalid(value, what, " or ".join(map(repr, words)) + advice)
-        return _word(value)
+        return found
 
     return word
 
@@ -168,6 +188,11 @@ def optional_path(value: str, _what: str) -> str | None:
     return None if _word(value) in _OFF else path(value)
 
 
+def rendezvous_path(value: str, _what: str) -> str:
+    """Parse a path or ``launcher``."""
+    return path(spelled(value, ["launcher"]))
+
+
 def directory(value: str, what: str) -> str:
     """Return the absolute path of a writable directory."""
     found = os.path.abspath(path(value))
@@ -202,7 +227,8 @@ def log_options(value: str, what: str) -> tuple[int, str]:
 
 def metadata(value: str, _what: str) -> str:
     """Parse ``embedded``, ``etcd`` or etcd's URL."""
-    if (store := value.strip()) not in ("embedded", "etcd"):
+    scheme, separator, rest = value.strip().partition("://")
+    if (store := spelled(scheme, _STORES) + separator + rest) not in _STORES:
         etcd_endpoints(store)
     return store
 

@@ -115,7 +115,7 @@ class Settings:
     torchrun = Variable("DSM_TORCHRUN", parsers.switch, False, "Form one cluster from torchrun's ranks.")
     rendezvous = Variable(
         "DSM_RENDEZVOUS",
-        parsers.path,
+        parsers.rendezvous_path,
         None,
         "A shared directory where the hosts of a launcher's job meet; by default, `~`. With `launcher`, "
         "they use `sbcast`, PMI or PMIx.",

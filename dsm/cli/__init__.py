@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from dsm import _FURTHER_READING
+from dsm.cli.arguments import CommandParser
 
 #: Maps each verb to its location (a module, or ``module:object``) and its description.
 VERBS = {
@@ -59,7 +60,7 @@ class Verb(NamedTuple):
     run: Callable[[argparse.Namespace], int]
 
 
-class _Parser(argparse.ArgumentParser):
+class _Parser(CommandParser):
     """A parser that raises an error if it cannot print its help; argparse would ignore the error."""
 
     def print_help(self, file: Any = None) -> None:
@@ -153,7 +154,7 @@ def _run(verb: str, arguments: list[str]) -> int:
         return int(target.main(arguments) or 0)
     parser = _Parser(prog=f"dsm {verb}", description=f"{about[0].upper()}{about[1:]}.")
     target.add_arguments(parser)
-    options = parser.parse_intermixed_args(arguments)  # options may appear between positional arguments
+    options = parser.parse(arguments)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # the terminal may not be able to show a name
     return int(target.run(options) or 0)

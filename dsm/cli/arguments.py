@@ -1,12 +1,85 @@
-"""Types of command-line arguments that several commands take."""
+"""Parses the arguments that several commands take, in all the forms of docs/configuration.md."""
 
 from __future__ import annotations
 
 import argparse
 import math
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
+from dsm.base import parsers
 from dsm.base.units import seconds_of
 from dsm.errors import UsageError
+
+
+class Switch(argparse.Action):
+    """A flag that means on.  In a `CommandParser`, it also takes a word, as in ``--tls=off``.
+
+    `parse` converts the word to the value to store.
+    """
+
+    def __init__(
+        self, option_strings: Sequence[str], dest: str, parse: Callable[[str, str], object] = parsers.switch,
+        default: object = False, help: str | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(option_strings, dest, nargs=0, default=default, help=help)
+        self.parse = parse
+
+    def __call__(
+        self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, *_: Any, **__: Any
+    ) -> None:
+        """Store the value of the word."""
+        flag, has_word, word = self.option_strings[0].partition("=")
+        try:
+            setattr(namespace, self.dest, self.parse(word if has_word else "on", flag))
+        except UsageError as error:
+            parser.error(str(error))
+
+
+class CommandParser(argparse.ArgumentParser):
+    """The parser of a verb, in which each ``store_true`` flag is a `Switch`."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.register("action", "store_true", Switch)
+
+    def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
+        """Parse a command line.  A switch's word may follow a blank if it cannot be an operand."""
+        switches = {each.option_strings[0]: each for each in self._actions if isinstance(each, Switch)}
+        operands = [each for each in self._actions if not each.option_strings]
+        program = next((each.dest for each in operands if each.nargs == argparse.REMAINDER), None)
+        words = list(arguments)
+
+        def join(at: int) -> bool:
+            flag = words[at - 1] if 0 < at < len(words) else ""
+            if is_word := flag.startswith("--") and flag in switches and parsers.is_switch_word(words[at]):
+                words[at - 1 : at + 1] = [f"{flag}={words[at]}"]
+            return is_word
+
+        if not operands:
+            for at in reversed(range(len(words))):
+                join(at)
+        while True:
+            self._declare(words, switches)
+            if program is None:
+                return self.parse_intermixed_args(words)  # options may appear between operands
+            options = self.parse_args(words)
+            rest = getattr(options, program)
+            if not rest or os.path.exists(rest[0]) or not join(len(words) - len(rest)):
+                return options
+
+    def _declare(self, words: Sequence[str], switches: Mapping[str, Switch]) -> None:
+        """Declare each ``--flag=word`` as another flag.
+
+        With ``nargs="?"`` instead, a switch would swallow the program in ``dsm run --tls program.py``.
+        """
+        for word in words:
+            switch = switches.get(word.partition("=")[0])
+            if switch and word not in self._option_string_actions:
+                self.add_argument(
+                    word, action=Switch, dest=switch.dest, parse=switch.parse, help=argparse.SUPPRESS
+                )
 
 
 def duration(text: str) -> float:

@@ -44,6 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--tls",
         action="store_true",
+        default=None,
         help="require TLS, with DSM_TLS_CERT or else F.pem, which is created if missing",
     )
     parser.add_argument("--json", action="store_true", help="print the address as one line of JSON")
@@ -76,8 +77,8 @@ def run(options: argparse.Namespace) -> int:
         settings.warn_of_unknown()
         given = options.secret_file
         secret = find_secret(os.environ) if given is None else read_secret(given, create=True)
-        if options.tls:
-            os.environ["DSM_TLS"] = "on"
+        if options.tls is not None:
+            os.environ["DSM_TLS"] = "on" if options.tls else "off"
         secret_file = given or settings.secret_file
         if options.tls or secret_file:
             os.environ.update(file_variables(os.environ, secret_file, create=True))

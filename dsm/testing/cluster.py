@@ -32,6 +32,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, Self
 
+from dsm.base.parsers import is_on
 from dsm.errors import DSMError, NodeLostError, PageTimeoutError, UsageError
 from dsm.system.etcd.server import PrivateEtcd, provide_etcd
 from dsm.system.processes.interpreter import module_command, search_path
@@ -265,11 +266,11 @@ class Cluster:
         self._secret = secrets.token_hex(32)
         self._settings = {} if replicas is None else {"DSM_REPLICAS": str(replicas)}
         if direct_copy is not None:
-            self._settings["DSM_DIRECT_COPY"] = "on" if direct_copy else "off"
+            self._settings["DSM_DIRECT_COPY"] = "on" if is_on(direct_copy) else "off"
         if spill is not None:
             self._settings["DSM_SPILL"] = os.fspath(spill)
         if tls is not None:
-            self._settings["DSM_TLS"] = "on" if tls else "off"
+            self._settings["DSM_TLS"] = "on" if is_on(tls) else "off"
         self._settings |= job_variables(os.environ | self._settings)
         self._memory = list(memory) if isinstance(memory, list | tuple) else [memory] * nodes
         if len(self._memory) != nodes:

@@ -19,10 +19,10 @@ import numpy.typing as npt
 from dsm._native import lib
 from dsm.base import arguments, dtypes, masks
 from dsm.base.heap_properties import heap_options
-from dsm.base.parsers import is_on
+from dsm.base.parsers import is_on, spelled
 from dsm.base.public import public
 from dsm.base.settings import settings
-from dsm.base.types import CONDITION_LOCK, MAX_UNITS, RegionOptions
+from dsm.base.types import CONDITION_LOCK, CONSISTENCIES, MAX_UNITS, PLACEMENTS, RegionOptions
 from dsm.base.units import Duration
 from dsm.errors import UsageError
 from dsm.protocol.wire import control
@@ -87,6 +87,14 @@ else:
     StoreCalls = type(
         "StoreCalls", (), {name: DeferredMethod(features, "StoreCalls") for name in _STORE_METHODS}
     )
+
+
+_CHOICES = {"consistency": CONSISTENCIES, "home": PLACEMENTS, "order": ("C", "F"), "align": ("rows",)}
+
+
+def _choices(**given: object) -> dict[str, Any]:
+    """Return the named choices of a new region in their standard spelling."""
+    return {name: spelled(value, _CHOICES[name]) for name, value in given.items()}
 
 
 @public
@@ -330,8 +338,9 @@ class Node(StoreCalls):
                 stacklevel=2,
             )
         options = layouts.array_options(
-            name, shape, dtype, consistency=consistency, page_size=page_size, home=home, fill=fill,
-            order=order, max_staleness=max_staleness, replicas=replicas, writer=writer, align=align,
+            name, shape, dtype, page_size=page_size, fill=fill, max_staleness=max_staleness,
+            replicas=replicas, writer=writer,
+            **_choices(consistency=consistency, home=home, order=order, align=align),
         )  # fmt: skip
         stride = layouts.row_stride(options)
         if not options.fill or not stride % len(options.fill):
@@ -377,9 +386,9 @@ class Node(StoreCalls):
             source = masks.unmasked_array(array, "share the array", _USE_SHARE)
         dtypes.check_dtype(source.dtype, _USE_SHARE)
         options = layouts.array_options(
-            name, source.shape, source.dtype, consistency=consistency, page_size=page_size, home=home, fill=0,
+            name, source.shape, source.dtype, page_size=page_size, fill=0,
             order="F" if source.flags.fnc and align is None else "C", max_staleness=max_staleness,
-            replicas=replicas, writer=writer, align=align,
+            replicas=replicas, writer=writer, **_choices(consistency=consistency, home=home, align=align),
         )  # fmt: skip
 
         def copy(region: Region) -> None:
@@ -429,8 +438,8 @@ class Node(StoreCalls):
         if arguments.check_name(name, "the object") is None:
             raise UsageError("cannot share an object without a name: workers open it by name. Pass a name")
         given: dict[str, Any] = {
-            "consistency": consistency, "page_size": page_size, "home": home, "max_staleness": max_staleness,
-            "replicas": replicas, "writer": writer,
+            "page_size": page_size, "max_staleness": max_staleness, "replicas": replicas, "writer": writer,
+            **_choices(consistency=consistency, home=home),
         }  # fmt: skip
         if pickling.is_plain_array(obj):
             return cast(_T, self.from_array(name, np.asarray(obj), **given))
@@ -489,8 +498,9 @@ class Node(StoreCalls):
 
         def options_for(header: npy.NpyHeader) -> RegionOptions:
             return layouts.array_options(
-                name, header.shape, header.dtype, consistency=consistency, page_size=page_size, home=home,
-                fill=0, order=header.order, max_staleness=max_staleness, replicas=replicas, writer=writer,
+                name, header.shape, header.dtype, page_size=page_size, fill=0, order=header.order,
+                max_staleness=max_staleness, replicas=replicas, writer=writer,
+                **_choices(consistency=consistency, home=home),
             )  # fmt: skip
 
         with Timed("file"):
@@ -593,8 +603,8 @@ class Node(StoreCalls):
                 raise UsageError("cannot create an anonymous region without a size. Pass nbytes")
             return self._regions.open(name)
         options = layouts.region_options(
-            name, nbytes, consistency=consistency, page_size=page_size, home=home, fill=fill,
-            max_staleness=max_staleness, replicas=replicas, writer=writer,
+            name, nbytes, page_size=page_size, fill=fill, max_staleness=max_staleness, replicas=replicas,
+            writer=writer, **_choices(consistency=consistency, home=home),
         )  # fmt: skip
         return self._regions.create(options)[0]
 
@@ -856,7 +866,7 @@ class Node(StoreCalls):
         >>> table[table["version"] > 100]["page"]  # doctest: +SKIP
         """
         pages = paging.pages_of(array, self._regions)
-        asked = page_table.chosen(nodes, self.node_id, self.nodes)
+        asked = page_table.chosen(spelled(nodes, ("all", "here")), self.node_id, self.nodes)
         if pages is None:
             return np.empty(0, page_table.COLUMNS)
         table = self._gather_rows(pages, asked, only_homes=False)

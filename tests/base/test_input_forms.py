@@ -1,5 +1,7 @@
 """Variables, files and arguments accept values as people type them."""
 
+import argparse
+import importlib
 import os
 import subprocess
 import sys
@@ -13,7 +15,8 @@ from dsm.base.arguments import check_timeout
 from dsm.base.heap_properties import heap_options
 from dsm.base.settings import CLUSTER, JOB, VARIABLES, Settings
 from dsm.base.units import bytes_of, milliseconds_of
-from dsm.cli.arguments import duration
+from dsm.cli import VERBS
+from dsm.cli.arguments import CommandParser, duration
 from dsm.cli.doctor.command import variables
 from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
 from dsm.client.connection import checked_timeout
@@ -145,3 +148,96 @@ def use_switches_as_text(node):
 def test_arguments_accept_switches_as_text():
     with Cluster(nodes=2) as cluster:
         assert cluster.all(use_switches_as_text) == [[False, True]] * 2
+
+
+def parser_of(verb):
+    module, _, name = VERBS[verb][0].partition(":")
+    target = importlib.import_module(module)
+    if not name and not hasattr(target, "add_arguments"):
+        return target._parser() if hasattr(target, "_parser") else CommandParser()
+    parser = CommandParser()
+    (getattr(target, name) if name else target).add_arguments(parser)
+    return parser
+
+
+@pytest.mark.parametrize("verb", VERBS)
+def test_every_switch_of_every_verb_takes_a_word(verb):
+    actions = parser_of(verb)._actions
+    required = ["--listen=alpha:1"] * (verb == "node")
+    required += ["1" for each in actions if not each.option_strings and each.nargs is None]
+    for switch in actions:
+        if switch.nargs == 0 and switch.default != argparse.SUPPRESS and switch.option_strings != ["-m"]:
+            flag = switch.option_strings[0]
+            values = [
+                getattr(parser_of(verb).parse([flag + word, *required]), switch.dest)
+                for word in ("", "=1", "=True", "=OFF", "=no")
+            ]
+            assert values in ([True] * 3 + [False] * 2, ["on"] * 3 + ["off"] * 2), flag
+
+
+@pytest.mark.parametrize(
+    ("line", "tls", "program"),
+    [
+        ("--tls job.py", "on", "job.py"),
+        ("--tls no job.py", "on", "no job.py"),  # a file has this name
+        ("--tls off -n 2 --resume Yes job.py", "off", "job.py"),
+        ("--tls -m off", "on", "off"),
+        ("--tls --tls=0 job.py --tls=maybe --tls on", "off", "job.py --tls=maybe --tls on"),
+    ],
+)
+def test_a_switch_leaves_the_program_and_its_arguments_alone(tmp_path, monkeypatch, line, tls, program):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "no").touch()
+    options = parser_of("run").parse(line.split())
+    assert (options.tls, options.program) == (tls, program.split())
+
+
+def test_a_word_follows_a_blank_only_if_it_cannot_be_an_operand():
+    assert parser_of("serve").parse(["--json", "off", "--tls", "on"]).json is False
+    assert parser_of("lease").parse(["--json", "1", "60"]).size == "1"
+
+
+@pytest.mark.parametrize("word", ["maybe", ""])
+def test_a_switch_refuses_other_words(capsys, word):
+    with pytest.raises(SystemExit):
+        parser_of("run").parse([f"--tls={word}", "job.py"])
+    assert f"--tls is {word!r}; it must be on or off" in capsys.readouterr().err
+
+
+def test_flags_override_their_variables_in_any_spelling(tmp_path):
+    (tmp_path / "job.py").write_text("import os; print(os.environ['DSM_TLS'], os.environ['DSM_RESUME'])")
+    flags = "--tls=Off --resume=no --on-failure Continue --prefix=ON --metadata Embedded"
+    command = [sys.executable, "-m", "dsm", "run", *flags.split(), str(tmp_path / "job.py")]
+    environment = os.environ | {"DSM_TLS": "on", "DSM_RESUME": "force", "DSM_NODE": ""}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.stdout, done.stderr) == ("[0] off off\n", "")
+
+
+def test_variables_accept_choices_in_any_spelling():
+    typed = {"DSM_METADATA": "ETCD://Alpha:1", "DSM_RENDEZVOUS": "Launcher", "DSM_CONSISTENCY": "Release "}
+    found = Settings(typed)
+    assert (found.metadata, found.rendezvous, found.consistency) == ("etcd://Alpha:1", "launcher", "release")
+
+
+def use_choices_in_any_spelling(node, path):
+    typed = {"consistency": "Release", "home": "First_Touch "}
+    node.array("array", (2, 2), order="f", **typed)
+    node.from_array("copy", np.ones((2, 2)), align="Rows", **typed)
+    node.share("object", [np.ones(2)], **typed)
+    node.load(path, "file", **typed)
+    node.region("region", 8, **typed)
+    for name in ("array", "copy", "object", "file", "region"):
+        options = node.region(name).options
+        assert (options.consistency, options.home) == ("release", "first-touch")
+    assert node.open("array").flags.f_contiguous
+    assert len(node.page_table(node.open("array"), nodes="Here")) == 1
+    assert node.allreduce(2, "MAX") == 2
+    node.heap("heap", kind="Eager").alloc(8, zero="off", manager="Direct").free()
+    with pytest.raises(UsageError, match="consistency is 'Relaxed'"):
+        node.array(None, 1, consistency="Relaxed")
+
+
+def test_arguments_accept_choices_in_any_spelling(tmp_path):
+    np.save(tmp_path / "a.npy", np.ones(2))
+    with Cluster(nodes=1) as cluster:
+        cluster.all(use_choices_in_any_spelling, tmp_path / "a.npy")

@@ -13,6 +13,8 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from dsm.base.parsers import spelled
+
 __all__ = ["add_arguments", "run"]
 
 _KERNELS = [
@@ -114,7 +116,8 @@ def _can_write(file: Path) -> bool:
 
 def run(options: argparse.Namespace) -> int:
     """Measure and print the rows; return the exit status."""
-    asked = [_ALIASES.get(name, name) for name in options.rows or ["basic"]]
+    typed = (spelled(name, [*GROUPS, *ROWS, *_ALIASES]) for name in options.rows or ["basic"])
+    asked = [_ALIASES.get(name, name) for name in typed]
     unknown = [name for name in asked if name not in GROUPS and name not in ROWS]
     if unknown:
         print(

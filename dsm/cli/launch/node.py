@@ -17,6 +17,7 @@ from pathlib import Path
 from dsm.base.settings import settings
 from dsm.base.text import plural
 from dsm.base.units import show_bytes
+from dsm.cli.arguments import CommandParser
 from dsm.cli.launch.managers import END_S, LaunchedManager
 from dsm.cli.launch.options import NODE_FLAGS, add_flags, apply_node_flags
 from dsm.cli.launch.signals import Signals
@@ -63,8 +64,8 @@ def _address(text: str) -> str:
     return text
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+def _parser() -> CommandParser:
+    parser = CommandParser(
         prog="dsm node",
         description="Run one node in the foreground until Ctrl-C.",
         epilog=_EPILOG,
@@ -302,7 +303,7 @@ class _Foreground:
 def main(arguments: Sequence[str]) -> int:
     """Run ``dsm node``; return its exit status."""
     parser = _parser()
-    options = parser.parse_args(arguments)
+    options = parser.parse(arguments)
     try:
         apply_node_flags(options)
         log.configure(os.environ)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import os
+from functools import partial
 from typing import Any
 
 from dsm.base.settings import CHECKPOINT_VARIABLES, VARIABLES, Settings, Variable, settings
+from dsm.cli.arguments import Switch
 from dsm.system.files.spill import check_directory
 
 CHECKPOINT_FLAGS = [VARIABLES[name] for name in CHECKPOINT_VARIABLES]
@@ -23,7 +25,14 @@ def add_flags(parser: argparse.ArgumentParser, rows: list[Variable[Any, Any]]) -
         if row.metavar:
             parser.add_argument(row.flag, metavar=row.metavar, help=text)
         else:
-            parser.add_argument(row.flag, action="store_const", const="on", help=text)
+            parser.add_argument(
+                row.flag, action=Switch, parse=partial(_switch_text, row), default=None, help=text
+            )
+
+
+def _switch_text(row: Variable[Any, Any], word: str, flag: str) -> str:
+    value = row.parse(word, flag)
+    return value if isinstance(value, str) else "on" if value else "off"
 
 
 def export_flags(options: argparse.Namespace, rows: list[Variable[Any, Any]]) -> None:

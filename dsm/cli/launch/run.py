@@ -7,9 +7,9 @@ import os
 import sys
 from collections.abc import Sequence
 
-from dsm.base import limits
+from dsm.base import limits, parsers
 from dsm.base.settings import LAUNCHER_PRINTS_PROFILE, settings
-from dsm.cli.arguments import duration
+from dsm.cli.arguments import CommandParser, duration
 from dsm.cli.launch import job
 from dsm.cli.launch.hosts import ssh
 from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
@@ -43,10 +43,18 @@ signal N killed it), 124 after --timeout, or 130 after Ctrl-C.  Ctrl-C interrupt
 again kills them.  With replicas, the job continues when a node dies, and exits with 75 if the other workers
 succeed.  If --check-races finds a race in a job that otherwise succeeds, the status is 66.
 """
+_ON_FAILURE = ("stop", "continue")
+_PREFIXES = ("auto", "always", "never")
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+def _prefix(text: str) -> str:
+    if parsers.is_switch_word(text):
+        return "always" if parsers.is_on(text) else "never"
+    return parsers.spelled(text, _PREFIXES)
+
+
+def _parser() -> CommandParser:
+    parser = CommandParser(
         prog="dsm run",
         usage="dsm run [-n N] [--hosts LIST | --hostfile F | --nodes M] [options] "
         "(script.py | -m module) [args ...]",
@@ -91,13 +99,15 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--on-failure",
-        choices=("stop", "continue"),
+        type=lambda text: parsers.spelled(text, _ON_FAILURE),
+        choices=_ON_FAILURE,
         default="stop",
         help="when a worker fails, stop the others within 2 s (default) or let them continue",
     )
     parser.add_argument(
         "--prefix",
-        choices=("auto", "always", "never"),
+        type=_prefix,
+        choices=_PREFIXES,
         default="auto",
         help="print the rank before each line of output (auto: on a terminal)",
     )
@@ -148,7 +158,7 @@ def _apply_hosts(options: argparse.Namespace) -> None:
     options.hosts = _place_ranks(parse_hosts(text, source), options.ranks, source)
     options.nodes, options.ranks = len(options.hosts), sum(map(len, options.hosts.values()))
     ssh.remote_shell()  # refuse a malformed command before anything starts
-    if options.nodes > 1 and (options.metadata or settings.metadata) == "etcd":
+    if options.nodes > 1 and parsers.metadata(options.metadata or settings.metadata, "") == "etcd":
         raise UsageError(
             "cannot use a private etcd with --hosts: other hosts cannot reach it. "
             "Pass --metadata etcd://HOST:PORT"
@@ -228,7 +238,7 @@ def _apply_checkpoints(options: argparse.Namespace) -> None:
     if options.checkpoint is not None and not options.checkpoint.strip():
         raise UsageError("--checkpoint is empty: pass a directory")
     options.every = options.every or None
-    if os.environ.get("DSM_RESUME", "").strip().lower() == "force":
+    if options.resume == "on" and os.environ.get("DSM_RESUME", "").strip().lower() == "force":
         options.resume = None
     export_flags(options, CHECKPOINT_FLAGS)
     if checkpoints := settings.checkpoints:
@@ -261,7 +271,7 @@ def _read_secret(path: str) -> str:
 def main(arguments: Sequence[str]) -> int:
     """Run ``dsm run``; return its exit status."""
     parser = _parser()
-    options = parser.parse_args(arguments)
+    options = parser.parse(arguments)
     if options.program[:1] == ["--"]:
         del options.program[0]
     try:

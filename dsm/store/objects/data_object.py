@@ -26,6 +26,7 @@ from dsm.base.limits import (
     MAX_REGION_BYTES,
     OBJECT_PIECE_BYTES,
 )
+from dsm.base.parsers import spelled
 from dsm.base.public import public
 from dsm.base.units import bytes_of
 from dsm.errors import ClosedError, LimitError, PageLostError, TooLargeError, UnknownNameError, UsageError
@@ -316,7 +317,7 @@ class DataObject:
         self._live().memory.protect()
         record = self._record
         region = record.block.region if record.block else None
-        return ObjectHandle(record.number, record.node, region, *self._range(section))
+        return ObjectHandle(record.number, record.node, region, *self._range(spelled(section, _SECTIONS)))
 
     def push(self) -> Any:
         """Wait for this process's operations on the object; then, if `is_copy`, upload the whole copy."""

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from dsm.base import arguments, masks
+from dsm.base import arguments, masks, parsers
 from dsm.errors import UsageError
 from dsm.worker.collectives.encoding import is_shared
 from dsm.worker.compat import numpy_allocator
@@ -71,8 +71,8 @@ _EXACT: dict[np.ufunc, Callable[[Any, Any], Any]] = {
 
 def reduction_for(op: object) -> Reduction:
     """Check the argument `op`."""
-    if isinstance(op, str) and op in _NAMED:
-        return _NAMED[op]
+    if isinstance(op, str) and (named := _NAMED.get(op) or _NAMED.get(parsers.spelled(op, _NAMED))):
+        return named
     if isinstance(op, np.ufunc) and (op.nin, op.nout, op.signature) == (2, 1, None):
         return _BY_UFUNC.get(op) or _BY_UFUNC.setdefault(op, Reduction(op.__name__, op, _EXACT.get(op, op)))
     raise UsageError(

@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm import _native
-from dsm.base import arguments, dtypes
+from dsm.base import arguments, dtypes, parsers
 from dsm.base.limits import ADDRESS_ALIGNMENT, HEAP_MANAGERS, MAX_REGION_BYTES
 from dsm.base.public import public
 from dsm.base.types import HeapOptions
@@ -368,6 +368,9 @@ class Heap:
         align = arguments.as_integer(align, "align", "Pass a power of two")
         if align < 1 or align & (align - 1) or align > ADDRESS_ALIGNMENT:
             raise UsageError(f"align is {align}; it must be a power of two up to {ADDRESS_ALIGNMENT}")
+        if isinstance(zero, str):
+            zero = parsers.switch(zero, "zero")
+        manager = parsers.spelled(manager, HEAP_MANAGERS)
         if not isinstance(zero, (bool, np.bool_)):
             raise UsageError(f"zero is {arguments.short_repr(zero)}; pass True or False")
         if manager is not None and manager not in HEAP_MANAGERS:
