@@ -1,13 +1,21 @@
-"""Converts an index to the addresses of the items that it selects, without reading the array."""
+"""Converts an index to the addresses of the items that it selects, without reading the array.
+
+The memory that this needs depends on the index and the result, never on the size of the array.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import operator
 from types import EllipsisType
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
 Array: TypeAlias = np.ndarray[Any, Any]
+
+_BASIC = slice | EllipsisType | None
 
 
 class Selection(NamedTuple):
@@ -33,8 +41,10 @@ def select(array: Array, index: Any) -> Selection:
     items = index if isinstance(index, tuple) else (index,)
     starts = _row_starts(array, items)
     if starts is None:
-        return _select_sliced(array, items) or _select_items(array, index)
+        return _select_sliced(array, items) or _select_items(array, items)
     shape, run_items = starts.shape + array.shape[len(items) :], 1
+    if 0 in shape:
+        return Selection(shape, np.zeros(0, np.int64), 1)
     axes = list(zip(array.shape, array.strides, strict=True))[len(items) :]
     while axes and (axes[-1][0] == 1 or axes[-1][1] == run_items * array.itemsize):
         run_items *= axes.pop()[0]
@@ -69,7 +79,7 @@ def _row_starts(array: Array, items: tuple[Any, ...]) -> Array | None:
 def _select_sliced(array: Array, items: tuple[Any, ...]) -> Selection | None:
     """Select rows of a view, if only slices follow the integers; return None for any other index."""
     count = len(items)
-    while count and isinstance(items[count - 1], slice | EllipsisType | None):
+    while count and isinstance(items[count - 1], _BASIC):
         count -= 1
     if count == len(items) or (count and _row_starts(array, items[:count]) is None):
         return None
@@ -77,10 +87,40 @@ def _select_sliced(array: Array, items: tuple[Any, ...]) -> Selection | None:
     return select(view, items[:count]) if count else select(view[None], 0)
 
 
-def _select_items(array: Array, index: Any) -> Selection:
-    """Let numpy apply the index to each axis's share of the addresses."""
-    starts = np.array(np.broadcast_to(np.int64(address_of(array)), array.shape)[index])
-    for axis in range(array.ndim if starts.size else 0):
-        offsets = np.arange(array.shape[axis]) * array.strides[axis]
-        starts += np.broadcast_to(offsets.reshape(-1, *[1] * (array.ndim - axis - 1)), array.shape)[index]
-    return Selection(starts.shape, starts.ravel(), 1)
+def _select_items(array: Array, items: tuple[Any, ...]) -> Selection:
+    """Select single items, by numpy's rules for any mix of slices, masks and arrays of integers."""
+    shape = np.broadcast_to(np.False_, array.shape)[items].shape  # numpy checks the index
+    if 0 in shape:
+        return Selection(shape, np.zeros(0, np.int64), 1)
+    advanced = {at: _positions(item) for at, item in enumerate(items) if not isinstance(item, _BASIC)}
+    named = sum(isinstance(item, slice) for item in items) + sum(map(len, advanced.values()))
+    axes = zip(array.shape, array.strides, strict=True)
+    # The advanced indices broadcast together into `picked`.  Each other axis of the result has its offsets.
+    picked, place = np.asarray(address_of(array), np.int64), 0
+    offsets: list[Array] = []
+    for at, item in enumerate((*items, ...)):
+        if at in advanced:
+            place = len(offsets)
+            for positions, (length, stride) in zip(advanced[at], axes, strict=False):
+                picked = picked + positions % length * stride
+        elif item is None:
+            offsets.append(np.zeros(1, np.int64))
+        else:
+            slices = [slice(None)] * (array.ndim - named) if item is ... else [item]
+            for part, (length, stride) in zip(slices, axes, strict=False):
+                offsets.append(np.arange(*part.indices(length), dtype=np.int64) * stride)
+    is_adjacent = not advanced or max(advanced) - min(advanced) < len(advanced)
+    offsets.insert(place if is_adjacent else 0, picked)
+    starts = functools.reduce(np.add.outer, offsets)
+    return Selection(shape, np.reshape(starts, shape).ravel(), 1)
+
+
+def _positions(item: Any) -> tuple[Array, ...]:
+    """Return the positions that a valid advanced index selects on each axis that it covers."""
+    if not isinstance(item, np.ndarray | bool | np.bool_):
+        with contextlib.suppress(TypeError):
+            item = operator.index(item)
+    given = np.asarray(item)
+    if given.dtype.kind != "b":
+        return (given.astype(np.int64),)
+    return given.nonzero() if given.ndim else ()

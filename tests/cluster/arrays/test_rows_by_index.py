@@ -201,7 +201,14 @@ def _peak_bytes(node, name, index):
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("index", [np.s_[[-1], :], np.s_[[3], ...], np.s_[:4], np.uint32(5)], ids=str)
+@pytest.mark.parametrize(
+    "index",
+    [
+        *(np.s_[[-1], :], np.s_[[3], ...], np.s_[:4], np.uint32(5), np.s_[..., [3], 1], np.s_[None, [3]]),
+        *(np.s_[:4, [1]], np.s_[7, [True, False]], np.s_[True, 7], np.s_[[3], None, 0], np.s_[::2, :0]),
+    ],
+    ids=str,
+)
 def test_a_few_rows_of_a_long_array_need_little_memory(alone, index):
     assert alone.workers[0].call(_peak_bytes, next(_names), index) < 1 << 20
 
