@@ -425,22 +425,28 @@ struct dsm_interpreter {
   void *(*call_object)(void *);               /* PyObject_CallNoArgs */
   void (*drop_reference)(void *);             /* Py_DecRef */
   void *exception;
-  void *check; /* a Python function that raises the calling thread's error */
+  void *check;      /* a Python function that raises the calling thread's error */
+  void *safe_point; /* an empty Python function; NULL if safe points cannot be added */
 
   /* Python 3.12 and later, if set_events is not NULL */
-  void *(*set_events)(void *, void **, intptr_t);      /* sys.monitoring.set_events */
-  void *monitoring, *tool, *return_events, *no_events; /* its arguments */
-  void (*clear_error)(void);                           /* PyErr_Clear */
+  void *(*set_events)(void *, void **, intptr_t); /* sys.monitoring.set_events */
+  void *monitoring, *tool, *events, *no_events;   /* its arguments */
+  void (*clear_error)(void);                      /* PyErr_Clear */
 
-  /* Python 3.11, if safe_point is not NULL */
-  void *safe_point;               /* an empty Python function */
+  /* Python 3.14 and later */
+  void *(*get_attribute)(void *, const char *);      /* PyObject_GetAttrString */
+  int (*view_bytes)(void *, uint8_t **, intptr_t *); /* PyBytes_AsStringAndSize */
+  uint8_t keyword_call;                              /* the opcode CALL_KW */
+
+  /* Python 3.11 */
   void (*pause_tracing)(void *);  /* PyThreadState_EnterTracing */
   void (*resume_tracing)(void *); /* PyThreadState_LeaveTracing */
   int (*add_traceback)(void *);   /* PyTraceBack_Here */
 };
-/* Call these two with the interpreter's lock. */
-int dsm_make_pending(unsigned long ident); /* returns 1 if the thread exists */
-void dsm_errors_settle(void);              /* stop monitoring returns if all errors were raised */
+/* Call these three with the interpreter's lock. */
+int dsm_make_pending(unsigned long ident);          /* returns 1 if the thread exists */
+void dsm_errors_settle(void);                       /* remove the added safe points if all errors were raised */
+void dsm_raise_after_call(void *code, long offset); /* the callback of sys.monitoring for each instruction */
 /* Let the main thread look for errors at its next safe point.  This needs no interpreter lock. */
 void dsm_check_in_main_thread(void);
 /* Call this before the worker starts. */

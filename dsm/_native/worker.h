@@ -389,7 +389,7 @@ SIGNAL_SAFE bool dsm_maps_use_reserve(void); /* free those that were set aside; 
 SIGNAL_SAFE bool dsm_make_pending_here(void);
 /* Return whether this thread is unknown to Python, and may be working for a finalizer that would use its result. */
 SIGNAL_SAFE bool dsm_has_no_receiver(void);
-SIGNAL_SAFE void dsm_monitor_returns(bool on); /* the caller holds the interpreter's lock */
+SIGNAL_SAFE void dsm_add_safe_points(bool on); /* the caller holds the interpreter's lock */
 /* Return whether this thread may run Python code again. */
 SIGNAL_SAFE bool dsm_returns_to_python(void);
 

@@ -1,8 +1,8 @@
-"""Makes sure that a pending exception is raised before the function that caused it returns.
+"""Makes sure that a pending exception is raised before the call or function that caused it returns.
 
 Python raises a pending exception at a *safe point*: the start or end of a call, or the end of a loop
-iteration.  ``dsm/_native/fault/errors/pending.c`` adds a safe point to every return while an exception is
-pending, and this module gives it the parts of the interpreter that it needs.
+iteration.  While an exception is pending, ``dsm/_native/fault/errors/pending.c`` adds a safe point to every
+return, and to the calls that lack one.  This module gives it the parts of the interpreter that it needs.
 
 If their self-check fails, a function's exception may be raised in its caller.
 """
@@ -26,6 +26,8 @@ _TOOLS = (3, 4)
 _METH_FASTCALL = 0x80
 #: Offset of `ident`, the last field of ``struct thread_state`` in ``pending.c``.
 _IDENT_AT = 152
+#: From this version on, the instruction ``CALL_KW`` has no safe point until Python specializes it.
+_KEYWORD_CALLS_ARE_UNSAFE = sys.version_info >= (3, 14)
 
 
 def _holding_lock(name: str, *signature: Any) -> Callable[..., Any]:
@@ -38,8 +40,10 @@ def _holding_lock(name: str, *signature: Any) -> Callable[..., Any]:
 make_pending = _holding_lock("dsm_make_pending", ctypes.c_int, ctypes.c_ulong)
 #: Makes the main thread call the installed `check` at its next safe point.
 check_in_main_thread = _holding_lock("dsm_check_in_main_thread", None)
-#: Removes the safe points from returns, unless a thread still has an error.
+#: Removes the added safe points, unless a thread still has an error.
 remove_if_unused = _holding_lock("dsm_errors_settle", None)
+#: A Python function would make every instruction a safe point, even where that leaves a lock held.
+_raise_after_call = _holding_lock("dsm_raise_after_call", None, ctypes.py_object, ctypes.c_long)
 
 
 def _raise_failed_access(*event: object) -> None:
@@ -72,6 +76,8 @@ def install(exception: type[BaseException], check: Callable[[], None]) -> None:
         "call_object": "PyObject_CallNoArgs",
         "drop_reference": "Py_DecRef",
         "add_traceback": "PyTraceBack_Here",
+        "get_attribute": "PyObject_GetAttrString",
+        "view_bytes": "PyBytes_AsStringAndSize",
     }
     pointers = {field: c_api.pointer(name) for field, name in functions.items()}
     pointers.update(exception=c_api.keep(exception), check=c_api.keep(check), **_prepare_returns(exception))
@@ -89,22 +95,27 @@ def _prepare_returns(exception: type[BaseException]) -> dict[str, Any]:
 
 
 def _register_tool(monitoring: Any) -> dict[str, Any]:
-    """Register callbacks for returns, and return the fields with which the shim turns them on."""
+    """Register callbacks for returns and calls, and return the fields with which the shim turns them on."""
     tool = next((each for each in _TOOLS if monitoring.get_tool(each) is None), None)
     if tool is None:
         return {}
     monitoring.use_tool_id(tool, "dsm")
-    events = (monitoring.events.PY_RETURN, monitoring.events.PY_YIELD, monitoring.events.PY_UNWIND)
-    for event in events:
-        monitoring.register_callback(tool, event, _raise_failed_access)
+    returns = (monitoring.events.PY_RETURN, monitoring.events.PY_YIELD, monitoring.events.PY_UNWIND)
+    callbacks: dict[int, Callable[..., None]] = dict.fromkeys(returns, _raise_failed_access)
+    if _KEYWORD_CALLS_ARE_UNSAFE:  # C_RETURN would be too late for a call that is already running
+        callbacks[monitoring.events.INSTRUCTION] = _raise_after_call
+    for event, callback in callbacks.items():
+        monitoring.register_callback(tool, event, callback)
     # A normal call would check the stack's depth, which fails on a signal handler's alternate stack.
     c_function = c_api.function("PyCFunction_GetFunction", ctypes.c_void_p, ctypes.py_object)
     return {
         "set_events": _native.ffi.cast("void *", c_function(monitoring.set_events)),
         "monitoring": c_api.keep(monitoring.set_events.__self__),
         "tool": c_api.keep(tool),
-        "return_events": c_api.keep(sum(events)),
+        "events": c_api.keep(sum(callbacks)),
         "no_events": c_api.keep(0),
+        "safe_point": c_api.keep(_raise_failed_access),
+        "keyword_call": opcode.opmap.get("CALL_KW", 0),
     }
 
 

@@ -1,12 +1,14 @@
 """The error of a failed access is raised before the function that made the access returns."""
 
 import asyncio
+import contextlib
 import cProfile
 import itertools
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
 
 import dsm
@@ -94,3 +96,102 @@ def test_monitoring_ends_when_the_error_is_raised(lost):
     with pytest.raises(dsm.PageLostError):
         lost.fill(1)
     assert (sys.monitoring.get_tool(3), sys.monitoring.get_events(3)) == ("dsm", 0)
+
+
+#: Together, these become every kind of call instruction that can read an array, before and after Python
+#: specializes them.
+CALLS = [
+    "a.copy()",
+    "a.copy('C')",
+    "a.copy(order='C')",
+    "a.copy(*['C'])",
+    "a.copy(**{'order': 'C'})",
+    "a.tolist()",
+    "a.tobytes(order='C')",
+    "a.sum(axis=0)",
+    "a.__getitem__(0)",
+    "copy()",
+    "copy(order='C')",
+    "np.array(a)",
+    "np.array(a, dtype='f8')",
+    "np.add(a, 1)",
+    "np.add(a, 1, dtype='f8')",
+    "np.concatenate([a], axis=0)",
+    "abs(a)",
+    "float(a[0])",
+    "complex(real=a[0])",
+    "sum(a)",
+    "sum(a, start=0)",
+    "sorted(a, reverse=True)",
+    "str(a[0])",
+    "list(a)",
+    "tuple(a)",
+    "tuple(a[i] for i in [0])",
+    "plus(a, 1)",
+    "plus(a, n=1)",
+    "plus(*[a, 1])",
+    "Holder(a)",
+    "Holder(a=a)",
+]
+STEP = """
+def plus(a, n):
+    return a + n
+class Holder:
+    def __init__(self, a):
+        self.first = a[0]
+def step(a, copy, seen):
+    try:
+        result = {}
+    except dsm.PageLostError:
+        return
+    seen[0] = result
+"""
+
+
+def compiled(source):
+    """Return a new function `step`, because Python treats a line differently once it has run."""
+    scope = {"np": np, "dsm": dsm}
+    exec(source, scope)
+    return scope["step"]
+
+
+@pytest.mark.parametrize("state", ["first run", "specialized", "profiled"])
+def test_no_call_returns_poison(lost, state):
+    if state == "profiled" and sys.version_info < (3, 12):
+        pytest.skip("dsm needs the profile function to watch returns")
+    private, escaped = np.ones(2), []
+    for call in CALLS:
+        step = compiled(STEP.format(call))
+        for _ in range(100 * (state == "specialized")):
+            step(private, private.copy, {})
+        seen = {}
+        with cProfile.Profile() if state == "profiled" else contextlib.nullcontext():
+            try:
+                step(lost, lost.copy, seen)
+            except dsm.PageLostError:
+                escaped.append(call)
+        assert not seen, call
+    assert escaped == []
+
+
+@pytest.mark.parametrize(
+    "loop", ["for _ in turns:", "while a is not None:", "while True:", "while seen:", "while not not seen:"]
+)
+def test_a_loop_ends_with_the_iteration_that_failed(lost, loop):
+    seen = [0]
+    step = compiled(f"def step(a, seen, turns):\n {loop}\n  a + 1\n  seen[0] += 1\n  1 / (3 - seen[0])")
+    with pytest.raises(dsm.PageLostError):
+        step(lost, seen, range(5))
+    assert seen == [1]
+
+
+def test_a_failed_call_in_a_return_statement_still_leaves_its_blocks(lost):
+    lock, seen = threading.Lock(), {}
+    padding = " seen['padding'] = 1\n" * 50  # numbers in the exception table then need several bytes
+    step = compiled(
+        f"def step(a, lock, seen):\n{padding}"
+        " with lock:\n  try:\n   return a.copy(order='C')\n  finally:\n   seen['finally'] = 1"
+    )
+    with pytest.raises(dsm.PageLostError):
+        step(lost, lock, seen)
+    assert "finally" in seen and not lock.locked()

@@ -5,6 +5,9 @@
  * shutdown, which would lose it or hang.  So while an exception is pending, every return calls an empty Python
  * function, which raises it.  This uses sys.monitoring or, in Python 3.11, the thread's profile function.
  *
+ * Python 3.14 does not check after a call with keywords either, until it has specialized that call.  So there, the
+ * instruction after such a call raises the exception in the same way.
+ *
  * The shim does not link to Python: dsm/worker/compat/safepoints.py passes the addresses of its functions.  Most signal
  * handlers must not call them.  Ours may: it runs only for an access to a region, and the interpreter never accesses a
  * region while it holds its allocator or its list of threads.  None of these calls runs Python code in the handler.
@@ -53,16 +56,62 @@ SIGNAL_SAFE static void profile_returns(unsigned long ident) {
   python.resume_tracing(thread); /* makes the running frame notice the function */
 }
 
-SIGNAL_SAFE void dsm_monitor_returns(bool on) {
+struct bytes {
+  void *object;
+  uint8_t *data;
+  intptr_t length;
+};
+
+/* Returns a new reference.  The length is 0 after an error. */
+static struct bytes attribute_of(void *code, const char *name) {
+  struct bytes found = {.object = python.get_attribute(code, name)};
+  if (found.object) python.view_bytes(found.object, &found.data, &found.length);
+  return found;
+}
+
+/* Instructions have two bytes.  Zeros follow them in the place of their caches. */
+static bool follows_keyword_call(struct bytes instructions, long offset) {
+  if (offset > instructions.length) return false;
+  for (offset -= 2; offset > 0 && !instructions.data[offset];) offset -= 2;
+  return offset >= 0 && instructions.data[offset] == python.keyword_call;
+}
+
+/* Each entry of an exception table has four numbers, of which the first two are the start and length of a range of
+ * instructions.  A byte holds six bits of a number, and bit 6 is set if more follow. */
+static bool ends_protected_range(struct bytes table, long offset) {
+  long field[4] = {0};
+  for (intptr_t at = 0, index = 0; at < table.length; at++) {
+    field[index] = field[index] << 6 | (table.data[at] & 0x3f);
+    if (table.data[at] & 0x40 || ++index < 4) continue;
+    if (2 * (field[0] + field[1]) == offset) return true;
+    index = field[0] = field[1] = field[2] = field[3] = 0;
+  }
+  return false;
+}
+
+/* In `return f(x=1)`, the next instruction is already outside of any `with` or `try` around the call.  An exception
+ * there would skip `__exit__` or the `finally` clause, so the return raises it instead. */
+void dsm_raise_after_call(void *code, long offset) {
+  struct bytes instructions = attribute_of(code, "co_code");
+  if (follows_keyword_call(instructions, offset)) {
+    struct bytes table = attribute_of(code, "co_exceptiontable");
+    if (table.object && !ends_protected_range(table, offset))
+      python.drop_reference(python.call_object(python.safe_point));
+    python.drop_reference(table.object);
+  }
+  python.drop_reference(instructions.object);
+}
+
+SIGNAL_SAFE void dsm_add_safe_points(bool on) {
   if (!python.set_events || python.is_finalizing()) return;
-  void *arguments[] = {python.tool, on ? python.return_events : python.no_events};
+  void *arguments[] = {python.tool, on ? python.events : python.no_events};
   /* The result is None, which is immortal. */
   if (!python.set_events(python.monitoring, arguments, 2)) python.clear_error();
 }
 
 SIGNAL_SAFE int dsm_make_pending(unsigned long ident) {
-  if (python.safe_point && !python.is_finalizing()) profile_returns(ident);
-  dsm_monitor_returns(true);
+  if (python.safe_point && !python.set_events && !python.is_finalizing()) profile_returns(ident);
+  dsm_add_safe_points(true);
   return python.make_pending(ident, python.exception);
 }
 

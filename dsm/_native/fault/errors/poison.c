@@ -414,7 +414,7 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
 /* ---- errors, in the Python thread that raises them ---- */
 
 void dsm_errors_settle(void) {
-  if (!load_ordered(&open_errors)) dsm_monitor_returns(false);
+  if (!load_ordered(&open_errors)) dsm_add_safe_points(false);
 }
 
 int dsm_error_take(struct dsm_error *report) {
