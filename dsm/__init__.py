@@ -45,9 +45,19 @@ from dsm.errors import WireError as WireError
 from dsm.system import backports
 from dsm.system.processes import fork_hooks
 
+if "t" in sys.abiflags:  # even with PYTHON_GIL=1, such a build has other internals
+    raise ImportError(
+        "cannot use dsm with a free-threaded Python: dsm relies on the global interpreter lock to raise "
+        "page errors and to share state between its threads. Use a standard build of Python"
+    )
+
 sys.meta_path.append(MovedModules())
 backports.install()
 fork_hooks.install()
+if "DSM_RUN_SOCKET" in os.environ:  # a rank of `dsm run`
+    from dsm.worker.compat import debugger
+
+    debugger.install()
 
 __version__ = version.RELEASE
 

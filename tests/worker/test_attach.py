@@ -204,3 +204,8 @@ def test_status_requests_do_not_disturb_the_node(node, manager):
     with contextlib.suppress(dsm.UsageError):  # the fake one has none
         ask_status(manager)
     assert node.nodes == (0,)
+
+
+def test_a_free_threaded_python_is_refused(run_worker):
+    result = run_worker("import sys; sys.abiflags = 't'; import dsm; dsm.attach()")
+    assert result.returncode == 1 and "cannot use dsm with a free-threaded Python" in result.stderr
