@@ -4,6 +4,7 @@ import sysconfig
 from pathlib import Path
 
 from setuptools import setup
+from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 #: Installed under dsm/share, in the layout of the clone, so that the links between them work.
@@ -30,8 +31,15 @@ class BuildWithManual(build_py):
                 self.copy_file(str(source), str(target))
 
 
+class BuildForAllVersions(build_ext):
+    """Names the shim so that every Python imports it.  3.15 would add the platform to the suffix."""
+
+    def get_ext_filename(self, fullname):
+        return str(Path(*fullname.split("."))) + ".abi3.so"
+
+
 setup(
-    cmdclass={"build_py": BuildWithManual},
+    cmdclass={"build_ext": BuildForAllVersions, "build_py": BuildWithManual},
     cffi_modules=["dsm/_native/build_shim.py:ffibuilder"],
     # The shim uses the stable ABI, so one wheel serves this and every later CPython.
     options={"bdist_wheel": {"py_limited_api": "cp311"}},

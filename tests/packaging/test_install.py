@@ -165,3 +165,17 @@ def test_a_wheel_builds_from_the_sdist_alone(sources, python, use_compiler, tmp_
     ]
     _pip(python, "install", "--no-deps", "--no-compile", wheel, cwd=tmp_path)
     _works(python, tmp_path)
+
+
+def test_the_shim_has_the_suffix_that_every_python_imports(sources, python, use_compiler, tmp_path):
+    """Python 3.15 prefers a suffix that older versions do not know."""
+    use_compiler(PREBUILT)
+    build = f"""
+import importlib.machinery, runpy, sys, sysconfig
+importlib.machinery.EXTENSION_SUFFIXES.insert(1, ".abi3-x86_64-linux-gnu.so")
+sysconfig.get_config_vars()["SOABI_PLATFORM"] = "x86_64-linux-gnu"
+sys.argv = ["setup.py", "--quiet", "build_ext", "--build-lib", {str(tmp_path / "lib")!r}]
+runpy.run_path("setup.py", run_name="__main__")
+"""
+    _run(python, "-c", build, cwd=sources)
+    assert [path.name for path in (tmp_path / "lib").rglob("*.so")] == ["_shim.abi3.so"]
