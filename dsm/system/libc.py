@@ -1,6 +1,7 @@
 """Declares the C library's memory and file functions that Python does not expose."""
 
-from ctypes import CDLL, c_int, c_int64, c_size_t, c_ssize_t, c_uint, c_void_p
+import os
+from ctypes import CDLL, c_int, c_int64, c_size_t, c_ssize_t, c_uint, c_void_p, get_errno
 
 libc = CDLL(None, use_errno=True)
 libc.mmap.restype = c_ssize_t
@@ -10,3 +11,9 @@ libc.mincore.argtypes = [c_void_p, c_size_t, c_void_p]
 libc.munmap.argtypes = libc.mlock.argtypes = libc.munlock.argtypes = [c_void_p, c_size_t]
 libc.fallocate.argtypes = [c_int, c_int, c_int64, c_int64]
 libc.sync_file_range.argtypes = [c_int, c_int64, c_int64, c_uint]
+
+
+def last_error() -> OSError:
+    """Return the error of the last call through `libc`."""
+    number = get_errno()
+    return OSError(number, os.strerror(number))

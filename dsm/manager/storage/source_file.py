@@ -3,7 +3,8 @@
 Every manager keeps the file open, so deleting or replacing it is harmless.  To survive writes in place, the
 manager holds a kernel file lease where it can: a process that opens the file for writing then waits until the
 manager has made an unlinked copy.  Each read also checks the file's size and, unless the lease rules out
-writes, its modification time.
+writes, its modification time.  A lease rules them out only on a local file system: others may grant one that
+writers on other hosts do not break.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from collections.abc import Callable
 from dsm.base.limits import MAX_PAGE_BYTES
 from dsm.base.types import SourceFile
 from dsm.manager.events import Event
+from dsm.system.files import file_systems
 from dsm.system.processes import proc
 
 #: The coarsest resolution of timestamps.  A younger file could change without getting a new one.
@@ -69,7 +71,7 @@ class SourceReader:
         self.file = file
         self._nbytes = nbytes
         self._fd = -1
-        self._is_leased = self._is_copy = False
+        self._is_leased = self._is_copy = self._is_local = False
         self._modified_ns = file.modified_ns
         self._break_s = _lease_break_seconds()
         #: The lease keeps writers out at least until this time, even if one is already waiting.
@@ -99,17 +101,23 @@ class SourceReader:
             self._fd = open_regular(self.file.path, self._is_same)
         except OSError:
             self._fd = open_regular(self.file.alias, self._is_same)
+        self._is_local = file_systems.is_local(self._fd)
+        has_writer = False
         try:
             fcntl.fcntl(self._fd, fcntl.F_SETSIG, signal.SIGURG)  # ignored, unlike SIGIO
             fcntl.fcntl(self._fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
             self._is_leased = True
         except OSError as error:
             # NFS also reports EAGAIN when it has no delegation.
-            has_writer = error.errno == errno.EAGAIN and self.file.host
-            if has_writer or abs(time.time_ns() - self.file.modified_ns) < _TIMESTAMP_NS:
-                raise OSError(errno.EBUSY, "the file may still be changing") from None
-        if not self._is_same(os.fstat(self._fd)):  # a write may have preceded the lease
+            has_writer = error.errno == errno.EAGAIN and bool(self.file.host)
+        is_young = abs(time.time_ns() - self.file.modified_ns) < _TIMESTAMP_NS
+        if has_writer or (is_young and not (self._is_leased and self._is_local)):
+            raise OSError(errno.EBUSY, "the file may still be changing")
+        if not self._is_same(self._status()):  # a write may have preceded the lease
             raise OSError(errno.ESTALE, "the file was modified")
+
+    def _status(self) -> os.stat_result:
+        return os.fstat(self._fd) if self._is_local else file_systems.current_status(self._fd)
 
     def _is_same(self, status: os.stat_result) -> bool:
         expected = self.file.inode, self.file.size, self._modified_ns
@@ -118,8 +126,8 @@ class SourceReader:
     def _check(self) -> None:
         if self._is_copy:
             return
-        status = os.fstat(self._fd)
-        if time.monotonic() < self._protected_until or self._is_lease_intact():
+        status = self._status()
+        if self._is_local and (time.monotonic() < self._protected_until or self._is_lease_intact()):
             self._modified_ns = status.st_mtime_ns  # a new time can only come from `touch` or the like
         if not self._is_same(status):
             raise OSError(errno.ESTALE, "the file was modified")

@@ -16,7 +16,7 @@ import mmap
 
 from dsm._native import SLAB_BYTES
 from dsm.system.files import spill
-from dsm.system.libc import libc
+from dsm.system.libc import last_error, libc
 from dsm.system.log import logger
 
 #: The manager unmaps the pages of spill files whenever it has accessed this many bytes.
@@ -190,7 +190,7 @@ class DiskMap:
         address, length = self._address + start, self._end(start) - start
         flags |= mmap.MAP_SHARED | _MAP_FIXED  # MADV_DONTNEED would erase private memory
         if libc.mmap(address, length, mmap.PROT_READ | mmap.PROT_WRITE, flags, fd, offset) == -1:
-            raise spill.last_error()
+            raise last_error()
         libc.madvise(address, length, mmap.MADV_DONTDUMP)
         libc.madvise(address, length, self._advice)
 

@@ -13,20 +13,20 @@ import os
 import struct
 
 from dsm.errors import UsageError
-from dsm.system.libc import libc
+from dsm.system.files import file_systems
+from dsm.system.libc import last_error, libc
 
 _IN_MEMORY = "which keeps its files in memory"
 _COPIES = "which cannot reserve space for overwriting a file"
-#: File system types (see statfs(2)) that would pass the trial in `check_directory`, or fail it obscurely.
+#: File system types that would pass the trial in `check_directory`, or fail it obscurely.
 _UNSUITABLE = {
-    0x01021994: f"tmpfs, {_IN_MEMORY}",
-    0x858458F6: f"ramfs, {_IN_MEMORY}",
-    0x958458F6: f"hugetlbfs, {_IN_MEMORY}",
-    0x2FC12FC1: f"ZFS, {_COPIES}",
-    0xCA451A4E: f"bcachefs, {_COPIES}",
+    file_systems.TMPFS: f"tmpfs, {_IN_MEMORY}",
+    file_systems.RAMFS: f"ramfs, {_IN_MEMORY}",
+    file_systems.HUGETLBFS: f"hugetlbfs, {_IN_MEMORY}",
+    file_systems.ZFS: f"ZFS, {_COPIES}",
+    file_systems.BCACHEFS: f"bcachefs, {_COPIES}",
 }
 _CLEAR_BYTES = 64 * 1024
-_BTRFS = 0x9123683E
 _FS_IOC_SETFLAGS = 0x40086602
 _FS_NOCOW_FL = 0x00800000
 _FALLOC_FL_KEEP_SIZE = 1
@@ -39,7 +39,7 @@ def create_file(name: str, directory: str | None) -> int:
         return os.memfd_create(name, os.MFD_CLOEXEC)
     fd = os.open(directory, os.O_TMPFILE | os.O_EXCL | os.O_RDWR, 0o600)
     try:
-        if _file_system(directory) == _BTRFS:  # otherwise every overwrite would need new space
+        if file_systems.type_of(fd) == file_systems.BTRFS:  # otherwise every overwrite would need new space
             fcntl.ioctl(fd, _FS_IOC_SETFLAGS, struct.pack("l", _FS_NOCOW_FL))
     except OSError:
         os.close(fd)
@@ -98,7 +98,7 @@ def check_directory(directory: str) -> None:
 def _objection(directory: str) -> str | None:
     feature = "unnamed files (O_TMPFILE)"
     try:
-        if kind := _UNSUITABLE.get(_file_system(directory)):
+        if kind := _UNSUITABLE.get(file_systems.type_of(directory)):
             return f"it is on {kind}"
         with open(create_file("", directory), "r+b", buffering=0) as file:
             file.truncate(mmap.PAGESIZE)
@@ -114,20 +114,7 @@ def _objection(directory: str) -> str | None:
     return None
 
 
-def _file_system(directory: str) -> int:
-    fields = (ctypes.c_ulong * 32)()  # more than a struct statfs, whose first field is the type
-    if libc.statfs(os.fsencode(directory), fields):
-        raise last_error()
-    return int(fields[0]) & 0xFFFFFFFF
-
-
 def _fallocate(fd: int, mode: int, low: int, high: int) -> None:
     while libc.fallocate(fd, mode, low, high - low):
         if ctypes.get_errno() != errno.EINTR:
             raise last_error()
-
-
-def last_error() -> OSError:
-    """Return the error of the last call through ctypes."""
-    number = ctypes.get_errno()
-    return OSError(number, os.strerror(number))

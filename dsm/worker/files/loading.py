@@ -18,6 +18,7 @@ from dsm.base.arguments import short_repr
 from dsm.base.types import FileOrigin, RegionOptions, SourceFile
 from dsm.errors import PageTimeoutError, UsageError
 from dsm.protocol.wire import files
+from dsm.system.files.file_systems import current_status
 from dsm.system.processes import proc
 from dsm.worker.arrays import paging
 from dsm.worker.arrays.regions import Region, RegionTable
@@ -53,7 +54,7 @@ def load_region(
     path = check_path(path)
     fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO must not wait
     try:
-        status = os.fstat(fd)
+        status = current_status(fd)
         header = npy.read_header(fd, path)
         options = options_for(header)
         source = _describe(path, fd, status, header.offset)
@@ -102,7 +103,7 @@ def _other_contents(region: Region, requested: FileOrigin) -> str | None:
 def source_for(regions: RegionTable, path: str, offset: int) -> SourceFile | None:
     """Return a file as the source for a new region; None unless every node can read it on demand."""
     with open(path, "rb") as file:
-        source = _describe(path, file.fileno(), os.fstat(file.fileno()), offset)
+        source = _describe(path, file.fileno(), current_status(file.fileno()), offset)
     source = replace(source, alias=source.path)
     return source if _all_can_read(regions, source) else None
 
@@ -130,7 +131,7 @@ def _copy(path: str, fd: int, source: SourceFile, region: Region) -> None:
         for start in range(0, len(target), _READ_BYTES):
             part = target[start : start + _READ_BYTES]
             data = os.pread(fd, len(part), source.offset + start)
-            if len(data) < len(part) or os.fstat(fd).st_mtime_ns != source.modified_ns:
+            if len(data) < len(part) or current_status(fd).st_mtime_ns != source.modified_ns:
                 raise UsageError(f"cannot load {path!r}: it changed while it was being read. Try again")
             paging.prefetch(part, region._table, write=True)
             part[:] = np.frombuffer(data, np.uint8)

@@ -6,8 +6,10 @@ import errno
 import io
 import os
 import pickle
+import shutil
 import signal
 import subprocess
+import time
 import warnings
 from unittest import mock
 
@@ -25,6 +27,7 @@ from helpers.file_programs import (
     read_array,
     save_array,
 )
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:Stored array in format")
 
@@ -284,3 +287,40 @@ def test_the_file_of_a_bounded_array_has_the_latest_values(tmp_path):
     with Cluster(nodes=2) as cluster:
         cluster.all(save_with_a_stale_copy, tmp_path / "a.npy")
     assert (np.load(tmp_path / "a.npy") == 2).all()
+
+
+@pytest.fixture
+def mounted(path, tmp_path_factory):
+    """The same file through FUSE, which grants leases that writers of `path` do not break."""
+    if not shutil.which("bindfs"):
+        pytest.skip("needs bindfs")
+    folder, name = os.path.split(path)
+    mount = tmp_path_factory.mktemp("mount")
+    with subprocess.Popen(["bindfs", "-f", "--no-allow-other", folder, mount]) as daemon:
+        try:
+            wait_until(lambda: (mount / name).exists() or daemon.poll() is not None)
+            if daemon.returncode is not None:
+                pytest.skip("this user cannot mount a FUSE file system")
+            yield str(mount / name)
+        finally:
+            daemon.terminate()
+
+
+def _read_then_rewrite(node, name, path):
+    """Read the rest of the array immediately, while FUSE still has the file's old status."""
+    array = node.load(name, name)
+    first = int(array[1])
+    with open(path, "r+b") as file:
+        np.save(file, -VALUES)
+    try:
+        return first, int(array[-1])
+    except dsm.ClosedError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("age_s", [0, 60])
+def test_a_writer_that_breaks_no_lease_does_not_mix_two_versions(path, mounted, age_s):
+    os.utime(path, (time.time() - age_s,) * 2)
+    with Cluster(nodes=1) as cluster:
+        result = cluster.workers[0].call(_read_then_rewrite, mounted, path)
+    assert result == (1, VALUES[-1]) or "is modified" in result
