@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from helpers.hosts import assert_idle, engines_only
-from helpers.launchers import Launcher, mpich, slurm
+from helpers.launchers import Launcher, mpich, openmpi, slurm
 
 #: Each rank fills its share of an array, and prints its rank, the size, the number of nodes and the sum.
 SUM = """
@@ -146,3 +146,54 @@ def test_a_restart_of_torchrun_gets_a_new_cluster(hosts):
 def test_the_ranks_of_torchrun_do_not_share_the_rank_of_a_slurm_task(hosts):
     said = run(slurm, hosts, "srun -N 2 torchrun --nproc-per-node 2 sum.py 2>&1")
     assert said.count("0 1 1 499500") == said.count("set DSM_TORCHRUN=1") == 4
+
+
+#: Like Apptainer without set-uid, this hides the variables of each rank from the others.
+CONTAINER = f"unshare --map-user=1000 --mount {sys.executable}"
+RANK = (
+    "int(os.environ.get('OMPI_COMM_WORLD_RANK') or os.environ.get('PMI_RANK') or os.environ['SLURM_PROCID'])"
+)
+CYCLIC = [
+    (openmpi, "mpirun --host alpha:2,beta:2 --map-by node --bind-to none"),
+    slow(mpich, "mpiexec.hydra -hosts alpha,beta -n 4"),
+    slow(slurm, "srun -N 2 -n 4 --distribution cyclic"),
+]
+
+
+@pytest.mark.parametrize(("engine", "start"), CYCLIC)
+def test_ranks_in_user_namespaces_meet_if_rank_0_is_late(hosts, engine, start):
+    (hosts.home / "late.py").write_text(f"""
+import os, time
+from dsm.system.processes import proc
+while {RANK} == 0 and not proc.manager_sockets():  # until another rank has bound the node's address
+    time.sleep(0.01)
+{SUM}""")
+    assert_sums(run(engine, hosts, f"DSM_JOIN_TIMEOUT=20 {start} {CONTAINER} late.py"), 4, 2)
+
+
+@pytest.mark.parametrize(("engine", "start"), CYCLIC)
+def test_a_rank_in_a_user_namespace_that_never_attaches_breaks_the_barrier(hosts, engine, start):
+    (hosts.home / "absent.py").write_text(f"""
+import dsm, os, time
+if {RANK} == 3:
+    time.sleep(7)  # its node first counts the ranks after 5 s
+else:
+    try:
+        dsm.attach().barrier()
+    except dsm.BrokenBarrierError:
+        os.write(1, b"broken\\n")
+""")
+    assert run(engine, hosts, f"{start} {CONTAINER} absent.py") == "broken\n" * 3
+
+
+def test_slurm_keeps_the_node_for_a_late_rank_in_a_user_namespace(hosts):
+    (hosts.home / "late.py").write_text(f"""
+import dsm, os, time
+if {RANK} < 2:
+    dsm.attach().atomic("count").fetch_add(1)
+else:
+    time.sleep(4)  # the first rank of each host has finished by then
+    os.write(1, b"%d\\n" % dsm.attach().atomic("count").load())
+""")
+    said = run(slurm, hosts, f"srun -N 2 -n 4 --distribution cyclic {CONTAINER} late.py")
+    assert said == "2\n2\n"

@@ -100,7 +100,8 @@ class JobHost:
     def _watch_tasks(self) -> None:
         if variable := self._plan.task_variable:
             for task in proc.tasks(self._plan.daemon, variable):
-                if task.pid != os.getpid() and (task.is_fork or task.rank is not None):
+                may_be_rank = task.is_fork or task.rank is not None or proc.is_confined(task.pid)
+                if task.pid != os.getpid() and may_be_rank:
                     self._watch(task.pid)
         else:
             self._watch(self._plan.daemon)

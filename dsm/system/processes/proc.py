@@ -184,6 +184,16 @@ def environment(pid: int) -> dict[str, str]:
     return dict(entry.partition("=")[::2] for entry in entries if entry)
 
 
+def is_confined(pid: int) -> bool:
+    """Return whether a process belongs to this user but hides its variables, as in another user namespace."""
+    with contextlib.suppress(OSError):
+        try:
+            os.close(os.open(f"/proc/{pid}/environ", os.O_RDONLY))
+        except PermissionError:
+            return os.stat(f"/proc/{pid}/environ").st_uid == os.geteuid()
+    return False
+
+
 def command_line(pid: int) -> list[str]:
     """Return the command line of a process, or an empty list if there is no such process."""
     text = _read(pid, "cmdline").decode("utf-8", "replace")

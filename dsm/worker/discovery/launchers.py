@@ -46,6 +46,8 @@ class _Convention(NamedTuple):
         if parent.name.startswith(self.daemons):
             return True
         value = self.marker and parent.pid > 1 and proc.environment(process.pid).get(self.marker)
+        if value and proc.is_confined(parent.pid):  # it may be the script that has started a container
+            return not any(each.name.startswith(self.daemons) for each in proc.lineage(parent.pid))
         return bool(value) and value != proc.environment(parent.pid).get(self.marker)
 
 
@@ -189,7 +191,7 @@ def local_size(job: LaunchedJob) -> int:
 
 
 def is_first_host(job: LaunchedJob) -> bool:
-    """Return whether rank 0 runs on this host."""
+    """Return whether rank 0 is known to run on this host.  Under mpirun and mpiexec, it may be hidden."""
     if job.command == "srun":
         return "0" in _slurm_ranks()
     if job.command in ("PALS", "torchrun"):

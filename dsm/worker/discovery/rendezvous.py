@@ -5,6 +5,9 @@ node.  Its join token reaches the other hosts by a broadcast if the program has 
 otherwise through a file or, if that fails, through the launcher (`bootstrap_channels`).
 `dsm.manager.workers.job_host` takes over from there.
 
+Ranks in separate user namespaces cannot read each other's variables, so a rank may not know that it is on the
+host of rank 0.  Therefore rank 0 also binds a *beacon* while it attaches.
+
 Only the ranks that start a node or broadcast import the modules for join tokens, so the others start faster.
 """
 
@@ -73,6 +76,7 @@ class Rendezvous:
         self._cleanup = contextlib.ExitStack()
         #: Why a channel has failed, to explain a timeout.
         self._problems: dict[str, str] = {}
+        self._beacon = f"\0rank-0-of-{place.address}"
 
     def _progress_file(self) -> str:
         """Return the file through which a host with a slow manager asks the other ranks to wait."""
@@ -107,7 +111,11 @@ class Rendezvous:
                     "etcd://HOST:PORT, or unset it"
                 )
             world = self._mpi_world()
-            found = self._meet(raiser, None if world is None else self._broadcast(world))
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as beacon:
+                with contextlib.suppress(OSError):  # another process of the rank has bound it
+                    if job.rank == 0:
+                        beacon.bind(self._beacon)
+                found = self._meet(raiser, None if world is None else self._broadcast(world))
         except DSMError as error:
             self._cleanup.close()
             who = f"rank {job.rank} of this {job.command} job on host {socket.gethostname()}"
@@ -159,17 +167,18 @@ class Rendezvous:
         path = token_file.path_for(name)
         copies = [token_file.local_copy(name)] if name and self._job.command == "srun" else []
         self._cleanup.callback(token_file.remove, copies)
-        if received is None and launchers.is_first_host(self._job):
-            self._cleanup.callback(token_file.remove, [path])
-            with self._manager(listener, [path, *copies]) as start:
-                self._publish_token(start_first(start), path)
-            return
+        is_first_host = received is None and launchers.is_first_host(self._job)
         failure: DSMError = NodeLostError(
             f"no join token from the host of rank 0 arrived {f'at {path} ' if self._uses_file else ''}in "
             f"time. Check rank 0 for errors. {token_file.ADVICE}. If the hosts attach at very different "
             "times, raise DSM_JOIN_TIMEOUT"
         )
         for _ in self._attempts(self._deadline.left_s):
+            if is_first_host or (received is None and self._sees_beacon()):
+                self._cleanup.callback(token_file.remove, [path])
+                with self._manager(listener, [path, *copies]) as start:
+                    self._publish_token(start_first(start), path)
+                return
             if join_token := received or self._look_up(path):
                 seconds = min(_ATTEMPT_S, max(round(self._left_to_reach_s(), 1), _GRACE_S))
                 try:
@@ -183,6 +192,10 @@ class Rendezvous:
                     start_joining(join_token, route, start)
                 return
         raise failure
+
+    def _sees_beacon(self) -> bool:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            return sock.connect_ex(self._beacon) == 0
 
     def _publish_token(self, join_token: JoinToken, path: str) -> None:
         from dsm.worker.discovery import token_file
