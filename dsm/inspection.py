@@ -19,7 +19,7 @@ from typing import TypeVar
 import msgspec
 
 from dsm.base.settings import settings
-from dsm.errors import DSMError, NodeLostError, PageTimeoutError, WireError, error_for
+from dsm.errors import DSMError, LimitError, NodeLostError, PageTimeoutError, WireError, error_for
 from dsm.protocol.wire import control
 from dsm.protocol.wire.monitoring.status import STOPPED, ClusterStatus, SilentNode
 from dsm.system.network import control_socket
@@ -251,6 +251,8 @@ class ManagerConnection:
         try:
             if isinstance(answer.body, control.Failed):
                 raise error_for(answer.body.status, f"the manager at {self.address}: {answer.body.message}")
+            if answer.withheld:
+                raise LimitError(f"the manager at {self.address}: {answer.withheld}")
             yield answer.body, fds
         finally:
             for fd in fds:

@@ -80,6 +80,12 @@ def shortage(error: OSError | MemoryError) -> str:
             f"{_descriptors()}; each region needs three and each worker four. Use fewer, or start the "
             "manager under a higher `ulimit -n`."
         )
+    if isinstance(error, OSError) and error.errno == errno.ETOOMANYREFS:
+        return (
+            f"the manager of this node cannot pass descriptors to this process: more than {_descriptors()} "
+            "descriptors of this user are waiting in local sockets. Continue or end stopped processes and "
+            "try again, or start the manager under a higher `ulimit -n`."
+        )
     if _exceeds_file_limit(error):
         return _explain_file_limit("a memory file of this node's manager")
     if isinstance(error, OSError) and error.errno != errno.ENOMEM:

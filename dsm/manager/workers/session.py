@@ -21,6 +21,7 @@ from types import UnionType
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from dsm._native import ControlBlock, worker_control_block_bytes
 from dsm.base.limits import (
@@ -42,6 +43,7 @@ from dsm.protocol.wire.races import ReportRaces
 from dsm.system.log import LimitedLog, logger
 from dsm.system.loop import HANGUP, IN, OUT, Loop
 from dsm.system.network import control_socket
+from dsm.system.network.sockets import shut_down
 from dsm.system.processes.manager_process import listen_at, peer_of
 from dsm.system.processes.pidfd import open_pidfd
 
@@ -83,7 +85,7 @@ class WorkerSession:
         #: Number of open requests.
         self.unanswered = 0
         #: Answers that did not fit into the socket, with their descriptors.
-        self.unsent: deque[tuple[bytes, list[int]]] = deque()
+        self.unsent: deque[tuple[control.Answer, list[int]]] = deque()
         #: Events for which the loop is watching the socket.
         self.events = IN
         #: Called when `is_behind` or `unsent` may have changed.
@@ -100,26 +102,38 @@ class WorkerSession:
             return
         self.requests.pop(number, None)
         self.unanswered -= 1
-        data = control.encode(control.Answer(number, body))
-        if self.unsent or not control_socket.send_answer(self.sock, data, fds):
-            # The caller closes its descriptors, so a queued answer needs duplicates of them.
-            try:
-                self.unsent.append((data, _duplicates(fds)))
-            except OSError as error:
-                refusal = control.Answer(number, control.Failed(Status.LIMIT, shortage(error)))
-                self.unsent.append((control.encode(refusal), []))
+        answer = control.Answer(number, body)
+        try:
+            if self.unsent or not control_socket.send_answer(self.sock, answer, fds):
+                # The caller closes its descriptors, so a queued answer needs duplicates of them.
+                self.unsent.append((answer, _duplicates(fds)))
+        except OSError as error:
+            self.unsent.append((replace(answer, withheld=shortage(error)), []))
         self._changed(self)
 
     def warn(self, text: str) -> bool:
-        """Have the worker print a warning; return False if its socket is full."""
-        return control_socket.send_answer(
-            self.sock, control.encode(control.Answer(0, control.NodeWarning(text)))
-        )
+        """Have the worker print a warning; return False if its socket does not accept it."""
+        try:
+            return control_socket.send_answer(self.sock, control.Answer(0, control.NodeWarning(text)))
+        except OSError:
+            return False
 
     def drain(self) -> None:
-        """Send as many queued answers as the socket accepts."""
-        while self.unsent and control_socket.send_answer(self.sock, *self.unsent[0]):
-            _close_all(self.unsent.popleft()[1])
+        """Send as many queued answers as the socket accepts, if necessary without their descriptors."""
+        while self.unsent:
+            answer, fds = self.unsent[0]
+            try:
+                if not control_socket.send_answer(self.sock, answer, fds):
+                    break
+                self.unsent.popleft()
+            except OSError as error:
+                if fds:
+                    self.unsent[0] = replace(answer, withheld=shortage(error)), []
+                else:  # only a hangup can end the process's wait
+                    logger.warning("cannot answer process %d, so it is disconnected: %s", self.pid, error)
+                    shut_down(self.sock)
+                    self.drop_answers()
+            _close_all(fds)
         self._changed(self)
 
     def drop_answers(self) -> None:

@@ -426,11 +426,13 @@ class Call(msgspec.Struct, frozen=True):
     body: Request
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     """The manager's answer to the call with this number, or a `NodeWarning` with the number 0."""
 
     number: int
     body: Reply
+    #: Why the answer's descriptors are missing.  The request has taken effect, so the worker must undo it.
+    withheld: str = ""
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -72,14 +72,20 @@ def receive_call(connection: socket.socket) -> bytes | None:
         return b""
 
 
-def send_answer(connection: socket.socket, data: bytes, fds: Sequence[int] = ()) -> bool:
-    """Send an encoded answer; return False if the socket is full."""
+def send_answer(connection: socket.socket, answer: control.Answer, fds: Sequence[int] = ()) -> bool:
+    """Send an answer, unless the process has hung up; return False if the socket is full.
+
+    Raises
+    ------
+    OSError
+        The kernel refuses the answer, for example because the user has too many descriptors in flight.
+    """
     ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
     try:
-        connection.sendmsg([data], ancillary)
+        connection.sendmsg([control.encode(answer)], ancillary)
     except BlockingIOError:
         return False
-    except OSError:
+    except ConnectionError:
         pass  # `receive_call` reports the end of the connection
     return True
 

@@ -119,8 +119,12 @@ class TlsBridge:
                 sent = self._inner.send(self._incoming, socket.MSG_NOSIGNAL)
             except BlockingIOError:
                 return
-            except OSError:  # the other end has stopped reading, but may still have bytes to send
+            except ConnectionError:  # the other end has stopped reading, but may still have bytes to send
                 sent = len(self._incoming)
+            except OSError as error:  # the stream must not continue with a gap
+                self.failure = str(error)
+                self.close()
+                return
             self._incoming = self._incoming[sent:] or _EMPTY
 
     def _decrypt(self) -> list[bytes]:

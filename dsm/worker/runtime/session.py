@@ -56,10 +56,12 @@ class Descriptors:
     #: A default for `__del__`, in case a signal handler interrupts `__init__`.
     _descriptors: list[int] = []  # noqa: RUF012
 
-    def __init__(self, descriptors: list[int], cut: bool = False) -> None:
+    def __init__(self, descriptors: list[int], cut: bool = False, withheld: str = "") -> None:
         self._descriptors = descriptors
-        #: True if the kernel dropped some of them because this process has too many open files.
-        self.cut = cut
+        #: True if some are missing, because this process has too many open files or they were withheld.
+        self.cut = cut or bool(withheld)
+        #: Why the manager could not send them.
+        self._withheld = withheld
 
     def __len__(self) -> int:
         return len(self._descriptors)
@@ -70,15 +72,14 @@ class Descriptors:
         Raises
         ------
         LimitError
-            The kernel dropped some of them because this process has too many open files.
+            This process has too many open files, or the manager could not send them.
         InternalError
             There are fewer or more than `count` descriptors.
         """
         if len(self._descriptors) != count:
             if self.cut:
-                raise LimitError(
-                    f"cannot open {count} more files for shared memory: {os_limits.explain_descriptors()}"
-                )
+                reason = self._withheld or os_limits.explain_descriptors()
+                raise LimitError(f"cannot open {count} more files for shared memory: {reason}")
             raise InternalError(f"the manager sent {len(self)} descriptors instead of {count}")
         taken, self._descriptors = tuple(self._descriptors), []
         return taken
@@ -276,7 +277,7 @@ class ManagerSession:
             self.lose(NodeLostError(f"the manager of this node ({self.address}) has ended. {_AFTER_LOSS}"))
             return False
         # If this process has too many open files, only this call fails; the session continues.
-        self._accept(answer, Descriptors(fds, cut))
+        self._accept(answer, Descriptors(fds, cut, answer.withheld))
         return True
 
     def _accept(self, answer: control.Answer, descriptors: Descriptors) -> None:

@@ -518,3 +518,35 @@ def test_thousands_of_regions_can_be_created_in_turn():
         with open(f"/proc/{manager}/maps") as lines:
             assert sum("dsm-" in line for line in lines) < 40
         assert len(os.listdir(f"/proc/{manager}/fd")) < 40
+
+
+IN_FLIGHT = """
+import os, resource, socket, dsm, numpy as np
+node = dsm.attach()
+manager = node._attachment.attached.manager_pid
+limit = len(os.listdir(f"/proc/{manager}/fd")) + 16
+resource.prlimit(manager, resource.RLIMIT_NOFILE, (limit, limit))
+sender, receiver = socket.socketpair()
+socket.send_fds(sender, [b"."], [0] * (limit + 1))
+calls = [lambda: node.array("a", 8, fill=3), lambda: node.from_array("b", np.ones(2))]
+for call in calls:
+    try:
+        call()
+    except dsm.LimitError as error:
+        print(error)
+receiver.close()
+print(sum(call().sum() for call in calls))
+"""
+
+
+def test_too_many_descriptors_in_flight_fail_only_that_call():
+    unprivileged = ["setpriv", "--bounding-set=-sys_admin,-sys_resource"] if os.geteuid() == 0 else []
+    done = subprocess.run(
+        [*unprivileged, sys.executable, "-c", IN_FLIGHT],
+        env=os.environ | {"DSM_PRIVATE": "1"},
+        capture_output=True,
+        text=True,
+        timeout=30,
+    )
+    assert done.stdout.count("descriptors of this user are waiting") == 2, done.stderr
+    assert done.stdout.endswith("\n26.0\n"), done.stderr
