@@ -3,6 +3,9 @@
 The event loop sends heartbeats on the links.  When they stop, the peer's `Watchdog` shows whether it is only
 busy.  A busy node gets more time, but not forever, because it may be in an endless loop.
 
+After a network outage, TCP's back-off can keep both connections silent for as long again.  So before a node
+is dropped, a *probe* tries a new connection, which has no back-off.  A node that answers counts as busy.
+
 Silence is counted in ticks, not in seconds.  If this node was stopped too, as after Ctrl-Z, the whole pause
 counts as one tick.
 """
@@ -11,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from dsm.base.limits import FAILURE_TIMEOUT_S
 from dsm.manager.peers.messaging import Messenger
@@ -24,6 +28,11 @@ TICKS = 10
 #: A node that is busy for this many timeouts without a message is stuck.  By default, that is sooner than
 #: page faults time out.
 BUSY_TIMEOUTS = 15
+#: Probes in consecutive ticks.  A silence begins up to a tick before its outage, so only the second probe is
+#: sure to start a whole timeout after that.
+PROBES = 2
+#: Ticks without a report that the phase of the two watchdogs cannot explain.
+_GAP_TICKS = 2
 
 
 @dataclass(slots=True)
@@ -37,11 +46,20 @@ class _Silence:
     ticks: int = 0
     #: The ticks since the peer was last known to be busy.
     unexplained: int = 0
+    #: True if the watchdog's reports have paused too, as they do in an outage.
+    may_be_outage: bool = False
+    #: The ticks at the limit in which the peer has not answered a probe.
+    probes: int = 0
 
     @property
     def weight(self) -> int:
         """The ticks that count towards the timeout."""
         return max(self.unexplained, self.ticks // BUSY_TIMEOUTS)
+
+    def explain(self) -> None:
+        """Note that the peer is alive."""
+        self.unexplained = self.probes = 0
+        self.excused = max(0, self.unreported)
 
 
 class Heartbeats:
@@ -76,6 +94,7 @@ class Heartbeats:
         self._is_essential = is_essential
         # Other nodes may use the default timeout, so a longer one must not make heartbeats rarer.
         self._period_s = min(timeout_s or FAILURE_TIMEOUT_S, FAILURE_TIMEOUT_S) / TICKS
+        self._limit = round(timeout_s / self._period_s)
         self._silences: dict[int, _Silence] = {}
         members.on(MetaKind.HEARTBEAT, lambda link, request, body: None)
 
@@ -94,8 +113,8 @@ class Heartbeats:
             if not link.sending:
                 members.send(link, MetaKind.HEARTBEAT)
         self._silences = {node: self._measure(node, link.traffic.bytes_in) for node, link in links.items()}
-        if self._timeout_s:
-            self._drop_silent(round(self._timeout_s / self._period_s))
+        for node in self._replaceable():
+            self._probe_or_drop(node, self._silences[node])
 
     def _measure(self, node: int, bytes_in: int) -> _Silence:
         silence, is_busy = self._silences.get(node), self._watchdog.take_busy(node)
@@ -104,8 +123,9 @@ class Heartbeats:
             return _Silence(bytes_in, unreported, max(0, silence.unreported) if silence else 0)
         silence.ticks += 1
         silence.unreported = unreported
+        silence.may_be_outage |= unreported >= _GAP_TICKS
         if is_busy or unreported < 0:  # a node that has just joined may be too busy to connect its watchdog
-            silence.unexplained = 0
+            silence.unexplained = silence.probes = 0
         else:
             silence.unexplained += 1
         # The watchdog keeps counting while this loop is busy.  But the first tick after such work may come
@@ -114,22 +134,37 @@ class Heartbeats:
             silence.unexplained = max(silence.unexplained, unreported - silence.excused)
         return silence
 
-    def _drop_silent(self, limit: int) -> None:
-        """Close the links to silent nodes, provided that the other nodes can take over all their data."""
-        members = self._members
+    def _replaceable(self) -> list[int]:
+        """Return the nodes at the limit, provided that the other nodes can take over all their data."""
+        members, limit = self._members, self._limit
         silent = [node for node, silence in self._silences.items() if silence.weight >= limit]
-        if not silent:
-            return
+        if not limit or not silent:
+            return []
         # Nodes that failed together reach the limit a few ticks apart, so half of it makes a node suspect.
         healthy = {members.node} | {
             node for node, silence in self._silences.items() if silence.weight < limit // 2
         }
         suspects = set(members.nodes) - healthy
         if any(map(self._is_essential, suspects)) or not survives(members.group_config, healthy):
-            return
-        for node in silent:
-            if node in members.links:
-                state = f"silent for {self._timeout_s:g}"
-                if self._silences[node].unexplained < limit:
-                    state = f"stuck for {self._timeout_s * BUSY_TIMEOUTS:g}"
-                members.links[node].lose(f"it has been {state} s (DSM_FAILURE_TIMEOUT)")
+            return []
+        return silent
+
+    def _probe_or_drop(self, node: int, silence: _Silence) -> None:
+        if silence.unexplained < self._limit:
+            self._drop(node, f"stuck for {self._timeout_s * BUSY_TIMEOUTS:g}")
+        elif not silence.may_be_outage or silence.probes >= PROBES:
+            self._drop(node, f"silent for {self._timeout_s:g}")
+        else:
+            silence.probes += 1
+            self._watchdog.probe(node, PROBES * self._period_s, silence.explain)
+            if silence.probes == PROBES:  # workers are waiting, so do not give it a whole tick
+                self._call_later(self._period_s / 2, partial(self._drop_if_unanswered, node, silence))
+
+    def _drop_if_unanswered(self, node: int, silence: _Silence) -> None:
+        link = self._members.links.get(node)
+        if link and link.traffic.bytes_in == silence.bytes_in and node in self._replaceable():
+            self._probe_or_drop(node, silence)
+
+    def _drop(self, node: int, state: str) -> None:
+        if link := self._members.links.get(node):
+            link.lose(f"it has been {state} s (DSM_FAILURE_TIMEOUT)")

@@ -1,30 +1,34 @@
 """Connects this node's watchdog thread (``dsm/_native/manager/watchdog.c``) to those of the other members.
 
 Each pair of watchdogs has its own connection, because a link may be in the middle of a message, and its TLS
-may need the GIL.  The higher node dials, authenticates and sends its number.  The reports that follow are not
-encrypted.  They contain no data, and forged ones could only delay a takeover for a limited time.
+may need the GIL.  The higher node dials, authenticates, and sends its number and port.  These and the reports
+are not encrypted.  They contain no data, and forged ones could only delay a takeover for a limited time.
 """
 
 from __future__ import annotations
 
 import contextlib
 import socket
+import struct
 from collections.abc import Callable
 from functools import partial
 
 from dsm._native import check, lib
 from dsm.base.limits import JOIN_WAIT_S
 from dsm.errors import DSMError
-from dsm.manager.peers.acceptor import PeerAcceptor
+from dsm.manager.peers.acceptor import PeerAcceptor, parse_address
 from dsm.manager.peers.dialing import Dialed, Dialer
 from dsm.manager.peers.link import Link
 from dsm.manager.peers.membership import Membership
+from dsm.protocol.wire.address import show_address
 from dsm.protocol.wire.handshake import WatchdogHandshake
 from dsm.system.log import logger
 from dsm.system.loop import Loop
 
 #: The pause after a failed dial.
 _REDIAL_S = 1.0
+#: The dialing node's number, and the port at which it listens.
+_HELLO = struct.Struct("<BH")
 
 
 class Watchdog:
@@ -37,6 +41,8 @@ class Watchdog:
         self._key = acceptor.store_key
         #: Node -> the function that cancels the dial.  A failed dial stays here until the next one may begin.
         self._dials: dict[int, Callable[[], None]] = {}
+        #: Where the higher nodes listen.  A lower node listens at the other end of its link.
+        self._addresses: dict[int, str] = {}
         acceptor.services[WatchdogHandshake] = self._accept
         members.on_link_lost.subscribe(self._disconnect)
 
@@ -72,6 +78,19 @@ class Watchdog:
         """Return whether a node has reported that it is busy since the last call."""
         return bool(lib.dsm_watchdog_take_busy(node))
 
+    def probe(self, node: int, timeout_s: float, answered: Callable[[], None]) -> None:
+        """Call `answered` if a node's loop completes a handshake on a new connection in time."""
+
+        def done(result: Dialed | DSMError) -> None:
+            if isinstance(result, Dialed):
+                result.sock.close()
+                answered()
+
+        if link := self._members.links.get(node):
+            address = self._addresses.get(node, link.peer)
+            cancel = self._dialer.start_service(address, node, WatchdogHandshake, self._key, done)
+            self._loop.set_timeout(timeout_s, cancel)
+
     def _dialed(self, node: int, result: Dialed | DSMError) -> None:
         if isinstance(result, DSMError):
             logger.info("cannot reach the watchdog of node %d: %s", node, result)
@@ -79,7 +98,7 @@ class Watchdog:
             return
         del self._dials[node]
         with result.sock as sock, contextlib.suppress(DSMError, OSError):  # `feed` dials again
-            sock.send(bytes([self._members.node]))
+            sock.send(_HELLO.pack(self._members.node, parse_address(self._members.address)[1]))
             _hand_over(node, sock)
 
     def _accept(self, sock: socket.socket) -> None:
@@ -90,20 +109,21 @@ class Watchdog:
                 self._loop.unwatch(fd)
                 sock.close()
 
-        def read_number(_events: int) -> None:
+        def read_hello(_events: int) -> None:
             try:
-                number = sock.recv(1)
-                if number and number[0] > self._members.node and number[0] in self._members.links:
+                node, port = _HELLO.unpack(sock.recv(_HELLO.size))
+                if node > self._members.node and node in self._members.links:
+                    self._addresses[node] = show_address(sock.getpeername()[0], port)
                     self._loop.unwatch(fd)
                     with sock:
-                        _hand_over(number[0], sock)
+                        _hand_over(node, sock)
             except BlockingIOError:
                 return
-            except (DSMError, OSError):
-                pass  # the peer dials again
+            except (DSMError, OSError, struct.error):
+                pass  # it was a probe, or the peer dials again
             close()
 
-        self._loop.watch(fd, read_number)
+        self._loop.watch(fd, read_hello)
         self._loop.set_timeout(JOIN_WAIT_S, close)
 
     def _cancel_dial(self, node: int) -> None:

@@ -15,6 +15,7 @@ from dsm.base.limits import OS_PAGE_BYTES, PAGE_TIMEOUT_S, PEER_SILENCE_S
 from dsm.testing import Cluster, Network
 from dsm.testing.network import why_not
 from helpers import processes, timeouts
+from helpers.companies import wait_protected
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
@@ -188,3 +189,22 @@ def test_a_node_that_was_declared_dead_can_no_longer_write_or_lock(cluster, netw
             worker.call(read, "owned")
     first.call(write, "shared", 6)
     assert third.call(read, "shared") == 6
+
+
+def members(node):
+    node.atomic("count").fetch_add(1)
+    return list(node._attachment.nodes())
+
+
+@pytest.mark.parametrize("ends", [(0, 1), (1, 2)])
+def test_an_outage_shorter_than_the_failure_timeout_costs_no_node(network, monkeypatch, ends):
+    """After 2 s without packets, TCP's next retransmission comes more than 3 s after the first loss."""
+    monkeypatch.setenv("DSM_FAILURE_TIMEOUT", "2.6")
+    with Cluster(nodes=3, replicas=1, network=network) as cluster:
+        wait_protected(cluster)
+        cluster.all(members)
+        network.cut(*ends)
+        time.sleep(2)
+        network.heal()
+        time.sleep(2)  # nothing shows that a node is not about to be dropped
+        assert cluster.all(members) == [[0, 1, 2]] * 3

@@ -4,15 +4,26 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsm.manager.peers.heartbeats import BUSY_TIMEOUTS, TICKS, Heartbeats
+from dsm.manager.peers.heartbeats import BUSY_TIMEOUTS, PROBES, TICKS, Heartbeats
 from dsm.manager.peers.link import Traffic
 from dsm.protocol.wire.companies import Company, GroupConfig
 
 RING = GroupConfig(1, tuple(Company(node, node, backups=((node + 1) % 4,)) for node in range(4)))
 
 
-def dropped_by_node_1(silent, ticks, timeout_s=1.0, is_busy=False, unreported=0, talks_for=0):
-    watchdog = SimpleNamespace(feed=lambda: None, silence=lambda _: unreported, take_busy=lambda _: is_busy)
+def dropped_by_node_1(silent, ticks, timeout_s=1.0, is_busy=False, unreported=0, talks_for=0, outage=None):
+    """With `outage`, the watchdogs are silent too, and probes get an answer after that many ticks."""
+
+    def probe(node, timeout_s, answered):
+        if outage is not None and tick > outage:
+            answered()
+
+    watchdog = SimpleNamespace(
+        feed=lambda: None,
+        silence=lambda _: unreported if outage is None else tick,
+        take_busy=lambda _: is_busy,
+        probe=probe,
+    )
     dropped = set()
     links = {
         node: SimpleNamespace(sending=True, traffic=Traffic(), lose=lambda _, node=node: dropped.add(node))
@@ -50,9 +61,18 @@ def test_a_node_that_may_be_working_gets_more_time(state):
 
 
 def test_silence_during_long_work_counts_once_the_links_have_been_read():
-    assert dropped_by_node_1({2}, 1, unreported=TICKS) == set()
-    assert dropped_by_node_1({2}, 2, unreported=TICKS) == {2}
+    assert dropped_by_node_1({2}, 1 + PROBES, unreported=TICKS) == set()
+    assert dropped_by_node_1({2}, 2 + PROBES, unreported=TICKS) == {2}
 
 
 def test_missing_reports_do_not_count_while_the_link_works():
     assert dropped_by_node_1({2}, TICKS - 1, unreported=TICKS, talks_for=1) == set()
+
+
+def test_an_outage_within_the_timeout_is_survived_although_the_connections_stay_silent():
+    assert dropped_by_node_1({2}, BUSY_TIMEOUTS * TICKS - 1, outage=TICKS) == set()
+    assert dropped_by_node_1({2}, BUSY_TIMEOUTS * TICKS + PROBES, outage=TICKS) == {2}
+
+
+def test_a_longer_outage_drops_the_node():
+    assert dropped_by_node_1({2}, TICKS + PROBES, outage=TICKS + 1) == {2}
