@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dsm._native import table_memory
 from dsm.base.types import RegionInfo
 from dsm.manager.core import Core
+from dsm.manager.pages.blockers import Blockers
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.release_backups import connect_home_recovery
@@ -52,4 +53,5 @@ def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, Relea
     members.on_node_lost.subscribe(pages.node_lost)
     core.sessions.on_gone.subscribe(lambda session: pages.remove_worker(session.worker))
     core.on_tick.subscribe(pages.age)
+    core.on_tick.subscribe(Blockers(core, pages.engine).ask)
     return pages, release

@@ -91,6 +91,8 @@ class EngineBase(abc.ABC):
         self.changed: set[int] = set()
         #: Numbers of the regions that may have waiting threads or pins.
         self.awaited: set[int] = set()
+        #: (region, page) -> the node that holds up an overdue page, as its directory node has reported.
+        self.blockers: dict[tuple[int, int], int] = {}
         #: Numbers of the `release` regions that take part in the next round.
         self.active: set[int] = set()
         #: True if every writable page of a `release` region needs a twin, for the race check.
@@ -331,6 +333,10 @@ class RegionBase(abc.ABC):
     @abc.abstractmethod
     def blocked_by(self, page: int) -> int:
         """Return the node whose answer `page` is waiting for; -1 if none is known."""
+
+    def culprit(self, page: int) -> int:
+        """Return the node to name when a wait for `page` times out; -1 if none is known."""
+        return self.engine.blockers.get((self.number, page), self.blocked_by(page))
 
     @abc.abstractmethod
     def node_lost(self, node: int) -> None:

@@ -151,6 +151,10 @@ class MetaKind(IntEnum):
     ASK_ROWS = 55
     #: The answer: `RowAnswer`.
     ROWS = 56
+    #: Node to node: whom is this page waiting for?  `PageTableQuestion` for one page, answered by BLOCKER.
+    ASK_BLOCKER = 57
+    #: The answer: a node, or a negative number.
+    BLOCKER = 58
     #: Coordinator to members: like REGION_DROP, for the packed region in `RetiredRegion`.
     PACKED_DROP = 60
     #: Coordinator to members: acknowledge once no process has a view of the destroyed region in the header.
@@ -451,6 +455,8 @@ PAYLOADS: dict[int, object] = {
     MetaKind.REMOTE: RemoteAnswer,
     MetaKind.ASK_ROWS: RowRequest,
     MetaKind.ROWS: RowAnswer,
+    MetaKind.ASK_BLOCKER: PageTableQuestion,
+    MetaKind.BLOCKER: int,
     MetaKind.CHECK: ChangeBatch,
     MetaKind.CHECKED: None,
     MetaKind.ASK_RACES: RaceQuestion,

@@ -31,9 +31,8 @@ except ImportError:  # numpy 1
 
 _PAGE_ERRORS = {
     Status.PAGE_LOST: "some were lost with node {peer}. The others can still be used",
-    Status.PAGE_TIMEOUT: "node {peer} did not provide all of them in time: the node that has them is "
-    "stopped or cut off, or has pinned them (see `dsm status`). Nothing was lost. Try again, or raise "
-    "DSM_PAGE_TIMEOUT",
+    Status.PAGE_TIMEOUT: "node {peer} did not provide all of them in time: it is cut off, has a stopped "
+    "process, or has pinned them (see `dsm status`). Nothing was lost. Try again, or raise DSM_PAGE_TIMEOUT",
 }
 
 

@@ -285,3 +285,48 @@ def test_a_release_times_out_if_a_home_is_stopped_and_can_be_repeated(cluster):
     manager.send_signal(signal.SIGCONT)
     assert first.call(publish, 3) == "released"
     assert second.call(shown) == 30
+
+
+def use(node, consistency, how):
+    """Return the message of a timeout, or None."""
+    array = node.array("distant", PAGE, "i8", consistency=consistency)
+    try:
+        how(node, array)
+        node.check()
+    except dsm.PageTimeoutError as error:
+        return str(error)
+    return None
+
+
+def fill(node, array):
+    array.fill(1)
+
+
+def add_up(node, array):
+    array.sum()
+
+
+def prefetch(node, array):
+    node.prefetch(array)
+
+
+@pytest.mark.parametrize(
+    ("consistency", "holder", "asker"),
+    [
+        ("sequential", fill, add_up),
+        ("sequential", add_up, fill),
+        ("sequential", fill, prefetch),
+        ("release", fill, add_up),
+    ],
+)
+@pytest.mark.parametrize("stopped", [0, 1, 2])  # one of them is the directory node
+def test_a_timeout_names_the_node_of_the_stopped_worker(monkeypatch, consistency, holder, asker, stopped):
+    monkeypatch.setenv("DSM_PAGE_TIMEOUT", str(DEADLINE_S))
+    with Cluster(nodes=3) as cluster:
+        worker, other = cluster.workers[stopped], cluster.workers[stopped - 1]
+        assert worker.call(use, consistency, holder) is None
+        worker.process.send_signal(signal.SIGSTOP)
+        wait_until(lambda: processes.process_state(worker.pid) == "T")
+        message = other.call(use, consistency, asker)
+        worker.process.send_signal(signal.SIGCONT)
+        assert f"node {stopped} did not provide" in message

@@ -129,7 +129,7 @@ class BulkRequests:
     def expire(self, age: int) -> None:
         """Time out the prefetches and pins that have made no progress since `age`."""
         for bulk in [bulk for bulk in self.active if bulk.age <= age]:
-            self._end([bulk], Status.PAGE_TIMEOUT, self.region.blocked_by(bulk.cursor))
+            self._end([bulk], Status.PAGE_TIMEOUT, self.region.culprit(bulk.cursor))
 
     def _end(self, ended: list[BulkRequest], status: Status, peer: int = -1) -> bool:
         if not ended:

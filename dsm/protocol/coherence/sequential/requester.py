@@ -377,12 +377,17 @@ class Requester:
         self.bulks.forget(owns)
         self.region.read_ahead.forget(worker)
 
+    def overdue_pages(self, age: int) -> set[int]:
+        """Return the pages whose waits `expire_waits` would end."""
+        pages = {page for page, waits in self.waiting.items() if any(wait.age <= age for wait in waits)}
+        return pages | {bulk.cursor for bulk in self.bulks.active if bulk.age <= age}
+
     def expire_waits(self, age: int) -> None:
         """Time out the waits that began at or before `age`.  Pages that arrive late are still installed."""
         for page, waits in list(self.waiting.items()):
             late = [wait for wait in waits if wait.age <= age]
             if late:
-                self._end(page, late, Status.PAGE_TIMEOUT, self.region.blocked_by(page))
+                self._end(page, late, Status.PAGE_TIMEOUT, self.region.culprit(page))
         self.bulks.expire(age)
 
     def end_all(self, status: Status) -> None:
