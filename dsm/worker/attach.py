@@ -15,7 +15,7 @@ from dsm.base.public import public
 from dsm.base.settings import CHECKPOINT_VARIABLES, settings
 from dsm.errors import DSMError, LimitError, UsageError
 from dsm.system.processes import fork_lock
-from dsm.worker.compat import exit_status, numpy_subscripts, picklers
+from dsm.worker.compat import exit_status, numpy_subscripts, pandas_blocks, picklers
 from dsm.worker.discovery import find_node, process_tree
 from dsm.worker.node import Node
 from dsm.worker.runtime import current, deferred, os_limits, races, system_calls
@@ -158,6 +158,7 @@ def _prepare() -> None:
         numpy_subscripts.wrap()
     deferred.install()
     picklers.install(_reduce)
+    pandas_blocks.install()
     exit_status.install()
     os.register_at_fork(
         before=_before_fork, after_in_parent=fork_lock.leave_to_child, after_in_child=_after_fork

@@ -64,6 +64,13 @@ def test_objects_aligned_rows_and_extension_dtypes_are_restored(python, tmp_path
     assert python(*TWO_NODES, program).stdout.count("checked") == 2
 
 
+def test_a_store_to_a_frame_of_a_released_checkpoint_writes_only_its_row(python, tmp_path):
+    pytest.importorskip("pandas", minversion="3")
+    shutil.copytree(TESTS / "vectors/checkpoint_v2_frames", tmp_path / "saved")
+    job = python(*TWO_NODES, TESTS / "checkpoints/frames.py")
+    assert job.stdout.count("checked") == 2 and "Warning" not in job.stderr
+
+
 @pytest.mark.usefixtures("forked_commands")
 def test_a_second_job_cannot_use_the_directory(python, tmp_path):
     directory = CheckpointDirectory(str(tmp_path / "saved"))

@@ -1,9 +1,14 @@
 """The objects and dtypes of other libraries: rank 0 shares them, and rank 1 writes on another node."""
 
+import os
 import sys
 import textwrap
 
+import numpy as np
 import pytest
+
+from dsm.testing import Cluster
+from helpers.stores import check_store
 
 START = """
 import warnings
@@ -67,8 +72,10 @@ def test_pandas_and_xarray(job):
         data = share("xarray", xr.Dataset({"t": (("day", "y"), np.zeros((5000, 2)))}, {"day": days}))
         row = {"x": 1.5, "n": -1, "day": days[9], "utc": source["utc"].iloc[9], "kind": "b", "maybe": pd.NA}
         if node.rank:
-            for column, value in (row | {"text": "new"}).items():
+            for column, value in row.items():
                 frame.loc[days[0], column] = value
+            with warnings.catch_warnings(action="ignore"):
+                frame.loc[days[0], "text"] = "new"
             series.iloc[1] = 2
             data["t"].loc[days[3]] = 4
             data["t"] += 1
@@ -82,9 +89,11 @@ def test_pandas_and_xarray(job):
 
         if node.rank:  # the manual's examples of copy-on-write
             view = frame["x"]
-            frame.loc[days[5], "x"] = 9
-            frame["n"] += 1
-            node.open("pandas")[0].loc[days[6], "x"] = 8
+            with warnings.catch_warnings(action="ignore"):
+                frame.loc[days[5], "x"] = 9
+                frame["n"] += 1
+            frame = node.open("pandas")[0]
+            frame.loc[days[6], "x"] = 8
         node.barrier()
         fresh = node.open("pandas")[0]
         assert fresh["x"].iloc[5:7].tolist() == [0, 8] and fresh["n"].iloc[5] == 5
@@ -114,6 +123,47 @@ def test_tensors_and_modules(job):
         assert torch.equal(layer.weight, before - 1)
         node.barrier()
     """)  # fmt: skip
+
+
+def layers():
+    import torch
+
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(2000, 3), torch.nn.Linear(2000, 3))
+
+
+def weights(module):
+    return [each.tolist() for each in module.parameters()]
+
+
+def masses():
+    from astropy import units
+
+    return np.ones(20_000) * units.kg
+
+
+def kilograms(masses):
+    return masses.value.tolist()
+
+
+@pytest.mark.skipif(not os.environ.get("DSM_TEST_LIBRARIES"), reason="run `make libraries`")
+@pytest.mark.parametrize(
+    "package, make, contents, statement",
+    [
+        ("torch", layers, weights, "it[0].weight.detach()[1].fill_(1)"),
+        (
+            "torch",
+            layers,
+            weights,
+            "import torch; it[0](torch.ones(2000)).sum().backward(); torch.optim.SGD(it.parameters()).step()",
+        ),
+        ("astropy", masses, kilograms, "it[9000] = 2 * it.unit"),
+    ],
+)
+def test_a_store_writes_only_what_it_names(package, make, contents, statement):
+    pytest.importorskip(package)
+    with Cluster(nodes=2, workers=1) as cluster:
+        check_store(cluster, make, contents, statement)
 
 
 def test_quantities(job):

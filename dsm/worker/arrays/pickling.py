@@ -12,7 +12,7 @@ import functools
 import io
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import IO, Any
 
 import numpy as np
@@ -144,6 +144,10 @@ class ArrayUnpickler(pickle.Unpickler):
     def __init__(self, file: IO[bytes], arrays: list[Array]) -> None:
         super().__init__(file)
         self._arrays = arrays
+
+    def objects(self) -> Iterable[object]:
+        """Return the objects that `load` has created, at any depth."""
+        return self.memo.copy().values()
 
     def persistent_load(self, pid: int | str) -> Any:
         """Return the array or function with that id."""

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from dsm.base.limits import MIN_PAGE_BYTES
 from dsm.base.types import PickledObject, RegionOptions
 from dsm.errors import DSMError, UsageError
-from dsm.worker.arrays import layouts
+from dsm.worker.arrays import frames, layouts
 from dsm.worker.arrays.paging import byte_bounds  # type: ignore[attr-defined]
 from dsm.worker.arrays.pickling import PROTOCOL, Array, ArrayPickler, ArrayUnpickler, bytes_at
 from dsm.worker.arrays.regions import Region, array_in
@@ -142,7 +142,7 @@ def _load(region: Region) -> tuple[Any, int]:
         with numpy_allocator.private():
             arrays = [_array_at(memory, place) for place in pickle.load(file)]
             bases = [(weakref.ref(array.base), array.nbytes) for array in arrays]
-            obj = ArrayUnpickler(file, list(map(region._guard, arrays))).load()
+            obj = _unpickle(file, arrays, region)
     except (DSMError, MemoryError):
         raise
     except Exception as error:
@@ -152,6 +152,14 @@ def _load(region: Region) -> tuple[Any, int]:
         ) from error
     arrays.clear()
     return obj, sum(nbytes for base, nbytes in bases if base() is None)
+
+
+def _unpickle(file: io.BytesIO, arrays: list[Array], region: Region) -> Any:
+    unpickler = ArrayUnpickler(file, list(map(region._guard, arrays)))
+    obj = unpickler.load()
+    if region.writable:
+        frames.prepare(unpickler.objects, region.name)
+    return obj
 
 
 def _array_at(memory: Array, place: _Place) -> Array:
