@@ -1,6 +1,11 @@
 """Pools send shared arrays as references, but treat ordinary arrays and files as they do without dsm."""
 
+import shutil
+import sys
 import tempfile
+from pathlib import Path
+
+import pytest
 
 
 def test_joblib(run, first):
@@ -51,6 +56,48 @@ def test_pathos(run, first):
         check_saves_values(dill.dump, dill.load)
     """
     run(program, "pathos")
+
+
+@pytest.mark.parametrize("library", ["cloudpickle", "dill"])
+def test_mpi4py_futures_with_another_pickler(run, library):
+    program = f"""
+        import {library} as library
+        from mpi4py import MPI, futures
+
+        MPI.pickle.__init__(library.dumps, library.loads)
+        shared = dsm.attach().array("shared", 3)
+        with futures.MPICommExecutor() as pool:
+            if pool:
+                check_map(pool.map)
+                pool.submit((lambda array: lambda: array.fill(1))(shared)).result()
+                assert shared[0] == 1
+    """
+    mpirun = shutil.which("mpirun", path=Path(sys.executable).parent) or "mpirun"
+    launcher = [mpirun, "--allow-run-as-root", "--oversubscribe", "-n", "2", sys.executable]
+    run(program, f"mpi4py {library}", launcher)
+
+
+def test_ipyparallel(run, first, loopback_only, tmp_path):
+    program = f"""
+        {first}
+        import ipyparallel
+
+        with ipyparallel.Cluster(n=1) as client:
+            view = client[:]
+            view.apply_sync(abs, 1)
+            check_map(view.map_sync)
+            check_map(client.load_balanced_view().map_sync)
+            shared = dsm.attach().array(None, 3)
+            for value, use in enumerate([view.use_cloudpickle, view.use_dill, view.use_pickle], 1):
+                use().get()
+                view.apply_sync(np.copyto, shared, value)
+                view.apply_sync(lambda nested: nested[0][0].__imul__(2), [[shared]])
+                assert shared[0] == 2 * value
+            view.scatter("part", shared, block=True)
+            view.execute("part[:] = 9", block=True)
+            assert shared[0] == 9
+    """
+    run(program, "ipyparallel cloudpickle dill", loopback_only, IPYTHONDIR=str(tmp_path))
 
 
 def test_torch_multiprocessing(run, first):

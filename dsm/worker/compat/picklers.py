@@ -14,6 +14,7 @@ from __future__ import annotations
 import functools
 import io
 import os
+import sys
 import warnings
 from collections.abc import Callable
 from types import ModuleType
@@ -21,6 +22,7 @@ from typing import Any
 
 import numpy as np
 
+from dsm.worker.compat import mpi_futures
 from dsm.worker.compat.import_hooks import when_imported
 
 #: Works like ``__reduce__`` for an object in shared memory, and returns NotImplemented for all others.
@@ -111,6 +113,20 @@ def _ray(module: Any, reduce: Reducer) -> None:
     module.pickle = _PickleModule(module.pickle, reduce)
 
 
+def _ipyparallel(module: Any, reduce: Reducer) -> None:
+    """Make shared arrays bypass the *canning* that sends arrays as raw bytes, and reach the pickler."""
+    canners = sys.modules["ipyparallel.serialize.canning"].can_map
+    can = canners.pop("numpy.ndarray", None) or canners[np.ndarray]
+    canners[np.ndarray] = lambda array: can(array) if reduce(array) is NotImplemented else array
+
+    class Module(ModuleType):
+        def __setattr__(self, name: str, value: Any) -> None:  # `use_dill` and others assign to `pickle`
+            super().__setattr__(name, _PickleModule(value, reduce) if name == "pickle" else value)
+
+    module.__class__ = Module
+    module.pickle = module.pickle
+
+
 def _dask_processes(module: Any, reduce: Reducer) -> None:
     dumps = _PickleModule(module.cloudpickle, reduce).dumps
     module._dumps = functools.partial(dumps, **module._dumps.keywords)
@@ -171,6 +187,8 @@ _ADAPTERS: dict[str, Callable[[Any, Reducer], None]] = {
     "loky.backend.reduction": _loky,
     "ray._private.serialization": _ray,  # arguments and results
     "ray._common.serialization": _ray,  # functions and actor classes
+    "mpi4py.futures._core": mpi_futures.adapt,
+    "ipyparallel.serialize.serialize": _ipyparallel,
     "dask.multiprocessing": _dask_processes,
     "dask.tokenize": _dask_tokens,
     "distributed.protocol.pickle": _dask_pickle,
