@@ -361,7 +361,7 @@ class Heap:
 
     # -- allocation --------------------------------------------------------------------------------------
 
-    def _alloc(self, requested: int | str, align: int, zero: bool, manager: str | None) -> Block:
+    def _alloc(self, requested: int | str, align: int, zero: bool | str, manager: str | None) -> Block:
         """The slow path of `alloc`: validate the arguments and allocate a block."""
         self._memory.check_open()
         nbytes = bytes_of(requested, "nbytes")
