@@ -24,8 +24,10 @@ D = TypeVar("D")
 HOST, JOB, CLUSTER = range(3)
 #: `dsm run` sets this variable, so that its workers leave the summary of a profile to it.
 LAUNCHER_PRINTS_PROFILE = "DSM_RUN_PRINTS_PROFILE"
+#: The name of the socket of `dsm run`, and the rank (`dsm.system.processes.launcher_socket`).
+LAUNCHER_SOCKET = "DSM_RUN_SOCKET"
 #: Prefixes of the variables that dsm's own processes and tests pass to each other.
-_INTERNAL = (LAUNCHER_PRINTS_PROFILE, "DSM_SECRET_PEM", "DSM_TEST_")
+_INTERNAL = (LAUNCHER_PRINTS_PROFILE, LAUNCHER_SOCKET, "DSM_SECRET_PEM", "DSM_TEST_")
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
 #: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000
@@ -427,7 +429,7 @@ class Settings:
 def _reach_of(name: str) -> int:
     if name in VARIABLES:
         return VARIABLES[name].reach
-    if not name.startswith("DSM_") or name.startswith("DSM_SECRET"):
+    if not name.startswith("DSM_") or name.startswith(("DSM_SECRET", LAUNCHER_SOCKET)):
         return HOST
     return JOB if name.startswith(("DSM_TLS", "DSM_CHECKPOINT")) else CLUSTER  # a program's own variable
 

@@ -37,19 +37,22 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
 from dsm.base.settings import settings
 from dsm.cli.launch import tracebacks
+from dsm.cli.launch.callers import Caller, CallerListener
+from dsm.cli.launch.debugging import DebuggerTurns
 from dsm.cli.launch.duplicates import DuplicateFilter
 from dsm.cli.launch.hosts.remote import HostGroup, RemoteNode, RemoteWorker
 from dsm.cli.launch.losses import NodeLosses
 from dsm.cli.launch.managers import LaunchedManager, ManagerGroup
 from dsm.cli.launch.profile import end_profile
 from dsm.cli.launch.signals import Signals
-from dsm.cli.launch.stdio import Cursor, Keyboard, Relay, Sink
+from dsm.cli.launch.stdio import Keyboard, Relay, Sink, output_sinks
+from dsm.cli.launch.stuck import StuckWatch
 from dsm.system import log
 from dsm.system.loop import Loop
 from dsm.system.processes import children, cpu_binding
@@ -106,13 +109,7 @@ class _ProgramRun:
     def __init__(self, options: JobOptions) -> None:
         self._options = options
         self._loop = Loop()
-        cursors = [Cursor(), Cursor()]
-        if os.isatty(1) and os.isatty(2):
-            cursors[1] = cursors[0]
-        self._stdout, self._stderr = (
-            Sink(self._loop, fd, cursor, self._output_broken)
-            for fd, cursor in zip((1, 2), cursors, strict=True)
-        )
+        self._stdout, self._stderr = output_sinks(self._loop, self._output_broken)
         self._signals = Signals(self._loop, _HANDLED, self._signalled)
         log.redirect(lambda line: self._stderr.write(self, line.encode("utf-8", "backslashreplace")))
         self._managers = self._create_group()
@@ -127,10 +124,15 @@ class _ProgramRun:
         self._doubtful: list[_AnyWorker] = []
         self._workers: list[_AnyWorker] = []
         self._relays: list[Relay] = []
-        #: The relay for each rank's standard error.
+        #: The relays for each rank's standard output and standard error.
+        self._outputs: dict[int, Relay] = {}
         self._errors: dict[int, Relay] = {}
         self._duplicates = DuplicateFilter(self._loop, options.ranks, self._print)
         self._keyboard: Keyboard | None = None
+        self._callers = CallerListener(self._loop, self._heard)
+        may_read = os.isatty(0) or not options.hosts  # other input is sent to rank 0's host at once
+        self._debuggers = DebuggerTurns(self._loop, self._print, self._turn_changed, options.ranks, may_read)
+        self._stuck = StuckWatch(options.ranks, self._diagnose, self._print)
         #: True once the launcher is stopping the run.  Later failures are consequences, so they are ignored.
         self._ending = False
         self._killed = False
@@ -209,6 +211,7 @@ class _ProgramRun:
         stdin, keyboard_pipe = self._open_input() if rank == 0 else (subprocess.DEVNULL, -1)
         try:
             if isinstance(manager, RemoteNode):
+                manager.heard = self._heard
                 relays = self._add_relays(rank, -1, -1)
                 self._workers.append(
                     manager.start_worker(rank, self._options.command, stdin, relays, self._worker_ended)
@@ -232,7 +235,7 @@ class _ProgramRun:
                 cpu_binding.bind(pid, self._processors[manager.node])
 
         before_exec = children.before_exec(prepare)
-        environment = worker_environment(manager.socket, rank, size, size)
+        environment = worker_environment(manager.socket, rank, size, size) | self._callers.variables(rank)
         worker = LaunchedWorker(rank, manager.node, self._options.command, environment, stdin, before_exec)
         log.logger.info("rank %d is process %d on node %d", rank, worker.pid, manager.node)
         relays = self._add_relays(rank, worker.stdout_fd, worker.stderr_fd)
@@ -250,11 +253,11 @@ class _ProgramRun:
     def _add_relays(self, rank: int, stdout_fd: int, stderr_fd: int) -> list[Relay]:
         write = partial(self._duplicates.write, rank)
         relays = [
-            Relay(self._loop, fd, sink, self._prefix(rank, sink), partial(write, sink is self._stderr))
-            for fd, sink in ((stdout_fd, self._stdout), (stderr_fd, self._stderr))
+            Relay(self._loop, fd, sink, self._prefix(rank, sink), partial(write, is_stderr))
+            for fd, sink, is_stderr in ((stdout_fd, self._stdout, False), (stderr_fd, self._stderr, True))
         ]
         self._relays += relays
-        self._errors[rank] = relays[1]
+        self._outputs[rank], self._errors[rank] = relays
         return relays
 
     def _open_input(self) -> tuple[int, int]:
@@ -274,6 +277,32 @@ class _ProgramRun:
         if prefix == "always" or (prefix == "auto" and sink.is_terminal):
             return b"[%*d] " % (len(str(self._options.ranks - 1)), rank)
         return b""
+
+    # -- calls from the ranks ----------------------------------------------------------------------------
+
+    def _heard(self, caller: Caller, message: str) -> None:
+        if not message:
+            self._debuggers.leave(caller)
+        elif not self._ending:
+            handlers: dict[str, Callable[..., None]] = {
+                "debug": self._debuggers.request,
+                "line": self._debuggers.read_line,
+                "blocked": self._stuck.blocked,
+            }
+            verb, *numbers = message.split()
+            handlers[verb](caller, *map(int, numbers))
+
+    def _turn_changed(self, debugged: int | None, needs_keyboard: bool) -> None:
+        for rank, relay in self._outputs.items():
+            relay.shows_prompts = relay.sink.is_terminal or rank == debugged
+        if self._keyboard:
+            self._keyboard.lend(needs_keyboard)
+
+    def _diagnose(self, rank: int, blocked: list[int], then: Callable[[list[str]], None]) -> None:
+        managers: list[_AnyManager] = [*self._managers]
+        for manager, ranks in zip(managers, self._losses.ranks, strict=False):
+            if rank in ranks:
+                manager.request_diagnosis(blocked, then)
 
     # -- failures ----------------------------------------------------------------------------------------
 
@@ -343,6 +372,9 @@ class _ProgramRun:
 
     def _worker_ended(self, worker: _AnyWorker) -> None:
         self._duplicates.rank_ended(worker.rank, worker.status != 0, self._ending and bool(worker.killed_by))
+        self._stuck.rank_ended(worker.rank)
+        if isinstance(worker, RemoteWorker) and worker.host.is_closed:
+            self._debuggers.host_lost(worker.host)
         log.logger.info("%s ended with %s", self._name(worker), worker.describe_end())
         if worker.status == 0 or self._ending or self._interrupted:
             return
@@ -442,6 +474,7 @@ class _ProgramRun:
         self._signal_workers(signal.SIGCONT)
         if self._keyboard:
             self._keyboard.resume()
+        self._debuggers.resume()
 
     def _signal_workers(self, number: int) -> None:
         for worker in self._workers:
@@ -451,6 +484,7 @@ class _ProgramRun:
         """Ask all workers to exit, and kill any that are still running after `STOP_S`."""
         if not self._ending:
             self._ending = True
+            self._debuggers.close()
             self._signal_workers(number)
             self._signal_workers(signal.SIGCONT)  # a stopped process cannot exit
             self._loop.call_later(STOP_S, lambda: self._signal_workers(signal.SIGKILL))
@@ -473,6 +507,8 @@ class _ProgramRun:
         children.end_descendants(self._loop, self._managers.pids, self._killed)
         if self._keyboard:
             self._keyboard.close()
+        self._debuggers.close()
+        self._callers.close()
         if isinstance(self._managers, ManagerGroup):
             self._profile = end_profile(self._loop, self._managers, lambda: self._killed)
         if self._options.checks_races and self._workers:

@@ -177,6 +177,12 @@ class LaunchedManager(ChildProcess):
 
         request_verdict(self._loop, self.socket, timeout_s, then)
 
+    def request_diagnosis(self, blocked: list[int], then: Callable[[list[str]], None]) -> None:
+        """Call `then` with the verdict of `dsm status` if all workers are among the `blocked` processes."""
+        from dsm.cli.launch.verdict import request_diagnosis  # other jobs start faster without msgspec
+
+        request_diagnosis(self._loop, self.socket, set(blocked), then)
+
     def _close_ready(self) -> None:
         if self._ready_fd >= 0:
             self._loop.unwatch(self._ready_fd)

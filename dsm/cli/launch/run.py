@@ -35,8 +35,8 @@ examples:
 
 Every worker runs the program, with DSM_NODE, DSM_RANK and DSM_SIZE set in its environment.  Ranks are
 assigned to nodes in order, starting with the first node.  Unless you set them yourself, OMP_NUM_THREADS is
-the number of processors divided by the number of workers, and PYTHONUNBUFFERED is 1.  Only rank 0 can read
-standard input.
+the number of processors (at most the CPU quota) divided by the number of workers, and PYTHONUNBUFFERED is 1.
+Only rank 0 can read standard input, but breakpoint() works on any rank.
 
 The exit status is 0 if all workers succeed.  Otherwise it is that of the first worker that failed (128 + N if
 signal N killed it), 124 after --timeout, or 130 after Ctrl-C.  Ctrl-C interrupts all workers; pressing it

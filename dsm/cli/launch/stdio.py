@@ -1,9 +1,9 @@
 """Merges the output of many processes into a launcher's output, and passes keyboard input to rank 0.
 
 A `Relay` reads one output stream of one process and passes whole lines to a `Sink`, which writes to the
-launcher's standard output or standard error.  Lines from different processes are therefore never mixed.  If a
-sink's output is read slowly, its relays stop reading.  The processes then have to wait, but the launcher does
-not.
+launcher's standard output or standard error.  Lines from different processes are therefore never mixed.  If
+both are the same file, they share one sink, because a write can end within a line.  If a sink's output is
+read slowly, its relays stop reading.  The processes then have to wait, but the launcher does not.
 
 A sink's descriptor stays in blocking mode, because the shell uses the same open file.  Writes still do not
 block: when poll reports that the descriptor is writable, Linux accepts at least PIPE_BUF bytes.
@@ -16,6 +16,7 @@ import re
 import select
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from dsm.system.loop import OUT, Loop
 
@@ -27,7 +28,7 @@ _BACKLOG_BYTES = 1 << 20
 MAX_LINE_BYTES = 1 << 20
 #: How many bytes of the most recent output a relay keeps.
 TAIL_BYTES = 1 << 16
-#: On a terminal, an unfinished line, such as a prompt, is shown after this many seconds.
+#: An unfinished line is shown after this many seconds if it may be a prompt or a progress bar.
 _PROMPT_S = 0.1
 READ_BYTES = 1 << 16
 #: This many reads are enough to empty even the largest pipe.
@@ -154,6 +155,15 @@ class Sink:
             self._waiters.append(callback)
 
 
+def output_sinks(loop: Loop, on_broken: Callable[[OSError], None]) -> tuple[Sink, Sink]:
+    """Return the sinks for standard output and standard error."""
+    cursor = Cursor()
+    stdout = Sink(loop, 1, cursor, on_broken)
+    if os.path.sameopenfile(1, 2):
+        return stdout, stdout
+    return stdout, Sink(loop, 2, cursor if os.isatty(1) and os.isatty(2) else Cursor(), on_broken)
+
+
 class Relay:
     """Passes one output stream of a process on to a sink.
 
@@ -187,6 +197,10 @@ class Relay:
         self.prefix = prefix
         self._line = bytearray()
         self._prompt_pending = False
+        #: Counts the times that output was passed on.
+        self._passed = 0
+        #: True while an unfinished line may be a prompt, which a user is waiting for.
+        self.shows_prompts = sink.is_terminal
         self._muted = False
         #: The last bytes of the stream.
         self.tail = bytearray()
@@ -235,11 +249,20 @@ class Relay:
             end = len(self._line)
         if end:
             self._pass_on(end)
-        if self._line and self.sink.is_terminal and not self._prompt_pending:
+        self._schedule_prompt()
+
+    def _schedule_prompt(self) -> None:
+        # A progress bar returns to the start of its line.  A last "\r" may instead be half of "\r\n".
+        if (
+            self._line
+            and not self._prompt_pending
+            and (self.shows_prompts or self._line.find(b"\r", 0, -1) >= 0)
+        ):
             self._prompt_pending = True
-            self._loop.call_later(_PROMPT_S, self._show_prompt)
+            self._loop.call_later(_PROMPT_S, partial(self._show_prompt, self._passed))
 
     def _pass_on(self, end: int) -> None:
+        self._passed += 1
         lines = bytes(self._line[:end])
         del self._line[:end]
         if lines and not self._muted:
@@ -249,9 +272,12 @@ class Relay:
         """Write lines of this stream to the sink."""
         self.sink.write(self, lines, self.prefix)
 
-    def _show_prompt(self) -> None:
+    def _show_prompt(self, passed: int) -> None:
         self._prompt_pending = False
-        self.flush()
+        if passed == self._passed:
+            self.flush()
+        else:  # that line has ended, and the current one is younger
+            self._schedule_prompt()
 
     def flush(self) -> None:
         """Pass on any unfinished line."""
@@ -268,6 +294,14 @@ class Relay:
             self._loop.unwatch(self._fd)
             os.close(self._fd)
             self._fd = -1
+
+
+def in_foreground(terminal: int) -> bool:
+    """Return whether this process can read a terminal without being stopped by the kernel."""
+    try:
+        return os.tcgetpgrp(terminal) == os.getpgrp()
+    except OSError:
+        return False  # the terminal does not control this process
 
 
 class Keyboard:
@@ -291,6 +325,7 @@ class Keyboard:
         self._terminal = terminal
         self._pipe = pipe
         self._typed = b""
+        self._is_lent = False
         os.set_blocking(pipe, False)
         self.resume()
 
@@ -301,17 +336,16 @@ class Keyboard:
         """
         if self._pipe >= 0 and not self._typed:
             self._loop.unwatch(self._terminal)
-            if self._in_foreground():
+            if not self._is_lent and in_foreground(self._terminal):
                 self._loop.watch(self._terminal, self._read)
 
-    def _in_foreground(self) -> bool:
-        try:
-            return os.tcgetpgrp(self._terminal) == os.getpgrp()
-        except OSError:
-            return False  # the terminal does not control this process
+    def lend(self, is_lent: bool) -> None:
+        """Leave the terminal to another reader, or take it back."""
+        self._is_lent = is_lent
+        self.resume()
 
     def _read(self, _: int) -> None:
-        if not self._in_foreground():
+        if not in_foreground(self._terminal):
             self._loop.unwatch(self._terminal)
             return
         try:

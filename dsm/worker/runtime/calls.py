@@ -28,8 +28,8 @@ from typing import TypeVar
 from dsm import _native
 from dsm.base import limits
 from dsm.errors import ClosedError, DSMError, LimitError, Status, UsageError, WaitTimeoutError, error_for
-from dsm.protocol.wire.calls import ACQUIRING, Op
-from dsm.worker.runtime import threads
+from dsm.protocol.wire.calls import ACQUIRING, WAITING, Op
+from dsm.worker.runtime import blocked, threads
 
 T = TypeVar("T")
 
@@ -260,11 +260,15 @@ class _Call:
 
     def wait(self, deadline: int | None) -> bool:
         """Wait for the answer; return False if there is none by `deadline`."""
+        since = 0.0
         while self.answer is None:
             left = _SLICE_NS if deadline is None else min(_SLICE_NS, deadline - time.monotonic_ns())
             self.answer = _native.call_wait(self.slots[0], max(0, left))
             if self.answer is None and deadline is not None and time.monotonic_ns() >= deadline:
                 return False
+            if self.answer is None and deadline is None and self.request[0] in WAITING:
+                since = since or time.monotonic()
+                blocked.still_waiting(since)
         return True
 
     def end(self) -> None:

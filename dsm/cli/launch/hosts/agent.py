@@ -2,21 +2,24 @@
 
 The agent only follows orders, which arrive through a `Tunnel`:
 
-==========  ========================================  ==================================================
-order       effect                                    answers
-==========  ========================================  ==================================================
-``probe``   try the addresses of the first node       ``reached``
-``start``   start the manager                         ``ready``, ``group_config``, ``manager_ended``
-``spawn``   start a worker                            its output, ``worker_ended``
-``signal``  signal a worker or the manager
-``died``    tell the manager about a dead rank
-``races``   finish the race check                     ``races``
-``finish``  stop the workers' descendants             ``profile``, ``finished``
-``leave``   stop the manager, and exit
-==========  ========================================  ==================================================
+===========  ========================================  ==================================================
+order        effect                                    answers
+===========  ========================================  ==================================================
+``probe``    try the addresses of the first node       ``reached``
+``start``    start the manager                         ``ready``, ``group_config``, ``manager_ended``
+``spawn``    start a worker                            its output, ``worker_ended``
+``signal``   signal a worker or the manager
+``died``     tell the manager about a dead rank
+``races``    finish the race check                     ``races``
+``answer``   answer a process that has called
+``explain``  ask why the job is stuck                  ``verdict``, if it is
+``finish``   stop the workers' descendants             ``profile``, ``finished``
+``leave``    stop the manager, and exit
+===========  ========================================  ==================================================
 
-The answer to an order that fails is ``failed``.  If the connection ends or falls silent, the agent kills all
-its descendants.  If the agent itself is killed, they end as they do when a local launcher is killed.
+The answer to an order that fails is ``failed``.  The agent passes the calls of its processes on as ``heard``.
+If the connection ends or falls silent, the agent kills all its descendants.  If the agent itself is killed,
+they end as they do when a local launcher is killed.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ import sys
 from collections.abc import Callable
 
 from dsm.base.settings import settings
+from dsm.cli.launch.callers import CallerListener
 from dsm.cli.launch.hosts.tunnel import GREETING, INPUT, SILENCE_S, Tunnel, output_streams
 from dsm.cli.launch.managers import END_S, LaunchedManager, ManagerGroup
 from dsm.cli.launch.profile import end_profile
@@ -59,10 +63,15 @@ class _HostAgent:
             "signal": self._signal,
             "died": self._rank_died,
             "races": self._request_races,
+            "answer": lambda connection, line: self._callers.answer(connection, bytes.fromhex(line)),
+            "explain": self._request_diagnosis,
             "finish": self._finish,
             "leave": self._leave,
         }
         self._tunnel = Tunnel(self._loop, 0, 1, orders, lambda _: self._tunnel.close())
+        self._callers: CallerListener = CallerListener(
+            self._loop, lambda caller, text: self._tunnel.send("heard", caller.connection, caller.pid, text)
+        )
         self._managers: ManagerGroup | None = None
         self._workers: dict[int, LaunchedWorker] = {}
         self._size = 0
@@ -79,6 +88,7 @@ class _HostAgent:
                 self._serve()
             finally:
                 self._end_descendants(kill=True)
+                self._callers.close()
                 if self._managers:
                     self._managers.end()
                 children.reap_all()
@@ -190,6 +200,10 @@ class _HostAgent:
         for manager in self._managers or ():
             manager.request_races(timeout_s, lambda *verdict: self._tunnel.send("races", *verdict))
 
+    def _request_diagnosis(self, blocked: list[int]) -> None:
+        for manager in self._managers or ():
+            manager.request_diagnosis(blocked, lambda sentences: self._tunnel.send("verdict", sentences))
+
     def _signal(self, rank: int | None, number: int) -> None:
         if rank is None:
             # After Ctrl-Z, the launcher stops too and sends no heartbeats.
@@ -205,6 +219,7 @@ class _HostAgent:
         assert self._managers
         (manager,) = self._managers
         environment = worker_environment(manager.socket, rank, self._size, local_size)
+        environment |= self._callers.variables(rank)
         before_exec = children.before_exec(manager.guard)
         stdin = self._open_input() if has_input else subprocess.DEVNULL
         try:

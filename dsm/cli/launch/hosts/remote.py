@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from dsm.base.settings import settings
 from dsm.base.version import mismatch
+from dsm.cli.launch.callers import Caller
 from dsm.cli.launch.hosts import ssh
 from dsm.cli.launch.hosts.tunnel import GREETING_PATTERN, INPUT, Tunnel, output_streams
 from dsm.cli.launch.managers import shutdown_order
@@ -80,6 +81,9 @@ class RemoteNode(ExitRecord):
         #: The summary for ``--profile``, if this host has written it.
         self.profile = ""
         self._races_reported: Callable[[int, list[str]], None] = lambda *_: None
+        self._diagnosed: Callable[[list[str]], None] = lambda _: None
+        #: Called with the messages of the host's processes, as by a `CallerListener`.
+        self.heard: Callable[[Caller, str], None] = lambda *_: None
         self._handlers: dict[str, Callable[..., None]] = {
             "reached": lambda addresses: self._reached(addresses),
             "ready": self._ready,
@@ -89,6 +93,8 @@ class RemoteNode(ExitRecord):
             "worker_ended": self._worker_ended,
             "profile": self._profiled,
             "races": lambda *verdict: self._races_reported(*verdict),
+            "heard": lambda connection, pid, text: self.heard(Caller(self, connection, pid), text),
+            "verdict": lambda sentences: self._diagnosed(sentences),
             "finished": self._finished,
         }
         self._tunnel: Tunnel | None = None
@@ -187,6 +193,15 @@ class RemoteNode(ExitRecord):
         """Finish the job's race check; call `then` with its exit status and messages."""
         self._races_reported = then
         self._send("races", timeout_s)
+
+    def request_diagnosis(self, blocked: list[int], then: Callable[[list[str]], None]) -> None:
+        """Call `then` with the verdict of `dsm status` if all workers are among the `blocked` processes."""
+        self._diagnosed = then
+        self._send("explain", blocked)
+
+    def answer(self, connection: int, line: bytes) -> None:
+        """Answer a process that has called."""
+        self._send("answer", connection, line.hex())
 
     def _ready(self, node: int, socket: str, join_token: str) -> None:
         self.node, self.socket, self.join_token = node, socket, join_token
