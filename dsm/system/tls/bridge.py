@@ -48,7 +48,7 @@ class TlsBridge:
 
     def flush(self) -> bool:
         """Send as much as the connection accepts; return whether that was everything."""
-        while not self.closed and self._send():
+        while self._send():
             pass
         self._watch()
         return not self._outgoing and not self.closed
@@ -88,6 +88,8 @@ class TlsBridge:
 
     def _send(self) -> bool:
         """Encrypt one turn's bytes; return whether there were any, and none are left."""
+        if self.closed:
+            return False
         if not self._outgoing:
             try:
                 self._outgoing = memoryview(self._inner.recv(_TURN_RECORDS * _RECORD_BYTES))

@@ -1,7 +1,13 @@
 """A bridged connection behaves like a TCP connection."""
 
+import contextlib
+import errno
 import os
+import select
+import socket
+from unittest import mock
 
+from dsm.system.loop import HANGUP
 from dsm.system.tls import bridge as bridges
 
 
@@ -33,3 +39,14 @@ def test_a_peer_that_never_reads_cannot_keep_a_closed_bridge(rig, ends, monkeypa
     with writer:
         fill(rig, writer, bridge)
     assert rig.loop.run_until(lambda: bridge.closed, 30)
+
+
+def test_a_failed_delivery_closes_the_bridge_and_spares_the_loop(rig, ends):
+    (writer, sending), (reader, receiving) = (end.bridge(rig.loop) for end in ends)
+    with writer, reader, contextlib.closing(sending):
+        writer.send(b"lost")
+        sending.flush()
+        assert select.select([receiving._outer], [], [], 30)[0]
+        with mock.patch.object(socket.socket, "send", side_effect=OSError(errno.ENOBUFS, "no buffers")):
+            receiving._inner_ready(HANGUP)  # this event makes the bridge try both directions
+    assert receiving.closed and "no buffers" in receiving.failure
