@@ -75,9 +75,12 @@ class CommandParser(argparse.ArgumentParser):
         With ``nargs="?"`` instead, a switch would swallow the program in ``dsm run --tls program.py``.
         """
         for word in words:
-            switch = switches.get(word.partition("=")[0])
-            if switch and word not in self._option_string_actions:
-                self.add_argument(
+            flag, _, value = word.partition("=")
+            if (switch := switches.get(flag)) and word not in self._option_string_actions:
+                # A switch that is on excludes the same options as the plain flag.
+                is_on = parsers.is_switch_word(value) and parsers.is_on(value)
+                groups = (each for each in self._mutually_exclusive_groups if switch in each._group_actions)
+                (next(groups, self) if is_on else self).add_argument(
                     word, action=Switch, dest=switch.dest, parse=switch.parse, help=argparse.SUPPRESS
                 )
 

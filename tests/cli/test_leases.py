@@ -236,6 +236,13 @@ def test_serve_creates_the_secret_that_clients_need(tmp_path):
         assert done.returncode == 1
 
 
+@pytest.mark.parametrize(("word", "conflicts"), [("", True), ("=on", True), ("=off", False)])
+def test_no_secret_conflicts_with_a_secret_file_unless_it_is_off(tmp_path, word, conflicts):
+    line = [*DSM, "leases", f"--no-secret{word}", "--secret-file", str(tmp_path / "missing")]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, "not allowed with" in done.stderr) == (2, conflicts)
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_serve_prints_how_to_use_it_and_ends_on_a_signal(number):
     process = subprocess.Popen(
