@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from dsm.base.limits import MIN_PAGE_BYTES
 from dsm.base.types import PickledObject, RegionOptions
 from dsm.errors import DSMError, UsageError
-from dsm.worker.arrays import frames, layouts
+from dsm.worker.arrays import data_frames, layouts
 from dsm.worker.arrays.paging import byte_bounds  # type: ignore[attr-defined]
 from dsm.worker.arrays.pickling import PROTOCOL, Array, ArrayPickler, ArrayUnpickler, bytes_at
 from dsm.worker.arrays.regions import Region, array_in
@@ -158,7 +158,7 @@ def _unpickle(file: io.BytesIO, arrays: list[Array], region: Region) -> Any:
     unpickler = ArrayUnpickler(file, list(map(region._guard, arrays)))
     obj = unpickler.load()
     if region.writable:
-        frames.prepare(unpickler.objects, region.name)
+        data_frames.prepare(unpickler.objects, region.name)
     return obj
 
 
