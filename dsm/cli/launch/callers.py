@@ -17,7 +17,7 @@ from dsm.system.processes.manager_process import peer_of
 
 _MESSAGE = re.compile(rb"(?:debug|line) \d+|blocked \d+ [01] -?\d+")
 _MAX_MESSAGE_BYTES = 256
-#: The module that has pdb's function for `breakpoint`, and installs dsm's hook first.
+#: The default for PYTHONBREAKPOINT.  It is pdb's `set_trace`, but importing it installs dsm's wrapper first.
 _BREAKPOINT = "dsm.worker.compat.debugger.set_trace"
 
 

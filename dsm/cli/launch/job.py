@@ -130,7 +130,7 @@ class _ProgramRun:
         self._duplicates = DuplicateFilter(self._loop, options.ranks, self._print)
         self._keyboard: Keyboard | None = None
         self._callers = CallerListener(self._loop, self._heard)
-        may_read = os.isatty(0) or not options.hosts  # other input is sent to rank 0's host at once
+        may_read = os.isatty(0) or not options.hosts  # a pipe or file is forwarded to rank 0's host
         self._debuggers = DebuggerTurns(self._loop, self._print, self._turn_changed, options.ranks, may_read)
         self._stuck = StuckWatch(options.ranks, self._diagnose, self._print)
         #: True once the launcher is stopping the run.  Later failures are consequences, so they are ignored.

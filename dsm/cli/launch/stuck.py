@@ -50,7 +50,7 @@ class StuckWatch:
         self._next_check = 0.0
 
     def rank_ended(self, rank: int) -> None:
-        """Start again, because the end of a rank can end the waits of others."""
+        """Discard all reports, because the exit of a rank can end the waits of others."""
         self._living.discard(rank)
         self._reports.clear()
 

@@ -1,7 +1,7 @@
 """The socket through which a rank of `dsm run`, or a descendant of one, reaches its launcher.
 
 It is a local SOCK_SEQPACKET socket of the launcher or, on another host, of its agent.  A process opens a
-connection for each matter.  A message is text: a verb, the rank and any arguments.
+new connection for each report or turn.  A message is text: a verb, the rank and any arguments.
 
 ===========================  ===========================================================================
 message                      meaning
@@ -33,7 +33,7 @@ BLOCKED_REPORT_S = 2.0
 
 
 def connect(*, blocking: bool) -> socket.socket | None:
-    """Connect to the launcher of this process's rank; return None if there is none."""
+    """Connect to the launcher of this process's rank; return None if it cannot be reached."""
     if name := os.environ.get(LAUNCHER_SOCKET, "").partition(" ")[0]:
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
             connection = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))

@@ -4,7 +4,7 @@ Python raises a pending exception at a *safe point*: the start or end of a call,
 iteration.  While an exception is pending, ``dsm/_native/fault/errors/pending.c`` adds a safe point to every
 return, and to the calls that lack one.  This module gives it the parts of the interpreter that it needs.
 
-If their self-check fails, a function's exception may be raised in its caller.
+If the self-check of these parts fails, a function's exception may be raised in its caller.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ make_pending = _holding_lock("dsm_make_pending", ctypes.c_int, ctypes.c_ulong)
 check_in_main_thread = _holding_lock("dsm_check_in_main_thread", None)
 #: Removes the added safe points, unless a thread still has an error.
 remove_if_unused = _holding_lock("dsm_errors_settle", None)
-#: A Python function would make every instruction a safe point, even where that leaves a lock held.
+#: The callback for each instruction.  It is in C, because a Python function would make every instruction a
+#: safe point, even where that leaves a lock held.
 _raise_after_call = _holding_lock("dsm_raise_after_call", None, ctypes.py_object, ctypes.c_long)
 
 

@@ -76,9 +76,8 @@ def _waits_for_threads(frame: FrameType | None) -> bool:
         return False
     place = frame.f_globals.get("__name__"), frame.f_code.co_name
     if place == ("selectors", "select") and frame.f_back and frame.f_back.f_code.co_name == "_run_once":
-        if (
-            len(frame.f_locals["self"].get_map() or ()) > 1
-        ):  # an idle asyncio loop has only its wake-up socket
+        # An idle asyncio loop has only its wake-up socket.
+        if len(frame.f_locals["self"].get_map() or ()) > 1:
             return False
     elif place not in _THREAD_WAITS:
         return False

@@ -11,6 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from dsm.cli.launch import stuck
+from dsm.worker.runtime import blocked
 from helpers.commands import CommandProcess
 from helpers.waiting import wait_until
 
@@ -79,8 +81,6 @@ class Job:
     """A watch over two ranks, with a simulated clock."""
 
     def __init__(self, monkeypatch):
-        from dsm.cli.launch import stuck
-
         self.now, self.printed = 0.0, []
         monkeypatch.setattr(stuck, "time", SimpleNamespace(monotonic=lambda: self.now))
         self.watch = stuck.StuckWatch(2, lambda _rank, _pids, then: then(["why"]), self.printed.append)
@@ -148,8 +148,6 @@ def await_thread(done, timeout=None):
     ],
 )
 def test_a_process_is_blocked_only_if_its_other_threads_are(monkeypatch, work, is_blocked):
-    from dsm.worker.runtime import blocked
-
     now, done = time.monotonic(), threading.Event()
     monkeypatch.setattr(blocked, "_waits", dict.fromkeys(sys._current_frames(), (now, now)))
     monkeypatch.setattr(signal, "getitimer", lambda _: (0, 0))  # pytest has set an alarm
