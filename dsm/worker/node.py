@@ -89,7 +89,7 @@ else:
     )
 
 
-_CHOICES = {"consistency": CONSISTENCIES, "home": PLACEMENTS, "order": ("C", "F"), "align": ("rows",)}
+_CHOICES = {"consistency": CONSISTENCIES, "home": PLACEMENTS, "align": ("rows",)}
 
 
 def _choices(**given: object) -> dict[str, Any]:
@@ -340,7 +340,7 @@ class Node(StoreCalls):
         options = layouts.array_options(
             name, shape, dtype, page_size=page_size, fill=fill, max_staleness=max_staleness,
             replicas=replicas, writer=writer,
-            **_choices(consistency=consistency, home=home, order=order, align=align),
+            order=order, **_choices(consistency=consistency, home=home, align=align),
         )  # fmt: skip
         stride = layouts.row_stride(options)
         if not options.fill or not stride % len(options.fill):

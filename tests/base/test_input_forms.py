@@ -230,6 +230,7 @@ def use_choices_in_any_spelling(node, path):
         options = node.region(name).options
         assert (options.consistency, options.home) == ("release", "first-touch")
     assert node.open("array").flags.f_contiguous
+    assert node.region("region").array((2, 2), "u1", order="f").flags.f_contiguous
     assert len(node.page_table(node.open("array"), nodes="Here")) == 1
     assert node.allreduce(2, "MAX") == 2
     node.heap("heap", kind="Eager").alloc(8, zero="off", manager="Direct").free()

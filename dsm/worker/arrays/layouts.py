@@ -151,6 +151,7 @@ def array_options(
 ) -> RegionOptions:  # fmt: skip
     """Check the arguments of `Node.array`.  `options` are those that it shares with `region_options`."""
     sizes, found = check_shape(shape), check_dtype(dtype)
+    order = parsers.spelled(order, ("C", "F"))
     if not isinstance(order, str) or order not in ("C", "F"):
         raise UsageError(f"order is {short_repr(order)}. It must be 'C' (row-major) or 'F' (column-major)")
     if align is not None:
