@@ -119,7 +119,7 @@ def test_a_block_is_freed_once_and_not_used_afterwards(heap, size):
         ((10, 0), "align is 0; it must be"),
         ((10, 1 << 22), "align is 4194304; it must be"),
         ((10, "16"), "align is '16', of type str"),
-        ((10, 16, "yes"), "zero is 'yes'; pass True or False"),
+        ((10, 16, "maybe"), "zero is 'maybe'"),
         ((10, 16, True, "malloc"), "manager is 'malloc'; it must be 'pooled' or 'direct'"),
         ((1 << 60,), "its limit is"),
     ],
