@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-RELEASE = "0.2.0"
+RELEASE = "0.3.0"
 
 
 def mismatch(other: str, release: str, byte_order: str, this: str) -> str:
