@@ -50,7 +50,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test slow docs newer versions libraries engines matrix lint scale simulate chaos soak busy old-kernel histories large nfs arm cgroup2 wheel dashboard fuzz bench compare clean stale
+.PHONY: help setup demo test unprivileged slow docs newer versions libraries engines matrix lint scale simulate chaos soak busy old-kernel histories large nfs arm cgroup2 wheel dashboard fuzz bench compare clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -99,14 +99,17 @@ PARALLEL_PYTEST = $(BIN)/python -m pytest -n $$(($(JOBS) + 2)) --dist worksteal
 test: setup  ## run the quick tests, or some of them: PYTEST_ARGS="-k name"
 	@$(PARALLEL_PYTEST) -m 'not slow' $(PYTEST_ARGS)
 
+unprivileged: setup  ## run the quick tests as an ordinary user, even if you are root
+	@.ci/as-user $(PARALLEL_PYTEST) -m 'not slow' $(PYTEST_ARGS)
+
 slow: setup  ## run the tests that `make test` leaves out
 	@$(PARALLEL_PYTEST) -m slow $(PYTEST_ARGS)
 
 docs: setup  ## build the manual as a website in site/
 	@$(BIN)/mkdocs build --strict
 
-newer: setup  ## run the tests that depend on the interpreter with a Python newer than 3.11
-	@.ci/with-python '$(filter-out 3.11,$(VERSIONS))' test -q $(VERSION_SENSITIVE) $(PYTEST_ARGS)
+newer: setup  ## run the tests that depend on the interpreter with the newest Python
+	@.ci/with-python $(firstword $(VERSIONS)) test -q $(VERSION_SENSITIVE) $(PYTEST_ARGS)
 
 versions: setup  ## run the test suite with every version of Python: VERSIONS="3.13 3.12"
 	@failed=; for version in $(VERSIONS); do \

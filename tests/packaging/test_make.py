@@ -92,6 +92,7 @@ def test_no_file_depends_on_this_machine():
         "pyproject.toml",
         "setup.py",
         ".ci/prerequisites.sh",
+        ".ci/as-user",
         ".ci/run",
         ".ci/with-python",
     ):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -99,7 +100,8 @@ def test_every_row_is_in_the_module_that_is_listed():
     for module in set(ROWS.values()):
         rows = importlib.import_module(f"dsm.cli.bench.{module}").ROWS
         assert set(rows) == {row for row, place in ROWS.items() if place == module}
-    assert {row for rows in GROUPS.values() for row in rows} == set(ROWS)
+    omitted = set(ROWS) ^ {row for rows in GROUPS.values() for row in rows}
+    assert omitted == ({"start-hosts"} if os.geteuid() else set())
 
 
 def test_an_unknown_row_is_refused():
