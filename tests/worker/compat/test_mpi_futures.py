@@ -48,7 +48,9 @@ def mpirun(tmp_path):
         main = textwrap.indent(textwrap.dedent(main), "    ")
         (tmp_path / "program.py").write_text(f"{PRELUDE}\nif __name__ == '__main__':\n{main}")
         launcher = [MPIRUN, *["--allow-run-as-root"] * (os.geteuid() == 0), "--oversubscribe", "-n", ranks]
-        job = CommandProcess([*map(str, launcher), sys.executable, *options, "program.py"], tmp_path, {})
+        command = [*map(str, launcher), sys.executable, *options, "program.py"]
+        # Open MPI reaches a spawned worker only by TCP, and skips loopback, which may be the only interface.
+        job = CommandProcess(command, tmp_path, {"OMPI_MCA_btl_tcp_if_include": "lo"})
         try:
             assert job.status() == 0, job.stderr
         finally:
