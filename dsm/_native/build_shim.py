@@ -35,6 +35,11 @@ HEADERS = (
     "rows/rows.h",
     "profile/waits.h",
     "races/races.h",
+    "updates/updates.h",
+)
+#: Python functions that C calls.
+_CALLBACKS = (
+    'extern "Python" _Bool dsm_prepare_frames(struct dsm_update_region *, uint64_t, uint64_t, _Bool);'
 )
 
 
@@ -42,7 +47,7 @@ def declarations() -> str:
     """Return the text of `HEADERS` without comments and preprocessor lines, which cffi cannot read."""
     text = "".join((HERE / name).read_text() for name in HEADERS)
     text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
-    return re.sub(r"^#.*$", "", text, flags=re.MULTILINE)
+    return re.sub(r"^#.*$", "", text, flags=re.MULTILINE) + _CALLBACKS
 
 
 def link_time_flags() -> list[str]:

@@ -15,7 +15,7 @@ class FastPaths:
     control_block
         The control block whose wait calls the hooks.
     enabled
-        If False, `add` does nothing, so Python handles all requests and messages.
+        If False, `add` skips all but essential paths, so Python handles all requests and messages.
     """
 
     def __init__(self, control_block: ControlBlock, enabled: bool) -> None:
@@ -24,9 +24,9 @@ class FastPaths:
         #: Keeps the C memory of the paths alive.
         self._added: list[Any] = []
 
-    def add(self, state: Any) -> None:
+    def add(self, state: Any, is_essential: bool = False) -> None:
         """Add a path, given a pointer to C memory that begins with a `struct dsm_path`."""
-        if self.enabled:
+        if self.enabled or is_essential:
             check(lib.dsm_control_block_add_path(self.control_block._control_block, state), "add a fast path")
             self._added.append(state)
 

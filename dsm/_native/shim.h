@@ -56,6 +56,8 @@ uint32_t *dsm_control_block_interval(struct dsm_control_block *control_block);
 void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot, uint32_t status,
                   uint64_t result);
 void dsm_resume(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot);
+/* The same for an answer that the hook `answer` has withheld.  Other paths may still withhold it. */
+void dsm_answer_again(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot);
 /* Store why an access got no memory.  The answer to its thread carries `number`. */
 void dsm_set_refusal(struct dsm_control_block *control_block, uint32_t number, const char *text);
 /* 1 while the thread has not yet mapped the page that this answer granted. */
@@ -110,6 +112,7 @@ struct dsm_link {
   uint8_t samples;     /* the latest results of dsm_arrives_elsewhere, a bit each */
 };
 
+uint32_t *dsm_links_round(struct dsm_links *links); /* which every message carries (rounds.c) */
 int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread);
 /* Accept messages of this kind. */
 int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint32_t max_length);
@@ -169,6 +172,8 @@ void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, ui
  * commands_done reaches the sequence.  If copies expire, lower them to DSM_NONE, never to DSM_READ: a worker that
  * already reads the page would get no command and would miss the new expiry. */
 int dsm_lower(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t *awaited);
+/* After dsm_lower: true if no worker has more access to these pages, or is changing it. */
+_Bool dsm_is_revoked(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level);
 /* The same for `count` runs (page, pages).  Each worker appears at most once. */
 int dsm_lower_runs(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited);
 /* Only post the commands of dsm_lower_runs, after closing the sections of these runs. */
@@ -262,6 +267,8 @@ int dsm_cache_outbox(struct dsm_cache *cache, uint64_t *number, uint64_t *out);
 
 struct dsm_local_barriers;
 struct dsm_barriers; /* the fast path */
+struct dsm_updates;
+struct dsm_nodes;
 
 struct dsm_seated {
   uint64_t token, since;
@@ -271,6 +278,12 @@ struct dsm_seated {
 
 /* The stages of a round on one node.  DSM_RELEASED waits for the children, and DSM_REPORTED for the parent. */
 enum dsm_tree_stage { DSM_GATHERING, DSM_RELEASING, DSM_RELEASED, DSM_REPORTED, DSM_ACQUIRING };
+
+/* A node has sent updates to another in this round. */
+struct dsm_delivery {
+  uint16_t sender, receiver;
+};
+enum dsm_route { DSM_TO_NO_PARTY, DSM_TO_PARENT, DSM_TO_SELF, DSM_TO_CHILD }; /* barrier_tree.py */
 
 struct dsm_tree {
   struct dsm_local_barriers *local_barriers;
@@ -288,6 +301,14 @@ struct dsm_tree {
   uint8_t *values;           /* see values.h; there is room for `times` before them */
   uint32_t values_room;
   uint32_t gathered_bytes, completed_bytes; /* of the subtree's values in this round, and of all in the last one */
+  uint64_t ticket;                          /* of the release for which the fast path waits; 0: none */
+  /* If the rounds replace the acknowledgements of updates (rounds.c); otherwise NULL and 0: */
+  struct dsm_updates *updates;
+  uint32_t *latest_round;
+  const uint8_t *routes; /* to each node: enum dsm_route, or DSM_TO_CHILD plus the child's position */
+  struct dsm_nodes *party_nodes;
+  struct dsm_delivery *deliveries; /* there is room for as many after `values` */
+  uint32_t delivery_count, delivery_room;
 };
 
 /* Returns 1 if the thread must post DSM_OP_GATHERED, and -ENOENT if it must make an ordinary call instead. */
@@ -323,6 +344,11 @@ int dsm_tree_combine(struct dsm_tree *tree, uint64_t now);
 int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices,
                      uint32_t value_bytes);
 void dsm_tree_restart(struct dsm_tree *tree);
+/* Add the deliveries at the end of a message, before it is applied.  Copy those for a route, and return their bytes. */
+int dsm_tree_add_deliveries(struct dsm_tree *tree, const void *deliveries, uint32_t bytes);
+uint32_t dsm_tree_deliveries(const struct dsm_tree *tree, uint32_t route, void *out);
+/* Rounds begin with a release of these updates. */
+void dsm_barriers_set_updates(struct dsm_barriers *barriers, struct dsm_updates *updates);
 struct dsm_barriers *dsm_barriers_new(int node_fd); /* NULL with errno on failure */
 void dsm_barriers_free(struct dsm_barriers *barriers);
 struct dsm_local_barriers *dsm_barriers_local_barriers(struct dsm_barriers *barriers);

@@ -16,6 +16,7 @@
 #include "manager/tls.h"
 #include "system/os.h"
 
+#include <stddef.h>
 #include <stdlib.h>
 #include <sys/epoll.h>
 #include <sys/sendfile.h>
@@ -64,6 +65,8 @@ int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint3
   links->too_long[family][kind] = max_length + 1;
   return 0;
 }
+
+uint32_t *dsm_links_round(struct dsm_links *links) { return &links->round; }
 
 void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch) { links->epoch = epoch; }
 
@@ -231,6 +234,7 @@ void dsm_link_send(struct dsm_link *link, const char *header, const char *payloa
   if (!part) return;
   uint8_t *end = (uint8_t *)part->data + part->bytes;
   memcpy(end - bytes - HEADER_BYTES, header, HEADER_BYTES);
+  memcpy(end - bytes - HEADER_BYTES + offsetof(struct dsm_header, round), &link->links->round, sizeof(uint32_t));
   if (bytes) memcpy(end - bytes, payload, bytes);
   link->messages_out++;
 }
@@ -417,7 +421,10 @@ static bool is_valid(const struct dsm_links *links, const struct dsm_header *hea
 static bool peek_header(const struct dsm_link *link, struct dsm_header *header) {
   if (link->length || link->end - link->start < HEADER_BYTES) return false;
   memcpy(header, link->buffer + link->start, HEADER_BYTES);
-  return is_valid(link->links, header);
+  if (!is_valid(link->links, header)) return false;
+  uint32_t *round = &link->links->round; /* it wraps around, and 0 stands for none */
+  if (header->round && (!*round || (int32_t)(header->round - *round) > 0)) *round = header->round;
+  return true;
 }
 
 bool dsm_link_peek(const struct dsm_link *link, struct dsm_header *header) {

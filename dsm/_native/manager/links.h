@@ -18,6 +18,7 @@
 /* All links of a node.  All zeros is a valid state without links. */
 struct dsm_links {
   uint32_t version, epoch;
+  uint32_t round;                               /* the highest in any header so far */
   uint32_t nodes, fds;                          /* lengths of the two tables */
   struct dsm_link **by_node, **by_fd;           /* NULL where there is no link */
   struct dsm_link *unflushed;                   /* a list of the links that may have new output */
@@ -42,6 +43,7 @@ bool dsm_link_peek_long(const struct dsm_link *link, struct dsm_header *header);
 bool dsm_link_peek(const struct dsm_link *link, struct dsm_header *header);
 
 #define DSM_PATHS 8
+#define DSM_PARKED 128
 
 /* The fast paths of a node. */
 struct dsm_paths {
@@ -50,15 +52,22 @@ struct dsm_paths {
   uint32_t count;
   bool to_python; /* the wait must return, and must call no more hooks */
   bool has_records, wants_advice, is_busy, is_corked;
+  bool needs_pass; /* the wait must not sleep before another pass */
+  uint32_t parked_count;
+  struct dsm_event parked[DSM_PARKED];
+  uint64_t parked_since;
 };
 
 /* Call the hooks of these names.  The first returns the earliest deadline, or 0. */
 uint64_t dsm_offer_pass(struct dsm_paths *paths);
 bool dsm_offer_idle(struct dsm_paths *paths, bool was_idle);
+bool dsm_offer_answer(struct dsm_paths *paths, uint32_t worker, uint32_t slot);
 bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, uint32_t slot);
 
 /* Offer events to the hooks.  Moves those that are left for Python to the front and returns their number. */
 uint32_t dsm_offer_events(struct dsm_paths *paths, struct dsm_event *events, uint32_t count);
+/* Put the parked events before the `count` events that are left for Python.  Returns the new count. */
+uint32_t dsm_unpark(struct dsm_paths *paths, struct dsm_event *events, uint32_t count);
 /* Offer the messages of a link to the hooks.  Returns what is left for Python, like dsm_link_cut. */
 uint32_t dsm_offer_messages(struct dsm_paths *paths, struct dsm_link *link);
 

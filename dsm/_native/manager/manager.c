@@ -396,14 +396,15 @@ static void end_pause(struct dsm_control_block *control_block, enum work work) {
 static int serve(struct dsm_control_block *control_block, struct dsm_wait *wait, bool sleeps, bool is_polling) {
   struct epoll_event ready[MOST_READY + OWN_FDS];
   int count = 0;
-  uint32_t found = collect(control_block, wait->events, wait->max_events);
+  uint32_t room = wait->max_events - control_block->paths.parked_count;
+  uint32_t found = collect(control_block, wait->events, room);
   bool is_due = ++control_block->unpolled == POLL_EVERY;
   if (!found || is_due) { /* usually, no system call delays a fault */
     struct dsm_link *likely = is_polling && !is_due && wait->max_ready ? likely_link(control_block) : NULL;
     count =
         likely ? transfer_from(likely, ready) : transfer_ready(control_block, ready, wait->max_ready, sleeps && !found);
     if (count < 0 && !found) return count;
-    found += collect(control_block, wait->events + 8 * (size_t)found, wait->max_events - found);
+    found += collect(control_block, wait->events + 8 * (size_t)found, room - found);
   }
   if (found || count > 0) end_pause(control_block, found ? GOT_EVENT : GOT_MESSAGE);
   found = dsm_offer_events(&control_block->paths, (struct dsm_event *)wait->events, found);
@@ -471,7 +472,8 @@ int dsm_control_block_continue(struct dsm_control_block *control_block, struct d
   wait->has_records = control_block->paths.has_records;
   control_block->paths.has_records &= wait->wants_advice;
   control_block->paths.to_python = false;
-  return result == -EINTR ? 0 : result;
+  if (result < 0 && result != -EINTR) return result;
+  return (int)dsm_unpark(&control_block->paths, (struct dsm_event *)wait->events, result < 0 ? 0 : (uint32_t)result);
 }
 
 int dsm_control_block_wait(struct dsm_control_block *control_block, struct dsm_wait *wait, int epoll_fd,
@@ -479,7 +481,7 @@ int dsm_control_block_wait(struct dsm_control_block *control_block, struct dsm_w
   wait->ready_count = 0;
   wait->has_records = wait->wants_advice = false;
   if (epoll_fd < 0) {
-    struct dsm_paths none = {.to_python = true};
+    static struct dsm_paths none = {.to_python = true};
     uint32_t found = collect(control_block, wait->events, wait->max_events);
     return (int)dsm_offer_events(&none, (struct dsm_event *)wait->events, found);
   }
@@ -514,6 +516,8 @@ void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint
   if (!to || load_acquire(&to->state) != DSM_SLOT_POSTED || to->is_withheld) return;
   to->status = status;
   to->result = result;
+  bool may_acquire = to->op >= DSM_OP_SYNC && to->op != DSM_OP_CANCEL && status != DSM_STATUS_CANCELLED;
+  if ((to->is_withheld = may_acquire && dsm_offer_answer(&control_block->paths, worker, slot))) return;
   bool is_grant = !status && dsm_is_among(to->op, DSM_WAITING_CALLS);
   to->is_withheld = is_grant && dsm_offer_grant(&control_block->paths, to->object, worker, slot);
   bool is_timed = to->is_withheld && load_relaxed(&control_block->members[worker].control_block->is_timing);
@@ -524,6 +528,13 @@ void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint
 void dsm_resume(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot) {
   struct dsm_slot *to = slot_of(control_block, worker, slot);
   if (to && to->is_withheld) wake(control_block, to);
+}
+
+void dsm_answer_again(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot) {
+  struct dsm_slot *to = slot_of(control_block, worker, slot);
+  if (!to || !to->is_withheld) return;
+  to->is_withheld = false;
+  dsm_complete(control_block, worker, slot, to->status, to->result);
 }
 
 void dsm_set_refusal(struct dsm_control_block *control_block, uint32_t number, const char *text) {

@@ -50,6 +50,8 @@ void dsm_path_arrived(struct dsm_path *path, uint32_t barrier, uint64_t round, u
   }
 }
 
+void dsm_path_ask_pass(struct dsm_path *path) { path->paths->needs_pass = true; }
+
 void dsm_path_ask_advice(struct dsm_path *path) { path->paths->wants_advice = true; }
 
 void dsm_path_recorded(struct dsm_path *path) { path->paths->has_records = true; }
@@ -80,10 +82,60 @@ static bool offer_event(struct dsm_paths *paths, const struct dsm_event *event) 
   return false;
 }
 
+/* `ahead` events are parked before this one. */
+static bool must_park(struct dsm_paths *paths, struct dsm_event *event, uint32_t ahead, bool is_new) {
+  bool waits = false;
+  for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
+    if (paths->added[i]->park) waits |= paths->added[i]->park(paths->added[i], event, is_new);
+  }
+  for (uint32_t i = 0; i < ahead && dsm_is_call(event); i++) waits |= dsm_is_call(&paths->parked[i]);
+  return waits;
+}
+
+static bool take_event(struct dsm_paths *paths, struct dsm_event *event) {
+  if (paths->to_python || paths->parked_count == DSM_PARKED) return false;
+  if (!must_park(paths, event, paths->parked_count, true)) return offer_event(paths, event);
+  if (!paths->parked_count) paths->parked_since = 0;
+  paths->parked[paths->parked_count++] = *event;
+  return true;
+}
+
+/* A call must not wait for long behind one whose release needs a stopped node.  Python orders calls by worker. */
+#define PARKING_NS 50000000
+
+/* Returns the time at which Python must get the remaining events, or 0. */
+static uint64_t offer_parked(struct dsm_paths *paths) {
+  uint32_t kept = 0;
+  for (struct dsm_event *event = paths->parked; event < paths->parked + paths->parked_count; event++) {
+    bool stays = paths->to_python || must_park(paths, event, kept, false);
+    if (!stays && offer_event(paths, event)) {
+      paths->needs_pass = true;
+      paths->parked_since = 0;
+      continue;
+    }
+    paths->to_python |= !stays;
+    paths->parked[kept++] = *event;
+  }
+  paths->parked_count = kept;
+  if (kept < 2) return 0;
+  if (!paths->parked_since) paths->parked_since = dsm_now();
+  paths->to_python |= dsm_now() >= paths->parked_since + PARKING_NS;
+  return paths->parked_since + PARKING_NS;
+}
+
+uint32_t dsm_unpark(struct dsm_paths *paths, struct dsm_event *events, uint32_t count) {
+  uint32_t parked = paths->parked_count;
+  if (!parked) return count;
+  memmove(events + parked, events, count * sizeof *events);
+  memcpy(events, paths->parked, parked * sizeof *events);
+  paths->parked_count = 0;
+  return parked + count;
+}
+
 uint32_t dsm_offer_events(struct dsm_paths *paths, struct dsm_event *events, uint32_t count) {
   sort_no_reply_first(events, count);
   uint32_t taken = 0;
-  while (taken < count && offer_event(paths, events + taken)) taken++;
+  while (taken < count && take_event(paths, events + taken)) taken++;
   if (taken == count) return 0;
   memmove(events, events + taken, (count - taken) * sizeof *events);
   paths->to_python = true;
@@ -140,6 +192,13 @@ uint32_t dsm_offer_messages(struct dsm_paths *paths, struct dsm_link *link) {
   return news;
 }
 
+bool dsm_offer_answer(struct dsm_paths *paths, uint32_t worker, uint32_t slot) {
+  for (uint32_t i = 0; i < paths->count; i++) {
+    if (paths->added[i]->answer && paths->added[i]->answer(paths->added[i], worker, slot)) return true;
+  }
+  return false;
+}
+
 bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, uint32_t slot) {
   for (uint32_t i = 0; i < paths->count; i++) {
     struct dsm_path *path = paths->added[i];
@@ -150,14 +209,17 @@ bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, 
 
 uint64_t dsm_offer_pass(struct dsm_paths *paths) {
   uint64_t earliest = 0;
-  paths->is_busy = paths->is_corked = false;
+  paths->is_busy = paths->is_corked = paths->needs_pass = false;
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     uint64_t deadline = paths->added[i]->pass ? paths->added[i]->pass(paths->added[i]) : 0;
     earliest = dsm_earlier(earliest, deadline);
     paths->is_busy |= paths->added[i]->is_busy;
     paths->is_corked |= paths->added[i]->is_corked;
   }
-  return earliest;
+  if (paths->parked_count) earliest = dsm_earlier(earliest, offer_parked(paths));
+  paths->is_busy |= paths->parked_count;
+  paths->to_python |= paths->wants_advice && paths->parked_count; /* Python may end the wait after its advice */
+  return paths->needs_pass ? dsm_now() : earliest;
 }
 
 bool dsm_offer_idle(struct dsm_paths *paths, bool was_idle) {

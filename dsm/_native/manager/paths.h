@@ -3,8 +3,8 @@
  *
  * The wait offers each slot event and each whole message to the hooks of the paths.  A hook either handles the item and
  * returns true, or leaves it untouched and returns false.  If no hook takes an item, the wait offers nothing more and
- * returns to Python.  So a hook never overtakes an item that was left for Python.  Only `grant` runs while Python does.
- * Python must be able to handle every item, because any item may come after one that was left.
+ * returns to Python.  So a hook never overtakes an item that was left for Python.  Only two hooks run while Python
+ * does. Python must be able to handle every item, because any item may come after one that was left.
  *
  * The paths for pages and barriers may have unfinished work when the wait returns.  Python adopts it before it does
  * anything else (fast_path.py, steady_releases.py).  The exception is *advice*: Python then only predicts accesses, and
@@ -21,7 +21,8 @@ struct dsm_header {
   uint16_t magic;
   uint8_t version, family, kind, flags;
   uint16_t node;
-  uint32_t epoch, length, region, count, request, zero;
+  uint32_t epoch, length, region, count, request;
+  uint32_t round; /* links.c fills it in and reads it (rounds.c) */
   uint64_t page, value;
 };
 _Static_assert(sizeof(struct dsm_header) == 48 && __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "the layout on the wire");
@@ -29,6 +30,7 @@ _Static_assert(sizeof(struct dsm_header) == 48 && __BYTE_ORDER__ == __ORDER_LITT
 #define DSM_FAMILY_COHERENCE 1u
 #define DSM_FAMILY_SYNC 2u
 #define DSM_FAMILY_METADATA 3u
+#define DSM_FAMILY_UPDATES 9u
 
 #define DSM_INLINE_BYTES 65536u /* payloads up to this size always arrive in the link's buffer */
 
@@ -46,6 +48,9 @@ struct dsm_extent {
 
 /* A fast path makes this the first member of its state, and sets the hooks that it needs. */
 struct dsm_path {
+  /* Return true to *park* an event before any path gets it.  The hook may change its `ip`, and is asked again after
+   * each pass.  Calls keep their order.  If the wait returns, Python gets the parked events first. */
+  bool (*park)(struct dsm_path *path, struct dsm_event *event, bool is_new);
   /* Of the events that were collected together, those with DSM_OP_NO_REPLY come first. */
   bool (*event)(struct dsm_path *path, const struct dsm_event *event);
   /* `sender` is the node at the other end of the link.  The header has passed the checks of header.py, but no others.
@@ -56,6 +61,9 @@ struct dsm_path {
   struct dsm_extent (*header)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header);
   /* A worker's synchronization call is about to be offered. */
   void (*call)(struct dsm_path *path, const struct dsm_event *event);
+  /* A synchronization call has ended.  Return true to withhold the answer until dsm_answer_again.  This hook may run
+   * while Python does. */
+  bool (*answer)(struct dsm_path *path, uint32_t worker, uint32_t slot);
   /* A path or Python has granted an object that a thread was waiting for.  Return true to withhold the answer until
    * dsm_resume.  This hook may run while Python does. */
   bool (*grant)(struct dsm_path *path, uint32_t object, uint32_t worker, uint32_t slot);
@@ -89,6 +97,8 @@ void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm
                           struct dsm_extent frames);
 /* Call the `arrival` hooks. */
 void dsm_path_arrived(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children);
+/* Keep the wait from sleeping before another pass. */
+void dsm_path_ask_pass(struct dsm_path *path);
 /* Let Python give advice after this pass. */
 void dsm_path_ask_advice(struct dsm_path *path);
 /* Make Python take the pages back when the wait returns. */

@@ -292,3 +292,10 @@ int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, 
   }
   return workers;
 }
+
+bool dsm_is_revoked(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level) {
+  for (const struct sharer *it = tables->sharers; it < tables->sharers + tables->count; it++) {
+    if (next_exceeding(tables, it->applied, page, page + count, level) < page + count) return false;
+  }
+  return true;
+}

@@ -118,11 +118,10 @@ static uint8_t *write_lines(const struct dsm_changes *changes, uint8_t *body) {
   return (uint8_t *)line;
 }
 
-/* Write the entry of a block and return its size, 0 if nothing changed.  Prefetch block `next` meanwhile. */
-static uint64_t diff_block(uint64_t frames, uint64_t twins, int options, uint64_t block, uint64_t next, uint8_t *out) {
-  uint64_t at = block << DSM_BLOCK_SHIFT, ahead = (next - block) << DSM_BLOCK_SHIFT;
+/* Write the entry of a block and return its size, 0 if nothing changed.  Prefetch the block `ahead` bytes further. */
+static uint64_t encode(const uint8_t *frame, uint8_t *twin, int options, uint64_t block, uint64_t ahead, uint8_t *out) {
   struct dsm_changes changes;
-  dsm_take_lines((const uint8_t *)(frames + at), (uint8_t *)(twins + at), options & DSM_DIFF_KEEP, ahead, &changes);
+  dsm_take_lines(frame, twin, options & DSM_DIFF_KEEP, ahead, &changes);
   if (!changes.present) return 0;
   uint8_t *body = out + sizeof(struct entry), *end;
   enum encoding encoding;
@@ -147,6 +146,15 @@ static uint64_t diff_block(uint64_t frames, uint64_t twins, int options, uint64_
   uint64_t length = (uint64_t)(end - out);
   memset(end, 0, padded(length) - length);
   return padded(length);
+}
+
+static uint64_t diff_block(uint64_t frames, uint64_t twins, int options, uint64_t block, uint64_t next, uint8_t *out) {
+  uint64_t at = block << DSM_BLOCK_SHIFT, ahead = (next - block) << DSM_BLOCK_SHIFT;
+  return encode((const uint8_t *)(frames + at), (uint8_t *)(twins + at), options, block, ahead, out);
+}
+
+uint64_t dsm_diff_block(const uint8_t *frame, uint8_t *twin, uint64_t block, uint8_t *out) {
+  return encode(frame, twin, DSM_DIFF_KEEP, block, DSM_BLOCK, out);
 }
 
 uint64_t dsm_entry_max(void) { return MOST_ENTRY_BYTES + DSM_GATHER_EXTRA; }
@@ -271,6 +279,20 @@ static bool body_is_valid(uint32_t encoding, const uint8_t *body, uint32_t lengt
   }
 }
 
+uint32_t dsm_entry_block(const uint8_t *entry) { return part_at(entry).entry.block; }
+
+uint64_t dsm_entry_bytes(const uint8_t *entry) { return (uint64_t)(part_at(entry).next - entry); }
+
+uint64_t dsm_check_entry(const uint8_t *entry, uint64_t room) {
+  if (room < sizeof(struct entry) || dsm_entry_bytes(entry) > room) return 0;
+  struct part part = part_at(entry);
+  if (!body_is_valid(part.entry.encoding, part.body, part.entry.length)) return 0;
+  for (const uint8_t *pad = part.body + part.entry.length; pad < part.next; pad++) {
+    if (*pad) return 0;
+  }
+  return dsm_entry_bytes(entry);
+}
+
 /* Check a whole payload, which comes from another node, before any of it is used.  Returns 0, or -EBADMSG if it is
  * malformed or has a block at or above `blocks`. */
 static int check(const uint8_t *at, uint64_t length, uint64_t blocks) {
@@ -280,11 +302,7 @@ static int check(const uint8_t *at, uint64_t length, uint64_t blocks) {
   while (at < end) {
     struct part part = part_at(at); /* 8 bytes or more are left */
     if (part.entry.block < lowest || part.entry.block >= blocks) return -EBADMSG;
-    if (padded(sizeof part.entry + part.entry.length) > (uint64_t)(end - at)) return -EBADMSG;
-    if (!body_is_valid(part.entry.encoding, part.body, part.entry.length)) return -EBADMSG;
-    for (const uint8_t *pad = part.body + part.entry.length; pad < part.next; pad++) {
-      if (*pad) return -EBADMSG;
-    }
+    if (!dsm_check_entry(at, (uint64_t)(end - at))) return -EBADMSG;
     lowest = (uint64_t)part.entry.block + 1;
     at = part.next;
   }
@@ -474,6 +492,25 @@ const uint8_t *dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *m
   changed_bytes(&part, mask);
   if (values) store(values, &part);
   return part.next;
+}
+
+void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame, uint8_t *twin) {
+  struct part part = part_at(entry);
+  uint64_t mask[DSM_WORDS], common = 0;
+  if (kept) changed_bytes(&part, mask);
+  for (uint32_t i = 0; kept && i < DSM_WORDS; i++) {
+    common |= mask[i] & kept[i];
+    mask[i] &= ~kept[i];
+  }
+  _Alignas(64) uint8_t values[DSM_BLOCK], body[MASK_BYTES + DSM_BLOCK + DSM_GATHER_EXTRA];
+  if (common) {
+    store(values, &part);
+    memcpy(body, mask, MASK_BYTES);
+    dsm_gather(mask, values, body + MASK_BYTES);
+    part = (struct part){.entry.encoding = MASK, .body = body};
+  }
+  store(frame, &part);
+  if (twin) store(twin, &part);
 }
 
 static bool parts_overlap(const struct part *first, const struct part *second) {

@@ -38,6 +38,8 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
 /* Like dsm_diff with both options, for one page.  `out` must have room for all its blocks.  Prefetches page `next`. */
 uint64_t dsm_diff_carried(uint64_t frames, uint64_t twins, uint32_t page_shift, uint64_t page, uint64_t next,
                           uint8_t *out);
+/* Write the entry of one block, with DSM_DIFF_KEEP, and return its size; 0 if nothing has changed. */
+uint64_t dsm_diff_block(const uint8_t *frame, uint8_t *twin, uint64_t block, uint8_t *out);
 /* Like dsm_diff, but only list the changed pages.  Returns the number of rows in `changed`. */
 int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
                     uint64_t count, int keep, uint64_t *changed);
@@ -56,8 +58,15 @@ int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *pay
 /* List the pages of a payload as rows, at most one for each 16 bytes, and return their number. */
 int64_t dsm_patch_runs(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length, uint64_t *runs);
 
-/* The next four need valid payloads. */
+/* The size of an entry if it is well-formed and has at most `room` bytes; otherwise 0. */
+uint64_t dsm_check_entry(const uint8_t *entry, uint64_t room);
 
+/* The rest need valid payloads. */
+
+uint32_t dsm_entry_block(const uint8_t *entry);
+uint64_t dsm_entry_bytes(const uint8_t *entry);
+/* Store an entry in a block and its twin, except for the bytes in the mask `kept`.  Both of these may be NULL. */
+void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame, uint8_t *twin);
 /* Decode an entry: its block, the mask of its changed bytes and, unless `values` is NULL, these bytes at their offsets
  * in the block.  Returns the next entry. */
 const uint8_t *dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *mask, uint8_t *values);

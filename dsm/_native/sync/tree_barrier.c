@@ -5,6 +5,9 @@
  * indices back down.  Both list a node's own parties first, then those of each child.  The subtree's values
  * travel up with ARRIVE, and those of all parties travel down with PROCEED (values.h).
  *
+ * In the one barrier that counts its rounds (rounds.c), messages end with *deliveries*.  Each travels up until the
+ * subtree contains its receiver, and then down with PROCEED.
+ *
  * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them if rounds need no acquire, and
  * at most a steady memory release (exchange.c).  Python calls them on the same state, so there is nothing to log.
  */
@@ -12,18 +15,61 @@
 #include "release/exchange.h"
 #include "shim.h"
 #include "sync/local_barrier.h"
+#include "updates/nodes.h"
 
 #include <stdlib.h>
 #include <sys/mman.h>
 
 enum { ARRIVE = 13, PROCEED = 14 }; /* dsm/protocol/wire/calls.py */
+#define HAS_DELIVERIES 1u           /* tree_barriers.py */
 
 struct dsm_barriers {
   struct dsm_path path;
   struct dsm_node_control_block *node;
   struct dsm_tree *trees[DSM_LOCAL_BARRIERS]; /* those that the fast path serves */
   struct dsm_exchanges exchanges;
+  struct dsm_updates *updates;
+  bool has_tickets; /* a tree may be waiting for a release of these */
 };
+
+/* ---- deliveries ---- */
+
+int dsm_tree_add_deliveries(struct dsm_tree *tree, const void *deliveries, uint32_t bytes) {
+  uint32_t count = bytes / sizeof(struct dsm_delivery);
+  if (bytes % sizeof(struct dsm_delivery) || count > tree->delivery_room - tree->delivery_count) return -EPROTO;
+  if (!count) return 0;
+  const struct dsm_delivery *added = memcpy(tree->deliveries + tree->delivery_count, deliveries, bytes);
+  for (uint32_t i = 0; i < count; i++) {
+    if (added[i].sender >= DSM_NODES || added[i].receiver >= DSM_NODES) return -EPROTO;
+  }
+  tree->delivery_count += count;
+  return 0;
+}
+
+uint32_t dsm_tree_deliveries(const struct dsm_tree *tree, uint32_t route, void *out) {
+  uint32_t bytes = 0;
+  for (const struct dsm_delivery *it = tree->deliveries; it != tree->deliveries + tree->delivery_count; it++) {
+    if (tree->routes[it->receiver] != route) continue;
+    memcpy((char *)out + bytes, it, sizeof *it);
+    bytes += sizeof *it;
+  }
+  return bytes;
+}
+
+static void add_own_deliveries(struct dsm_tree *tree) {
+  EACH_NODE(node, dsm_round_receivers(tree->updates)) {
+    dsm_tree_add_deliveries(tree, &(struct dsm_delivery){tree->node, (uint16_t)node}, sizeof(struct dsm_delivery));
+  }
+}
+
+static void end_counted_round(struct dsm_tree *tree) {
+  if (tree->parent < 0) dsm_round_count(tree->latest_round);
+  nodes_t senders = {0};
+  for (const struct dsm_delivery *it = tree->deliveries; it != tree->deliveries + tree->delivery_count; it++) {
+    if (it->receiver == tree->node) add_node(&senders, it->sender);
+  }
+  dsm_round_end(tree->updates, &senders);
+}
 
 /* ---- rounds ---- */
 
@@ -43,6 +89,7 @@ int dsm_tree_gather(struct dsm_tree *tree) {
                                             tree->gathered_bytes, tree->values_room);
   }
   tree->stage = DSM_RELEASING;
+  if (tree->updates) dsm_round_begin(tree->updates, tree->party_nodes);
   return 1;
 }
 
@@ -81,6 +128,7 @@ static void complete_round(struct dsm_tree *tree, uint32_t value_bytes) {
   tree->round++;
   tree->arrived = 0;
   tree->stage = DSM_ACQUIRING;
+  if (tree->updates) end_counted_round(tree);
 }
 
 int dsm_tree_combine(struct dsm_tree *tree, uint64_t now) {
@@ -111,19 +159,24 @@ int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uin
 
 void dsm_tree_restart(struct dsm_tree *tree) {
   tree->stage = tree->first[0] ? DSM_GATHERING : DSM_RELEASED;
+  tree->delivery_count = 0;
   dsm_local_barrier_restart(tree->local_barriers, tree->object);
 }
 
 /* ---- the fast path ---- */
 
-static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint32_t node, uint8_t kind,
-                       const uint64_t *words, uint32_t count) {
+static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint32_t route, const uint64_t *words,
+                       uint32_t count) {
+  uint8_t kind = route == DSM_TO_PARENT ? ARRIVE : PROCEED;
+  uint32_t node = route == DSM_TO_PARENT ? (uint32_t)tree->parent : tree->child[route - DSM_TO_CHILD];
   uint32_t value_bytes = kind == PROCEED ? tree->completed_bytes : tree->gathered_bytes;
   uint8_t *payload = memcpy(tree->values - count * sizeof *words, words, count * sizeof *words);
+  uint32_t delivery_bytes = dsm_tree_deliveries(tree, route, tree->values + value_bytes);
   const struct dsm_header header = {.family = DSM_FAMILY_SYNC,
                                     .kind = kind,
+                                    .flags = delivery_bytes ? HAS_DELIVERIES : 0,
                                     .node = tree->node,
-                                    .length = count * sizeof *words + value_bytes,
+                                    .length = count * sizeof *words + value_bytes + delivery_bytes,
                                     .region = tree->object,
                                     .count = count,
                                     .request = value_bytes,
@@ -135,7 +188,7 @@ static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint3
 static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {
   for (uint32_t i = 0; i < tree->children; i++) {
     uint32_t first = tree->first[i];
-    send_words(path, tree, tree->child[i], PROCEED, tree->indices + first, tree->first[i + 1] - first);
+    send_words(path, tree, DSM_TO_CHILD + i, tree->indices + first, tree->first[i + 1] - first);
   }
   dsm_tree_restart(tree);
   uint32_t flags = tree->completed_bytes ? DSM_HAS_VALUES : 0;
@@ -150,7 +203,7 @@ static void advance(struct dsm_path *path, struct dsm_tree *tree) {
   if (tree->parent < 0) {
     let_proceed(path, tree);
   } else {
-    send_words(path, tree, (uint32_t)tree->parent, ARRIVE, tree->times, tree->first[tree->children]);
+    send_words(path, tree, DSM_TO_PARENT, tree->times, tree->first[tree->children]);
   }
 }
 
@@ -176,22 +229,54 @@ static void continue_release(struct dsm_path *path) {
   released(path, tree);
 }
 
+static void release_updates(struct dsm_barriers *barriers, struct dsm_tree *tree) {
+  struct dsm_updates *updates = barriers->updates;
+  tree->ticket = !updates ? 0 : tree->updates ? dsm_round_release(updates) : dsm_release(updates);
+  if (updates && dsm_updates_status(updates)->released < tree->ticket) {
+    barriers->has_tickets = true;
+    return;
+  }
+  tree->ticket = 0;
+  released(&barriers->path, tree);
+}
+
+static void continue_tickets(struct dsm_barriers *barriers) {
+  barriers->has_tickets = false;
+  uint64_t complete = dsm_updates_status(barriers->updates)->released;
+  for (uint32_t i = 0; i < DSM_LOCAL_BARRIERS; i++) {
+    struct dsm_tree *tree = barriers->trees[i];
+    if (!tree || !tree->ticket) continue;
+    barriers->has_tickets |= tree->ticket > complete;
+    if (tree->ticket > complete) continue;
+    tree->ticket = 0;
+    if (tree->updates) add_own_deliveries(tree);
+    released(&barriers->path, tree);
+    dsm_path_ask_pass(&barriers->path);
+  }
+}
+
+static bool has_changes(struct dsm_updates *updates) {
+  return updates && dsm_release(updates) > dsm_updates_status(updates)->released;
+}
+
 static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
   struct dsm_tree *tree = event->op == DSM_OP_GATHERED ? find_tree(path, event->object) : NULL;
   if (!tree) return false;
   /* A report can be stale, and the race check must not compare pages before the last thread has arrived. */
   if (tree->is_fenced && !(list_seated(tree) && dsm_exchange_is_ready(exchanges_of(path), tree->round))) return false;
+  if (tree->is_fenced && has_changes(((struct dsm_barriers *)path)->updates)) return false;
   if (!dsm_tree_gather(tree)) return false;
   if (tree->is_fenced) {
     dsm_exchange_begin(exchanges_of(path), tree);
     continue_release(path);
   } else {
-    released(path, tree);
+    release_updates((struct dsm_barriers *)path, tree);
   }
   return true;
 }
 
 static uint64_t on_pass(struct dsm_path *path) {
+  if (((struct dsm_barriers *)path)->has_tickets) continue_tickets((struct dsm_barriers *)path);
   if (path->is_busy) continue_release(path);
   return path->is_busy && dsm_exchange_can_send(exchanges_of(path)) ? dsm_now() : 0;
 }
@@ -209,7 +294,9 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
   struct dsm_tree *tree = find_tree(path, header->region);
   if (!tree || header->page != tree->loan) return false;
   uint32_t value_bytes = header->request;
-  if (header->length != header->count * sizeof(uint64_t) + value_bytes) return false;
+  uint64_t end = header->count * sizeof(uint64_t) + value_bytes;
+  if (header->length < end || (header->length > end && header->flags != HAS_DELIVERIES)) return false;
+  if (dsm_tree_add_deliveries(tree, payload + end, header->length - (uint32_t)end) < 0) return false;
   if (header->kind == ARRIVE) {
     if (dsm_tree_arrive(tree, sender, header->value, header->count, payload, value_bytes, dsm_now()) < 0) return false;
     advance(path, tree);
@@ -240,6 +327,10 @@ struct dsm_local_barriers *dsm_barriers_local_barriers(struct dsm_barriers *barr
 }
 
 struct dsm_exchanges *dsm_barriers_exchanges(struct dsm_barriers *barriers) { return &barriers->exchanges; }
+
+void dsm_barriers_set_updates(struct dsm_barriers *barriers, struct dsm_updates *updates) {
+  barriers->updates = updates;
+}
 
 void dsm_barriers_serve(struct dsm_barriers *barriers, uint32_t object, struct dsm_tree *tree) {
   barriers->trees[object % DSM_LOCAL_BARRIERS] = tree;

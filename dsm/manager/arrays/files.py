@@ -33,6 +33,7 @@ from dsm.protocol.coherence.page_table.rows import UNKNOWN
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.runs import runs_of
+from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.wire import control, files
 from dsm.protocol.wire.files import FileAnswer, Stripe
 from dsm.protocol.wire.membership import MetaKind
@@ -134,6 +135,8 @@ class FileRequests:
             current &= ~frames.is_shed[page:end]
         if isinstance(region, ReleaseRegion):
             current &= region.placement.mine(np.arange(page, end)) & (not region.placement.phase)
+        elif isinstance(region, UpdateRegion):
+            current &= not region.withholds_requests
         return current
 
     def _find_touched(self, question: files.FindTouched, reply: Reply) -> None:

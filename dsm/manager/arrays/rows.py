@@ -98,6 +98,8 @@ class RowDriver:
         self.service.advance()
 
     def _schedule(self) -> None:
+        if self.service.waiting and self._pages.updates.is_behind:
+            self._pages.updates.watch()
         if self.service.waiting and self.service.can_advance:
             self._core.loop.call_later(0, self.service.advance)
 

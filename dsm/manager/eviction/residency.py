@@ -123,7 +123,7 @@ class ResidencyDriver:
         elif pages.gate and self._potential <= target * 3 // 4 and not self._needs_gate():
             pages.set_gate(None)
             for number, sections in self._regions.items():
-                sections.tables.set_gate(0)
+                sections.set_gate(False)
                 self.evictor.forget(number)
         if pages.gate:
             self._schedule()
@@ -136,7 +136,7 @@ class ResidencyDriver:
         self._gated[sections.number] = sections
         if is_open:
             self._budget.open(sections.keys(0, sections.frames.region.pages))
-        sections.tables.set_gate(sections.pages)
+        sections.set_gate(True)
 
     # -- what needs memory -------------------------------------------------------------------------------
 
@@ -293,7 +293,7 @@ class ResidencyDriver:
 
     def _overhead(self) -> int:
         pages = self._pages
-        twins = pages.twin_memory.resident_bytes
+        twins: int = pages.twin_memory.resident_bytes + pages.updates.status.counts.twin_bytes
         return twins + pages.backup_bytes + sum(link.unread for link in pages.links.values())
 
     # -- running the budget ------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from dsm.protocol.coherence.engine import AnyRegion
 from dsm.protocol.coherence.page_table.states import PENDING, State
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.runs import runs_of
+from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.memory.eviction_policy import EvictionCost, SectionKey
 
 #: The size of a section, unless a page is larger.  With a spill file or huge pages, a section is a slab.
@@ -22,6 +23,7 @@ SECTION_BYTES = 1 << 20
 _MIN_HUGE_REGION_BYTES = 16 << 20
 
 _INVALID, _SHARED = int(State.INVALID), int(State.SHARED)
+_DORMANT = bytes([State.DORMANT])
 _PENDING = bytes(PENDING)
 _INVALID_RUN = re.compile(rb"\x00+")
 
@@ -81,11 +83,7 @@ class RegionSections:
 
     def awaited(self) -> list[tuple[int, int]]:
         """Return the ranges for which a fault, prefetch, pin or rehoming is waiting."""
-        requester = self.region.requester
-        runs = [(page, 1) for page in requester.waiting]
-        for bulk in requester.bulks.active:
-            first = bulk.page if bulk.pin else bulk.cursor
-            runs.append((first, bulk.end - first))
+        runs = self.region.requester.awaited_runs()
         if isinstance(self.region, ReleaseRegion):
             runs += [(each.page, each.count) for each in self.region.requester.rehomings.active]
         return runs
@@ -93,6 +91,9 @@ class RegionSections:
     def twin_bytes(self, page: int, count: int) -> int:
         """Estimate how much memory the twins need if these pages become writable."""
         region, info = self.region, self.frames.region
+        if isinstance(region, UpdateRegion):  # pages that have yet to arrive may be shared too
+            part = slice(page, page + count)
+            return int(np.count_nonzero(region.table.states[part] != State.EXCLUSIVE)) * self.frames.page_size
         if not isinstance(region, ReleaseRegion):
             return 0
         pages = page + np.flatnonzero(region.table.states[page : page + count] != State.EXCLUSIVE)
@@ -106,19 +107,32 @@ class RegionSections:
         if self.frames.region.options.replicas:
             return -1
         region = self.region
+        if isinstance(region, UpdateRegion):
+            return sum(1 << node for node in region.receivers(page))
         return 1 << region.placement.directory(page) if isinstance(region, ReleaseRegion) else 0
+
+    def _has_twins(self, page: int, count: int) -> bool:
+        if isinstance(region := self.region, UpdateRegion):
+            return region.has_twins(page, count)
+        twins = self._driver.twins.get(self.number)
+        return twins is not None and twins.has_any(page, count)
+
+    def set_gate(self, is_on: bool) -> None:
+        """Make faults in closed sections wait for the budget, or let all pass."""
+        self.tables.set_gate(self.pages if is_on else 0)
+        if isinstance(region := self.region, UpdateRegion):
+            region.native.is_limited = is_on
 
     def measure(self, index: int, was_evicted: bool) -> tuple[int, EvictionCost]:
         """Return the charge for a section that no worker has mapped, and the cost of evicting it."""
         frames, size = self.frames, self.frames.page_size
         page, count = self.run(index)
-        states = bytes(self.region.table.state[page : page + count])
+        states = bytes(self.region.table.state[page : page + count]).replace(_DORMANT, bytes([_SHARED]))
         valid = (count - states.count(_INVALID)) * size
         if frames.sheddings:
             is_shed = frames.is_shed[page : page + count]
             valid -= int(np.count_nonzero(self.region.table.states[page : page + count][is_shed])) * size
-        twins = self._driver.twins.get(self.number)
-        is_dirty = twins is not None and twins.has_any(page, count)
+        is_dirty = self._has_twins(page, count)
         frames.page_out(page, count)
         if not (is_dirty or frames.on_disk or self._can_shed):  # a scan need not ask the kernel
             if not was_evicted and states.count(_SHARED) == count:
@@ -177,8 +191,7 @@ class RegionSections:
             self.frames.split(page, is_kept)
 
     def _shed(self, page: int, count: int) -> None:
-        twins = self._driver.twins.get(self.number)
-        if twins is not None and twins.has_any(page, count):
+        if self._has_twins(page, count):
             return
         states = self.region.table.states[page : page + count]
         held = ((states == _SHARED) | (states == State.EXCLUSIVE)) & ~self.frames.is_shed[page : page + count]
@@ -186,3 +199,5 @@ class RegionSections:
             self.frames.shed(*run)
         if self.frames.sheddings:
             self._driver.fast.drop_region(self.number)  # C would send shed frames as zeros
+            if isinstance(region := self.region, UpdateRegion):
+                region.native.needs_restoring = True

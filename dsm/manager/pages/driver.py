@@ -36,6 +36,7 @@ from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.pages.fast_path import FastPages
 from dsm.manager.pages.payloads import Payloads, padded, trimmed
 from dsm.manager.pages.reclaimer import Reclaimer
+from dsm.manager.pages.updates import start_updates
 from dsm.manager.pages.waiters import NO_WAITER, SLOT_BITS, SLOT_MASK, Waiters
 from dsm.manager.peers import validation
 from dsm.manager.peers.link import Link
@@ -67,7 +68,7 @@ from dsm.protocol.coherence.messages import (
 )
 from dsm.protocol.replication.pages.service import BackupBatchService
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.wire.header import Fields, pack_coherence, unpack_coherence
+from dsm.protocol.wire.header import Fields, pack, pack_coherence, unpack_coherence
 from dsm.system.log import logger
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
@@ -140,8 +141,8 @@ class PageDriver:
         #: The twins of `release` regions, which `ReleaseDriver` maintains.
         self.twins: dict[int, Twins] = {}
         self.twin_memory = TwinMemory()
-        #: Callbacks of `when_saved` that are due.
-        self._saved: list[Callable[[], None]] = []
+        #: Callbacks that are due once the effects have been performed.
+        self._due: list[Callable[[], None]] = []
         self.access = WorkerAccess(control_block, self._lowered)
         self.frames: dict[int, Frames] = {}
         #: The directory of ``--spill``; None if frames and backups are in memory.
@@ -163,6 +164,9 @@ class PageDriver:
         self.loans = FrameLoans(self.frames, core.settings.direct_copy, self._borrow)
         self.fast = FastPages(
             self.engine, self.access, links, self.loans, lambda: self.gate is not None, self.perform
+        )
+        self.updates = self.engine.updates = start_updates(
+            self.engine.node, core.paths, self.frames, self.access
         )
         self._reclaimer = Reclaimer(self.engine, self.frames, self.loans)
         #: What to do once the workers have lost access to a destroyed region or to closed sections, by a
@@ -214,7 +218,7 @@ class PageDriver:
         if region.region not in self.frames:
             try:
                 resources.check_region(region, self.engine.node)
-                frames = Frames(region, self._disk)
+                frames = self.frames[region.region] = Frames(region, self._disk)
                 try:
                     self.access.add_region(frames)
                     self.engine.add_region(region)
@@ -222,14 +226,13 @@ class PageDriver:
                 except BaseException:
                     self.engine.drop_region(region.region)
                     self.access.drop_region(region.region)
-                    frames.close()
+                    self.frames.pop(region.region).close()
                     raise
             except (OSError, MemoryError) as error:
                 reason = resources.region_shortage(
                     region, self.engine.node, len(self.frames), error, self.spill
                 )
                 raise LimitError(reason) from None
-            self.frames[region.region] = frames
             if frames.source:
                 self.events.on_loaded(region.region, frames.source)
             self.perform()
@@ -358,6 +361,11 @@ class PageDriver:
         self.engine.message(message, time.monotonic_ns())
         self.perform()
 
+    def update_message(self, link: Link, fields: Fields, payload: memoryview) -> None:
+        """Handle a message of the update protocol that the wait has left to Python."""
+        self.python_events += 1
+        self.updates.receive(link.node, pack(*fields[2:]), payload)
+
     def _install(self, message: Message, payload: memoryview) -> None:
         """Write pages into their frames and let the engine grant access."""
         if message.count == 1 and message.region in self.frames:
@@ -454,7 +462,9 @@ class PageDriver:
         """Retry the revocations whose delay has passed; return the time of the next retry."""
         if self._disk and self.backup_batches.batcher.unrequested_bytes > self._backup_batch_bytes:
             self.when_saved(lambda: None)
-        engine = self.engine
+        engine, status = self.engine, self.updates.status
+        if status.has_dropped or (status.has_news and status.is_watched):
+            self.run(lambda: self._due.extend(self.updates.poll()))
         deadline = engine.deadline
         if deadline is not None and deadline <= now:
             self.poll_applied()
@@ -504,8 +514,8 @@ class PageDriver:
             self._performing = False
         if self._payloads.arriving:
             self._payloads.divert()
-        while self._saved:
-            self._saved.pop(0)()
+        while self._due:
+            self._due.pop(0)()
 
     def _send(self, effect: Send) -> None:
         link = self.reach(effect.node)
@@ -594,7 +604,7 @@ class PageDriver:
 
     def when_saved(self, then: Callable[[], None]) -> None:
         """Call `then` once this node's writes to `sequential` and `bounded` pages are safe."""
-        self.run(lambda: self.backup_batches.batcher.save(lambda: self._saved.append(then)))
+        self.run(lambda: self.backup_batches.batcher.save(lambda: self._due.append(then)))
 
     # -- memory ------------------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ from dsm.base.limits import ANNOUNCED_WEIGHT, CONFLICT_WEIGHT, HOLD_NS, LOAN_MIN
 from dsm.base.types import RegionInfo
 from dsm.manager.pages.plans import PlanTable
 from dsm.protocol.coherence.adaptive import AdaptiveRegion
-from dsm.protocol.coherence.engine import AnyRegion, Engine
+from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.hold import key_of, page_of
 from dsm.protocol.coherence.messages import Flag, Kind, Message
 from dsm.protocol.coherence.page_table import sparse
@@ -38,6 +38,7 @@ from dsm.protocol.coherence.sequential.eviction import true_runs
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.requester import FaultWait
 from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction, Revocation
+from dsm.protocol.coherence.updates.region import UpdateRegion
 
 #: A `struct dsm_fast_record`.
 _RECORD = struct.Struct("6Q")
@@ -66,7 +67,7 @@ class Reservations:
 
     __slots__ = ("_busy", "_members", "_pins", "counters", "native", "notes", "region", "taken")
 
-    def __init__(self, region: AnyRegion, info: RegionInfo) -> None:
+    def __init__(self, region: SequentialRegion | ReleaseRegion, info: RegionInfo) -> None:
         self.region = region
         #: Why each page is reserved, and other notes (fast.h).  Untouched pages need no memory.
         self.notes = memoryview(sparse.zeros(info.pages, np.uint8).data)
@@ -183,7 +184,9 @@ class Handover:
         """Let C serve a region of the engine; return None if C cannot handle such a region."""
         if info.options.replicas or info.options.consistency == "bounded" or self.engine.node >= INLINE_NODES:
             return None
-        added = self.regions[info.region] = Reservations(self.engine.regions[info.region], info)
+        if isinstance(region := self.engine.regions[info.region], UpdateRegion):  # it has its own path
+            return None
+        added = self.regions[info.region] = Reservations(region, info)
         lib.dsm_fast_add(self.native, added.native)
         self.engine.changed.add(info.region)
         return added
@@ -283,7 +286,7 @@ class Handover:
         records = list(_RECORD.iter_unpack(self._records[: native.record_count * _RECORD.size]))
         native.record_count = native.unseen_faults = 0
         for kind, number, page, a, b, c in records:
-            region = self.engine.regions[number]
+            region = self.regions[number].region
             match kind:
                 case lib.DSM_DID_FAULT:
                     calls, was_requested = divmod(c, 2)
@@ -305,7 +308,13 @@ class Handover:
                     region.requester.note_copy(page)
 
     def _saw_fault(
-        self, region: AnyRegion, page: int, worker: int, write: bool, calls: int, was_requested: int
+        self,
+        region: SequentialRegion | ReleaseRegion,
+        page: int,
+        worker: int,
+        write: bool,
+        calls: int,
+        was_requested: int,
     ) -> None:
         number = region.number
         if not self._allows_bulk(number):
@@ -450,14 +459,14 @@ class Handover:
         engine, native = self.engine, self.native
         for each in native.requests[0 : native.request_count]:
             asked = each.asked
-            region = engine.regions[asked.region]
+            region = self.regions[asked.region].region
             region.requester.adopt(asked.request, asked.page, asked.count, asked.kind == Kind.AHEAD, now)
             if 0 <= each.mark - asked.page < asked.count:
                 region.marks.add(each.mark)
         for wait in native.waits[0 : native.wait_count]:
             engine.hold.applied(wait.waiter, now)  # as in `Requester.fault`
             engine.awaited.add(wait.region)
-            waits = engine.regions[wait.region].requester.waiting.setdefault(wait.page, [])
+            waits = self.regions[wait.region].region.requester.waiting.setdefault(wait.page, [])
             waits.append(FaultWait(wait.waiter, bool(wait.write), engine.ages, wait.since))
 
     def adopt_transactions(self) -> None:

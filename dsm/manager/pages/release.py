@@ -94,9 +94,10 @@ class ReleaseDriver:
     # -- releases and acquires ---------------------------------------------------------------------------
 
     def release(self, then: Callable[[Time], None]) -> None:
-        """Send the writes of this node to the homes of their pages, then call ``then(time)``."""
+        """Send the writes of this node to their homes and subscribers, then call ``then(time)``."""
+        updates = self._pages.updates
         self._tickets += 1
-        self._releases[self._tickets] = then
+        self._releases[self._tickets] = lambda now: updates.release(lambda: then(now))
         self._pages.engine.fence.release(self._tickets, time.monotonic_ns())
         self._pages.perform()
 

@@ -24,6 +24,7 @@ from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.runs import masked_pages
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.transactions import CopyRemoval, CopySearch
+from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.replication.pages.region import BackedUpRegion
 from dsm.protocol.wire import membership as meta
 
@@ -52,6 +53,10 @@ _BY_REPLICATION = (int(Kind.REHOMED), int(Kind.EXCHANGE), _PRIVATIZE), (int(Kind
 
 def page_message(region: AnyRegion, message: Message, sender: int) -> str | None:
     """Return the reason why a coherence message from `sender` is invalid, or None if it is valid."""
+    if isinstance(region, UpdateRegion):
+        return (
+            None if message.node == sender else f"node {sender} has named node {message.node} as its sender"
+        )
     if isinstance(region, ReleaseRegion):
         return None if region.is_late_answer(message) else _release(region, message, sender)
     return _sequential(region, message, sender)
@@ -164,7 +169,7 @@ def _eviction(region: SequentialRegion, message: Message) -> str | None:
     return None
 
 
-def _answer_to_request(region: AnyRegion, message: Message) -> str | None:
+def _answer_to_request(region: SequentialRegion | ReleaseRegion, message: Message) -> str | None:
     """Check that an answer matches the requested pages.  A late answer to a finished request is allowed."""
     page, count = message.page, message.count
     request = region.requester.requests.get(message.request)

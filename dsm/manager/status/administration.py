@@ -21,6 +21,7 @@ from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.rpc import Fanout
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.replication.planning import survives
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.control import Failed
@@ -204,6 +205,8 @@ class _HomeMove:
         region = self._pages.engine.regions.get(self._info.region)
         if isinstance(region, ReleaseRegion):
             self._moved += int(region.placement.mine(np.arange(self._next, stop)).sum())
+        elif isinstance(region, UpdateRegion):
+            self._moved += int(region.owned(slice(self._next, stop)).sum())
         self._next = stop
         self._call_later(_STEP_PAUSE_S, self.step)
 

@@ -29,7 +29,7 @@ from dsm.protocol.wire.monitoring.status import SilentNode
 
 #: How long workers keep sampling their faults after a question.
 SAMPLING_NS = 30_000_000_000
-_PRESENT = np.array([state in READABLE for state in State], np.uint8)
+_PRESENT = np.array([state in READABLE or state is State.DORMANT for state in State], np.uint8)
 
 
 class ObservationRequests:

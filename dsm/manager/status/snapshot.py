@@ -26,13 +26,13 @@ from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.rpc import Fanout
 from dsm.manager.status.parts import Parts
 from dsm.manager.workers.session import WorkerSession
-from dsm.protocol.coherence.engine import AnyRegion
 from dsm.protocol.coherence.messages import Flag, Kind
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import nodes_in
-from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE
+from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE, State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
 from dsm.protocol.coherence.sequential.transactions import CopySearch
+from dsm.protocol.coherence.updates.node import nodes_of
 from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.sync.queue import Party
 from dsm.protocol.sync.state import Description
@@ -184,7 +184,11 @@ class _Lists:
         self._engine = pages.engine
         self._now = time.monotonic_ns()
         self._revoking = pages.access.revoking()
-        self._fenced = set() if self._engine.fence.is_idle else sync.calls.waiting_for_memory()
+        #: The nodes that have yet to acknowledge updates.
+        self._receivers = set(nodes_of(pages.updates.status.awaited))
+        self._fenced = (
+            set() if self._engine.fence.is_idle and not self._receivers else sync.calls.waiting_for_memory()
+        )
         self._fenced |= sync.barriers.waiting_for_memory()
         self.left_out = 0
 
@@ -250,7 +254,7 @@ class _Lists:
                 name = self._pages.frames[slot.object].region.options.name
                 waiter = worker << SLOT_BITS | slot.slot
                 asked = self._remote.awaited(waiter) or self._rows.awaited(waiter)
-                asked = asked or _directories(region, slot.a, slot.a + count)
+                asked = asked or tuple(sorted(region.requester.asked_nodes(slot.a, slot.a + count)))
             return WaitStatus(
                 kind, slot.object, name, since_s, slot.thread, page=slot.a, count=count, asked=asked
             )
@@ -339,13 +343,13 @@ class _Lists:
     def fencing(self) -> Fencing | None:
         """Describe what this node's current memory release or acquire is waiting for, if there is one."""
         fence = self._engine.fence
-        if fence.is_idle:
+        if fence.is_idle and not self._receivers:
             return None
         regions = fence.regions.values()
         homes = {flush.home for region in regions for flush in region.writer.flushes.values()}
         tokens = [t for r in regions for role in (r.writer, r.acquirer) for t in role.lowering]
         return Fencing(
-            nodes=tuple(sorted(homes - {self._engine.node})),
+            nodes=tuple(sorted((homes | self._receivers) - {self._engine.node})),
             workers=tuple(sorted({worker for token in tokens for worker in self._revoking.get(token, ())})),
             pinned=any(region.acquirer.waits_for_pins for region in regions),
             released=self._sync.unsent_releases(),
@@ -376,19 +380,12 @@ class _Lists:
         return PartyStatus(party.node, party.worker, party.token, self._age_s(party.since_ns))
 
 
-def _directories(region: AnyRegion, low: int, high: int) -> tuple[int, ...]:
-    """Return the directory nodes that have yet to answer requests for pages in [low, high)."""
-    under_way = region.requester.requests.values()
-    asked = (r.page for r in under_way if r.page < high and low < r.page + r.count)
-    return tuple(sorted({region.placement.directory(page) for page in asked}))
-
-
 def _count(table: PageTable, parts: list[slice]) -> tuple[int, int, int]:
     """Return how many pages are present, exclusive to this node, and lost according to its directory."""
     here = exclusive = lost = 0
     for part in parts:
         states = table.states[part]
-        counts = {state: int(np.count_nonzero(states == state)) for state in READABLE}
+        counts = {state: int(np.count_nonzero(states == state)) for state in (*READABLE, State.DORMANT)}
         here += sum(counts.values())
         exclusive += sum(counts[state] for state in WRITABLE)
         lost += int(np.count_nonzero(table.owners[part] >= LOST))

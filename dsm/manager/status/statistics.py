@@ -37,22 +37,23 @@ class StatisticsRequests:
         """Return this node's counters."""
         parts = self._parts
         pages, fast, evictor = parts.pages, parts.pages.fast.native, parts.residency.evictor
+        updates = pages.updates.status.counts
         traffic = parts.core.members.traffic()
         values = {
-            "pages_in": pages.pages_in + fast.pages_in,
-            "pages_out": pages.pages_out + fast.pages_out,
+            "pages_in": pages.pages_in + fast.pages_in + updates.pages_in,
+            "pages_out": pages.pages_out + fast.pages_out + updates.pages_out,
             "pages_direct": pages.loans.pages_in,
-            "bytes_in": pages.bytes_in + fast.bytes_in,
-            "bytes_out": pages.bytes_out + fast.bytes_out,
+            "bytes_in": pages.bytes_in + fast.bytes_in + updates.bytes_in,
+            "bytes_out": pages.bytes_out + fast.bytes_out + updates.bytes_out,
             "messages_in": traffic.messages_in,
             "messages_out": traffic.messages_out,
             "message_bytes_in": traffic.bytes_in,
             "message_bytes_out": traffic.bytes_out,
             "invalidations": pages.invalidations,
-            "short_faults": fast.faults,
-            "short_requests": fast.requests_served,
+            "short_faults": fast.faults + updates.faults,
+            "short_requests": fast.requests_served + updates.joins_served,
             "pages_planned": pages.engine.pages_planned + fast.pages_planned,
-            "pages_announced": fast.pages_announced,
+            "pages_announced": fast.pages_announced + updates.pages_announced,
             "rows_remote": parts.remote.rows_served + parts.rows.pieces_served,
             "turns": pages.engine.turns.count,
             "python_events": pages.python_events + pages.fast.python_events + parts.sync.python_events,

@@ -75,6 +75,8 @@ class Frames:
         self.send_fd = -1 if gets_huge_pages_unasked() else self.direct_fd
         #: True if scans may ask for huge pages (`RegionSections.allow_huge_pages`).
         self.allows_huge = False
+        #: Lets C refer to this object.
+        self.handle: object = None
         #: Number of calls of `split`.
         self.splits = 0
         self._target: diffs.PatchTarget | None = None

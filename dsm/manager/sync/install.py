@@ -44,7 +44,7 @@ def install_sync(
         members.links,
         wake,
         core.loop.call_later,
-        Ordering(pages.engine.fence, release),
+        Ordering(pages.engine.fence, release, pages.updates),
         core.timeout_ticks,
         pages.replicator,
         core.settings.host_failure_grace,
@@ -124,7 +124,7 @@ def _add_lifetimes(core: Core, sync: Sync) -> None:
 
 
 def _add_fast_paths(core: Core, pages: PageDriver, sync: Sync) -> None:
-    local_barriers = LocalBarriers(core.node_fd)
+    local_barriers = LocalBarriers(core.node_fd, pages.updates)
     sync.start(local_barriers)
     if core.paths.enabled:
         core.paths.add(sync.delegation.start(core.node_fd))

@@ -6,9 +6,10 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from dsm._native import SLOTS, check, ffi, lib
-from dsm.base.limits import MAX_ROUND_BYTES, MAX_VALUE_BYTES, MAX_WORKERS_PER_NODE
+from dsm.base.limits import MAX_NODES, MAX_ROUND_BYTES, MAX_VALUE_BYTES, MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
-from dsm.protocol.sync.barrier_tree import BarrierPlan
+from dsm.protocol.coherence.updates.node import Updates, node_set
+from dsm.protocol.sync.barrier_tree import BarrierPlan, Route
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.calls import HAS_VALUES
 
@@ -17,6 +18,7 @@ from dsm.protocol.wire.calls import HAS_VALUES
 OP_GATHERED, LOCAL_BARRIERS = 4, 256
 #: Bytes for each party in ARRIVE and PROCEED.
 PARTY_BYTES = 8
+_DELIVERY_BYTES = ffi.sizeof("struct dsm_delivery")
 
 _new_untouched = ffi.new_allocator(should_clear_after_alloc=False)
 
@@ -34,13 +36,16 @@ class SeatedThread(NamedTuple):
 class LocalBarriers:
     """The local barriers on the node control block in the file `node_fd`."""
 
-    def __init__(self, node_fd: int) -> None:
+    def __init__(self, node_fd: int, updates: Updates | None = None) -> None:
         path = lib.dsm_barriers_new(node_fd)
         if not path:
             check(-ffi.errno, "map the node control block")
         #: The state of the fast path.
         self.path = ffi.gc(path, lib.dsm_barriers_free)
         self.shared = lib.dsm_barriers_local_barriers(path)
+        self.updates = updates
+        if updates:
+            lib.dsm_barriers_set_updates(path, updates.native)
 
     def value_of(self, worker: int) -> bytes:
         """Return the value that a worker is bringing to a barrier (values.h)."""
@@ -83,13 +88,37 @@ class LocalBarrier:
         tree.times = self._times = ffi.new("uint64_t[]", plan.total)
         tree.indices = self._indices = ffi.new("uint64_t[]", plan.total)
         tree.values_room = min(MAX_ROUND_BYTES, info.value * MAX_VALUE_BYTES)
-        self._payload = _new_untouched("uint8_t[]", plan.total * PARTY_BYTES + tree.values_room)
+        if plan.routes and local_barriers.updates:
+            self._count_rounds(local_barriers.updates)
+        room = plan.total * PARTY_BYTES + tree.values_room + tree.delivery_room * _DELIVERY_BYTES
+        self._payload = _new_untouched("uint8_t[]", room)
         tree.values = self._payload + plan.total * PARTY_BYTES
         tree.stage = lib.DSM_GATHERING if plan.quota else lib.DSM_RELEASED
         kinds = bytes(plan.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
         lib.dsm_local_barrier_open(local_barriers.shared, info.object, plan.quota, kinds, plan.is_local)
         tree.is_fenced = plan.is_fenced
         self.serve(not plan.is_fenced)
+
+    def _count_rounds(self, updates: Updates) -> None:
+        tree, parties = self._tree, [node for node, route in enumerate(self.plan.routes) if route]
+        tree.updates, tree.latest_round = updates.native, updates.latest_round
+        tree.routes = self._routes = ffi.new("uint8_t[]", self.plan.routes.ljust(MAX_NODES, b"\0"))
+        tree.party_nodes = self._party_nodes = node_set(parties)
+        tree.delivery_room = len(parties) * lib.DSM_MOST_COUNTED
+        tree.deliveries = self._deliveries = _new_untouched("struct dsm_delivery[]", tree.delivery_room)
+
+    def add_deliveries(self, deliveries: bytes) -> bool:
+        """Record the end of an ARRIVE or a PROCEED; return False if it is invalid."""
+        return not lib.dsm_tree_add_deliveries(self._tree, deliveries, len(deliveries))
+
+    def deliveries_for(self, node: int) -> bytes:
+        """Return the end of the message to the parent or a child."""
+        if not self._tree.delivery_count:
+            return b""
+        children = list(self.plan.children)
+        route = Route.CHILD + children.index(node) if node in children else Route.PARENT
+        found = _new_untouched("char[]", self._tree.delivery_count * _DELIVERY_BYTES)
+        return bytes(ffi.buffer(found, lib.dsm_tree_deliveries(self._tree, route, found)))
 
     def serve(self, is_in_c: bool) -> None:
         """Let the fast path run the rounds, or leave them to Python."""

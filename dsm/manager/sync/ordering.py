@@ -22,6 +22,7 @@ from dsm.errors import WireError
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.protocol.coherence.release import intervals
 from dsm.protocol.coherence.release.fence import Fence
+from dsm.protocol.coherence.updates.node import Updates
 from dsm.protocol.vector_time import ObjectTimes, PeerTimes, Time, covers, join
 
 _COUNT = struct.Struct("<H")
@@ -42,9 +43,12 @@ class Ordering:
         Orders this node's memory releases and acquires.
     driver
         Performs the releases and acquires.
+    updates
+        The update protocol, whose regions need releases but no vector times.
     """
 
-    def __init__(self, fence: Fence, driver: ReleaseDriver) -> None:
+    def __init__(self, fence: Fence, driver: ReleaseDriver, updates: Updates | None = None) -> None:
+        self.updates = updates
         self._fence = fence
         self._driver = driver
         self.times = ObjectTimes()
@@ -63,8 +67,13 @@ class Ordering:
 
     @property
     def is_needed(self) -> bool:
-        """Whether any region needs memory releases."""
+        """Whether any region needs memory releases that only Python performs."""
         return bool(self._fence.regions or self._fence.backup_batch)
+
+    @property
+    def has_releases(self) -> bool:
+        """Whether any region needs memory releases."""
+        return self.is_needed or bool(self.updates and self.updates.regions)
 
     @property
     def is_unused(self) -> bool:
@@ -92,7 +101,7 @@ class Ordering:
         If `is_deferred()` returns true when the call's turn comes, `then()` is called without a memory
         release.
         """
-        if not (self._fence.regions or self._fence.backup_batch) and worker not in self._waiting:
+        if not self.has_releases and worker not in self._waiting:
             then()
             return
 
@@ -111,7 +120,7 @@ class Ordering:
     def release_now(self, then: Callable[[], None]) -> None:
         """Call `then()` after a memory release, independently of the workers' calls."""
         self._fence.count_synchronization()  # the workers use a cached lock without calls
-        if self.is_needed:
+        if self.has_releases:
             self._driver.release(lambda _: then())
         else:
             then()

@@ -174,7 +174,7 @@ class Sync:
 
     def _may_lend(self, node: int) -> bool:
         """A home lends a lock to itself only to open a cell, or to avoid memory releases."""
-        return node != self.node or self.delegation.is_running or self.ordering.is_needed
+        return node != self.node or self.delegation.is_running or self.ordering.has_releases
 
     def _start_replication(self) -> None:
         self.delegation.stop()

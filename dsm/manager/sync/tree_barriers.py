@@ -28,7 +28,7 @@ from dsm.manager.sync.calls import SlotCall
 from dsm.manager.sync.local_barriers import LOCAL_BARRIERS, PARTY_BYTES, LocalBarrier, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.protocol.sync.barrier import BarrierState
-from dsm.protocol.sync.barrier_tree import BarrierPlan, make_plans
+from dsm.protocol.sync.barrier_tree import BarrierPlan, add_routes, make_plans
 from dsm.protocol.sync.queue import NO_NODE, Party
 from dsm.protocol.sync.state import Description
 from dsm.protocol.vector_time import Time, covers, join
@@ -41,6 +41,8 @@ _RESET_DELAY_S = 1.0
 #: The same for a cancellation.  It must be answered before its node withdraws the call.
 _CANCEL_DELAY_S = 0.1
 
+#: A flag of ARRIVE and PROCEED: deliveries follow the values, instead of a vector time.
+_HAS_DELIVERIES = 1
 _ARRIVE, _PROCEED = int(SyncKind.ARRIVE), int(SyncKind.PROCEED)
 _decode_plan = msgspec.msgpack.Decoder(BarrierPlan).decode
 
@@ -55,6 +57,7 @@ class _TreeMessage(msgspec.Struct, gc=False):
     parties: bytes
     values: bytes
     time: Time
+    deliveries: bytes
 
 
 @dataclass(eq=False, repr=False)
@@ -71,7 +74,7 @@ class TreeBarriers:
     ordering
         Performs memory releases and acquires.
     send
-        Sends a message: ``send(node, kind, number, count, ticket, a, b, payload)``.
+        Sends a message: ``send(node, kind, number, count, ticket, a, b, payload, flags=0)``.
     wake
         Wakes the thread that is waiting at a slot: ``wake(waiter, status, result)``.
     call_later
@@ -85,7 +88,7 @@ class TreeBarriers:
     _states: Mapping[int, BarrierState]
     _objects: Mapping[int, SyncObject]
     _ordering: Ordering
-    _send: Callable[[int, int, int, int, int, int, int, bytes], None]
+    _send: Callable[..., None]
     _wake: Callable[[int, int, int], None]
     _call_later: CallLater
     _resubmit: Callable[[SlotCall, bool], None]
@@ -100,6 +103,9 @@ class TreeBarriers:
         #: At the home: the plans of each tree barrier, and the nodes that have yet to confirm a recall.
         self._lent: dict[int, dict[int, BarrierPlan]] = {}
         self._unconfirmed: dict[int, set[int]] = {}
+        #: The barrier whose rounds this node last counted as its home, and the loans with such rounds.
+        self._counting: int | None = None
+        self._counted: set[int] = set()
         #: Resets and cancellations that are waiting for these confirmations.
         self._resets: dict[int, list[Callable[[], None]]] = {}
         self._cancels: dict[int, list[Callable[[], None]]] = {}
@@ -162,11 +168,29 @@ class TreeBarriers:
             return
         loan = self._loans[number] = self._loans.get(number, 0) + 1
         plans = self._lent[number] = make_plans(self._node, parties, self._needs_fence)
+        if len(plans) > 1 and self._begin_counting(state.info):
+            add_routes(plans)
         for node, plan in plans.items():
             if node == self._node:
                 self._open[number] = LocalBarrier(self.local_barriers, node, state.info, loan, plan)
             else:
                 self._send(node, SyncKind.PLAN, number, 0, 0, loan, 0, msgspec.msgpack.encode(plan))
+
+    def _begin_counting(self, info: SyncObject) -> bool:
+        """Let a job's barrier replace the acknowledgements of updates, unless another one does that."""
+        updates, former = self._ordering.updates, self._counting
+        if not updates or self._node != 0 or info.is_transient or self._needs_fence:
+            return False
+        if (
+            former is not None
+            and (former in self._lent or self._is_recalling(former))
+            and former != info.object
+        ):
+            return False
+        self._counting = info.object
+        self._counted.add(info.object)
+        updates.begin_counting()
+        return True
 
     def _is_recalling(self, number: int) -> bool:
         return any(node in self._peers or node == self._node for node in self._unconfirmed.get(number, ()))
@@ -187,10 +211,16 @@ class TreeBarriers:
             self._send(node, SyncKind.PLAN, number, 0, 0, self._loans[number], 0, b"")
         self.close(number)
         if root:
-            self._after_resubmissions(partial(self._confirm, number, self._node))
+            self._after_loan(number, partial(self._confirm, number, self._node))
 
-    def _after_resubmissions(self, then: Callable[[], None]) -> None:
-        self._ordering.after_calls(range(MAX_WORKERS_PER_NODE), then)
+    def _after_loan(self, number: int, then: Callable[[], None]) -> None:
+        """Call `then` once the threads are resubmitted, and no update relies on the loan's rounds."""
+        then = partial(self._ordering.after_calls, range(MAX_WORKERS_PER_NODE), then)
+        if self._ordering.updates and number in self._counted:
+            self._counted.remove(number)
+            self._ordering.updates.end_counting(then)
+        else:
+            then()
 
     def _receive_confirmation(self, node: int, fields: Fields, payload: memoryview) -> None:
         number = fields[8]
@@ -212,8 +242,8 @@ class TreeBarriers:
             raise WireError(f"node {node} cannot lend barrier {number}: it is not the barrier's home")
         self.close(number)
         if not len(payload):
-            self._after_resubmissions(
-                partial(self._send, node, SyncKind.PLAN_ENDED, number, 0, 0, loan, 0, b"")
+            self._after_loan(
+                number, partial(self._send, node, SyncKind.PLAN_ENDED, number, 0, 0, loan, 0, b"")
             )
             return
         if info is None:  # this node has closed the barrier
@@ -225,6 +255,8 @@ class TreeBarriers:
         if not 0 < plan.quota <= plan.total <= info.value or NO_NODE in plan.children:
             raise WireError(f"malformed plan for barrier {number} of {info.value} parties: {plan}")
         self._loans[number] = loan
+        if plan.routes:
+            self._counted.add(number)
         # If this node declines the plan, its next call ends the loan.
         if self.local_barriers and plan.is_fenced == self._needs_fence and not self._is_taken(number):
             self._open[number] = LocalBarrier(self.local_barriers, self._node, info, loan, plan)
@@ -252,7 +284,7 @@ class TreeBarriers:
             call = SlotCall(
                 worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0, value=value
             )
-            self._resubmit(call, round is not None)
+            self._resubmit(call, round is not None and not local_barrier.plan.routes)  # ordering rule 101
 
     def remove_object(self, number: int) -> None:
         """Forget a barrier that was closed or dropped, if this node has no further part in it."""
@@ -327,15 +359,17 @@ class TreeBarriers:
             self._advance(local_barrier, self._ordering.time)
 
     def _receive_round(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _, _, _, kind, _, _, _, _, number, count, value_bytes, loan, round = fields
+        _, _, _, kind, flags, _, _, _, number, count, value_bytes, loan, round = fields
         middle = count * PARTY_BYTES
         end = middle + value_bytes
         if end > len(payload):
             raise WireError(f"malformed message for barrier {number}: {count} parties, {len(payload)} bytes")
         # Even the notices in a stale message count, because the sender will not repeat them.
-        time_there = self._ordering.read_reply(node, payload[end:])
+        time_there = () if flags & _HAS_DELIVERIES else self._ordering.read_reply(node, payload[end:])
         parties, values = bytes(payload[:middle]), bytes(payload[middle:end])
-        if not self._take(number, _TreeMessage(node, kind, loan, round, parties, values, time_there)):
+        deliveries = bytes(payload[end:]) if flags & _HAS_DELIVERIES else b""
+        message = _TreeMessage(node, kind, loan, round, parties, values, time_there, deliveries)
+        if not self._take(number, message):
             raise WireError(f"unexpected {SyncKind(kind).name} for round {round} of barrier {number}")
 
     def _take(self, number: int, message: _TreeMessage) -> bool:
@@ -349,6 +383,8 @@ class TreeBarriers:
         local_barrier = self._open.get(number)
         if local_barrier is None or local_barrier.loan != message.loan:
             return True
+        if not local_barrier.add_deliveries(message.deliveries):
+            return False
         contents = message.sender, message.round, message.parties, message.values
         if message.kind == _ARRIVE:
             if not local_barrier.arrive(*contents, time.monotonic_ns()):
@@ -391,8 +427,10 @@ class TreeBarriers:
         values = local_barrier.completed_values() if kind == _PROCEED else local_barrier.gathered_values()
         notices = self._ordering.payload(node, upto, len(parties) + len(values)) if has_news else b""
         count, round = len(parties) // PARTY_BYTES, local_barrier.rounds - (kind == _PROCEED)
-        number, payload = local_barrier.info.object, parties + values + notices
-        self._send(node, kind, number, count, len(values), local_barrier.loan, round, payload)
+        deliveries = local_barrier.deliveries_for(node)
+        number, payload = local_barrier.info.object, parties + values + notices + deliveries
+        flags = (_HAS_DELIVERIES,) if deliveries else ()
+        self._send(node, kind, number, count, len(values), local_barrier.loan, round, payload, *flags)
 
     # -- status --------------------------------------------------------------------------------------------
 

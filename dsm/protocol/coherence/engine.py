@@ -42,13 +42,15 @@ from dsm.protocol.coherence.release.runs import Pages
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.turns import Turns
 from dsm.protocol.coherence.switch import RegionSwitch
+from dsm.protocol.coherence.updates.node import Updates
+from dsm.protocol.coherence.updates.region import UpdateRegion
 
 #: Number of messages to keep for the history of a page.  A longer history would not fit in the CPU cache.
 _HISTORY_LENGTH = 64
 _EXCHANGE = int(Kind.EXCHANGE)
 
 #: A region of any consistency model; `BoundedRegion` and `AdaptiveRegion` are `SequentialRegion`s.
-AnyRegion: TypeAlias = SequentialRegion | ReleaseRegion
+AnyRegion: TypeAlias = SequentialRegion | ReleaseRegion | UpdateRegion
 
 
 class Engine(EngineBase):
@@ -81,6 +83,8 @@ class Engine(EngineBase):
         self.turns = Turns(self, self.regions)
         #: The unfinished switches from the single-writer protocol, by region.
         self.switches: dict[int, RegionSwitch] = {}
+        #: The driver must set this before it adds a region of the update protocol.
+        self.updates: Updates | None = None
         #: Set by `use_backups`.
         self._add_backed_up: Callable[[RegionInfo], SequentialRegion]
         self._drop_backed_up: Callable[[int], None] | None = None
@@ -106,7 +110,9 @@ class Engine(EngineBase):
     def add_region(self, info: RegionInfo) -> None:
         """Start managing the pages of a region."""
         number = info.region
-        if info.options.starts_single:
+        if info.options.starts_single and self.updates:
+            self.regions[number] = UpdateRegion(self, info, self.updates)
+        elif info.options.starts_single:
             self.regions[number] = AdaptiveRegion(self, info)
         elif info.options.consistency == "release":
             self.regions[number] = self.fence.add_region(info)
@@ -128,6 +134,8 @@ class Engine(EngineBase):
             self.effects.append(StepDone(number, switch.step))
         if region is not None:
             region.requester.end_all(Status.CLOSED)
+            if isinstance(region, UpdateRegion):
+                region.close()
             if self._drop_backed_up:
                 self._drop_backed_up(number)
             self._drain()
@@ -151,6 +159,8 @@ class Engine(EngineBase):
         self.now = now
         self.dead.add(node)
         self.changed.update(self.regions)
+        if self.updates:
+            self.updates.node_lost(node)
         for number in list(self.regions):
             self.regions[number].node_lost(node)
             self._drain()
@@ -253,7 +263,11 @@ class Engine(EngineBase):
         """
         self.now = now
         found = self.regions[region]
-        if isinstance(found, ReleaseRegion):
+        if isinstance(found, UpdateRegion) and write:
+            found.rehome(page, count, waiter)
+        elif isinstance(found, UpdateRegion):  # the next owner need only subscribe
+            found.requester.begin(page, count, False, waiter, False)
+        elif isinstance(found, ReleaseRegion):
             found.requester.rehomings.begin(page, count, waiter, write)
         elif isinstance(found, AdaptiveRegion) and (write or found.is_frozen):
             found.requester.bulks.rehome(page, count, waiter, write)
@@ -337,7 +351,7 @@ class Engine(EngineBase):
     def accepts(self, message: Message) -> bool:
         """Return whether all pages of a DATA message are wanted and may be written to their frames."""
         region = self.regions.get(message.region)
-        if region is None:
+        if region is None or isinstance(region, UpdateRegion):
             return False
         request = region.requester.requests.get(message.request)
         if request is None:
@@ -348,13 +362,15 @@ class Engine(EngineBase):
     def wanted_runs(self, message: Message) -> list[tuple[int, int]]:
         """Return the runs (page, count) of a DATA message that are still wanted."""
         region = self.regions.get(message.region)
-        return [] if region is None else region.requester.live_runs(message)
+        return (
+            [] if region is None or isinstance(region, UpdateRegion) else region.requester.live_runs(message)
+        )
 
     def received(self, message: Message, now: int) -> None:
         """Install the `wanted_runs` of a DATA message.  Their frames must already contain the payload."""
         self.now = now
         region = self.regions.get(message.region)
-        if region is not None:
+        if region is not None and not isinstance(region, UpdateRegion):
             self.changed.add(region.number)
             region.requester.install(message)
             if self.inbox or self._to_resume:

@@ -27,6 +27,7 @@ from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE, State
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.sequential.region import SequentialRegion
+from dsm.protocol.coherence.updates.region import UpdateRegion
 
 Numbers: TypeAlias = npt.NDArray[np.int64]
 
@@ -134,6 +135,8 @@ def _is_within(region: AnyRegion, offsets: Numbers, size: int) -> bool:
 
 def _permits(region: AnyRegion, pages: Numbers, is_store: bool) -> npt.NDArray[np.bool_]:
     states = region.table.states[pages]
+    if isinstance(region, UpdateRegion):  # ordering rule 100
+        return region.private(pages) & (not region.withholds_requests)
     if not isinstance(region, ReleaseRegion):
         return (_MAY_STORE if is_store else _MAY_LOAD).take(states)
     # A twin would show a store as the home's own.  A copy would miss it, or may have newer writes.
@@ -144,7 +147,7 @@ def _permits(region: AnyRegion, pages: Numbers, is_store: bool) -> npt.NDArray[n
 
 def _store(region: AnyRegion, memory: RowMemory, offsets: Numbers, rows: npt.NDArray[np.void]) -> None:
     memory.store(offsets, rows)
-    if not region.has_one_writer:  # no state shows that these pages change
+    if isinstance(region, ReleaseRegion):  # no state shows that these pages change
         pages = np.sort(np.concatenate((offsets, offsets + rows.itemsize - 1)) // region.page_size)
         region.table.versions.each(pages[np.diff(pages, prepend=-1) > 0])
 
@@ -198,7 +201,9 @@ class RemoteAccess(msgspec.Struct, eq=False):
                 else checked
             )
         region = self._engine.regions.get(number)
-        if type(region) is SequentialRegion or (type(region) is AdaptiveRegion and not region.is_frozen):
+        if type(region) in (SequentialRegion, UpdateRegion) or (
+            type(region) is AdaptiveRegion and not region.is_frozen
+        ):
             return region
         return None
 
@@ -206,7 +211,7 @@ class RemoteAccess(msgspec.Struct, eq=False):
         """Return the owners of the pages in this node's directory, and the directories of the others."""
         here = self._engine.node
         nodes = region.placement.directories(pages)
-        if region.has_one_writer:
+        if not isinstance(region, ReleaseRegion):
             nodes = np.where(nodes == here, region.table.owners[pages].astype(np.int64) - 1, nodes)
         is_elsewhere = (nodes >= 0) & (nodes < MAX_NODES) & (nodes != here)
         return np.where(is_elsewhere & (region.table.states[pages] == State.INVALID.value), nodes, NOWHERE)
@@ -222,7 +227,7 @@ class RemoteAccess(msgspec.Struct, eq=False):
         if call.region not in self._histories:
             self._histories[call.region] = _History(region.table.pages, region.page_size, self._room)
         history, pages = self._histories[call.region], call.offsets // region.page_size
-        if region.has_one_writer:
+        if not isinstance(region, ReleaseRegion):
             chosen = np.flatnonzero(history.count_uses(pages, self._engine.is_limited(call.region)))
         else:  # no page should move, because it would be compared at every release
             chosen = np.flatnonzero(~self._store_here(region, call))

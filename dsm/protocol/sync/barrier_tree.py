@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import IntEnum
 from typing import Annotated
 
 import msgspec
@@ -14,6 +15,15 @@ from dsm.protocol.wire.calls import Parties
 _Node = Annotated[int, msgspec.Meta(ge=NO_NODE, lt=MAX_NODES)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_TREE_PARTIES)]
 _Worker = Annotated[int, msgspec.Meta(ge=0, lt=MAX_WORKERS_PER_NODE)]
+
+
+class Route(IntEnum):
+    """Where a node is, as seen from another in the same tree.  Add a child's position to `CHILD`."""
+
+    NO_PARTY = 0
+    PARENT = 1
+    SELF = 2
+    CHILD = 3
 
 
 class BarrierPlan(msgspec.Struct, array_like=True):
@@ -28,6 +38,8 @@ class BarrierPlan(msgspec.Struct, array_like=True):
     parent: _Node = NO_NODE
     #: Child -> the number of parties in its subtree.
     children: Annotated[dict[_Node, _Count], msgspec.Meta(max_length=BARRIER_FANOUT)] = {}
+    #: If the rounds replace the acknowledgements of updates: the `Route` to each node, by its number.
+    routes: Annotated[bytes, msgspec.Meta(max_length=MAX_NODES)] = b""
 
     @property
     def total(self) -> int:
@@ -66,3 +78,17 @@ def _connect(plans: dict[int, BarrierPlan], root: int, *others: int) -> None:
         _connect(plans, *others[start : start + size])
         plans[child].parent = root
         plans[root].children[child] = plans[child].total
+
+
+def add_routes(plans: dict[int, BarrierPlan]) -> None:
+    """Tell each node of a tree how deliveries reach the nodes that have parties."""
+    upwards = bytearray(max(plans) + 1)
+    for node, plan in plans.items():
+        upwards[node] = Route.PARENT if plan.quota else Route.NO_PARTY
+    routes = {node: upwards.copy() for node in plans}
+    for node in (node for node, plan in plans.items() if plan.quota):
+        routes[node][node], child = Route.SELF, node
+        while (parent := plans[child].parent) != NO_NODE:
+            routes[parent][node], child = Route.CHILD + list(plans[parent].children).index(child), parent
+    for node, plan in plans.items():
+        plan.routes = bytes(routes[node])

@@ -4,10 +4,10 @@ All integers are little-endian::
 
     offset  0  magic   u16    4  kind   u8     8  epoch   u32   20  count    u32   32  page   u64
             2  version u8     5  flags  u8    12  length  u32   24  request  u32   40  value  u64
-            3  family  u8     6  node   u16   16  region  u32   28  (zero)   u32
+            3  family  u8     6  node   u16   16  region  u32   28  round    u32
 
 `length` is the number of payload bytes that follow, and `node` is the requester.  In the sync family,
-`region` is the object.
+`region` is the object.  Only C writes and reads `round` (``dsm/_native/updates/rounds.c``).
 
 These functions run several times for every page fault.  So a header is a plain tuple, in the order of
 `Fields`, and `check` is a single expression.
@@ -30,6 +30,7 @@ from dsm.base.limits import (
 )
 from dsm.errors import WireError
 from dsm.protocol.coherence.messages import DIFF_KINDS, Kind, Message
+from dsm.protocol.wire import updates
 from dsm.protocol.wire.calls import Op, SyncKind
 from dsm.protocol.wire.companies import ChainKind
 from dsm.protocol.wire.handshake import VERSION
@@ -61,6 +62,7 @@ class Family(IntEnum):
     STORE = 6
     LOANS = 7
     ROOM = 8
+    UPDATES = 9
 
 
 #: Calls that a worker's own node answers, and that are never sent to other nodes.
@@ -81,6 +83,7 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.LOANS << 8 | kind: MAX_OFFER_BYTES if kind == LoanKind.OFFER else 0 for kind in LoanKind},
     **{Family.ROOM << 8 | kind: 0 for kind in RoomKind},
     Family.ROOM << 8 | RoomKind.OFFER: MAX_OFFERED_PAGES * OFFERED_RUN.size,
+    **{Family.UPDATES << 8 | kind: limit for kind, limit in updates.LENGTH_LIMITS.items()},
     Family.BACKUP_BATCHES << 8 | REPORT_KIND: MAX_NOTICE_BYTES,
 }
 

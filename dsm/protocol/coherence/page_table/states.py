@@ -15,7 +15,7 @@ ILLEGAL: Final = 255
 
 
 class State(IntEnum):
-    """State of a page on this node; the last six are transient."""
+    """State of a page on this node; all but the first three are transient."""
 
     INVALID = 0
     SHARED = 1
@@ -32,6 +32,8 @@ class State(IntEnum):
     DOWNGRADING = 7
     #: The workers are losing all access.  The next state is INVALID.
     INVALIDATING = 8
+    #: Under the update protocol: a valid copy to which workers have no access, to see whether they need it.
+    DORMANT = 9
 
 
 S = State

@@ -30,6 +30,7 @@ from dsm.protocol.coherence.rows.base import (
     Steps,
     wait_for,
 )
+from dsm.protocol.coherence.updates.region import UpdateRegion
 
 _INVALID, _EXCLUSIVE = int(State.INVALID), int(State.EXCLUSIVE)
 _IS_READABLE = np.array([state in READABLE for state in State])
@@ -46,6 +47,15 @@ def pages_of(region: AnyRegion, pieces: Pieces) -> Numbers:
 def _needs_write(region: AnyRegion, batch: Batch) -> bool:
     """A load needs write access too if copies can be stale."""
     return batch.operation.adds or region.pins_for_writing
+
+
+def _stays_at_subscriber(region: UpdateRegion, batch: Batch, pieces: Pieces) -> Flags:
+    """Under the update protocol, any copy serves loads.  Only the owner adds (ordering rule 90)."""
+    pages = pages_of(region, pieces)
+    if batch.operation.adds:
+        return region.owned(pages)
+    stays: Flags = region.table.states.take(pages) != _INVALID
+    return stays
 
 
 class RowServer:
@@ -77,16 +87,22 @@ class RowServer:
             if dead and (is_lost := np.isin(nodes, list(dead))).any():
                 raise RowError(Status.PAGE_LOST, int(nodes[is_lost][0]))
             return nodes
-        stays = states == _EXCLUSIVE if _needs_write(region, batch) else _IS_READABLE.take(states)
-        stays |= pieces["is_final"] != 0
-        if is_own and region.pins:  # the owner would wait for this node's pin
+        if isinstance(region, UpdateRegion):
+            stays = _stays_at_subscriber(region, batch, pieces)
+        else:
+            stays = states == _EXCLUSIVE if _needs_write(region, batch) else _IS_READABLE.take(states)
+            stays |= pieces["is_final"] != 0
+        if is_own and region.pins and region.has_one_writer:  # the owner would wait for this node's pin
             stays |= region.pinned(pages)
         (listed,) = ((nodes == here) & ~stays).nonzero()  # in this node's directory
         owners = region.table.owners.take(pages.take(listed)) - 1  # unsigned, so "untouched" wraps around
         # The engine creates untouched pages, and reports lost ones.
         nodes[listed] = np.where((owners < MAX_NODES) & (owners != here), owners + FINAL, here)
         if dead:
-            stays |= np.isin(nodes % FINAL, list(dead))
+            is_orphan = np.isin(nodes % FINAL, list(dead)) & ~stays
+            if batch.operation.adds and not region.has_one_writer and is_orphan.any():  # its owner is unknown
+                raise RowError(Status.PAGE_LOST, int(nodes[is_orphan][0] % FINAL))
+            stays |= is_orphan
         nodes[stays] = here
         return nodes
 
@@ -171,6 +187,8 @@ class RowServer:
             return True
         if isinstance(region, ReleaseRegion):  # or constant additions could keep a home from moving
             return bool(batch.operation.adds and region.unreleased and region.home.has_queued_moves)
+        if isinstance(region, UpdateRegion):
+            return False
         if region.pins and batch.waiter is None and (batch.operation.adds or not region.pins_for_writing):
             return region.pinned(pages, write=not batch.operation.adds)
         return False
@@ -185,6 +203,8 @@ class RowServer:
             permitted = _IS_READABLE.take(region.table.states.take(pages))
         if isinstance(region, ReleaseRegion) and (batch.operation.adds or batch.waiter is None):
             permitted &= region.placement.mine(pages)
+        if isinstance(region, UpdateRegion) and batch.operation.adds:
+            permitted &= region.owned(pages)
         return permitted
 
     def _serve_ready(self, batch: Batch, chosen: Numbers, routes: Numbers) -> Numbers:
@@ -207,7 +227,10 @@ class RowServer:
     def _access(self, region: AnyRegion, batch: Batch, pieces: Pieces) -> None:
         self._host.access(batch, pieces)
         batch.age = self._engine.ages
-        if not isinstance(region, ReleaseRegion):
+        if isinstance(region, UpdateRegion):
+            if batch.operation.adds and not region.private(pages_of(region, pieces)).all():
+                self._release(batch, lambda: None)
+        elif not isinstance(region, ReleaseRegion):
             if region.needs_releases and batch.waiter is None:  # ordering rule 36
                 self._release(batch, lambda: None)
         elif batch.operation.adds:

@@ -377,6 +377,19 @@ class Requester:
         self.bulks.forget(owns)
         self.region.read_ahead.forget(worker)
 
+    def awaited_runs(self) -> list[tuple[int, int]]:
+        """Return the ranges (page, count) that faults, prefetches and pins still need."""
+        runs = [(page, 1) for page in self.waiting]
+        for bulk in self.bulks.active:
+            first = bulk.page if bulk.pin else bulk.cursor
+            runs.append((first, bulk.end - first))
+        return runs
+
+    def asked_nodes(self, low: int, high: int) -> set[int]:
+        """Return the directory nodes that have yet to answer requests for pages in [low, high)."""
+        asked = (it.page for it in self.requests.values() if it.page < high and low < it.page + it.count)
+        return {self.region.placement.directory(page) for page in asked}
+
     def overdue_pages(self, age: int) -> set[int]:
         """Return the pages whose waits `expire_waits` would end."""
         pages = {page for page, waits in self.waiting.items() if any(wait.age <= age for wait in waits)}

@@ -1,0 +1,170 @@
+/* Guesses which pages a fault's thread needs next.  A wrong guess costs only time.
+ *
+ * A *stream* is a range of bytes that have faulted.  It grows if the next page faults, and moves if the same bytes
+ * of a later row do:
+ *
+ *     row n      . . . [low  high]---- . . . .      a scan: each window is twice as long as the last progress
+ *     row n + 1  . . . [         ] . . . . . .      rows: only the bytes that have faulted, in more and more rows
+ *     row n + 2  . . . [         ] . . . . . .
+ *
+ * The array's shape gives the exact distance of its rows.  Faults that continue no stream count as random, and enough
+ * of them fetch their whole block.
+ */
+#include "updates/state.h"
+
+#define WINDOW_BYTES (UINT64_C(4) << 20)
+#define TAKEN_BYTES (UINT64_C(1) << 20) /* a window for writing, unless it is untouched: it may take others' pages */
+#define MOST_ROWS 64
+#define STRIDE_PAGES 3  /* at least; a shorter stride is a scan */
+#define DENSE_FAULTS 32 /* in a block; its other pages then cost less together than the next few faults */
+
+typedef struct dsm_stream stream_t;
+
+#define EACH_STREAM(it, region, for_writing)                                                                  \
+  for (stream_t *it = (region)->streams; it < (region)->streams + sizeof(region)->streams / sizeof *it; it++) \
+    if (it->end && it->write == (for_writing))
+
+static uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
+
+static uint8_t flags_of(const stream_t *stream) { return stream->write ? FOR_WRITING : 0; }
+
+/* ---- scans ---- */
+
+static uint64_t window_of(const region_t *region, const stream_t *stream, uint64_t page, uint64_t last) {
+  uint64_t progress = page > last ? page - last : last - page, behind = page > last ? page - 1 : page + 1;
+  uint64_t window = 2 * progress, most = stream->write ? TAKEN_BYTES : WINDOW_BYTES;
+  if (region->states[page] == DORMANT) {
+    window = ((stream->high - stream->low) >> region->page_shift) / 4; /* waking a page counts as using it */
+  } else if (region->copies[behind].flags & DSM_IS_CLAIMED) {
+    most = WINDOW_BYTES;
+  }
+  window = least(window, most >> region->page_shift);
+  return window ? window : 1;
+}
+
+static bool is_alike(const region_t *region, uint64_t page, uint64_t other) {
+  bool is_open = !region->is_limited || other / region->block_pages == page / region->block_pages;
+  return other < region->pages && is_open && region->states[other] == region->states[page];
+}
+
+static void scan_up(updates_t *updates, region_t *region, stream_t *stream, uint64_t offset) {
+  uint64_t page = offset >> region->page_shift, last = stream->high >> region->page_shift;
+  stream->high = offset;
+  uint64_t limit = page + window_of(region, stream, page, last);
+  for (stream->end = page + 1; stream->end < limit && is_alike(region, page, stream->end);) stream->end++;
+  /* A worker that fills its part of a new array must not run on into its neighbour's. */
+  uint8_t flags = region->copies[page - 1].flags & DSM_IS_CLAIMED ? IF_UNTOUCHED : 0;
+  dsm_request(updates, (struct run){region, page, stream->end}, flags_of(stream) | flags | WHILE_ALIKE | NEEDS_FIRST,
+              true);
+}
+
+static void scan_down(updates_t *updates, region_t *region, stream_t *stream, uint64_t offset) {
+  uint64_t page = offset >> region->page_shift, last = stream->low >> region->page_shift;
+  stream->low = offset;
+  uint64_t window = window_of(region, stream, page, last);
+  for (stream->start = page; page - stream->start + 1 < window && is_alike(region, page, stream->start - 1);)
+    stream->start--;
+  uint8_t flags = region->copies[page + 1].flags & DSM_IS_CLAIMED ? IF_UNTOUCHED : 0;
+  dsm_request(updates, (struct run){region, page, page + 1}, flags_of(stream), false);
+  dsm_request(updates, (struct run){region, stream->start, page}, flags_of(stream) | flags, true);
+}
+
+/* ---- rows ---- */
+
+/* How many strides after the stream's bytes an offset is, give or take a page; 0 if it is between two rows. */
+static uint64_t rows_after(const region_t *region, const stream_t *stream, uint64_t stride, uint64_t offset) {
+  uint64_t margin = page_bytes(region), width = stream->high - stream->low;
+  if (stride < STRIDE_PAGES * margin || width + margin >= stride || offset < stream->low) return 0;
+  uint64_t distance = offset + margin - stream->low;
+  return distance % stride <= width + 2 * margin ? distance / stride : 0;
+}
+
+static void request_rows(updates_t *updates, region_t *region, const stream_t *stream) {
+  for (uint64_t row = 1; row <= stream->rows; row++) {
+    uint64_t page = (stream->low + row * stream->stride) >> region->page_shift;
+    uint64_t end =
+        least(((stream->high + stream->slack + row * stream->stride) >> region->page_shift) + 1, region->pages);
+    if (page < end) dsm_request(updates, (struct run){region, page, end}, flags_of(stream), false);
+  }
+}
+
+static void move_down(const region_t *region, stream_t *stream, uint64_t distance, uint64_t offset) {
+  stream->low = least(stream->low + distance, offset);
+  stream->high += distance;
+  if (stream->high < offset) stream->high = offset;
+  stream->start = stream->low >> region->page_shift;
+  stream->end = least((stream->high >> region->page_shift) + 1, region->pages);
+}
+
+static void next_row(updates_t *updates, region_t *region, stream_t *stream, uint64_t rows, uint64_t offset) {
+  /* Columns are often read one by one, so that each row's next page faults at another time. */
+  if (rows <= stream->rows && !stream->write)
+    stream->slack = (uint32_t)least(2 * stream->slack + 64, page_bytes(region));
+  if (rows > stream->rows) stream->rows = stream->rows ? 4 * stream->rows : 2;
+  move_down(region, stream, rows * stream->stride, offset);
+  stream->rows = (uint32_t)least(least(stream->rows, MOST_ROWS), WINDOW_BYTES / (stream->high - stream->low + 1) + 1);
+  dsm_request(updates, (struct run){region, stream->start, stream->end}, flags_of(stream), false);
+}
+
+/* ---- other faults ---- */
+
+/* The next fault will show whether the distance from an earlier stream is a stride. */
+static stream_t guess_stream(region_t *region, uint64_t offset, bool write) {
+  uint64_t page = offset >> region->page_shift, fewest = MOST_ROWS;
+  stream_t guess = {.low = offset, .high = offset, .start = page, .end = page + 1, .write = write};
+  EACH_STREAM(it, region, write) {
+    if (it->used_at + 1 == region->faults && offset > it->low && !guess.stride) guess.stride = offset - it->low;
+    for (const uint64_t *stride = region->strides; stride < region->strides + 2; stride++) {
+      uint64_t rows = rows_after(region, it, *stride, offset);
+      if (!rows || rows >= fewest) continue;
+      fewest = rows;
+      guess = (stream_t){.low = it->low, .high = it->high, .stride = rows * *stride, .write = write};
+      move_down(region, &guess, guess.stride, offset);
+      guess.start = page;
+      guess.end = page + 1;
+    }
+  }
+  return guess;
+}
+
+static void fetch_if_dense(updates_t *updates, region_t *region, uint64_t page, bool write) {
+  struct run block = {region, page - page % region->block_pages, block_end(region, page, region->pages)};
+  uint32_t faults = 0;
+  for (page = block.page; page < block.end; page++) faults += region->copies[page].faults[write] != 0;
+  if (faults >= DENSE_FAULTS) dsm_request(updates, block, write ? FOR_WRITING : 0, true);
+}
+
+static stream_t *continue_stream(updates_t *updates, region_t *region, uint64_t offset, bool write) {
+  uint64_t page = offset >> region->page_shift;
+  EACH_STREAM(it, region, write) {
+    if (page > it->high >> region->page_shift && page <= it->end) return scan_up(updates, region, it, offset), it;
+    if (page < it->low >> region->page_shift && page + 1 >= it->start)
+      return scan_down(updates, region, it, offset), it;
+  }
+  EACH_STREAM(it, region, write) {
+    uint64_t rows = region->is_limited ? 0 : rows_after(region, it, it->stride, offset);
+    if (rows && rows <= it->rows + 1) return next_row(updates, region, it, rows, offset), it;
+  }
+  return NULL;
+}
+
+void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bool write) {
+  uint64_t page = offset >> region->page_shift;
+  enum state state = region->states[page];
+  if (state == READING || state == LEAVING || state == EXCLUSIVE || (state == SHARED && !write)) return;
+  region->copies[page].faults[write]++;
+  region->faults++;
+  stream_t *stream = continue_stream(updates, region, offset, write);
+  if (!stream) {
+    stream_t guess = guess_stream(region, offset, write);
+    stream = region->streams;
+    for (stream_t *it = stream; it < region->streams + sizeof region->streams / sizeof *it; it++) {
+      if (region->faults - it->used_at > region->faults - stream->used_at) stream = it;
+    }
+    *stream = guess;
+    dsm_request(updates, (struct run){region, page, page + 1}, flags_of(stream), false);
+    if (state == INVALID && !region->is_limited) fetch_if_dense(updates, region, page, write);
+  }
+  stream->used_at = region->faults;
+  if (stream->high - stream->low + page_bytes(region) < stream->stride) request_rows(updates, region, stream);
+}

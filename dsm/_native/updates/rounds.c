@@ -1,0 +1,73 @@
+/* Lets a barrier replace the acknowledgements of updates.
+ *
+ * Each node's ARRIVE names its receivers, and PROCEED tells each node its senders (tree_barrier.c).  A node wakes its
+ * threads when it has their last UPDATE.  So a step sends one message to each neighbour, and waits for no answer.
+ *
+ * Other nodes may pass the round earlier, and then send newer changes, ask for pages, or pass on a lock.  Every message
+ * between nodes therefore carries the highest round that its sender has heard of.  A node that hears of the end of its
+ * own round is *behind* until it has all updates.  Meanwhile, it holds back the protocol's other messages and the
+ * answers to its threads (ordering rule 100).  Only one barrier in a cluster counts its rounds like this.
+ */
+#include "updates/state.h"
+
+static void set_stage(updates_t *updates, enum round_stage stage) {
+  updates->round.stage = stage;
+  updates->status.is_in_round = stage != NO_ROUND;
+}
+
+void dsm_round_count(uint32_t *round) {
+  if (!++*round) ++*round;
+}
+
+void dsm_round_begin(updates_t *updates, const nodes_t *parties) {
+  updates->round.number = *updates->round.latest;
+  updates->round.parties = *parties;
+  updates->round.receivers = (nodes_t){0};
+  set_stage(updates, AWAITS_ROOT);
+}
+
+uint64_t dsm_round_release(updates_t *updates) { return dsm_request_release(updates, false); }
+
+const nodes_t *dsm_round_receivers(const updates_t *updates) { return &updates->round.receivers; }
+
+void dsm_round_end(updates_t *updates, const nodes_t *senders) {
+  if (updates->round.stage != AWAITS_ROOT) return;
+  updates->round.awaited = *senders;
+  updates->release.unconfirmed = (nodes_t){0};
+  set_stage(updates, AWAITS_UPDATES);
+  dsm_check_round(updates);
+}
+
+/* Without PROCEED, the node does not know its senders.  A PONG follows all earlier updates on its link. */
+void dsm_round_cancel(updates_t *updates) {
+  if (updates->round.stage != AWAITS_ROOT) return;
+  updates->round.awaited = obeys(updates, DSM_RULE_DRAIN) ? updates->round.acknowledged : (nodes_t){0};
+  EACH_NODE(node, &updates->round.awaited) dsm_send(updates, node, (header_t){.kind = PING}, NULL, 0);
+  set_stage(updates, AWAITS_PONGS);
+  dsm_check_round(updates);
+}
+
+void dsm_on_ping(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
+  dsm_send(updates, sender, (header_t){.kind = PONG}, NULL, 0);
+}
+
+void dsm_on_pong(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
+  if (updates->round.stage == AWAITS_PONGS) remove_node(&updates->round.awaited, sender);
+  dsm_check_round(updates);
+}
+
+void dsm_check_round(updates_t *updates) {
+  __auto_type round = &updates->round;
+  if (round->stage != AWAITS_UPDATES && round->stage != AWAITS_PONGS) return;
+  EACH_NODE(node, &round->awaited) {
+    bool has_ended = round->stage == AWAITS_UPDATES && updates->peers[node].ended_round == round->number;
+    if (!has_ended && !has_node(&updates->dead, node)) return;
+  }
+  set_stage(updates, NO_ROUND);
+  updates->status.has_news = true;
+}
+
+bool dsm_is_behind(const updates_t *updates) {
+  return updates->round.stage != NO_ROUND && *updates->round.latest != updates->round.number &&
+         !is_empty(&updates->round.acknowledged);
+}

@@ -1,0 +1,354 @@
+/* A node's own copies: getting access to them, and giving up those that its workers no longer use.
+ *
+ * Loads leave no trace, so a copy that keeps getting updates becomes DORMANT now and then.  A fault wakes it, and makes
+ * the next such test much later.  If more updates come first, the node unsubscribes (competitive updating: Karlin,
+ * Manasse, Rudolph and Sleator, 1988).
+ */
+#include "updates/state.h"
+
+/* The updates that make a copy dormant, by its `uses`.  They grow so fast that a loop soon has no faults. */
+static const uint16_t PATIENCE[] = {1, 4, 32, 256, 2048, 16384};
+#define MOST_USES (sizeof PATIENCE / sizeof *PATIENCE - 1)
+#define DORMANT_UPDATES 2 /* at least; with one, a worker that alternates two arrays would lose the idle one */
+
+/* ---- access ---- */
+
+void dsm_flush_revocation(updates_t *updates) {
+  struct run run = updates->revoking;
+  updates->revoking.region = NULL;
+  if (run.region) updates->host.revoke(run.region, run.page, run.end - run.page, updates->revoking_level);
+}
+
+void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum state state) {
+  uint32_t level = state == SHARED ? DSM_READ : DSM_NONE;
+  if (updates->revoking.region != region || updates->revoking.end != page || updates->revoking_level != level) {
+    dsm_flush_revocation(updates);
+    updates->revoking = (struct run){region, page, page};
+    updates->revoking_level = level;
+  }
+  updates->revoking.end++;
+  region->states[page] = (uint8_t)state;
+  region->copies[page].updates = 0;
+}
+
+/* Give workers the access that the states of these pages allow. */
+static void grant(updates_t *updates, struct run run) {
+  dsm_flush_revocation(updates);
+  const uint8_t *states = run.region->states;
+  for (uint64_t page = run.page, end; page < run.end; page = end) {
+    for (end = page + 1; end < run.end && states[end] == states[page];) end++;
+    if (states[page] == SHARED || states[page] == EXCLUSIVE)
+      updates->host.grant(run.region, page, end - page, states[page] == SHARED ? DSM_READ : DSM_WRITE);
+  }
+  updates->status.has_news = true;
+}
+
+/* ---- requests ---- */
+
+/* Adjacent pages for one message to their directory. */
+struct batch {
+  enum kind kind;
+  uint8_t flags;
+  struct run run;
+};
+
+static void send_batch(updates_t *updates, struct batch *batch) {
+  struct run run = batch->run;
+  if (run.page == run.end) return;
+  dsm_send(updates, directory_of(run.region, run.page), dsm_about(batch->kind, batch->flags, run, updates->node), NULL,
+           0);
+  batch->run.page = run.end;
+  batch->flags &= ~NEEDS_FIRST;
+}
+
+static void add_to_batch(updates_t *updates, struct batch *batch, uint64_t page) {
+  if (batch->run.end != page || page % batch->run.region->block_pages == 0) {
+    send_batch(updates, batch);
+    batch->run.page = page;
+  }
+  batch->run.end = page + 1;
+}
+
+static void note_use(copy_t *copy) {
+  copy->uses = copy->uses < 1 ? 2 : copy->uses + (copy->uses < MOST_USES);
+  copy->updates = 0;
+  copy->flags &= ~DSM_IS_LEAVING;
+}
+
+/* Workers may write at once.  The next release waits until the directory has named the subscribers. */
+static void make_writable(updates_t *updates, struct batch *upgrades, uint64_t page) {
+  region_t *region = upgrades->run.region;
+  copy_t *copy = &region->copies[page];
+  if (!copy->twin) dsm_make_twin(updates, region, page);
+  copy->twin->is_final = false;
+  region->states[page] = EXCLUSIVE;
+  if (copy->flags & (DSM_IS_WRITER | DSM_WILL_WRITE)) return;
+  copy->flags |= DSM_WILL_WRITE;
+  add_to_batch(updates, upgrades, page);
+}
+
+void dsm_request(updates_t *updates, struct run run, uint8_t flags, bool is_guess) {
+  region_t *region = run.region;
+  struct batch joins = {JOIN, flags, {region, 0, 0}}, upgrades = {UPGRADE, 0, {region, 0, 0}};
+  struct run granted = {region, run.end, run.page};
+  for (uint64_t page = run.page; page < run.end; page++) {
+    copy_t *copy = &region->copies[page];
+    enum state state = region->states[page];
+    if (state == INVALID && has_node(&updates->dead, directory_of(region, page)) && !is_lost(region, page))
+      region->owners[page] = (uint16_t)(LOST_OWNER + directory_of(region, page));
+    if (is_lost(region, page)) continue;
+    if (state == INVALID) {
+      region->states[page] = READING;
+      if (flags & FOR_WRITING) copy->flags |= DSM_WILL_WRITE;
+      if (!copy->uses && (!is_guess || (page == run.page && flags & NEEDS_FIRST))) copy->uses = 1;
+      add_to_batch(updates, &joins, page);
+    } else if (state == DORMANT || (state == SHARED && flags & FOR_WRITING)) {
+      if (state == DORMANT) note_use(copy);
+      region->states[page] = SHARED;
+      if (flags & FOR_WRITING || copy->twin) make_writable(updates, &upgrades, page);
+      if (page < granted.page) granted.page = page;
+      granted.end = page + 1;
+    }
+  }
+  send_batch(updates, &joins);
+  send_batch(updates, &upgrades);
+  if (granted.page < granted.end) grant(updates, granted);
+}
+
+uint64_t dsm_obtain(updates_t *updates, region_t *region, uint64_t page, uint64_t end, bool write) {
+  dsm_request(updates, (struct run){region, page, end}, write ? FOR_WRITING : 0, false);
+  while (page < end && (region->states[page] == EXCLUSIVE || (region->states[page] == SHARED && !write))) page++;
+  return page;
+}
+
+/* ---- answers ---- */
+
+void dsm_on_data(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
+  region_t *region = run.region;
+  uint64_t at = (run.page << region->page_shift) + header->node * (uint64_t)PAYLOAD_BYTES;
+  uint64_t rest = (run.end << region->page_shift) - at, span = rest < PAYLOAD_BYTES ? rest : PAYLOAD_BYTES;
+  bool is_wanted = true; /* after a death, another owner may send the pages again */
+  for (uint64_t page = run.page; page < run.end; page++) is_wanted &= region->states[page] == READING;
+  if (is_wanted && dsm_prepare(updates, run)) {
+    uint64_t whole = (header->length + DSM_BLOCK - 1) / DSM_BLOCK * DSM_BLOCK;
+    if (whole > header->length) {
+      payload = memcpy(updates->buffer, payload, header->length);
+      memset(updates->buffer + header->length, 0, whole - header->length);
+    }
+    if (whole) updates->host.store(region, at, payload, whole);
+    if (whole < span) updates->host.store(region, at + whole, NULL, span - whole);
+  }
+  if (span < rest) return;
+  dsm_send(updates, directory_of(region, run.page), dsm_about(JOINED, 0, run, sender), NULL, 0);
+  if (!is_wanted) return;
+  for (uint64_t page = run.page; page < run.end; page++) {
+    region->states[page] = SHARED;
+    region->copies[page].updates = 0;
+    region->copies[page].version++;
+  }
+  dsm_settle_early_changes(updates, run, header->request);
+  for (uint64_t page = run.page; header->flags & FOR_WRITING && page < run.end; page++) {
+    dsm_make_twin(updates, region, page);
+    region->states[page] = EXCLUSIVE;
+  }
+  updates->status.counts.pages_in += run.end - run.page;
+  updates->status.counts.bytes_in += (run.end - run.page) << region->page_shift;
+  grant(updates, run);
+}
+
+static void forget_copy(updates_t *updates, region_t *region, uint64_t page) {
+  if (region->copies[page].twin) dsm_end_twin(updates, region, page);
+  region->copies[page].flags &= DSM_IS_PINNED;
+  region->states[page] = INVALID;
+  updates->status.has_news = true;
+}
+
+void dsm_on_decline(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
+                    const uint8_t *payload) {
+  for (uint64_t page = run.page; page < run.end; page++) {
+    if (run.region->states[page] == READING) forget_copy(updates, run.region, page);
+  }
+  dsm_settle_early_changes(updates, run, 0);
+}
+
+/* A copy that no writer knows of would become stale.  Its frame stays, because workers may still have it mapped. */
+static void lose(updates_t *updates, region_t *region, uint64_t page, uint32_t node) {
+  bool had_copy = has_copy(region, page);
+  forget_copy(updates, region, page);
+  if (had_copy) dsm_lower_page(updates, region, page, DORMANT);
+  region->owners[page] = (uint16_t)(LOST_OWNER + node);
+}
+
+void dsm_on_lost(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
+  for (uint64_t page = run.page; page < run.end; page++) lose(updates, run.region, page, header->node);
+  dsm_settle_early_changes(updates, run, 0);
+}
+
+/* ---- changes of the subscribers ---- */
+
+static void make_private(updates_t *updates, region_t *region, uint64_t page) {
+  if (region->copies[page].twin) dsm_end_twin(updates, region, page);
+  region->copies[page].flags = (region->copies[page].flags & ~DSM_IS_LEAVING) | DSM_IS_PRIVATE;
+  region->states[page] = EXCLUSIVE;
+}
+
+static void claim(updates_t *updates, struct run run) {
+  region_t *region = run.region;
+  if (region->needs_filling && !updates->host.prepare(region, run.page, run.end - run.page, true)) return;
+  for (uint64_t page = run.page; page < run.end; page++) {
+    make_private(updates, region, page);
+    region->copies[page].flags |= DSM_IS_CLAIMED;
+    region->copies[page].uses = 0;
+    region->copies[page].version++;
+  }
+  grant(updates, run);
+}
+
+static void complete_leaving(updates_t *updates, struct run run) {
+  for (uint64_t page = run.page; page < run.end; page++) {
+    if (run.region->states[page] != LEAVING) continue;
+    forget_copy(updates, run.region, page);
+    if (!run.region->copies[page].uses) run.region->copies[page].uses = 1;
+    run.region->dropped++;
+    updates->status.has_dropped = true;
+  }
+}
+
+/* A LEAVE in flight may still succeed, so only its answer makes such a page private. */
+static void keep_alone(updates_t *updates, struct run run, bool is_answer) {
+  for (uint64_t page = run.page; page < run.end; page++) {
+    if (has_copy(run.region, page) && (is_answer || run.region->states[page] != LEAVING))
+      make_private(updates, run.region, page);
+  }
+  grant(updates, run);
+}
+
+/* Another node begins to write.  If this one has not used a page since it began to share it, the page is moving. */
+static void give_way(updates_t *updates, struct run run) {
+  for (uint64_t page = run.page; page < run.end; page++) {
+    if (run.region->states[page] == DORMANT && !run.region->copies[page].uses)
+      dsm_unsubscribe(updates, run.region, page, page + 1);
+  }
+}
+
+void dsm_on_members(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
+                    const uint8_t *payload) {
+  struct members members = {0};
+  memcpy(&members, payload, header->length);
+  nodes_t receivers, writers;
+  for (uint32_t i = 0; i < DSM_NODE_WORDS; i++) {
+    receivers.words[i] = members.words[i].subscribers;
+    writers.words[i] = members.words[i].writers;
+  }
+  if (!has_node(&receivers, updates->node)) {
+    complete_leaving(updates, run);
+    return;
+  }
+  remove_node(&receivers, updates->node);
+  bool is_owner = members.owner == updates->node;
+  dsm_sets_assign(&run.region->receivers, run.region->pages, run.page, run.end, &receivers);
+  for (copy_t *copy = run.region->copies + run.page; copy < run.region->copies + run.end; copy++) {
+    copy->flags = (copy->flags & ~DSM_WILL_WRITE) | DSM_IS_WRITER | (is_owner ? DSM_IS_OWNER : 0);
+  }
+  updates->status.has_news = true;
+  if (header->flags & IS_UNTOUCHED) {
+    claim(updates, run);
+  } else if (is_empty(&receivers)) {
+    keep_alone(updates, run, header->flags & IS_KEPT);
+  } else if (header->node != updates->node) {
+    header_t marker = dsm_about(MARKER, 0, run, header->node);
+    marker.request = header->request;
+    if (header->flags & IS_JOIN && is_owner) dsm_begin_transfer(updates, header, run, &writers);
+    if (header->flags & IS_JOIN && !is_owner) dsm_send(updates, (uint32_t)members.owner, marker, NULL, 0);
+    if (header->flags & FOR_WRITING) give_way(updates, run);
+  }
+}
+
+/* ---- leaving ---- */
+
+void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint32_t round) {
+  copy_t *copy = &region->copies[page];
+  if (round && copy->updates && copy->round == (uint8_t)round) return; /* however many nodes write in one step */
+  copy->round = (uint8_t)round;
+  copy->updates += copy->updates < UINT16_MAX;
+  if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE) || region->states[page] == LEAVING) return;
+  if (region->states[page] != DORMANT) {
+    if (copy->updates >= PATIENCE[copy->uses]) dsm_lower_page(updates, region, page, DORMANT);
+  } else if (copy->updates >= DORMANT_UPDATES + PATIENCE[copy->uses] / 16) {
+    region->invalidations += !(copy->flags & DSM_IS_LEAVING);
+    dsm_unsubscribe(updates, region, page, page + 1);
+  }
+}
+
+void dsm_unsubscribe(updates_t *updates, region_t *region, uint64_t page, uint64_t end) {
+  for (; page < end; page++) {
+    copy_t *copy = &region->copies[page];
+    if (!has_copy(region, page) || region->states[page] == LEAVING || is_lost(region, page)) continue;
+    if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE | DSM_IS_LEAVING)) continue;
+    if (has_node(&updates->dead, directory_of(region, page))) continue;
+    if (region->states[page] != DORMANT) dsm_lower_page(updates, region, page, DORMANT);
+    copy->flags |= DSM_IS_LEAVING;
+    struct run *last = updates->leaving.count ? ITEM(updates->leaving, struct run, updates->leaving.count - 1) : NULL;
+    if (!last || last->region != region || last->end != page)
+      *(last = ADD(updates->leaving, struct run)) = (struct run){region, page, page};
+    last->end++;
+  }
+}
+
+/* Ordering rule 98.  Returns true if the run has no further page to leave. */
+static bool leave(updates_t *updates, struct run run, enum dsm_progress *progress) {
+  struct batch batch = {LEAVE, 0, {run.region, 0, 0}};
+  bool is_done = true;
+  for (uint64_t page = run.page; page < run.end; page++) {
+    copy_t *copy = &run.region->copies[page];
+    if (!(copy->flags & DSM_IS_LEAVING)) continue;
+    if (!updates->host.is_revoked(run.region, page, 1, DSM_NONE)) {
+      *progress = DSM_AWAITS_WORKERS;
+      is_done = false;
+    } else if (obeys(updates, DSM_RULE_LEAVE_LAST) &&
+               (copy->twin || (copy->flags & DSM_IS_WRITER && !dsm_is_released(updates)))) {
+      bool awaits_round = !copy->twin && updates->round.stage != NO_ROUND && !updates->status.is_watched;
+      if (updates->status.released == updates->release.requested && !awaits_round) dsm_request_release(updates, true);
+      is_done = false;
+    } else {
+      copy->flags &= ~DSM_IS_LEAVING;
+      run.region->states[page] = LEAVING;
+      add_to_batch(updates, &batch, page);
+    }
+  }
+  send_batch(updates, &batch);
+  return is_done;
+}
+
+enum dsm_progress dsm_advance_leaving(updates_t *updates) {
+  enum dsm_progress progress = DSM_IDLE;
+  uint32_t kept = 0;
+  EACH(struct run, run, updates->leaving) {
+    if (!leave(updates, *run, &progress)) *ITEM(updates->leaving, struct run, kept++) = *run;
+  }
+  updates->leaving.count = kept;
+  return progress;
+}
+
+/* ---- deaths ---- */
+
+/* The subscribers can no longer change.  A node that does not know them sends its changes to all nodes. */
+void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *living) {
+  region_t *region = run.region;
+  nodes_t others = *living;
+  remove_node(&others, updates->node);
+  for (uint64_t page = run.page; page < run.end; page++) {
+    copy_t *copy = &region->copies[page];
+    if (region->states[page] == INVALID || is_lost(region, page)) continue;
+    if (region->states[page] == READING || region->states[page] == LEAVING) {
+      lose(updates, region, page, directory_of(region, page));
+      continue;
+    }
+    if (!(copy->flags & DSM_IS_WRITER)) dsm_sets_assign(&region->receivers, region->pages, page, page + 1, &others);
+    copy->flags = (copy->flags & ~(DSM_WILL_WRITE | DSM_IS_LEAVING)) | DSM_IS_WRITER;
+  }
+  dsm_settle_early_changes(updates, run, 0);
+  dsm_flush_revocation(updates);
+}
+
+nodes_t dsm_receivers_of(const region_t *region, uint64_t page) { return set_at(&region->receivers, page); }

@@ -1,0 +1,279 @@
+/* One node's state of the update protocol: its regions, and the checking and dispatch of messages. */
+#include "system/os.h"
+#include "updates/state.h"
+
+#include <stdlib.h>
+
+/* ---- memory ---- */
+
+static void *checked(void *memory) {
+  if (!memory) dsm_die("dsm: cannot keep the pages of a release array coherent: the manager is out of memory\n");
+  return memory;
+}
+
+void *dsm_allocate(size_t bytes) { return checked(aligned_alloc(64, (bytes + 63) / 64 * 64)); }
+
+void *dsm_list_add(struct list *list, size_t size) {
+  if (list->count == list->room) list->items = checked(realloc(list->items, (list->room = 2 * list->room + 8) * size));
+  return (char *)list->items + list->count++ * size;
+}
+
+void dsm_list_remove(struct list *list, void *item, size_t size) {
+  char *end = (char *)list->items + --list->count * size;
+  memmove(item, (char *)item + size, (size_t)(end - (char *)item));
+}
+
+static void free_messages(struct list *messages) {
+  EACH(struct message, it, *messages) free(it->payload);
+  free(messages->items);
+}
+
+updates_t *dsm_updates_new(uint32_t node, const struct dsm_update_host *host, uint32_t *round) {
+  updates_t *updates = calloc(1, sizeof *updates);
+  if (!updates) return NULL;
+  updates->host = *host;
+  updates->node = node;
+  updates->round.latest = round;
+  return updates;
+}
+
+void dsm_updates_free(updates_t *updates) {
+  EACH(struct dsm_twin *, twin, updates->release.twins) free((*twin)->bytes), free(*twin);
+  EACH(struct early_change, it, updates->early_changes) free(it->entry);
+  free_messages(&updates->inbox);
+  free_messages(&updates->postponed);
+  struct list *lists[] = {&updates->regions,   &updates->leaving,       &updates->joins,
+                          &updates->transfers, &updates->early_changes, &updates->release.twins};
+  for (size_t i = 0; i < sizeof lists / sizeof *lists; i++) free(lists[i]->items);
+  free(updates->log);
+  free(updates);
+}
+
+struct dsm_update_status *dsm_updates_status(updates_t *updates) { return &updates->status; }
+
+/* ---- regions ---- */
+
+/* The first region whose number is not lower. */
+static region_t **position_of(const updates_t *updates, uint64_t number) {
+  uint32_t low = 0, high = updates->regions.count;
+  while (low < high) {
+    uint32_t middle = (low + high) / 2;
+    if ((*ITEM(updates->regions, region_t *, middle))->number < number) {
+      low = middle + 1;
+    } else {
+      high = middle;
+    }
+  }
+  return ITEM(updates->regions, region_t *, low);
+}
+
+region_t *dsm_update_region(const updates_t *updates, uint64_t number) {
+  region_t **at = position_of(updates, number);
+  return at != ITEM(updates->regions, region_t *, updates->regions.count) && (*at)->number == number ? *at : NULL;
+}
+
+static void free_sets(region_t *region) {
+  dsm_sets_free(&region->receivers, region->pages);
+  dsm_sets_free(&region->subscribers, region->pages);
+  dsm_sets_free(&region->writers, region->pages);
+}
+
+int dsm_updates_add(updates_t *updates, region_t *region) {
+  if (!dsm_sets_create(&region->receivers, region->pages) || !dsm_sets_create(&region->subscribers, region->pages) ||
+      !dsm_sets_create(&region->writers, region->pages)) {
+    free_sets(region);
+    return -ENOMEM;
+  }
+  region_t **at = ADD(updates->regions, region_t *);
+  for (; at != updates->regions.items && at[-1]->number > region->number; at--) *at = at[-1];
+  *at = region;
+  return 0;
+}
+
+/* Each item of the list begins with a struct run. */
+static void remove_runs(struct list *list, size_t size, const region_t *region) {
+  for (uint32_t i = list->count; i--;) {
+    struct run *run = (void *)((char *)list->items + i * size);
+    if (run->region == region) dsm_list_remove(list, run, size);
+  }
+}
+
+void dsm_updates_drop(updates_t *updates, region_t *region) {
+  EACH(struct dsm_twin *, twin, updates->release.twins) {
+    if ((*twin)->region == region && (*twin)->bytes) dsm_end_twin(updates, region, (*twin)->page);
+  }
+  dsm_flush_revocation(updates);
+  dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0);
+  remove_runs(&updates->leaving, sizeof(struct run), region);
+  remove_runs(&updates->joins, sizeof(struct join), region);
+  remove_runs(&updates->transfers, sizeof(struct transfer), region);
+  for (uint32_t i = updates->postponed.count; i--;) {
+    struct message *message = ITEM(updates->postponed, struct message, i);
+    if (message->header.region == region->number) REMOVE_ITEM(updates->postponed, message);
+  }
+  REMOVE_ITEM(updates->regions, position_of(updates, region->number));
+  free_sets(region);
+}
+
+bool dsm_prepare(updates_t *updates, struct run run) {
+  return !run.region->needs_restoring || updates->host.prepare(run.region, run.page, run.end - run.page, false);
+}
+
+/* ---- sending ---- */
+
+header_t dsm_about(enum kind kind, uint8_t flags, struct run run, uint32_t node) {
+  return (header_t){.kind = (uint8_t)kind,
+                    .flags = flags,
+                    .node = (uint16_t)node,
+                    .region = run.region->number,
+                    .count = (uint32_t)(run.end - run.page),
+                    .page = run.page};
+}
+
+static void enqueue(updates_t *updates, uint32_t sender, const header_t *header, const void *payload) {
+  uint8_t *copy = header->length ? memcpy(dsm_allocate(header->length), payload, header->length) : NULL;
+  *ADD(updates->inbox, struct message) = (struct message){sender, *header, copy};
+}
+
+void dsm_send(updates_t *updates, uint32_t node, header_t header, const void *payload, uint32_t length) {
+  header.family = DSM_FAMILY_UPDATES;
+  header.length = length;
+  header.value = updates->time;
+  if (node == updates->node) {
+    enqueue(updates, node, &header, payload);
+  } else if (!has_node(&updates->dead, node)) {
+    updates->host.send(updates, node, &header, payload);
+  }
+}
+
+/* ---- receiving ---- */
+
+enum route { NO_PAGES, TO_DIRECTORY, FROM_DIRECTORY, AMONG_SUBSCRIBERS };
+
+static const struct {
+  enum route route;
+  handler_t *handle;
+} KINDS[] = {
+    [JOIN] = {TO_DIRECTORY, dsm_on_join},
+    [UPGRADE] = {TO_DIRECTORY, dsm_on_change},
+    [LEAVE] = {TO_DIRECTORY, dsm_on_change},
+    [JOINED] = {TO_DIRECTORY, dsm_on_joined},
+    [MEMBERS] = {FROM_DIRECTORY, dsm_on_members},
+    [DECLINE] = {FROM_DIRECTORY, dsm_on_decline},
+    [LOST] = {FROM_DIRECTORY, dsm_on_lost},
+    [MARKER] = {AMONG_SUBSCRIBERS, dsm_on_marker},
+    [CHANGES] = {AMONG_SUBSCRIBERS, dsm_on_changes},
+    [DATA] = {AMONG_SUBSCRIBERS, dsm_on_data},
+    [UPDATE] = {NO_PAGES, dsm_on_update},
+    [ACK] = {NO_PAGES, dsm_on_ack},
+    [PING] = {NO_PAGES, dsm_on_ping},
+    [PONG] = {NO_PAGES, dsm_on_pong},
+};
+
+static bool has_valid_payload(const region_t *region, const header_t *header, const uint8_t *payload) {
+  uint64_t owner, bytes = (uint64_t)header->count << region->page_shift;
+  switch (header->kind) {
+    case MEMBERS:
+      if (header->length < sizeof owner || header->length > sizeof(struct members)) return false;
+      memcpy(&owner, payload, sizeof owner);
+      return owner < DSM_NODES;
+    case CHANGES: return header->length % sizeof(struct change) == 0;
+    case DATA: return header->node * (uint64_t)PAYLOAD_BYTES + (header->length ? header->length : 1) <= bytes;
+    default: return !header->length;
+  }
+}
+
+static bool is_valid(const updates_t *updates, uint32_t sender, const header_t *header, const uint8_t *payload) {
+  if (header->kind >= sizeof KINDS / sizeof *KINDS || !KINDS[header->kind].handle) return false;
+  if (sender >= DSM_NODES || header->node >= DSM_NODES || header->length > PAYLOAD_BYTES) return false;
+  if (header->value > UINT64_MAX / DSM_NODES / 2) return false;
+  if (header->kind == UPDATE) return dsm_is_valid_update(updates, payload, header->length);
+  enum route route = KINDS[header->kind].route;
+  const region_t *region = route == NO_PAGES ? NULL : dsm_update_region(updates, header->region);
+  if (!region) return true;
+  if (!header->count || header->page >= region->pages) return false;
+  if (header->count > block_end(region, header->page, region->pages) - header->page) return false;
+  uint32_t directory = directory_of(region, header->page);
+  if ((route == TO_DIRECTORY && directory != updates->node) || (route == FROM_DIRECTORY && directory != sender))
+    return false;
+  return has_valid_payload(region, header, payload);
+}
+
+static void dispatch(updates_t *updates, uint32_t sender, const header_t *header, const uint8_t *payload) {
+  if (has_node(&updates->dead, sender)) return;
+  if (updates->time < header->value) updates->time = header->value;
+  struct run run = {0};
+  if (KINDS[header->kind].route != NO_PAGES) {
+    run = (struct run){dsm_update_region(updates, header->region), header->page, header->page + header->count};
+    if (!run.region) return; /* it was destroyed */
+  }
+  KINDS[header->kind].handle(updates, sender, header, run, payload);
+  dsm_flush_revocation(updates);
+}
+
+/* Ordering rule 100. */
+static bool must_wait(const updates_t *updates, const header_t *header) {
+  if (!dsm_is_behind(updates) || !obeys(updates, DSM_RULE_HOLD)) return false;
+  bool ends_round = header->kind == UPDATE && header->request == updates->round.number;
+  return !ends_round && header->kind != PING && header->kind != PONG;
+}
+
+static void drain_inbox(updates_t *updates) {
+  uint32_t done = 0;
+  while (done < updates->inbox.count) {
+    struct message message = *ITEM(updates->inbox, struct message, done);
+    if (must_wait(updates, &message.header)) break;
+    dispatch(updates, message.sender, &message.header, message.payload);
+    free(message.payload);
+    done++;
+  }
+  if (!done) return;
+  updates->inbox.count -= done;
+  memmove(updates->inbox.items, ITEM(updates->inbox, struct message, done),
+          updates->inbox.count * sizeof(struct message));
+}
+
+int dsm_updates_receive(updates_t *updates, uint32_t sender, const void *bytes, const uint8_t *payload) {
+  header_t header;
+  memcpy(&header, bytes, sizeof header);
+  if (!is_valid(updates, sender, &header, payload)) return -EBADMSG;
+  drain_inbox(updates);
+  if (must_wait(updates, &header)) {
+    enqueue(updates, sender, &header, payload);
+  } else {
+    dispatch(updates, sender, &header, payload);
+  }
+  return 0;
+}
+
+static enum dsm_progress most(enum dsm_progress a, enum dsm_progress b) { return a > b ? a : b; }
+
+enum dsm_progress dsm_updates_advance(updates_t *updates) {
+  drain_inbox(updates);
+  dsm_flush_revocation(updates);
+  enum dsm_progress progress = dsm_advance_transfers(updates);
+  progress = most(progress, dsm_advance_leaving(updates));
+  progress = most(progress, dsm_advance_release(updates));
+  dsm_flush_revocation(updates);
+  bool has_mail = updates->inbox.count && !must_wait(updates, &ITEM(updates->inbox, struct message, 0)->header);
+  return has_mail ? DSM_HAS_MORE : progress;
+}
+
+/* ---- deaths ---- */
+
+void dsm_updates_mark_dead(updates_t *updates, uint32_t node) {
+  add_node(&updates->dead, node);
+  remove_node(&updates->status.awaited, node);
+  dsm_check_round(updates);
+  updates->status.has_news = true;
+}
+
+void dsm_updates_recover(updates_t *updates, region_t *region, uint64_t page, uint64_t end, const nodes_t *living) {
+  while (page < end) {
+    struct run run = {region, page, block_end(region, page, end)};
+    uint32_t directory = directory_of(region, page);
+    if (directory == updates->node) dsm_remove_dead(updates, run);
+    if (has_node(&updates->dead, directory)) dsm_lose_directory(updates, run, living);
+    page = run.end;
+  }
+}

@@ -1,0 +1,207 @@
+/* The update protocol of `release` regions: copies stay valid, and writers send their changes to the subscribers
+ * (docs/internals/updates.md).  Python calls these functions like those in shim.h.
+ *
+ * The files in this folder, except driver.c, do no I/O and read no clock.  They act through a struct dsm_update_host,
+ * so the simulator runs them unchanged.  dsm/protocol/coherence/updates/ decides about waits, pins, evictions and
+ * deaths.  It calls the same functions on the same state as the manager's wait, so nothing is handed over.
+ */
+#ifndef DSM_UPDATES_H
+#define DSM_UPDATES_H
+
+#include <stdint.h>
+
+struct dsm_links;
+struct dsm_tables;
+struct dsm_updates;
+struct dsm_twin;
+
+enum { DSM_NODE_WORDS = 16 }; /* MAX_NODES in dsm/base/limits.py, in bits */
+struct dsm_nodes {
+  uint64_t words[DSM_NODE_WORDS];
+};
+
+enum dsm_copy_flag {
+  DSM_IS_WRITER = 1,   /* this node knows the subscribers, and may send them changes */
+  DSM_WILL_WRITE = 2,  /* it has asked the directory for that */
+  DSM_IS_OWNER = 4,    /* it serves new subscribers, and adds to the page */
+  DSM_IS_PRIVATE = 8,  /* it is the only subscriber, so it needs no twin */
+  DSM_IS_PINNED = 16,  /* its workers must keep their access */
+  DSM_IS_LEAVING = 32, /* it will unsubscribe, unless a worker touches the page first */
+  DSM_IS_CLAIMED = 64  /* it got the page untouched, and has not shared it since */
+};
+
+/* What a node knows about its own copy of a page.  All zeros for a page that it has never used. */
+struct dsm_copy {
+  struct dsm_twin *twin;
+  uint32_t version, faults[2]; /* for the page table that users see; faults for reading and for writing */
+  uint32_t change;             /* the number of its latest entry in the log of changes */
+  uint16_t updates;            /* since it was last used */
+  uint8_t round;               /* the low bits of the last round that counted as an update */
+  uint8_t uses, rewrites;      /* how often it was needed after becoming dormant, and after losing its twin */
+  uint8_t flags;
+};
+
+/* Faults that belong together (predictor.c). */
+struct dsm_stream {
+  uint64_t low, high;  /* the first and the last byte that have faulted, shifted to the latest row */
+  uint64_t start, end; /* the pages that it has requested in that row; none: the stream is unused */
+  uint64_t stride;     /* between its rows, or a guess at it if `rows` is 0 */
+  uint32_t rows;       /* that it has requested ahead */
+  uint32_t slack;      /* bytes beyond `high` that it requests as well */
+  uint32_t used_at;    /* the region's `faults` at its latest one */
+  _Bool write;
+};
+
+/* A set of nodes for each page.  Plane n has the bits of nodes 64 n to 64 n + 63, or is NULL if they are all 0. */
+struct dsm_page_sets {
+  uint64_t *planes[DSM_NODE_WORDS];
+  uint32_t count;
+};
+
+/* Python fills in the first part, and owns its memory. */
+struct dsm_update_region {
+  uint32_t number, page_shift;
+  uint64_t pages;
+  uint32_t block_pages; /* consecutive ones with the same directory node */
+  uint32_t member_count;
+  const uint16_t *members;
+  uint64_t strides[2]; /* of the array's outer axes, in bytes; 0: none */
+  uint8_t *frames;
+  uint8_t *states;  /* State in states.py */
+  uint16_t *owners; /* as in table.py; every node that knows of a loss records it */
+  struct dsm_copy *copies;
+  _Bool needs_filling;   /* untouched pages are not zeros */
+  _Bool needs_restoring; /* frames may have been shed */
+  _Bool is_limited;      /* the region may exceed the memory limit, so faults need Python's consent */
+  struct dsm_tables *tables;
+  int frames_fd;
+  void *context; /* for `prepare` */
+
+  struct dsm_page_sets receivers;            /* a writer's knowledge of the other subscribers */
+  struct dsm_page_sets subscribers, writers; /* the directory */
+  struct dsm_stream streams[8];
+  uint32_t faults;
+  uint64_t twin_count;
+  uint64_t dropped; /* pages whose frames have become obsolete, until Python resets it */
+  uint64_t invalidations;
+};
+
+/* Levels are those of shared.h.  Offsets are relative to the region. */
+struct dsm_update_host {
+  /* `header` is a struct dsm_header.  Messages to one node arrive in order. */
+  void (*send)(struct dsm_updates *updates, uint32_t node, const void *header, const uint8_t *payload);
+  _Bool (*is_congested)(struct dsm_updates *updates, uint32_t node);
+  void (*grant)(struct dsm_update_region *region, uint64_t page, uint64_t count, uint32_t level);
+  /* Begin to revoke all access above `level`, and tell whether no worker has any left. */
+  void (*revoke)(struct dsm_update_region *region, uint64_t page, uint64_t count, uint32_t level);
+  _Bool (*is_revoked)(struct dsm_update_region *region, uint64_t page, uint64_t count, uint32_t level);
+  /* Copy from and to frames, without allocating memory for a mere read.  `from` is NULL for zeros. */
+  void (*load)(struct dsm_update_region *region, uint64_t offset, uint8_t *to, uint64_t bytes);
+  void (*store)(struct dsm_update_region *region, uint64_t offset, const uint8_t *from, uint64_t bytes);
+  /* Fill untouched frames, or restore shed ones.  Returns false if that fails; the region is then destroyed. */
+  _Bool (*prepare)(struct dsm_update_region *region, uint64_t page, uint64_t count, _Bool is_untouched);
+  void *context;
+};
+
+struct dsm_update_counts {
+  uint64_t pages_in, pages_out, bytes_in, bytes_out, pages_announced, faults, joins_served, twin_bytes;
+};
+
+/* The part of a node's state that Python uses. */
+struct dsm_update_status {
+  struct dsm_update_counts counts;
+  uint64_t released;        /* the latest ticket of dsm_release that is complete */
+  struct dsm_nodes awaited; /* the nodes that have yet to acknowledge the current release */
+  _Bool has_news;           /* something has happened that a waiting call may need */
+  _Bool is_watched;         /* Python has such calls */
+  _Bool has_dropped;        /* some region's `dropped` has grown */
+  _Bool is_in_round;
+  uint32_t broken_rules; /* enum dsm_update_rule; only the simulator's mutants set it */
+};
+
+enum dsm_update_rule {
+  DSM_RULE_MARKERS = 1,
+  DSM_RULE_SETTLED = 2,
+  DSM_RULE_REVOKED = 4,
+  DSM_RULE_BUFFER = 8,
+  DSM_RULE_LATE_ACK = 16,
+  DSM_RULE_HOLD = 32,
+  DSM_RULE_SKIP = 64,
+  DSM_RULE_CONFIRM = 128,
+  DSM_RULE_LEAVE_LAST = 256,
+  DSM_RULE_DIRECTORY_WAITS = 512,
+  DSM_RULE_TIMESTAMPS = 1024,
+  DSM_RULE_DRAIN = 2048
+};
+
+/* `round` is the highest round that this node has heard of.  The caller must pass it on with every message. */
+struct dsm_updates *dsm_updates_new(uint32_t node, const struct dsm_update_host *host, uint32_t *round);
+void dsm_updates_free(struct dsm_updates *updates);
+struct dsm_update_status *dsm_updates_status(struct dsm_updates *updates);
+int dsm_updates_add(struct dsm_updates *updates, struct dsm_update_region *region);
+void dsm_updates_drop(struct dsm_updates *updates, struct dsm_update_region *region);
+
+/* Handle a message.  Returns -EBADMSG, and has no effect, if it is invalid. */
+int dsm_updates_receive(struct dsm_updates *updates, uint32_t sender, const void *header, const uint8_t *payload);
+
+enum dsm_progress { DSM_IDLE, DSM_AWAITS_WORKERS, DSM_HAS_MORE };
+/* Do a bounded amount of pending work.  Call this after any other function, and after workers have run commands. */
+enum dsm_progress dsm_updates_advance(struct dsm_updates *updates);
+
+/* ---- pages (subscriber.c, predictor.c) ---- */
+
+/* Request the access to these pages that is missing.  Returns the first page that lacks it yet, or `end`. */
+uint64_t dsm_obtain(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end,
+                    _Bool write);
+/* The same for a new fault at this byte, with read-ahead. */
+void dsm_obtain_around(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t offset, _Bool write);
+/* Revoke access to the shared, unpinned pages of a range, and unsubscribe from them. */
+void dsm_unsubscribe(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end);
+/* The subscribers of a page in this node's directory, or those to which it sends its changes. */
+struct dsm_nodes dsm_subscribers_of(const struct dsm_update_region *region, uint64_t page);
+struct dsm_nodes dsm_receivers_of(const struct dsm_update_region *region, uint64_t page);
+void dsm_count_subscribers(const struct dsm_update_region *region, uint64_t page, uint64_t count, int16_t *out);
+/* The node that holds up a request for this page, as far as this node knows; otherwise -1. */
+int dsm_blocker_of(const struct dsm_updates *updates, const struct dsm_update_region *region, uint64_t page);
+
+/* ---- releases (writer.c) ---- */
+
+/* Send all changes so far to their subscribers.  Returns a ticket for `released`. */
+uint64_t dsm_release(struct dsm_updates *updates);
+
+/* ---- counted rounds of a barrier (rounds.c) ---- */
+
+enum { DSM_MOST_COUNTED = 32 }; /* receivers of one node in a round; this bounds the barrier's messages */
+
+/* This node's threads have all arrived.  `parties` are the nodes on which threads take part. */
+void dsm_round_begin(struct dsm_updates *updates, const struct dsm_nodes *parties);
+/* Like dsm_release, but leave the acknowledgements of dsm_round_receivers to the round. */
+uint64_t dsm_round_release(struct dsm_updates *updates);
+const struct dsm_nodes *dsm_round_receivers(const struct dsm_updates *updates);
+/* The root has completed the round, in which `senders` had this node among their receivers. */
+void dsm_round_end(struct dsm_updates *updates, const struct dsm_nodes *senders);
+/* The root can no longer complete a round, but it may have completed this one. */
+void dsm_round_cancel(struct dsm_updates *updates);
+/* Count a round, or a new series of rounds, at the root. */
+void dsm_round_count(uint32_t *round);
+/* True while other nodes have passed a round whose changes this node lacks.  No acquire may end meanwhile. */
+_Bool dsm_is_behind(const struct dsm_updates *updates);
+
+/* ---- deaths ---- */
+
+/* Call these in order: the second for each touched range of each region. */
+void dsm_updates_mark_dead(struct dsm_updates *updates, uint32_t node);
+void dsm_updates_recover(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end,
+                         const struct dsm_nodes *living);
+void dsm_updates_restart_joins(struct dsm_updates *updates);
+
+/* ---- in a manager (driver.c) ---- */
+
+/* Returns a fast path.  Without `is_fast`, it leaves all events and messages to Python. */
+struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links *links, _Bool is_fast,
+                                                _Bool (*prepare)(struct dsm_update_region *, uint64_t, uint64_t,
+                                                                 _Bool));
+void dsm_update_driver_free(struct dsm_update_driver *driver);
+struct dsm_updates *dsm_update_driver_state(struct dsm_update_driver *driver);
+
+#endif

@@ -1,0 +1,50 @@
+"""The messages of the update protocol (family UPDATES).  ``dsm/_native/updates/`` sends and checks them.
+
+S is a subscriber, D the directory node, O the owner and W a writer of the pages `page` to `page + count`,
+which lie in one block of the directory.  `value` is the sender's Lamport time.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final
+
+MAX_UPDATE_BYTES: Final = 61440
+
+
+class UpdateKind(IntEnum):
+    """Kinds of messages, with sender and receiver.  PROTOCOL.md lists their flags and payloads."""
+
+    #: S to D: add me to the subscribers.  Each page is answered by DATA, MEMBERS, DECLINE or LOST.
+    JOIN = 1
+    #: S to D: add me to the writers.  Answered by MEMBERS.
+    UPGRADE = 2
+    #: S to D: remove me, unless I am the last subscriber.  Answered by MEMBERS.
+    LEAVE = 3
+    #: S to D: the DATA from `node` has arrived.
+    JOINED = 4
+    #: D to each W, and to a node that has left: the owner, subscribers and writers after a request of `node`.
+    MEMBERS = 5
+    #: D to S: these pages do not meet the conditions of your JOIN.
+    DECLINE = 6
+    #: D to S: these pages were lost with `node`.
+    LOST = 7
+    #: W to O: my later changes also go to `node`, whose MEMBERS had the same `request`.
+    MARKER = 8
+    #: O to S, before DATA: the timestamps of the bytes that a change in flight must not replace.
+    CHANGES = 9
+    #: O to S: part `node` of the pages, without its trailing zeros.  `request` is O's latest round.
+    DATA = 10
+    #: W to S: changes of any regions.  `request` is the round that replaces their acknowledgement, or 0.
+    UPDATE = 11
+    #: S to W: I have stored all your updates.
+    ACK = 12
+    #: To a node that may have sent an UPDATE for a cancelled round.  Answered by PONG.
+    PING = 13
+    PONG = 14
+
+
+LENGTH_LIMITS: Final = {
+    kind: MAX_UPDATE_BYTES if kind.name in ("MEMBERS", "CHANGES", "DATA", "UPDATE") else 0
+    for kind in UpdateKind
+}
