@@ -337,6 +337,7 @@ uint32_t dsm_local_barrier_list(struct dsm_local_barriers *all, uint32_t object,
 uint32_t dsm_local_barrier_close(struct dsm_local_barriers *all, uint32_t object, struct dsm_seated *out,
                                  uint32_t room);
 int dsm_tree_gather(struct dsm_tree *tree);
+void dsm_tree_released(struct dsm_tree *tree);
 /* In this and dsm_tree_proceed, `value_bytes` bytes of values follow the `count` words. */
 int dsm_tree_arrive(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *ages,
                     uint32_t value_bytes, uint64_t now);

@@ -48,6 +48,7 @@ from simulator.mutants import (
     rows,
     sequential,
     turns,
+    updates,
 )
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
@@ -65,6 +66,7 @@ from simulator.release.races import (
 from simulator.remote import REMOTE_PARTS, RemoteAccessCluster
 from simulator.rows import with_rows
 from simulator.turns import TURNS_PARTS, TurnsCluster
+from simulator.updates.cluster import UpdateCluster
 from simulator.world import TRACE_TAIL, Violation
 
 #: Events after which a seed whose programs have not ended counts as a livelock.
@@ -81,7 +83,7 @@ EVICTION_ONLY = frozenset({"evict", "retain"})
 class Model(NamedTuple):
     """How one consistency model is simulated."""
 
-    cluster: type[SimulatedCluster | PagesCluster | CompaniesCluster | MetadataCluster]
+    cluster: type[SimulatedCluster | PagesCluster | CompaniesCluster | MetadataCluster | UpdateCluster]
     parts: Parts
     mutants: Mutants
     #: A seed runs further rounds until it has had this many events.
@@ -128,6 +130,7 @@ MODELS = {
     "adaptive_plans": Model(SwitchingCluster, SWITCHING_PARTS, Mutants(), 3_000, frozenset(TRANSITIONS)),
     "turns": Model(TurnsCluster, TURNS_PARTS, turns.mutant, 3_000, frozenset(TRANSITIONS)),
     "remote": Model(RemoteAccessCluster, REMOTE_PARTS, remote.mutant, 3_000, frozenset(TRANSITIONS)),
+    "updates": Model(UpdateCluster, Parts(), updates.mutant, 1_500, frozenset(TRANSITIONS)),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
     "metadata": Model(MetadataCluster, Parts(), metadata.mutant, 1_500, frozenset(TRANSITIONS)),
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),

@@ -56,7 +56,9 @@ uint32_t dsm_tree_deliveries(const struct dsm_tree *tree, uint32_t route, void *
   return bytes;
 }
 
-static void add_own_deliveries(struct dsm_tree *tree) {
+void dsm_tree_released(struct dsm_tree *tree) {
+  tree->stage = DSM_RELEASED;
+  if (!tree->updates) return;
   EACH_NODE(node, dsm_round_receivers(tree->updates)) {
     dsm_tree_add_deliveries(tree, &(struct dsm_delivery){tree->node, (uint16_t)node}, sizeof(struct dsm_delivery));
   }
@@ -213,7 +215,7 @@ static struct dsm_tree *find_tree(struct dsm_path *path, uint64_t object) {
 }
 
 static void released(struct dsm_path *path, struct dsm_tree *tree) {
-  tree->stage = DSM_RELEASED;
+  dsm_tree_released(tree);
   dsm_path_arrived(path, tree->object, tree->round, tree->parent < 0 ? tree->children : 0);
   advance(path, tree);
 }
@@ -249,7 +251,6 @@ static void continue_tickets(struct dsm_barriers *barriers) {
     barriers->has_tickets |= tree->ticket > complete;
     if (tree->ticket > complete) continue;
     tree->ticket = 0;
-    if (tree->updates) add_own_deliveries(tree);
     released(&barriers->path, tree);
     dsm_path_ask_pass(&barriers->path);
   }

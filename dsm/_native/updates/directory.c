@@ -4,7 +4,7 @@
  * writer, and always has the page's contents.
  *
  * Joins do not wait for each other, so many readers get a page in the same time as one.  Upgrades and departures wait
- * for the joins of their pages (ordering rule 97).
+ * for the joins of their pages (ordering rule 73).
  */
 #include "updates/state.h"
 
@@ -130,7 +130,7 @@ static void change(updates_t *updates, struct run run, uint32_t node, enum kind 
 
 void dsm_on_change(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
                    const uint8_t *payload) {
-  if (has_joins(updates, run) && obeys(updates, DSM_RULE_DIRECTORY_WAITS)) {
+  if (has_joins(updates, run)) {
     *ADD(updates->postponed, struct message) = (struct message){sender, *header, NULL};
     return;
   }

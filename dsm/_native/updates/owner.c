@@ -2,7 +2,7 @@
  *
  * A new subscriber must get each change, either in the page or directly from its writer.  So each writer sends the
  * owner a MARKER when it learns of the subscriber.  The marker follows the writer's earlier changes on the same link,
- * and the owner sends the page only when it has all markers (ordering rule 95).
+ * and the owner sends the page only when it has all markers (ordering rule 71).
  */
 #include "updates/state.h"
 
@@ -63,7 +63,7 @@ static nodes_t missing_markers(const updates_t *updates, const struct transfer *
   return missing;
 }
 
-/* True if workers can change only those pages of a run that have twins, or are private again (ordering rule 96). */
+/* True if workers can change only those pages of a run that have twins, or are private again (ordering rule 72). */
 static bool is_settled(updates_t *updates, struct run run) {
   region_t *region = run.region;
   if (region->states[run.page] == READING) return false; /* it could not be filled */
@@ -78,7 +78,7 @@ static bool is_settled(updates_t *updates, struct run run) {
 static void load_settled(updates_t *updates, region_t *region, uint64_t offset, uint64_t end, uint8_t *to) {
   while (offset < end) {
     uint64_t page = offset >> region->page_shift, stop = (page + 1) << region->page_shift;
-    struct dsm_twin *twin = obeys(updates, DSM_RULE_SETTLED) ? region->copies[page].twin : NULL;
+    struct dsm_twin *twin = region->copies[page].twin;
     while (!twin && stop < end && !region->copies[stop >> region->page_shift].twin) stop += page_bytes(region);
     uint64_t bytes = (stop < end ? stop : end) - offset;
     if (twin) {
@@ -112,18 +112,18 @@ static uint64_t send_pages(updates_t *updates, const struct transfer *transfer) 
 
 enum dsm_progress dsm_advance_transfers(updates_t *updates) {
   enum dsm_progress progress = DSM_IDLE;
-  if (dsm_is_behind(updates) && obeys(updates, DSM_RULE_HOLD)) return progress;
+  if (dsm_is_behind(updates)) return progress;
   uint32_t kept = 0;
   uint64_t sent = 0;
   EACH(struct transfer, it, updates->transfers) {
     if (has_node(&updates->dead, it->node) || has_node(&updates->dead, directory_of(it->run.region, it->run.page)))
       continue;
     nodes_t missing = missing_markers(updates, it);
-    bool is_due = it->is_announced && (is_empty(&missing) || !obeys(updates, DSM_RULE_MARKERS)) &&
+    bool is_due = it->is_announced && is_empty(&missing) &&
                   !updates->host.is_congested(updates, it->node);
     if (is_due && sent >= BYTES_AT_ONCE) {
       progress = DSM_HAS_MORE;
-    } else if (is_due && obeys(updates, DSM_RULE_REVOKED) && !is_settled(updates, it->run)) {
+    } else if (is_due && !is_settled(updates, it->run)) {
       if (!progress) progress = DSM_AWAITS_WORKERS;
     } else if (is_due) {
       sent += send_pages(updates, it);

@@ -2,7 +2,7 @@
  *
  * Changes of one byte arrive in order if the program has no race.  Otherwise, nodes could get them in different orders,
  * and disagree about the byte from then on.  So each node logs which bytes the latest changes have covered, and a
- * change never replaces one with a higher timestamp (ordering rule 102).
+ * change never replaces one with a higher timestamp (ordering rule 97).
  */
 #include "updates/state.h"
 
@@ -81,7 +81,7 @@ static void store_entry(updates_t *updates, region_t *region, const uint8_t *ent
   uint64_t block = dsm_entry_block(entry), page = page_of_block(region, block), kept[MASK_WORDS];
   bool is_late = false;
   EACH_CHANGE_AFTER(it, updates, region, page, stamp) {
-    if (it->change.block != block || it->change.stamp <= stamp || !obeys(updates, DSM_RULE_TIMESTAMPS)) continue;
+    if (it->change.block != block || it->change.stamp <= stamp) continue;
     for (uint32_t i = 0; i < MASK_WORDS; i++) kept[i] = (is_late ? kept[i] : 0) | it->change.mask[i];
     is_late = true;
   }
@@ -93,10 +93,10 @@ static void store_entry(updates_t *updates, region_t *region, const uint8_t *ent
   region->copies[page].version++;
 }
 
-/* Ordering rule 99. */
+/* Ordering rule 75. */
 static void acknowledge(updates_t *updates, uint32_t node) {
   struct peer *peer = &updates->peers[node];
-  if (!peer->is_owed_ack || (peer->early && obeys(updates, DSM_RULE_LATE_ACK))) return;
+  if (!peer->is_owed_ack || peer->early) return;
   peer->is_owed_ack = false;
   add_node(&updates->round.acknowledged, node);
   dsm_send(updates, node, (header_t){.kind = ACK}, NULL, 0);
@@ -133,7 +133,7 @@ void dsm_on_update(updates_t *updates, uint32_t sender, const header_t *header, 
     if (region->states[page] != READING) {
       store_entry(updates, region, entry, stamp);
       if (page != counted) dsm_count_update(updates, region, counted = page, header->request);
-    } else if (obeys(updates, DSM_RULE_BUFFER)) {
+    } else {
       uint8_t *copy = memcpy(dsm_allocate(bytes), entry, bytes);
       *ADD(updates->early_changes, struct early_change) =
           (struct early_change){region, sender, header->request, stamp, copy};
@@ -157,8 +157,8 @@ void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t round
       *ITEM(updates->early_changes, struct early_change, kept++) = *it;
       continue;
     }
-    /* Ordering rule 99: an owner that has passed a round has its changes, and perhaps later ones. */
-    bool is_included = precedes(it->round, round) && obeys(updates, DSM_RULE_SKIP);
+    /* Ordering rule 75: an owner that has passed a round has its changes, and perhaps later ones. */
+    bool is_included = precedes(it->round, round);
     if (it->region->states[page] == SHARED && !is_included) store_entry(updates, it->region, it->entry, it->stamp);
     free(it->entry);
     updates->peers[it->sender].early--;

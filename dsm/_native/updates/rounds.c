@@ -6,7 +6,7 @@
  * Other nodes may pass the round earlier, and then send newer changes, ask for pages, or pass on a lock.  Every message
  * between nodes therefore carries the highest round that its sender has heard of.  A node that hears of the end of its
  * own round is *behind* until it has all updates.  Meanwhile, it holds back the protocol's other messages and the
- * answers to its threads (ordering rule 100).  Only one barrier in a cluster counts its rounds like this.
+ * answers to its threads (ordering rule 95).  Only one barrier in a cluster counts its rounds like this.
  */
 #include "updates/state.h"
 
@@ -41,7 +41,7 @@ void dsm_round_end(updates_t *updates, const nodes_t *senders) {
 /* Without PROCEED, the node does not know its senders.  A PONG follows all earlier updates on its link. */
 void dsm_round_cancel(updates_t *updates) {
   if (updates->round.stage != AWAITS_ROOT) return;
-  updates->round.awaited = obeys(updates, DSM_RULE_DRAIN) ? updates->round.acknowledged : (nodes_t){0};
+  updates->round.awaited = updates->round.acknowledged;
   EACH_NODE(node, &updates->round.awaited) dsm_send(updates, node, (header_t){.kind = PING}, NULL, 0);
   set_stage(updates, AWAITS_PONGS);
   dsm_check_round(updates);

@@ -180,10 +180,6 @@ struct dsm_updates {
   } round;
 };
 
-static inline bool obeys(const updates_t *updates, enum dsm_update_rule rule) {
-  return !(updates->status.broken_rules & rule);
-}
-
 static inline uint64_t page_bytes(const region_t *region) { return UINT64_C(1) << region->page_shift; }
 static inline uint64_t page_of_block(const region_t *region, uint64_t block) {
   return block >> (region->page_shift - DSM_BLOCK_SHIFT);

@@ -295,7 +295,7 @@ void dsm_unsubscribe(updates_t *updates, region_t *region, uint64_t page, uint64
   }
 }
 
-/* Ordering rule 98.  Returns true if the run has no further page to leave. */
+/* Ordering rule 74.  Returns true if the run has no further page to leave. */
 static bool leave(updates_t *updates, struct run run, enum dsm_progress *progress) {
   struct batch batch = {LEAVE, 0, {run.region, 0, 0}};
   bool is_done = true;
@@ -305,8 +305,7 @@ static bool leave(updates_t *updates, struct run run, enum dsm_progress *progres
     if (!updates->host.is_revoked(run.region, page, 1, DSM_NONE)) {
       *progress = DSM_AWAITS_WORKERS;
       is_done = false;
-    } else if (obeys(updates, DSM_RULE_LEAVE_LAST) &&
-               (copy->twin || (copy->flags & DSM_IS_WRITER && !dsm_is_released(updates)))) {
+    } else if (copy->twin || (copy->flags & DSM_IS_WRITER && !dsm_is_released(updates))) {
       bool awaits_round = !copy->twin && updates->round.stage != NO_ROUND && !updates->status.is_watched;
       if (updates->status.released == updates->release.requested && !awaits_round) dsm_request_release(updates, true);
       is_done = false;

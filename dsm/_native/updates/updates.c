@@ -211,9 +211,9 @@ static void dispatch(updates_t *updates, uint32_t sender, const header_t *header
   dsm_flush_revocation(updates);
 }
 
-/* Ordering rule 100. */
+/* Ordering rule 95. */
 static bool must_wait(const updates_t *updates, const header_t *header) {
-  if (!dsm_is_behind(updates) || !obeys(updates, DSM_RULE_HOLD)) return false;
+  if (!dsm_is_behind(updates)) return false;
   bool ends_round = header->kind == UPDATE && header->request == updates->round.number;
   return !ends_round && header->kind != PING && header->kind != PONG;
 }

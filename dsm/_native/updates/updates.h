@@ -116,22 +116,6 @@ struct dsm_update_status {
   _Bool is_watched;         /* Python has such calls */
   _Bool has_dropped;        /* some region's `dropped` has grown */
   _Bool is_in_round;
-  uint32_t broken_rules; /* enum dsm_update_rule; only the simulator's mutants set it */
-};
-
-enum dsm_update_rule {
-  DSM_RULE_MARKERS = 1,
-  DSM_RULE_SETTLED = 2,
-  DSM_RULE_REVOKED = 4,
-  DSM_RULE_BUFFER = 8,
-  DSM_RULE_LATE_ACK = 16,
-  DSM_RULE_HOLD = 32,
-  DSM_RULE_SKIP = 64,
-  DSM_RULE_CONFIRM = 128,
-  DSM_RULE_LEAVE_LAST = 256,
-  DSM_RULE_DIRECTORY_WAITS = 512,
-  DSM_RULE_TIMESTAMPS = 1024,
-  DSM_RULE_DRAIN = 2048
 };
 
 /* `round` is the highest round that this node has heard of.  The caller must pass it on with every message. */

@@ -90,11 +90,11 @@ static void review_twin(updates_t *updates, struct dsm_twin *twin) {
   }
 }
 
-/* Ordering rule 96: only a comparison that begins after the revocation can be the last one. */
+/* Ordering rule 72: only a comparison that begins after the revocation can be the last one. */
 static bool is_final(updates_t *updates, const struct dsm_twin *twin) {
   if (twin->region->states[twin->page] == EXCLUSIVE) return false;
   dsm_flush_revocation(updates);
-  return !obeys(updates, DSM_RULE_REVOKED) || updates->host.is_revoked(twin->region, twin->page, 1, DSM_READ);
+  return updates->host.is_revoked(twin->region, twin->page, 1, DSM_READ);
 }
 
 static void compare_block(updates_t *updates, struct slice *slice, struct dsm_twin *twin, uint32_t index) {
@@ -206,9 +206,10 @@ static void begin_release(updates_t *updates) {
   release->next = release->block = 0;
   release->end = release->twins.count;
   release->receivers = (nodes_t){0};
-  /* Ordering rule 101.  An acknowledgement also covers the earlier updates on its link. */
-  if (!release->is_counted && obeys(updates, DSM_RULE_CONFIRM)) release->receivers = release->unconfirmed;
-  if (!release->is_counted) release->unconfirmed = (nodes_t){0};
+  if (release->is_counted) return;
+  /* Ordering rule 96.  An acknowledgement also covers the earlier updates on its link. */
+  release->receivers = release->unconfirmed;
+  release->unconfirmed = (nodes_t){0};
 }
 
 enum dsm_progress dsm_advance_release(updates_t *updates) {

@@ -148,7 +148,7 @@ class LocalBarrier:
 
     def set_released(self) -> None:
         """Record that the memory release after `gather` is complete."""
-        self._tree.stage = lib.DSM_RELEASED
+        lib.dsm_tree_released(self._tree)
 
     def arrive(self, child: int, round: int, ages: bytes, values: bytes, now: int) -> bool:
         """Record an ARRIVE; return False if it is invalid."""

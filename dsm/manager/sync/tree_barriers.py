@@ -113,6 +113,7 @@ class TreeBarriers:
             SyncKind.PLAN: self._receive_plan,
             SyncKind.ARRIVE: self._receive_round,
             SyncKind.PROCEED: self._receive_round,
+            SyncKind.PLAN_CLOSED: self._receive_closing,
             SyncKind.PLAN_ENDED: self._receive_confirmation,
         }
 
@@ -222,6 +223,10 @@ class TreeBarriers:
         else:
             then()
 
+    def _receive_closing(self, node: int, fields: Fields, payload: memoryview) -> None:
+        if self._loans.get(fields[8]) == fields[11]:
+            self.recall(fields[8])
+
     def _receive_confirmation(self, node: int, fields: Fields, payload: memoryview) -> None:
         number = fields[8]
         if number in self._states and node not in self._unconfirmed.get(number, ()):
@@ -277,6 +282,10 @@ class TreeBarriers:
         local_barrier = self._open.pop(number, None)
         if local_barrier is None:
             return
+        updates, home = self._ordering.updates, local_barrier.info.home
+        if local_barrier.plan.routes and updates and updates.status.is_in_round and home != self._node:
+            # The resubmissions may have to wait for the recall (ordering rule 96).
+            self._send(home, SyncKind.PLAN_CLOSED, number, 0, 0, local_barrier.loan, 0, b"")
         threads, round = local_barrier.close(), local_barrier.released_round
         for position, (worker, slot, token, since, value) in enumerate(threads):
             kind = local_barrier.plan.workers.get(worker, 0)
@@ -284,7 +293,7 @@ class TreeBarriers:
             call = SlotCall(
                 worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0, value=value
             )
-            self._resubmit(call, round is not None and not local_barrier.plan.routes)  # ordering rule 101
+            self._resubmit(call, round is not None and not local_barrier.plan.routes)  # ordering rule 96
 
     def remove_object(self, number: int) -> None:
         """Forget a barrier that was closed or dropped, if this node has no further part in it."""
@@ -350,8 +359,10 @@ class TreeBarriers:
     def release(self, number: int) -> None:
         """Perform the memory release for a full local barrier, and continue its round."""
         local_barrier = self._open[number]
-        release = partial(self._ordering.release_now, partial(self._released, local_barrier))
-        self._ordering.after_calls(local_barrier.plan.workers, release)
+        updates = self._ordering.updates if local_barrier.plan.routes else None
+        release = updates.release_in_round if updates else self._ordering.release_now
+        then = partial(self._released, local_barrier)
+        self._ordering.after_calls(local_barrier.plan.workers, partial(release, then))
 
     def _released(self, local_barrier: LocalBarrier) -> None:
         if self._open.get(local_barrier.info.object) is local_barrier:

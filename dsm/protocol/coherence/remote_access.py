@@ -135,7 +135,7 @@ def _is_within(region: AnyRegion, offsets: Numbers, size: int) -> bool:
 
 def _permits(region: AnyRegion, pages: Numbers, is_store: bool) -> npt.NDArray[np.bool_]:
     states = region.table.states[pages]
-    if isinstance(region, UpdateRegion):  # ordering rule 100
+    if isinstance(region, UpdateRegion):  # ordering rule 95
         return region.private(pages) & (not region.withholds_requests)
     if not isinstance(region, ReleaseRegion):
         return (_MAY_STORE if is_store else _MAY_LOAD).take(states)

@@ -252,6 +252,8 @@ class SyncKind(IntEnum):
     FLUSHED = 7
     #: Node to home, answered by REPLY: see `dsm.protocol.sync.forgetting`.  Its values are the objects (u32).
     FORGET = 8
+    #: Node to home, page = loan: the node has closed its local barrier during a counted round, so recall it.
+    PLAN_CLOSED = 11
     #: Home to node: page = number of a barrier's loan.  The payload is a `BarrierPlan`, or empty (recall).
     PLAN = 12
     #: Child to parent, and parent to child: page = loan, value = round, count = parties of the child's

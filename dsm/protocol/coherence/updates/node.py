@@ -113,12 +113,17 @@ class Updates:
         ticket = lib.dsm_release(self.native)
         self._when(lambda: self.status.released >= ticket, then)
 
+    def release_in_round(self, then: Callable[[], None]) -> None:
+        """Like `release`, but let the counted round that has just begun replace the acknowledgements."""
+        ticket = lib.dsm_round_release(self.native)
+        self._when(lambda: self.status.released >= ticket, then)
+
     def begin_counting(self) -> None:
         """Start a new series of counted rounds, as the root of their barrier."""
         lib.dsm_round_count(self.latest_round)
 
     def end_counting(self, then: Callable[[], None]) -> None:
-        """Call `then` once no update from or to this node relies on a round (ordering rule 101)."""
+        """Call `then` once no update from or to this node relies on a round (ordering rule 96)."""
         lib.dsm_round_cancel(self.native)
         self._when(lambda: not self.status.is_in_round, lambda: self.release(then))
 

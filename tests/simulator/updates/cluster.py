@@ -1,0 +1,160 @@
+"""Runs a program on nodes of the update protocol, in a random order of their inputs.
+
+Each seed makes some links, workers and managers far slower than the others.  It may also congest links, close the
+barrier, and crash a node.  Besides the checks of each node, no wait may remain, and all copies must agree in the end.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from itertools import permutations
+
+from dsm.protocol.wire.header import unpack
+from dsm.protocol.wire.updates import UpdateKind
+from simulator.failures import AlwaysFaults, NoFaults
+from simulator.trace import What
+from simulator.updates.node import Node
+from simulator.updates.program import random_program
+from simulator.world import TRACE_TAIL, Violation, World
+
+
+def shown(what):
+    """Return an input as text."""
+    if what[0] != "receive":
+        return " ".join(map(str, what))
+    _, sender, round, method, *arguments = what
+    if method == "on_update":
+        _, _, _, kind, flags, node, _, length, region, count, request, page, time = unpack(arguments[0])
+        method = UpdateKind(kind).name
+        arguments = f"{region}:{page}+{count} {flags=} {node=} {request=} {time=} {length=}"
+    return f"from {sender} in round {round}: {method} {arguments}"
+
+
+def warm_up(program):
+    """Return the inputs (node, input) that give a program its `is_warm`."""
+    pairs = permutations(program.threads, 2) if program.is_warm else ()
+    return [*((a, ("greet", b)) for a, b in pairs), *[(0, ("lend_barrier",))] * program.is_warm]
+
+
+def check_agreement(copies):
+    """Check that all nodes have the same contents, given `Node.copies` by node."""
+    first = {}
+    for node, pages in copies.items():
+        for key, contents in pages.items():
+            if first.setdefault(key, (node, contents))[1] != contents:
+                raise Violation(f"nodes {first[key][0]} and {node} disagree about page {key}")
+
+
+class UpdateCluster:
+    """The nodes of one seed, and their links."""
+
+    def __init__(self, seed, *, parts, keep=TRACE_TAIL):
+        self.world = World(seed, keep=keep)
+        self.coverage, self.tally = {}, Counter()
+        self._faults = parts.faults
+        self.nodes = {}
+        #: (node, sender) -> its inputs from that sender.  None stands for the coordinator and the system.
+        self._queues = defaultdict(deque)
+        #: Node -> the messages that it has sent and received, by their other node.
+        self.traffic = defaultdict(Counter)
+
+    def start(self, program):
+        """Create the nodes."""
+        random = self.world.random
+        self.nodes = {number: Node(number, program, random.random() < 0.5) for number in program.threads}
+        slow_share = random.choice((0, 0.1, 0.3))
+        self._speeds = defaultdict(lambda: random.choice((0.03, 0.003)) if random.random() < slow_share else 1)
+        self._inputs = {number: node.inputs() for number, node in self.nodes.items()}
+        for number, what in warm_up(program):
+            self._apply(number, what)
+        while self._queues:
+            self._choose(may_step=False)
+
+    def _apply(self, number, what):
+        world, node = self.world, self.nodes[number]
+        world.events += 1
+        world.now += 1000
+        world.note(What.STOPPED, number, len(what), more=_Shown(what))
+        for receiver, message in node.apply(what):
+            self.traffic[number][receiver] += 1
+            self.traffic[receiver][number] += 1
+            if receiver in self.nodes:
+                self._queues[receiver, number].append(message)
+        self._inputs[number] = node.inputs()
+
+    def _choose(self, may_step=True):
+        """Apply one input; return False if there is none."""
+        own = [(node, it) for node, inputs in self._inputs.items() for it in inputs]
+        choices = [*self._queues, *(it for it in own if may_step or it[1][0] != "step")]
+        if not choices:
+            return False
+        (choice,) = self.world.random.choices(choices, [self._speeds[it] for it in choices])
+        number, what = choice
+        if choice in self._queues:
+            what = self._queues[choice].popleft()
+            if not self._queues[choice]:
+                del self._queues[choice]
+        self._apply(number, what)
+        return True
+
+    def _disturb(self):
+        random = self.world.random
+        number, other = random.choice(list(self.nodes)), random.choice(list(self.nodes))
+        if random.random() < 0.6:
+            self._apply(number, ("close_barrier",))
+        else:
+            self._apply(number, ("set_congested", other, True))
+            self._queues[number, None].append(("set_congested", other, False))
+        if self._speeds and random.random() < 0.3:
+            del self._speeds[random.choice(list(self._speeds))]
+
+    def _crash(self):
+        number = self.world.random.choice(list(self.nodes)[1:])
+        self.tally["a node"] += 1
+        self.nodes.pop(number).close()
+        del self._inputs[number]
+        for key in [key for key in self._queues if key[0] == number]:
+            del self._queues[key]
+        for other in self.nodes:
+            self._queues[other, None].append(("learn_of_death", number))
+
+    def run(self, max_events, disturbance=0.0, crashes=()):
+        """Run the program to its end, crash a node at each event of `crashes`, and check the result."""
+        try:
+            while self._choose():
+                if self.world.events > max_events:
+                    raise Violation(f"the program has not ended after {max_events} events")
+                if self.world.random.random() < disturbance:
+                    self._disturb()
+                if self.world.events in crashes and len(self.nodes) > 1:
+                    self._crash()
+            for number, node in self.nodes.items():
+                if waits := node.unfinished():
+                    raise Violation(f"node {number} is stuck: {', '.join(waits)}")
+                self._queues[number, None].append(("release",))
+            while self._choose():
+                pass
+            if not self.tally:  # a dead node may have sent its last changes to only some
+                check_agreement({number: node.copies() for number, node in self.nodes.items()})
+        finally:
+            for node in self.nodes.values():
+                node.close()
+
+    def run_random(self, min_events, max_events):
+        """Run a random program."""
+        random = self.world.random
+        program = random_program(random, min_events // 6)
+        self.start(program._replace(is_warm=random.random() < 0.3))
+        has_faults = self._faults is AlwaysFaults or (self._faults is not NoFaults and random.random() < 0.3)
+        crashes = random.sample(range(min_events), random.choice((1, 1, 2))) if has_faults else ()
+        self.run(max_events, random.choice((0, 0.003, 0.03)), crashes)
+
+
+class _Shown:
+    """Formats an input only if the trace is printed."""
+
+    def __init__(self, what):
+        self._what = what
+
+    def __str__(self):
+        return shown(self._what)

@@ -1,0 +1,374 @@
+"""A node of the update protocol: the real engine, with frames, access tables and one worker for each thread.
+
+`Node.apply` takes an input, which is a tuple that starts with the name of a method.  It returns the messages that the
+node sends.  `Node.inputs` lists the inputs that come from inside the node.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+
+import numpy as np
+
+from dsm._native import ffi, lib
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.errors import Status
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import Discard, Evicted, Level, Send, Wake
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.updates import node as updates_module
+from dsm.protocol.wire.header import HEADER_BYTES, unpack
+from dsm.protocol.wire.updates import UpdateKind
+from simulator.updates.barrier import Barrier
+from simulator.updates.program import FILL
+from simulator.world import Violation
+
+_FREED = 0xEE
+#: The node whose C code is running.
+_running: list[Node] = []
+
+
+class Memory:
+    """The frames of a region, the access that the manager wants, and the access of each worker."""
+
+    def __init__(self, program, workers):
+        self.page_size = program.page_size
+        aligned = np.zeros(program.pages * program.page_size + 64, np.uint8)
+        start = -aligned.ctypes.data % 64
+        self.frames = aligned[start : start + program.pages * program.page_size]
+        self.wanted = bytearray(program.pages)
+        self.applied = [bytearray(program.pages) for _ in range(workers)]
+
+    def page(self, page):
+        return self.frames[page * self.page_size :][: self.page_size]
+
+
+def _memory(region):
+    return _running[-1].memory[region.number]
+
+
+def _send(_, node, header, payload):
+    head = bytes(ffi.buffer(header, HEADER_BYTES))
+    length = unpack(head)[7]
+    _running[-1].send(node, "on_update", head, bytes(ffi.buffer(payload, length)) if length else b"")
+
+
+def _grant(region, page, count, level):
+    wanted = _memory(region).wanted
+    wanted[page : page + count] = bytes(it | level for it in wanted[page : page + count])
+
+
+def _revoke(region, page, count, level):
+    wanted = _memory(region).wanted
+    wanted[page : page + count] = bytes(it & level for it in wanted[page : page + count])
+
+
+def _is_revoked(region, page, count, level):
+    return all(max(applied[page : page + count]) <= level for applied in _memory(region).applied)
+
+
+def _load(region, offset, to, count):
+    ffi.memmove(to, _memory(region).frames[offset : offset + count], count)
+
+
+def _store(region, offset, source, count):
+    _memory(region).frames[offset : offset + count] = np.frombuffer(ffi.buffer(source, count), "u1") if source else 0
+
+
+def _prepare(region, page, count, is_untouched):
+    _memory(region).frames[page << region.page_shift : page + count << region.page_shift] = FILL
+    return True
+
+
+def _host():
+    functions = {
+        "send": _send,
+        "is_congested": lambda _, node: node in _running[-1].congested,
+        "grant": _grant,
+        "revoke": _revoke,
+        "is_revoked": _is_revoked,
+        "load": _load,
+        "store": _store,
+        "prepare": _prepare,
+    }
+    types = dict(ffi.typeof("struct dsm_update_host").fields)
+    callbacks = {name: ffi.callback(types[name].type, function) for name, function in functions.items()}
+    return ffi.new("struct dsm_update_host *", callbacks), callbacks
+
+
+_HOST, _CALLBACKS = _host()
+
+
+class Thread:
+    """A thread that runs its steps in a worker of its own."""
+
+    def __init__(self, steps):
+        self.steps = deque(steps)
+        #: None, or what it waits for: "memory", "release" or "others".
+        self.awaits = None
+        self.pins = []
+
+
+class Node:
+    """With `is_eager`, the manager finishes its pending work after each input."""
+
+    def __init__(self, number, program, is_eager):
+        self.number, self._is_eager = number, is_eager
+        self.threads = [Thread(steps) for steps in program.threads[number]]
+        self.memory = {it: Memory(program, len(self.threads)) for it in range(1, program.regions + 1)}
+        self.congested, self._signals, self._sent, self._own = set(), set(), [], deque()
+        #: Threads whose synchronization has ended, while this node is behind.
+        self._withheld = []
+        #: The nodes with which threads have lost pages.
+        self._blamed = set()
+        self._has_work = False
+        self._round = ffi.new("uint32_t *")
+        code = updates_module.lib
+        native = ffi.gc(code.dsm_updates_new(number, _HOST, self._round), code.dsm_updates_free)
+        self.engine = Engine(number)
+        self.engine.nodes = tuple(program.threads)
+        self.updates = self.engine.updates = updates_module.Updates(native, self._round, self._bind)
+        self.barrier = Barrier(number, program.parties, self.updates, self.send, partial(self._answer, 0))
+        _running.append(self)
+        for region in self.memory:
+            self._add_region(region, program)
+        _running.pop()
+
+    def _bind(self, info, native):
+        native.frames = ffi.cast("uint8_t *", self.memory[info.region].frames.ctypes.data)
+
+    def _add_region(self, number, program):
+        size, fill = program.pages * program.page_size, bytes([FILL] * program.is_filled)
+        options = RegionOptions(size, None, program.page_size, "release", fill=fill, has_subscribers=True)
+        self.engine.add_region(RegionInfo(number, options, ADDRESS_LOW, program.members or tuple(program.threads)))
+        region = self.engine.regions[number]
+        region.placement.chunk_pages = region.placement.run_pages = program.block_pages
+        region.native.block_pages = program.block_pages
+
+    def close(self):
+        """Free the memory that C has allocated for the regions."""
+        _running.append(self)
+        for number in self.memory:
+            self.engine.drop_region(number)
+        _running.pop()
+
+    # -- inputs and outputs --------------------------------------------------------------------------------
+
+    def inputs(self):
+        """Return the inputs that this node's threads, workers and manager could make next."""
+        found = [("step", index) for index, it in enumerate(self.threads) if it.steps and not it.awaits]
+        for worker in range(len(self.threads)):
+            levels = ((it.applied[worker], it.wanted) for it in self.memory.values())
+            if any(has > may for applied, wanted in levels for has, may in zip(applied, wanted, strict=True)):
+                found.append(("run_commands", worker))
+        return [*found, ("advance",)] if self._has_work else found
+
+    def apply(self, what):
+        """Handle one input; return the messages that it causes, as (receiver, input)."""
+        _running.append(self)
+        try:
+            self._has_work = True
+            getattr(self, what[0])(*what[1:])
+            self._perform()
+            while self._is_eager and self._has_work:
+                self.advance()
+                self._perform()
+        finally:
+            _running.pop()
+        sent, self._sent = self._sent, []
+        return sent
+
+    def send(self, node, method, *arguments):
+        if node == self.number:
+            self._own.append((method, *arguments))
+        elif node not in self.engine.dead:
+            self._sent.append((node, ("receive", self.number, self._round[0], method, *arguments)))
+
+    def receive(self, sender, round, method, *arguments):
+        if sender in self.engine.dead:
+            return
+        self._round[0] = max(self._round[0], round)
+        if method == "on_update":
+            self.updates.receive(sender, arguments[0], memoryview(arguments[1]))
+        else:
+            self._call(method, *arguments)
+
+    def _call(self, method, *arguments):
+        getattr(self if hasattr(self, method) else self.barrier, method)(*arguments)
+
+    def on_coherence(self, message):
+        self.engine.message(message, 0)
+
+    def advance(self):
+        """Run one pass of the manager's wait."""
+        status = self.updates.status
+        self._has_work = updates_module.lib.dsm_updates_advance(self.updates.native) == lib.DSM_HAS_MORE
+        if status.has_dropped or (status.has_news and status.is_watched):
+            self._has_work, due = True, []
+            self.engine.run(lambda: due.extend(self.updates.poll()), 0)
+            for then in due:
+                then()
+        while self._withheld and not self.updates.is_behind:
+            self.threads[self._withheld.pop(0)].awaits = None
+
+    def _perform(self):
+        while self._own or self.engine.effects:
+            self._has_work = True
+            if self._own:
+                self._call(*self._own.popleft())
+            for effect in self.engine.take():
+                self._EFFECTS[type(effect)](self, effect)
+        for thread in self.threads:
+            for pin in thread.pins:
+                levels = self.memory[pin.region].wanted[pin.offset : pin.offset + pin.count]
+                if min(levels) < (Level.WRITE if pin.value else Level.READ) and not self._has_lost(pin):
+                    raise Violation(f"node {self.number} has revoked a page of {pin}")
+
+    def _has_lost(self, pin):
+        return self.engine.regions[pin.region].table.owners[pin.offset : pin.offset + pin.count].max() >= LOST
+
+    def _woken(self, effect):
+        thread = self.threads[effect.waiter]
+        thread.awaits, step = None, thread.steps[0]
+        if effect.status == Status.PAGE_LOST:
+            self._blamed.add(effect.peer)
+            thread.steps.clear()
+        elif effect.status != Status.OK:
+            raise Violation(f"{step} on node {self.number} has ended with {effect}")
+        elif step.kind not in ("load", "store"):
+            thread.pins += [step] * (step.kind == "pin")
+            thread.steps.popleft()
+
+    def _discard(self, effect):
+        memory, table = self.memory[effect.region], self.engine.regions[effect.region].table
+        for page in np.flatnonzero((table.states == State.INVALID) & (table.copies["version"] > 0)).tolist():
+            if any(applied[page] for applied in memory.applied):
+                raise Violation(f"node {self.number} frees page {page} while a worker has it mapped")
+            memory.page(page)[:] = _FREED
+
+    _EFFECTS = {  # noqa: RUF012
+        Wake: _woken,
+        Discard: _discard,
+        Evicted: lambda self, effect: self._woken(Wake(effect.ticket, Status.OK)),
+        Send: lambda self, effect: self.send(effect.node, "on_coherence", effect.message),
+    }
+
+    # -- what the cluster does to a node -------------------------------------------------------------------
+
+    def set_congested(self, node, is_congested):
+        self.congested = self.congested | {node} if is_congested else self.congested - {node}
+
+    def close_barrier(self):
+        self.barrier.close()
+
+    def learn_of_death(self, node):
+        self.engine.node_lost(node, 0)
+        self.barrier.close()
+
+    def lend_barrier(self):
+        for node, arguments in self.barrier.lend().items():
+            self.send(node, "on_plan", *arguments)
+
+    def greet(self, node):
+        """Send an empty update, so that later ones to this node can rely on a round."""
+        header = bytearray(HEADER_BYTES)
+        header[4:6] = UpdateKind.UPDATE, 1
+        self.send(node, "on_update", bytes(header), b"")
+
+    # -- workers -------------------------------------------------------------------------------------------
+
+    def run_commands(self, worker):
+        for memory in self.memory.values():
+            memory.applied[worker][:] = bytes(map(min, memory.applied[worker], memory.wanted))
+
+    def _answer(self, index):
+        self._withheld.append(index)
+
+    def on_signal(self, number):
+        self._signals.add(number)
+        for index, thread in enumerate(self.threads):
+            if thread.awaits == ("signal", number):
+                self._answer(index)
+
+    def step(self, index):
+        thread, engine = self.threads[index], self.engine
+        step = thread.steps[0]
+        if step.kind in ("load", "store"):
+            self._access(index, step)
+            return
+        thread.awaits = "memory"
+        if step.kind == "evict":
+            engine.evict(step.region, step.offset, step.count, True, index, 0)
+        elif step.kind == "rehome":
+            engine.rehome(step.region, step.offset, step.count, index, 0)
+        elif step.kind in ("pin", "prefetch"):
+            getattr(engine, step.kind)(step.region, step.offset, step.count, bool(step.value), index, 0)
+        else:
+            self._synchronize(index, thread.steps.popleft())
+
+    def _synchronize(self, index, step):
+        thread = self.threads[index]
+        if step.kind == "unpin":
+            thread.pins.remove(step._replace(kind="pin"))
+            self.engine.unpin(step.region, step.offset, step.count, bool(step.value), 0)
+            thread.awaits = None
+        elif step.kind == "barrier":
+            thread.awaits = ("barrier",)
+            self.barrier.arrive()
+        elif step.kind == "wait":
+            thread.awaits = "signal", step.value
+            if step.value in self._signals:
+                self._answer(index)
+        else:
+            self.updates.release(partial(self._signal, index, step))
+
+    def _signal(self, index, step):
+        self.threads[index].awaits = None
+        self.send(step.count, "on_signal", step.value)
+
+    def _access(self, index, step):
+        memory, is_store = self.memory[step.region], step.kind == "store"
+        page, need = step.offset // memory.page_size, Level.WRITE if is_store else Level.READ
+        if memory.applied[index][page] < need:
+            if memory.wanted[page] < need:
+                self.threads[index].awaits = "memory"
+                self.engine.fault(step.region, page, is_store, index, index, 0, 0)
+                return
+            memory.applied[index][page] = memory.wanted[page]
+        if is_store:
+            memory.frames[step.offset : step.offset + step.count] = step.value
+        elif (found := memory.frames[step.offset]) != step.value:
+            raise Violation(f"node {self.number} has loaded {found} instead of {step.value} from {step[1:3]}")
+        self.threads[index].steps.popleft()
+
+    # -- checks --------------------------------------------------------------------------------------------
+
+    def unfinished(self):
+        """Describe what this node still waits for.  After a death, threads may wait for others forever."""
+        has_excuse = bool(self.engine.dead)
+        found = [
+            f"thread {index} waits for {thread.awaits} before {next(iter(thread.steps), None)}"
+            for index, thread in enumerate(self.threads)
+            if thread.awaits and not (has_excuse and isinstance(thread.awaits, tuple))
+        ]
+        found += ["a release or a loan has not ended"] * bool(self.updates._callbacks)
+        found += [f"it blames node {node} for a loss" for node in self._blamed - self.engine.dead]
+        found += ["it is behind"] * self.updates.is_behind
+        states = (state for it in self.engine.regions.values() for state in it.table.states.tolist())
+        found += [f"a page is {State(it).name}" for it in set(states) & {State.READING, State.INVALIDATING}]
+        return tuple(found)
+
+    def copies(self):
+        """Return the contents of this node's copies, by region and page."""
+        found = {}
+        for number, region in self.engine.regions.items():
+            table, memory = region.table, self.memory[number]
+            for page in np.flatnonzero((table.states != State.INVALID) & (table.owners < LOST)).tolist():
+                found[number, page] = memory.page(page).tobytes()
+        return found
+
+    def release(self):
+        self.updates.release(lambda: None)
