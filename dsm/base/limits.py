@@ -71,13 +71,6 @@ LOG_INTERVALS = 1024
 LOG_RUNS = 256 * 1024
 #: A node asks to become a page's home after being the page's only writer for this many releases.
 SOLE_WRITER_RELEASES = 3
-#: A `release` region switches to multiple writers when its contention in one interval of a node reaches this
-#: limit.  A single page that the node fetches for writing counts 1, unless it is untouched.
-CONTENTION_LIMIT = 512
-#: What a write conflict counts.
-CONFLICT_WEIGHT = 32
-#: The weight of a request for one announced page.  Its arrival adds 1, so half of such pages may conflict.
-ANNOUNCED_WEIGHT = -CONFLICT_WEIGHT // 2 - 1
 #: Maximum number of bytes of pages in one data message.
 MAX_DATA_BYTES = MAX_PAGE_BYTES
 #: Size in bytes of the shortest run of pages that nodes on one host copy from each other's frames.

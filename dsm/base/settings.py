@@ -262,7 +262,7 @@ class Settings:
         "The default for arrays and regions: `sequential` or `release`. Use the same value in all workers.",
     )
     single_writer = Variable(
-        "DSM_SINGLE_WRITER", parsers.switch, True, "Start `release` arrays with a single writer."
+        "DSM_SINGLE_WRITER", parsers.switch, True, "Let `release` arrays use the update protocol."
     )
     syscalls = Variable("DSM_SYSCALLS", parsers.switch, True, "Let system calls fetch absent pages.")
     announce = Variable("DSM_ANNOUNCE", parsers.switch, True, "Fetch the pages of a fancy index in bulk.")

@@ -102,8 +102,8 @@ class RegionOptions(msgspec.Struct, frozen=True):
     source: SourceFile | None = None
     #: The only rank that may write; None if all workers may.
     writer: int | None = None
-    #: True if a "release" region starts with the single-writer protocol.  The creator only allows this; the
-    #: coordinator decides.
+    #: True if a "release" region uses the update protocol.  The creator only allows this; the coordinator
+    #: decides.
     starts_single: bool = False
     #: Lets `Node.load` tell whether an existing region holds the requested file.  Nodes ignore it.
     origin: FileOrigin | Literal["checkpoint"] | None = None
@@ -114,6 +114,12 @@ class RegionOptions(msgspec.Struct, frozen=True):
     def starts_as_zeros(self) -> bool:
         """True if untouched pages need not be filled."""
         return not self.fill and self.source is None
+
+    @property
+    def can_have_subscribers(self) -> bool:
+        """True if the update protocol can serve a region with these options."""
+        is_plain = self.use == "array" and self.home == "first-touch" and not self.replicas
+        return is_plain and self.consistency == "release"
 
 
 class RegionInfo(msgspec.Struct, frozen=True, omit_defaults=True):

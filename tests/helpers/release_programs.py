@@ -2,42 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import random
-import threading
 
 import numpy as np
 
 from dsm.base.limits import OS_PAGE_BYTES
-from dsm.errors import UnknownNameError, UsageError
+from dsm.errors import UsageError
 
 #: Items of 8 bytes in a page.
 ITEMS = OS_PAGE_BYTES // 8
 
 
 def under(node, protocol, name, program, *arguments):
-    """Run a program whose array `name` starts with a "single" or "multiple" writers, or switches "midway"."""
-
-    def switch():
-        while not finished.wait(0.002):
-            with (
-                contextlib.suppress(UnknownNameError),
-                node.pin(node.open(name).reshape(-1)[:1], write=False),
-            ):
-                return
-
-    finished, switcher = threading.Event(), threading.Thread(target=switch)
-    os.environ["DSM_SINGLE_WRITER"] = "off" if protocol == "multiple" else "on"
-    if protocol == "midway" and node.rank == node.size - 1:
-        switcher.start()
+    """Run a program whose array `name` uses the "update" or the "home-based" protocol."""
+    os.environ["DSM_SINGLE_WRITER"] = "on" if protocol == "update" else "off"
     try:
         result = program(node, *arguments)
     finally:
         del os.environ["DSM_SINGLE_WRITER"]
-        finished.set()
-        if switcher.ident:
-            switcher.join()
     node.barrier()
     if node.rank == 0:
         node.destroy(name)

@@ -93,7 +93,6 @@ class FastNode(SimulatedNode):
             lib.DSM_DO_LOWER: self._lower_for_c,
             lib.DSM_DO_WAKE: lambda _, waiter: self._do(Wake(waiter, 0)),
             lib.DSM_DO_DISCARD: lambda pages, _: self._do(Discard(pages.region, pages.page, pages.count)),
-            lib.DSM_DO_INSPECT: lambda pages, _: pages.page % 8 != 0,  # any answer is correct
             lib.DSM_DO_WATCH: lambda *_: None,
             lib.DSM_DO_ASK_ADVICE: lambda *_: self._interrupt(self._advise),
             lib.DSM_DO_CALL_ENGINE: lambda *_: self._interrupt(self.enter_python),
@@ -139,8 +138,7 @@ class FastNode(SimulatedNode):
 
     def begin_lower(self, effect: Lower) -> None:
         """Write the wanted table, and check that no woken thread has yet to map one of the pages."""
-        # Hold times end when a region begins to switch, even if a thread wakes up only after the switch.
-        has_holds = effect.region in self.engine.sequential and effect.region not in self.engine.switches
+        has_holds = effect.region in self.engine.sequential
         for page in range(effect.page, effect.page + effect.count):
             waiter, until = self._holds.pop(key_of(effect.region, page), (0, 0))
             if has_holds and waiter in self.slots and self.world.now < until:

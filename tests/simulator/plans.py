@@ -15,14 +15,11 @@ from typing import Any
 
 from dsm._native import ffi, lib
 from dsm.base.limits import PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
-from dsm.base.types import RegionInfo
 from dsm.errors import Status
-from dsm.protocol.coherence.messages import Flag, Kind, Message, StepDone, SwitchStep
+from dsm.protocol.coherence.messages import Flag, Kind, Message
 from dsm.protocol.coherence.prefetch.planner import MAX_PERIOD, Access, Planner, Run, RunKind
-from simulator.fast_path import FAST_PARTS, FastCluster, FastNode, FastReleaseNode
-from simulator.release.adaptive import BUSY_PARTS, AdaptiveCluster, AdaptiveNode
+from simulator.fast_path import FAST_PARTS, FastNode
 from simulator.thread import Thread
-from simulator.truth import Truth
 from simulator.world import Violation
 
 #: The last two share a place in C's table.
@@ -298,44 +295,6 @@ class GatedNode(PlanningNode):
     GATE_CHANCES = (1,)
 
 
-class SwitchingNode(PlanningNode, FastReleaseNode, AdaptiveNode):
-    """A node whose `release` regions leave C during their switch, as in `SwitchDriver`."""
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._infos: dict[int, RegionInfo] = {}
-        self._switch, self.engine.switch = self.engine.switch, self._begin_switch_step
-
-    def add_region(self, region: RegionInfo, truth: Truth, fill: int) -> None:
-        """Add a region while the cluster rests."""
-        self._infos[region.region] = region
-        super().add_region(region, truth, fill)
-        if region.region in self.handover.regions:
-            limit = self.engine.regions[region.region].contention_limit = self.random.choice((32, 96, 512))
-            self.handover.regions[region.region].native.contention_limit = limit
-
-    def _begin_switch_step(self, region: int, step: SwitchStep, now: int) -> bool:
-        is_begun = self._switch(region, step, now)
-        if is_begun:
-            self.handover.drop_region(region)
-        return is_begun
-
-    def _step_done(self, effect: StepDone) -> None:
-        if effect.step is SwitchStep.RESUME:
-            self.handover.add_region(self._infos[effect.region])
-        super()._step_done(effect)
-
-
-class SwitchingCluster(FastCluster, AdaptiveCluster):
-    """A cluster of `SwitchingNode`."""
-
-    def _ask(self, what: tuple[FastNode, int]) -> None:
-        """Ask for a switch only now and then, so that C runs for longer and contention can cause it."""
-        if self.plans.random() < 0.3:
-            super()._ask(what)
-
-
-SWITCHING_PARTS = replace(BUSY_PARTS, node=SwitchingNode)
 PLANS_PARTS = replace(FAST_PARTS, node=PlanningNode)
 #: For tests that bring their own programs.
 FAST_VARIANTS = {"short": FAST_PARTS, "plans": PLANS_PARTS, "gated": replace(FAST_PARTS, node=GatedNode)}

@@ -32,7 +32,6 @@ from simulator.fast_path import FAST_PARTS, FAST_RELEASE_PARTS, FastCluster, Fas
 from simulator.metadata.cluster import MetadataCluster
 from simulator.mutants import (
     Mutants,
-    adaptive,
     backup_batches,
     bounded,
     carried,  # noqa: F401 (adds mutants to the model "release")
@@ -52,8 +51,7 @@ from simulator.mutants import (
 )
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
-from simulator.plans import PLANS_PARTS, SWITCHING_PARTS, SwitchingCluster
-from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
+from simulator.plans import PLANS_PARTS
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
 from simulator.release.exchanges import EXCHANGE_PARTS
@@ -104,7 +102,6 @@ MODELS = {
     "races_remote": Model(
         CheckedCluster, CHECKED_REMOTE_PARTS, races.remote_mutant, 2_000, frozenset(TRANSITIONS)
     ),
-    "adaptive": Model(AdaptiveCluster, ADAPTIVE_PARTS, adaptive.mutant, 3_000, BOUNDED_ONLY),
     "bounded": Model(
         BoundedCluster,
         BOUNDED_PARTS,
@@ -127,7 +124,6 @@ MODELS = {
         FastReleaseCluster, FAST_RELEASE_PARTS, fast_path.release_mutant, 2_000, frozenset(TRANSITIONS)
     ),
     "plans": Model(FastCluster, PLANS_PARTS, fast_path.plans_mutant, 3_000, frozenset(TRANSITIONS)),
-    "adaptive_plans": Model(SwitchingCluster, SWITCHING_PARTS, Mutants(), 3_000, frozenset(TRANSITIONS)),
     "turns": Model(TurnsCluster, TURNS_PARTS, turns.mutant, 3_000, frozenset(TRANSITIONS)),
     "remote": Model(RemoteAccessCluster, REMOTE_PARTS, remote.mutant, 3_000, frozenset(TRANSITIONS)),
     "updates": Model(UpdateCluster, Parts(), updates.mutant, 1_500, frozenset(TRANSITIONS)),
@@ -136,13 +132,13 @@ MODELS = {
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),
 }
 #: Models that also run with high node numbers, as ``wide_sequential`` and so on.
-WIDE = ("sequential", "release", "release_eviction", "adaptive", "bounded", "short", "short_release", "plans")
+WIDE = ("sequential", "release", "release_eviction", "bounded", "short", "short_release", "plans")
 MODELS |= {
     f"wide_{name}": MODELS[name]._replace(parts=replace(MODELS[name].parts, is_wide=True), mutants=Mutants())
     for name in WIDE
 }
 #: Models that also run with calls of `take` and `add_at`, as ``rows_sequential`` and so on.
-WITH_ROWS = (*rows.BY_MODEL, "release_eviction", "adaptive", "sequential", "bounded_savepoints", "plans")
+WITH_ROWS = (*rows.BY_MODEL, "release_eviction", "sequential", "bounded_savepoints", "plans")
 MODELS |= {
     f"rows_{name}": Model(
         *with_rows(*MODELS[name][:2]), rows.BY_MODEL.get(name, Mutants()), 2_000, frozenset(TRANSITIONS)

@@ -31,7 +31,6 @@ _PLANS = {
 @pytest.mark.parametrize(
     ("model", "expected"),
     [
-        ("adaptive_plans", _HOME | {"switches", "pages planned"}),
         ("short", _HOME | _DIRECTORY),
         ("plans", _HOME | _DIRECTORY | _PLANS),
         ("short_release", _HOME),
@@ -48,7 +47,7 @@ def test_the_rules_hold_with_every_kind_of_work_in_c(model, expected):
     assert {what for what in expected if not tally[what]} == set()
 
 
-@pytest.mark.parametrize("model", ["short", "plans", "adaptive_plans"])
+@pytest.mark.parametrize("model", ["short", "plans"])
 def test_the_rules_hold_with_crashes_and_evictions(model):
     for seed in range(FIRST_EVICTING_SEED, FIRST_EVICTING_SEED + repeats(30)):
         outcome = run_seed(seed, model=model, faults="all")

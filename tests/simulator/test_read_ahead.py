@@ -39,7 +39,7 @@ def test_strided_and_dense_programs(model):
 
 @pytest.mark.parametrize(
     "model",
-    ["sequential", "release", "bounded", "savepoints", "bounded_savepoints", "plans", "adaptive_plans"],
+    ["sequential", "release", "bounded", "savepoints", "bounded_savepoints", "plans"],
 )
 def test_arbitrary_proposals(model, monkeypatch):
     random = Random()

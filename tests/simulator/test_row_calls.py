@@ -1,4 +1,4 @@
-"""No addition is lost or repeated while pages move, regions switch, and nodes die."""
+"""No addition is lost or repeated while pages move and nodes die."""
 
 from collections import Counter
 

@@ -225,7 +225,7 @@ void dsm_early_will_write(struct dsm_plans *plans, uint64_t number, uint64_t pag
 static uint64_t requested_round(const struct dsm_fast *path, const region_t *region, uint64_t page) {
   const message_t faulted = {.region = region->number, .page = page, .count = 1};
   for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
-    if (overlap(&request->asked, &faulted)) return round_of(&request->asked);
+    if (overlap(&request->asked, &faulted)) return request->asked.value;
   }
   return 0;
 }

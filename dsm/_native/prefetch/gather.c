@@ -56,10 +56,6 @@ static void request_runs(struct dsm_fast *path, announcement_t *announcement) {
     announcement->next_page = page + request->asked.count;
     announcement->requests++;
     path->pages_announced += request->asked.count;
-    /* Credit the page now, because the engine may adopt the request and would count its answer as a fault. */
-    if (region->timestamps && announcement->write && request->asked.count == 1) {
-      add_contention(region, region->announced_weight);
-    }
     /* The page table and the detection of thrashing must see the faults that this request avoids. */
     dsm_count(path, region, announcement->write ? DSM_COUNT_WRITES : DSM_COUNT_READS, page, request->asked.count);
     const struct dsm_fast_record record = {DSM_DID_ANNOUNCE,     region->number,      page,

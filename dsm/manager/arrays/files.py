@@ -44,7 +44,7 @@ from dsm.system.processes import proc
 
 #: How often to check whether a process is waiting to write to a loaded file.
 _WATCH_S = 0.1
-#: How often to check whether a region has resumed after a recovery or a switch.
+#: How often to check whether a region has resumed after a recovery.
 _PAUSED_S = 0.01
 #: An answer to `FindTouched` searches at most this many stripes, so that its runs fit into one message.
 _SEARCHED_STRIPES = 16384

@@ -116,7 +116,6 @@ class RegionRequests:
         self, session: WorkerSession, number: int, body: control.RegionReady | control.DestroyRegion
     ) -> None:
         ask = partial(relay, self._coordinator, meta.Finished, session, number, body)
-        self._pages.engine.fence.count_synchronization()  # other nodes wait until the region is filled
         frames = None
         if isinstance(body, control.RegionReady):
             frames = self._pages.frames.get(body.arena or body.region)

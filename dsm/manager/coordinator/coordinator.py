@@ -33,12 +33,8 @@ from dsm.manager.events import countdown
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers import validation
 from dsm.manager.peers.acceptor import PeerAcceptor
-from dsm.manager.peers.link import Link
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.rpc import Announcer
-from dsm.protocol.coherence.adaptive import can_start_single
-from dsm.protocol.coherence.messages import SwitchStep
-from dsm.protocol.coherence.switch import SwitchSequencer
 from dsm.protocol.memory.arenas import is_packable
 from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.wire import control
@@ -120,18 +116,14 @@ class Coordinator:
         )
         self.companies = admission.companies
         self._replicas = replicas
-        self._call_later = call_later
-        self._switches = SwitchSequencer(self._announce_step)
-        admission.on_welcomed.subscribe(self._send_steps)
-        #: A switch would stop running work while etcd is unreachable, and wait for the disks of other nodes.
-        self._can_switch = not (members.etcd or spills or members.checks_races)
+        #: False if all `release` regions need the home-based protocol.
+        self._allows_subscribers = not (spills or members.checks_races)
         #: Handlers by type of question.
         self._questions: dict[type, QuestionHandler] = {
             control.CreateRegion: self._create_region,
             control.OpenRegion: self._open_region,
             control.RegionReady: self._region_ready,
             control.DestroyRegion: self._destroy_region,
-            meta.SwitchRegion: self._switch_region,
             control.OpenSync: self.sync_names.open,
             control.CloseSync: self.sync_names.close,
             control.DestroySync: self.sync_names.destroy,
@@ -255,11 +247,6 @@ class Coordinator:
     def _find_destroyed(self, _worker: WorkerId, body: control.FindUnguarded, answer: Answer) -> None:
         answer(control.RegionsRetired([it for it in body.regions if not self._store.has_region(it)]))
 
-    def _switch_region(self, _worker: WorkerId, body: meta.SwitchRegion, answer: Answer) -> None:
-        if self._store.find_region(body.region).options.starts_single:
-            self._switches.begin(body.region)
-        answer(meta.Finished())
-
     def _open_heap(self, _worker: WorkerId, body: heaps.OpenHeap, answer: Answer) -> None:
         answer(heaps.FoundHeap(*self._store.open_heap(body.options, body.given)))
 
@@ -375,7 +362,7 @@ class Coordinator:
             )
         is_checked = self._members.checks_races and options.consistency == "release"  # that needs diffs
         may_pack = is_packable(options) and not is_checked
-        if options.starts_single and not (self._can_switch and can_start_single(options)):
+        if options.starts_single and not (self._allows_subscribers and options.can_have_subscribers):
             options = replace(options, starts_single=False)
         region, created = self._store.create_region(options, self._store.nodes(), ready, address, may_pack)
         if not created:
@@ -461,22 +448,11 @@ class Coordinator:
     def _destroy(self, number: int, done: Callable[[], None]) -> None:
         region = self._store.destroy_region(number)
         self.leases.region_gone(region)
-        self._switches.forget(number)
         for answer in self._forget(number):
             answer(_destroyed(region))
         self._retirement.begin(_retired(region), done)
         if region.arena and not self._store.count_packed(region.arena, most=1):
             self._destroy(region.arena, lambda: None)
-
-    def _announce_step(self, region: int, step: SwitchStep, done: Callable[[], None]) -> None:
-        # An announcement stops waiting for a dead node just before the other nodes learn of the death.
-        later = partial(self._call_later, 0, done)
-        self._announcer.announce(MetaKind.SWITCH, later, meta.NextStep(region, step))
-
-    def _send_steps(self, link: Link) -> None:
-        """Tell a new node which regions have switched, or are switching."""
-        for region, step in self._switches.steps.items():
-            self._members.send(link, MetaKind.SWITCH, meta.NextStep(region, step))
 
     def unready(self) -> list[tuple[RegionInfo, WorkerId | None]]:
         """Return the regions that cannot be opened yet, each with the worker that is filling it."""

@@ -26,7 +26,6 @@ from dsm.base.version import mismatch
 from dsm.errors import DSMError, NodeLostError, Status, WireError, error_for, status_of
 from dsm.manager.coordinator.broadcast import MembershipBroadcast
 from dsm.manager.coordinator.group_config import GroupConfigKeeper
-from dsm.manager.events import Event
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.acceptor import PeerAcceptor, announced_address, numeric_address
 from dsm.manager.peers.dialing import Dialer
@@ -243,8 +242,6 @@ class Admission:
         #: The node that is joining, and the requests from the nodes that are waiting to join.
         self._joining: Link | None = None
         self._queue: deque[tuple[Link, meta.Join]] = deque()
-        #: Called with the link of a new node, to send what it must know in addition to its `Welcome`.
-        self.on_welcomed: Event[Link] = Event()
         self.companies = GroupConfigKeeper(store, self._announce)
         self._broadcast = MembershipBroadcast(members, call_later, lambda: bool(self._queue))
         members.coordinate()
@@ -309,7 +306,6 @@ class Admission:
         members.send(link, MetaKind.WELCOME, welcome)
         if ranks.missing and (self._ranks or self._store.group_config().replicas):
             members.send(link, MetaKind.RANKS, ranks)
-        self.on_welcomed(link)
         link.flush()
 
     def _ready(self, link: Link) -> None:

@@ -53,7 +53,7 @@ class RegionSections:
 
     @property
     def region(self) -> AnyRegion:
-        """The engine's region, which a switch to multiple writers replaces."""
+        """The engine's region."""
         return self._driver.engine.regions[self.number]
 
     def allow_huge_pages(self) -> None:

@@ -21,10 +21,9 @@ from typing import Any
 import numpy as np
 
 from dsm._native import ffi, lib
-from dsm.base.limits import ANNOUNCED_WEIGHT, CONFLICT_WEIGHT, HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
+from dsm.base.limits import HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
 from dsm.base.types import RegionInfo
 from dsm.manager.pages.plans import PlanTable
-from dsm.protocol.coherence.adaptive import AdaptiveRegion
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.hold import key_of, page_of
 from dsm.protocol.coherence.messages import Flag, Kind, Message
@@ -100,13 +99,6 @@ class Reservations:
             "member_count": len(members),
             "has_two_nodes": len(info.members) == 2,
         }
-        if isinstance(region, AdaptiveRegion):
-            fields["timestamps"] = ffi.from_buffer("uint8_t[]", region.timestamps)
-            fields["interval"] = ffi.from_buffer("uint32_t[]", region.engine.interval)
-            fields["fresh_interval"] = ffi.from_buffer("uint32_t[]", region.fresh_interval)
-            fields["contention"] = ffi.from_buffer("int64_t[]", region.contention)
-            fields["contention_limit"] = region.contention_limit
-            fields |= {"conflict_weight": CONFLICT_WEIGHT, "announced_weight": ANNOUNCED_WEIGHT}
         #: The region's `struct dsm_fast_region`, which points into the arrays of `region`.
         self.native = ffi.new("struct dsm_fast_region *", fields)
 
@@ -302,8 +294,6 @@ class Handover:
                     region.read_ahead.declined(page)
                 case lib.DSM_DID_OVERFLOW:
                     self.regions[number].counters[a].carry(page, b)
-                case lib.DSM_DID_CONTEST if isinstance(region, AdaptiveRegion):
-                    region.want_switch()
                 case lib.DSM_DID_COPY if isinstance(region, ReleaseRegion):
                     region.requester.note_copy(page)
 

@@ -12,7 +12,6 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.release_backups import connect_home_recovery
 from dsm.manager.pages.sequential_backups import connect_backup_batches
-from dsm.manager.pages.switching import SwitchDriver
 from dsm.manager.pages.tracing import TracedPageDriver
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.replication.replicator import Replicator
@@ -28,7 +27,6 @@ def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, Relea
     release = ReleaseDriver(pages)
     connect_backup_batches(pages)
     connect_home_recovery(members, pages, release)
-    SwitchDriver(core, pages)
 
     def add_region(region: RegionInfo, done: Callable[[], None]) -> None:
         pages.add_region(region)

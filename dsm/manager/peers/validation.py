@@ -58,7 +58,7 @@ def page_message(region: AnyRegion, message: Message, sender: int) -> str | None
             None if message.node == sender else f"node {sender} has named node {message.node} as its sender"
         )
     if isinstance(region, ReleaseRegion):
-        return None if region.is_late_answer(message) else _release(region, message, sender)
+        return _release(region, message, sender)
     return _sequential(region, message, sender)
 
 

@@ -142,7 +142,7 @@ class RegionBase(abc.ABC):
     placement
         Determines the directory node, or home, of each page.
     table
-        The page table of the region that this one replaces, if any.
+        The page table; by default, one from `make_table`.
     """
 
     __slots__ = (
@@ -216,11 +216,11 @@ class RegionBase(abc.ABC):
         """Return the tables that show which pages were touched.  Such a page is not 0 in one of some node."""
         return [self.table.states, self.table.owners]
 
-    def claim_if_alone(self, info: RegionInfo, is_new: bool = True) -> None:
+    def claim_if_alone(self, info: RegionInfo) -> None:
         """Avoid faults if this node is the region's only member.  With replicas, it must track its writes."""
         if info.members == (self.node,) and info.options.starts_as_zeros and not info.options.replicas:
             self.is_claiming = info.size > _CLAIM_ALL_BYTES
-            if is_new and not self.is_claiming:
+            if not self.is_claiming:
                 self._claim(0, info.pages)
 
     def claim_around(self, page: int, count: int) -> None:

@@ -19,21 +19,10 @@ from collections.abc import Callable, Container
 from typing import TypeAlias
 
 from dsm.base.types import RegionInfo
-from dsm.errors import InternalError, Status, WireError
-from dsm.protocol.coherence.adaptive import AdaptiveRegion
+from dsm.errors import InternalError, Status
 from dsm.protocol.coherence.base import EngineBase, NodeQueries, RegionBase
 from dsm.protocol.coherence.bounded import BoundedRegion
-from dsm.protocol.coherence.messages import (
-    TURN_KINDS,
-    DiffPart,
-    Effect,
-    HomeReport,
-    Kind,
-    Message,
-    Runs,
-    StepDone,
-    SwitchStep,
-)
+from dsm.protocol.coherence.messages import TURN_KINDS, DiffPart, Effect, Kind, Message, Runs
 from dsm.protocol.coherence.page_table.rows import Rows
 from dsm.protocol.coherence.release.fence import Fence
 from dsm.protocol.coherence.release.flushes import Overlap
@@ -41,7 +30,6 @@ from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.runs import Pages
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.turns import Turns
-from dsm.protocol.coherence.switch import RegionSwitch
 from dsm.protocol.coherence.updates.node import Updates
 from dsm.protocol.coherence.updates.region import UpdateRegion
 
@@ -49,7 +37,7 @@ from dsm.protocol.coherence.updates.region import UpdateRegion
 _HISTORY_LENGTH = 64
 _EXCHANGE = int(Kind.EXCHANGE)
 
-#: A region of any consistency model; `BoundedRegion` and `AdaptiveRegion` are `SequentialRegion`s.
+#: A region of any consistency model; a `BoundedRegion` is a `SequentialRegion`.
 AnyRegion: TypeAlias = SequentialRegion | ReleaseRegion | UpdateRegion
 
 
@@ -81,8 +69,6 @@ class Engine(EngineBase):
         #: Orders the releases and acquires of all `release` regions together.
         self.fence = Fence(self)
         self.turns = Turns(self, self.regions)
-        #: The unfinished switches from the single-writer protocol, by region.
-        self.switches: dict[int, RegionSwitch] = {}
         #: The driver must set this before it adds a region of the update protocol.
         self.updates: Updates | None = None
         #: Set by `use_backups`.
@@ -110,10 +96,9 @@ class Engine(EngineBase):
     def add_region(self, info: RegionInfo) -> None:
         """Start managing the pages of a region."""
         number = info.region
-        if info.options.starts_single and self.updates:
+        if info.options.starts_single:
+            assert self.updates is not None
             self.regions[number] = UpdateRegion(self, info, self.updates)
-        elif info.options.starts_single:
-            self.regions[number] = AdaptiveRegion(self, info)
         elif info.options.consistency == "release":
             self.regions[number] = self.fence.add_region(info)
         elif info.options.replicas:
@@ -130,8 +115,6 @@ class Engine(EngineBase):
         self.changed.discard(number)
         self.awaited.discard(number)
         self.fence.drop_region(number)
-        if (switch := self.switches.pop(number, None)) and switch.finished < switch.step:
-            self.effects.append(StepDone(number, switch.step))
         if region is not None:
             region.requester.end_all(Status.CLOSED)
             if isinstance(region, UpdateRegion):
@@ -182,34 +165,6 @@ class Engine(EngineBase):
                 region.requester.expire_waits(self.ages - self.timeout_ticks)
             self._drain()
 
-    def switch(self, number: int, step: SwitchStep, now: int) -> bool:
-        """Take a step towards the multiple-writer protocol, and any earlier ones.  Ends with `StepDone`.
-
-        Returns False if there is nothing to do, because the region was destroyed.
-        """
-        self.now = now
-        if isinstance(region := self.regions.get(number), AdaptiveRegion) and not region.is_frozen:
-            self.switches[number] = RegionSwitch(region, self.fence, self._replace)
-        if (switch := self.switches.get(number)) is None:
-            return False
-        switch.step = step
-        switch.advance()
-        self._drain()
-        if step is SwitchStep.RESUME:
-            del self.switches[number]
-        return True
-
-    def _replace(self, region: ReleaseRegion) -> None:
-        self.regions[region.number] = region
-
-    def homes_reported(self, sender: int, report: HomeReport, now: int) -> None:
-        """Handle the report of a `SendHomeReport`; raise `WireError` if it is invalid."""
-        self.now = now
-        if report.region in self.switches:
-            self.switches[report.region].receive(sender, report)
-        elif report.region in self.regions:
-            raise WireError(f"node {sender} reported homes of region {report.region}, which is not switching")
-
     # -- this node's workers -----------------------------------------------------------------------------
 
     def fault(self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int, now: int) -> None:
@@ -258,8 +213,7 @@ class Engine(EngineBase):
     def rehome(self, region: int, page: int, count: int, waiter: int, now: int, write: bool = True) -> bool:
         """Move the homes of pages to this node and, with `write`, make the pages writable.
 
-        Ends with `Wake`.  Returns False if the region has no homes.  With `write`, a `release` region that
-        still uses the single-writer protocol switches first.
+        Ends with `Wake`.  Returns False if the region has no homes.
         """
         self.now = now
         found = self.regions[region]
@@ -269,8 +223,6 @@ class Engine(EngineBase):
             found.requester.begin(page, count, False, waiter, False)
         elif isinstance(found, ReleaseRegion):
             found.requester.rehomings.begin(page, count, waiter, write)
-        elif isinstance(found, AdaptiveRegion) and (write or found.is_frozen):
-            found.requester.bulks.rehome(page, count, waiter, write)
         else:
             return False
         self.changed.add(region)

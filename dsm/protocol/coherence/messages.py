@@ -134,10 +134,6 @@ class Flag(IntFlag):
     SOLE = 128
 
 
-#: The `value` of a request for a short run that read-ahead takes for writing.  It is no write conflict.
-GUESSED = 2
-
-
 class Message(msgspec.Struct, frozen=True, gc=False):
     """One coherence message.  `request` and `node` identify the request throughout a transaction."""
 
@@ -166,37 +162,6 @@ class HomeClaimReport(msgspec.Struct, frozen=True, rename={"home_recovery": "cen
     region: int = 0
     #: Home claim, company, page, count.
     rows: list[tuple[int, int, int, int]] = []
-
-
-class SwitchStep(IntEnum):
-    """The steps of a switch from the single-writer to the multiple-writer protocol; see `switch`."""
-
-    FREEZE = 1
-    HAND_OVER = 2
-    CONVERT = 3
-    RESUME = 4
-
-
-_Node = Annotated[int, msgspec.Meta(ge=0, lt=MAX_NODES)]
-
-
-class HomeGroup(msgspec.Struct, frozen=True, array_like=True):
-    """Pages with the same future home and the same copyset."""
-
-    home: _Node
-    #: The nodes that have a copy, including the home.  Empty if the pages were lost with the home.
-    holders: list[_Node]
-    #: Page, count.
-    runs: list[tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=1)]]]
-    #: True if this is only advice: after the switch, `home` should request the homes of these pages.
-    is_advice: bool = False
-
-
-class HomeReport(msgspec.Struct, frozen=True):
-    """A directory node's message to a holder during a switch.  Without groups, it is the acknowledgement."""
-
-    region: int
-    groups: list[HomeGroup]
 
 
 class RemoteRequest(msgspec.Struct, array_like=True):
@@ -479,26 +444,6 @@ class SendPageReport(msgspec.Struct, frozen=True, gc=False):
     payload: bytes
 
 
-class SwitchWanted(msgspec.Struct, frozen=True, gc=False):
-    """Ask the coordinator to switch a region to the multiple-writer protocol."""
-
-    region: int
-
-
-class SendHomeReport(msgspec.Struct, frozen=True):
-    """Pass `report` to `Engine.homes_reported` on `node`, in order with `Send`."""
-
-    node: int
-    report: HomeReport
-
-
-class StepDone(msgspec.Struct, frozen=True, gc=False):
-    """This node has finished a step of a switch, or the region was destroyed during that step."""
-
-    region: int
-    step: SwitchStep
-
-
 Effect = (
     Send
     | SendPages
@@ -524,7 +469,4 @@ Effect = (
     | Released
     | Acquired
     | WhenSafe
-    | SwitchWanted
-    | SendHomeReport
-    | StepDone
 )

@@ -4,8 +4,8 @@ The owner acts like one of its own workers, so no page changes its state.  It de
 may not access, and names the node to ask next.  The thread accesses the remaining rows through their pages
 (docs/internals/remote-access.md).
 
-The race check rules out a single writer.  There, a home serves the pages that have no copies, and stores only
-to those without a twin.
+The race check needs the home-based protocol.  There, a home serves the pages that have no copies, and stores
+only to those without a twin.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ import numpy.typing as npt
 
 from dsm.base.limits import MAX_NODES, MAX_REMOTE_BYTES, MAX_UNREAD_BYTES, REMOTE_EXPIRY_NS, REMOTE_STORE_NS
 from dsm.errors import Status, WireError
-from dsm.protocol.coherence.adaptive import AdaptiveRegion
 from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.protocol.coherence.page_table import sparse
@@ -195,17 +194,9 @@ class RemoteAccess(msgspec.Struct, eq=False):
     def _usable(self, number: int) -> AnyRegion | None:
         """Return a region if its rows can be accessed remotely."""
         if checked := self._checked(number):
-            return (
-                None
-                if checked.replica or checked.placement.phase or self._engine.is_limited(number)
-                else checked
-            )
+            return None if checked.replica or self._engine.is_limited(number) else checked
         region = self._engine.regions.get(number)
-        if type(region) in (SequentialRegion, UpdateRegion) or (
-            type(region) is AdaptiveRegion and not region.is_frozen
-        ):
-            return region
-        return None
+        return region if type(region) in (SequentialRegion, UpdateRegion) else None
 
     def _next_nodes(self, region: AnyRegion, pages: Numbers) -> Numbers:
         """Return the owners of the pages in this node's directory, and the directories of the others."""

@@ -15,12 +15,10 @@ from dsm.base.types import RegionInfo, RetiredRegion, SyncObject
 from dsm.base.version import RELEASE
 from dsm.protocol.coherence.messages import (
     HomeClaimReport,
-    HomeReport,
     RemoteAnswer,
     RemoteRequest,
     RowAnswer,
     RowRequest,
-    SwitchStep,
 )
 from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.control import (
@@ -129,10 +127,6 @@ class MetaKind(IntEnum):
     ASK_HEAP = 31
     #: The answer: `PoolReply`.
     HEAP = 32
-    #: Coordinator to members: `NextStep`, acknowledged when the step is finished.
-    SWITCH = 33
-    #: Directory node to a holder, and back: `HomeReport`.
-    HOMES = 34
     #: Node to node: a `FileQuestion` about saving or loading, answered by FILE.
     ASK_FILE = 40
     #: The answer: `FileAnswer`.
@@ -265,19 +259,6 @@ class BackupsFilled(msgspec.Struct, frozen=True, tag=True):
     term: int
 
 
-class SwitchRegion(msgspec.Struct, frozen=True, tag=True):
-    """Switch a region to the multiple-writer protocol.  Answer: `Finished`, once the switch has begun."""
-
-    region: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
-
-
-class NextStep(msgspec.Struct, frozen=True):
-    """The next step in the switch of a region."""
-
-    region: int
-    step: SwitchStep
-
-
 class TakeRank(msgspec.Struct, frozen=True, tag=True):
     """A worker has attached and needs a rank.  `rank` is the one that its launcher chose, or None."""
 
@@ -380,7 +361,7 @@ Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListRegions
     | CountWorkers | LocateNode | mapped_leases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
     | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction | CancelDrain | ListInventory
-    | ReserveRank | HostReport | SwitchRegion | CloseSync | DestroySync | AwaitAddresses | FindUnguarded
+    | ReserveRank | HostReport | CloseSync | DestroySync | AwaitAddresses | FindUnguarded
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | RegionList | FoundHeap | RankTaken | WorkerCount | NodeAddress
@@ -440,8 +421,6 @@ PAYLOADS: dict[int, object] = {
     MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,
     MetaKind.HEAP: PoolReply,
-    MetaKind.SWITCH: NextStep,
-    MetaKind.HOMES: HomeReport,
     MetaKind.ASK_FILE: FileQuestion,
     MetaKind.FILE: FileAnswer,
     MetaKind.CHANGES: MemberChanges,

@@ -265,7 +265,7 @@ def _contend(node, name, model):
             own[step::3] = step
             node.add_at(own, rows[step::3], 5)
             assert {*own[step::3], *node.take(own, rows[step::3])} == {step + 5}
-            if model == "release" and step == 1:  # switches to multiple writers
+            if model == "release" and step == 1:
                 node.rehome(table)
 
     with ThreadPoolExecutor(2) as pool:

@@ -46,7 +46,7 @@ def write(node, model):
         array[place + node.rank] = 7
     node.barrier()
     if node.rank == 0:
-        with node.pin(array[:1]):  # switches to multiple writers
+        with node.pin(array[:1]):
             pass
         node.add_at(array, np.array([NBYTES - 1]), 3)
     node.barrier()

@@ -14,7 +14,7 @@ from helpers import release_programs as programs
 HOMES = ["first-touch", "block", "cyclic", 0]
 
 
-@pytest.fixture(params=["single", "multiple", "midway"])
+@pytest.fixture(params=["update", "home-based"])
 def run(request, cluster):
     """``run(array, program, *arguments)`` runs a program in all workers, under each protocol."""
     return partial(cluster.all, programs.under, request.param)

@@ -8,6 +8,5 @@
 `lending`       locks that are lent to the node that uses them
 `failures`      what dead nodes and workers change
 `cluster`       one cluster from a seed
-`adaptive`      regions that switch from the single-writer protocol
 ==============  =================================================================================
 """

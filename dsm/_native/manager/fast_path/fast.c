@@ -12,8 +12,6 @@
 
 #define FAULT_BATCH 32      /* read-ahead sees random reads in batches of this size */
 #define MOST_DOUBLINGS 2    /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
-#define SHORT_GUESS 16      /* pages */
-#define GUESSED_WEIGHT (-4) /* offsets the contention from the faults that lead to a window of write-ahead */
 #define ISOLATED_FAULTS 4   /* as in patterns.py */
 #define SHORT_STEP 4        /* a fault this close to either end of a recent window continues it */
 
@@ -205,13 +203,11 @@ uint64_t dsm_fast_ahead(struct dsm_fast *path, uint64_t number, uint64_t page, u
   while (page < end && (region = available(path, number, page, 1))) {
     if (!allows_bulk(path, region)) break;
     if (is_window_full(path, region)) return flags ? 0 : end - page; /* a late write could do harm */
-    bool is_guess = region->timestamps && flags & WRITE && count <= SHORT_GUESS;
-    const message_t pages = {.page = page, .flags = flags, .value = is_guess ? GUESSED : 0};
+    const message_t pages = {.page = page, .flags = flags};
     struct dsm_request *request = dsm_ask_ahead(path, region, &pages, MIN(end, region->pages));
     if (!request) break;
     request->mark = flags ? NO_MARK : mark;
     request->window = window;
-    if (is_guess) add_contention(region, GUESSED_WEIGHT);
     page = request->asked.page + request->asked.count;
     dsm_drain(path);
   }

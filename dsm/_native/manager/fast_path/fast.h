@@ -36,11 +36,6 @@ struct dsm_fast_region {
   uint8_t *states, *counters[3], *twinned, *grouped, *vacated;
   uint16_t *owners, *homes;
   uint64_t *copysets;
-  /* AdaptiveRegion, or `timestamps` is NULL: */
-  uint8_t *timestamps;
-  uint32_t *interval;
-  uint32_t *fresh_interval;
-  int64_t *contention, contention_limit, conflict_weight, announced_weight;
   /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
   bool first_touch;
   uint64_t run_pages, chunk_pages;
@@ -70,7 +65,6 @@ enum {
   DSM_DO_WAKE,       /* the waiter `argument` */
   DSM_DO_DISCARD,    /* the frames are obsolete */
   DSM_DO_POPULATE,   /* the frames will soon be needed */
-  DSM_DO_INSPECT,    /* returns true if the page's frame has bytes other than zeros */
   DSM_DO_WATCH,      /* pass pages of a window of `argument` pages to dsm_plans_watch */
   DSM_DO_PROBE,      /* find out which pieces of 1 << `argument` pages the workers use */
   DSM_DO_TAKE_USES,  /* pass the pages that the workers have used to dsm_plans_found */
@@ -130,7 +124,6 @@ enum {
   DSM_DID_TOUCH,    /* a: worker */
   DSM_DID_MISS,     /* the directory declined a read-ahead */
   DSM_DID_COPY,     /* the page's home now lists this node */
-  DSM_DID_CONTEST,  /* the region has had too much contention */
   DSM_DID_OVERFLOW  /* a: counter, b: number of pages */
 };
 

@@ -144,13 +144,6 @@ static void discard(struct dsm_fast_io *io, const region_t *region, const messag
   if (is_due) dsm_path_alert(&io->hooks);
 }
 
-/* Reads the file, because the map would allocate a frame for a hole.  Of a large page, only the start is checked. */
-static bool has_data(struct dsm_fast_io *io, const region_t *region, uint64_t page) {
-  off_t offset = (off_t)(page * region->page_size);
-  ssize_t bytes = pread(region->frames_fd, io->copy, MIN(region->page_size, sizeof io->copy), offset);
-  return bytes > 0 && (io->copy[0] || memcmp(io->copy, io->copy + 1, (size_t)bytes - 1));
-}
-
 static void end_probe(struct dsm_fast_io *io, const region_t *region, const message_t *pages) {
   for (uint64_t page = pages->page; page < pages->page + pages->count; page++) {
     if (!dsm_end_probe(region->tables, page)) continue;
@@ -178,7 +171,6 @@ static bool perform_effect(struct dsm_fast *path, const struct dsm_fast_effect *
     case DSM_DO_POPULATE:
       dsm_populate(frame_of(region, message->page), message->count * region->page_size, true);
       break;
-    case DSM_DO_INSPECT: return has_data(io, region, message->page);
     case DSM_DO_WATCH: dsm_plans_watch(io->plans, region, message, argument); break;
     case DSM_DO_PROBE: dsm_probe(region->tables, message->page, message->count, (uint32_t)argument); break;
     case DSM_DO_TAKE_USES: dsm_take_uses(io->hooks.control_block, found_use, io->plans); break;

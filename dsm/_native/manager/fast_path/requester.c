@@ -141,27 +141,10 @@ static void close_pages(struct dsm_fast *path, struct dsm_request *request, cons
   if (rest.asked.count) path->requests[path->request_count++] = rest;
 }
 
-/* AdaptiveRequester.install, for untouched pages. */
-static void timestamp_fresh(region_t *region, const message_t *pages) {
-  memset(region->timestamps + pages->page, current_timestamp(region) | FRESH_BIT, pages->count);
-  *region->fresh_interval = *region->interval;
-}
-
-/* AdaptiveRequester.install, for pages that arrive for writing. */
-static void measure_contention(struct dsm_fast *path, region_t *region, const message_t *pages) {
-  if (pages->count == 1 || pages->flags & PLANNED) {
-    memset(region->timestamps + pages->page, current_timestamp(region), pages->count);
-  }
-  if (pages->count > 1 || !add_contention(region, !(pages->flags & (FRESH | PLANNED)))) return;
-  dsm_log(path, (struct dsm_fast_record){.kind = DSM_DID_CONTEST, .region = region->number});
-  perform(path, DSM_DO_CALL_ENGINE, 0, NULL, NULL);
-}
-
 void dsm_take_answer(struct dsm_fast *path, region_t *region, struct dsm_request *request, const message_t *answer) {
   message_t pages = *answer;
   pages.flags = (answer->flags & ~(uint32_t)PLANNED) | (request->asked.flags & PLANNED);
   uint64_t mark = request->mark - pages.page < pages.count ? request->mark : NO_MARK, window = request->window;
-  bool is_guessed = request->asked.value == GUESSED;
   close_pages(path, request, answer);
   if (pages.kind == DECLINE) {
     transition(path, region, DSM_DECLINED, &pages);
@@ -171,8 +154,6 @@ void dsm_take_answer(struct dsm_fast *path, region_t *region, struct dsm_request
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
-    if (region->timestamps && pages.flags & FRESH) timestamp_fresh(region, &pages);
-    if (region->timestamps && pages.flags & WRITE && !is_guessed) measure_contention(path, region, &pages);
     if (pages.flags & PLANNED) {
       path->pages_planned += pages.count;
       if (is_relayed(path, &pages)) path->relay_until = path->now + path->relay_ns;

@@ -18,8 +18,6 @@ enum { ILLEGAL = 255, NODES = 63, REGION_SHIFT = 44 };
 
 /* A request's `value` is 0, or lets the holder defer it: a barrier's round (early.c) or STANDING (migration.c). */
 #define STANDING 1
-/* Or it marks a short window of write-ahead, which is no evidence of false sharing. */
-#define GUESSED 2
 #define NO_MARK UINT64_MAX
 #define LENGTH(array) (sizeof(array) / sizeof *(array))
 #define BIT(node) (UINT64_C(1) << (node))
@@ -89,21 +87,6 @@ static inline bool is_contested(const region_t *region, uint64_t page, bool writ
   return region->notes[page] & (write ? DSM_NOTE_CONTESTED_WRITE : DSM_NOTE_CONTESTED_READ);
 }
 
-#define FRESH_BIT 128 /* _FRESH_BIT in adaptive.py */
-
-/* AdaptiveRegion.current_timestamp. */
-static inline uint8_t current_timestamp(const region_t *region) {
-  return (uint8_t)(*region->interval % (FRESH_BIT - 1) + 1);
-}
-
-/* AdaptiveRegion.add_contention.  Returns true at the limit, where the engine must ask for the switch. */
-static inline bool add_contention(region_t *region, int64_t weight) {
-  int64_t *sum = &region->contention[0], *interval = &region->contention[1];
-  *sum = (*interval == *region->interval ? *sum : 0) + weight;
-  *interval = *region->interval;
-  return *sum >= region->contention_limit;
-}
-
 static inline bool has_note(const region_t *region, const message_t *pages, uint8_t bits) {
   uint8_t all = 0;
   for (uint32_t i = 0; i < pages->count; i++) all |= region->notes[pages->page + i];
@@ -113,9 +96,6 @@ static inline bool has_note(const region_t *region, const message_t *pages, uint
 static inline bool overlap(const message_t *a, const message_t *b) {
   return a->region == b->region && a->page < b->page + b->count && b->page < a->page + a->count;
 }
-
-/* A request's round, STANDING, or 0 if the holder may not defer it. */
-static inline uint64_t round_of(const message_t *request) { return request->value == GUESSED ? 0 : request->value; }
 
 /* True if this is an early request, and this node's threads have yet to arrive at its round. */
 static inline bool is_for_next_round(const struct dsm_fast *path, const message_t *request) {

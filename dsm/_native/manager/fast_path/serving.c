@@ -4,8 +4,6 @@
  */
 #include "manager/fast_path/roles.h"
 
-#define WINDOW_CONFLICTS 4 /* the weight of a page from read-ahead, because the rest of its window moves uncounted */
-
 /* Remove the pages that have been served from the front of a request. */
 static enum outcome advance(message_t *request, uint32_t count) {
   request->page += count;
@@ -50,7 +48,7 @@ static void begin_transaction(struct dsm_fast *path, region_t *region, const mes
     transaction->awaiting = copyset & ~BIT(get->node) & ~spared;
   }
   message_t about = *get;
-  if (!(get->flags & PLANNED) && get->value != GUESSED) about.value = 0; /* readers must not defer a fault's request */
+  if (!(get->flags & PLANNED)) about.value = 0; /* readers must not defer a fault's request */
   for (uint64_t nodes = transaction->awaiting; nodes; nodes &= nodes - 1) {
     tell(path, region, (uint32_t)__builtin_ctzll(nodes), INVALIDATE, 0, &about);
   }
@@ -179,36 +177,10 @@ void dsm_finish_revocation(struct dsm_fast *path, struct dsm_revocation *revocat
   end_revocation(path, find_region(path, asked.region), &asked);
 }
 
-/* True if read-ahead has obtained a page untouched in this interval, and the workers have changed it and both its
- * neighbours.  So the page is not merely at the border of their part. */
-static bool is_inside_filled_run(struct dsm_fast *path, region_t *region, uint64_t page) {
-  if (region->timestamps[page] != (current_timestamp(region) | FRESH_BIT) ||
-      *region->fresh_interval != *region->interval)
-    return false;
-  if (region->has_fill || !page || page + 1 == region->pages) return false;
-  for (uint64_t near = page - 1; near <= page + 1; near++) {
-    if ((region->timestamps[near] & ~FRESH_BIT) != current_timestamp(region)) return false;
-    if (!perform(path, DSM_DO_INSPECT, 0, region, &(message_t){.page = near, .count = 1})) return false;
-  }
-  return true;
-}
-
-/* AdaptiveHolder._start.  Returns true at the limit, where the engine must take the message and ask for the switch. */
-static bool count_conflict(struct dsm_fast *path, region_t *region, const message_t *asked) {
-  if (!region->timestamps || !takes_all(asked) || asked->value == GUESSED) return false;
-  uint8_t *timestamps = region->timestamps + asked->page;
-  if (asked->count == 1 && is_inside_filled_run(path, region, asked->page)) {
-    *timestamps = current_timestamp(region); /* so that the engine sees a conflict too */
-    return add_contention(region, WINDOW_CONFLICTS * region->conflict_weight);
-  }
-  return memchr(timestamps, current_timestamp(region), asked->count) && add_contention(region, region->conflict_weight);
-}
-
 static bool begin_revocation(struct dsm_fast *path, region_t *region, const message_t *asked) {
-  if (count_conflict(path, region, asked)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
   if (takes_all(asked) && path->timestamp) memset(region->taken + asked->page, path->timestamp, asked->count);
-  if (round_of(asked) && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
+  if (asked->value && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   /* Predict that the next request for this run takes as much access as this one (hints.c). */
   if (asked->count > 1 && asked->kind == FETCH && asked->flags & PLANNED) {
     dsm_fast_note(region, asked->page, asked->count, DSM_NOTE_MIGRATORY, takes_all(asked));
@@ -252,7 +224,7 @@ static bool is_deferred(struct dsm_fast *path, const region_t *region, const mes
     if (region->states[page] != EXCLUSIVE && (region->states[page] != SHARED || !takes_all(request))) return false;
   }
   for (const message_t *other = path->inbox; other < path->inbox + path->inbox_count; other++) {
-    if (overlap(other, request) && round_of(other) != round_of(request)) return false;
+    if (overlap(other, request) && other->value != request->value) return false;
   }
   path->deadline = dsm_earlier(path->deadline, until);
   return true;

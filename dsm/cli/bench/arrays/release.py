@@ -48,7 +48,7 @@ def _sharing(progress: Progress) -> Iterator[BenchRow]:
 
 
 def _messages(node: Any, name: str, model: str) -> int:
-    os.environ["DSM_SINGLE_WRITER"] = "off"  # measure twins and diffs, not the switch to them
+    os.environ["DSM_SINGLE_WRITER"] = "off"  # measure the home-based protocol
     node.array(name, node.size, "i8", consistency=model)
     return int(node.statistics().messages_out)
 

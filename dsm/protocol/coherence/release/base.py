@@ -52,7 +52,7 @@ class ReleaseBase(RegionBase):
 
     @property
     def withholds_requests(self) -> bool:
-        """True during home recovery or a switch."""
+        """True during home recovery."""
         return bool(self.placement.phase)
 
     def orphaned(self, pages: Pages) -> npt.NDArray[np.bool_]:

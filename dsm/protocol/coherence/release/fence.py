@@ -18,7 +18,6 @@ from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import Acquired, Released, Runs
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.page_table.table import PageTable
 from dsm.protocol.coherence.release.eviction import ReleaseEvictions
 from dsm.protocol.coherence.release.home_table import Phase
 from dsm.protocol.coherence.release.intervals import Interval, Log
@@ -85,9 +84,9 @@ class Fence:
             region.continue_round()
         self.advance()
 
-    def add_region(self, info: RegionInfo, table: PageTable | None = None) -> ReleaseRegion:
-        """Create a region, with `table` in a switch.  It takes part in any running home recovery."""
-        region = ReleaseRegion(self._engine, info, self.advance, self.evictions, table)
+    def add_region(self, info: RegionInfo) -> ReleaseRegion:
+        """Create a region.  It takes part in any running home recovery."""
+        region = ReleaseRegion(self._engine, info, self.advance, self.evictions)
         self.regions[info.region] = region
         if self._batch_bytes is not None:
             region.limit_diffs(self._batch_bytes)

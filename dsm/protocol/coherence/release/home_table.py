@@ -28,7 +28,7 @@ from dsm.protocol.coherence.release.runs import Pages, distinct, pages_of, runs_
 
 
 class Phase(IntEnum):
-    """The phases of home recovery.  Without replicas, a region pauses only in a switch."""
+    """The phases of home recovery."""
 
     RUNNING = 0
     COLLECTING = 1

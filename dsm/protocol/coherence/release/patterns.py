@@ -149,7 +149,7 @@ class AccessPatterns:
         again = again[: self._max_refetch]
         self.unused[pages] = False
         self.written[pages] = _COUNTED_DOWN.take(self.written[pages])
-        if region.replica or region.placement.phase:
+        if region.replica:
             again = again[~region.placement.mine(again) & (not region.placement.phase)]
         for page, count in runs_of(again).tolist():
             for first, number in region.placement.requests(page, count):

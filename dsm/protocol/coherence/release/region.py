@@ -21,7 +21,6 @@ from dsm.protocol.coherence.messages import DIFF_KINDS, Flag, Kind, Message, Run
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import UNKNOWN, Rows
 from dsm.protocol.coherence.page_table.states import READABLE, State
-from dsm.protocol.coherence.page_table.table import PageTable
 from dsm.protocol.coherence.release.acquirer import Acquirer
 from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.release.carried.exchanges import Exchanges
@@ -43,8 +42,6 @@ _UNLIMITED = (
     frozenset(map(int, (Kind.DIFFED, Kind.DROP, Kind.MOVED, Kind.REFUSED, Kind.REJECTED, Kind.REHOMED)))
     | DIFF_KINDS
 )
-#: Answers of the single-writer protocol that can arrive after the switch, because their request was void.
-_LATE = frozenset(map(int, (Kind.DATA, Kind.DECLINE, Kind.VOID)))
 
 
 class ReleaseRegion(ReleaseBase):
@@ -60,8 +57,6 @@ class ReleaseRegion(ReleaseBase):
         `Fence.advance`, which is called whenever the release or acquire in progress may be complete.
     evictions
         The evictions of the node, which `advance_fence` also continues.
-    table
-        The page table of the single-writer region that this one replaces, if any.
     """
 
     __slots__ = (
@@ -73,7 +68,6 @@ class ReleaseRegion(ReleaseBase):
         "exchanges",
         "home",
         "is_paused",
-        "is_switched",
         "privatizer",
         "requester",
         "writer",
@@ -85,9 +79,8 @@ class ReleaseRegion(ReleaseBase):
         info: RegionInfo,
         advance_fence: Callable[[], None],
         evictions: ReleaseEvictions,
-        table: PageTable | None = None,
     ) -> None:
-        super().__init__(engine, info, Homes(engine.node, info), table)
+        super().__init__(engine, info, Homes(engine.node, info))
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
         self.sharing = WriteSharing(info.pages, info.options.page_size, engine.checks_races)
@@ -105,8 +98,6 @@ class ReleaseRegion(ReleaseBase):
         self._page_size = info.options.page_size
         #: True while a round must not start another batch.
         self.is_paused = False
-        #: True if the region has used the single-writer protocol.
-        self.is_switched = table is not None
         self.handlers = self.requester.handlers() | self.home.handlers()
         self.handlers[Kind.DIFFED] = self._acknowledged
         self.handlers[Kind.REFUSED] = self.writer.refused
@@ -116,10 +107,8 @@ class ReleaseRegion(ReleaseBase):
             self.placement.on_claimed = self.replica.claim
             handlers = self.handlers | self.replica.handlers()
             self.handlers = {kind: partial(self._unless_stale, each) for kind, each in handlers.items()}
-        elif self.is_switched:
-            self.handlers |= dict.fromkeys((Kind.DECLINE, Kind.VOID), lambda message: None)
         if not engine.checks_races:
-            self.claim_if_alone(info, is_new=not self.is_switched)
+            self.claim_if_alone(info)
 
     # -- interactions between roles --- --------------------------------------------------------------------
 
@@ -236,17 +225,13 @@ class ReleaseRegion(ReleaseBase):
             records += holding.home_claims, holding.shelved
         return records
 
-    def is_late_answer(self, message: Message) -> bool:
-        """Return whether a message may answer a request that ended before the switch, and has no effect."""
-        return self.is_switched and message.kind in _LATE and message.request not in self.requester.requests
-
     def check(self, message: Message) -> str | None:
         """Return why a message from another node is invalid; None if it is valid."""
         if message.count < 1 or message.page + message.count > self.table.pages:
             return f"invalid range of pages {message.page}+{message.count} of {self.table.pages}"
         if message.kind not in _UNLIMITED and message.count > self.placement.chunk_pages:
             return f"{message.count} pages in one message, but the limit is {self.placement.chunk_pages}"
-        if message.flags & ~_KNOWN_FLAGS and not self.is_late_answer(message):
+        if message.flags & ~_KNOWN_FLAGS:
             return f"unknown flags {message.flags:#x}"
         return None
 

@@ -73,10 +73,6 @@ class RehomeRequests:
         self.active.append(RehomeRequest(page, count, waiter, self.region.engine.ages, write))
         self.advance()
 
-    def request(self, page: int, count: int) -> None:
-        """Ask for the homes of a range of pages without waiting for them.  No diff may be in flight."""
-        self._send(RehomeRequest(page, count, -1, 0, False))
-
     def advance(self) -> None:
         """Resume the rehoming requests that are waiting for a reply or for a diff to be acknowledged."""
         if self.region.placement.phase:

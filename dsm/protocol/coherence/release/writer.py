@@ -270,7 +270,7 @@ class Writer:
         if not region.sharing.has_conflicts:
             return False
         is_short_of_memory = self.batch_pages < region.table.pages or region.engine.is_limited(region.number)
-        return not (region.replica or region.placement.phase or is_short_of_memory)
+        return not (region.replica or is_short_of_memory)
 
     def _compare_lingering(self, runs: Runs) -> Runs:
         """Compare the pages that linger with their twins, and return the other runs.

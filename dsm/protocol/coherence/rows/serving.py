@@ -66,7 +66,7 @@ class RowServer:
         self._host = host
 
     def region_of(self, batch: Batch) -> AnyRegion:
-        """Return the region of a batch.  It can switch or be destroyed between any two steps."""
+        """Return the region of a batch.  It can be destroyed between any two steps."""
         region = self._engine.regions.get(batch.region)
         if region is None:
             raise RowError(Status.CLOSED, self._engine.node)

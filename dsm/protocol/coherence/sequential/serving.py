@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from dsm.base.limits import UNAPPLIED_MAX_NS
 from dsm.errors import InternalError
 from dsm.protocol.coherence.base import Handlers, RegionBase
-from dsm.protocol.coherence.messages import GUESSED, Discard, Flag, Kind, Level, Lower, Message, SendPages
+from dsm.protocol.coherence.messages import Discard, Flag, Kind, Level, Lower, Message, SendPages
 from dsm.protocol.coherence.page_table.copysets import nodes_in
 from dsm.protocol.coherence.page_table.states import HOLDING, READABLE, State
 from dsm.protocol.coherence.page_table.table import LOST
@@ -56,11 +56,6 @@ _READ_ONLY = frozenset({int(State.SHARED), int(State.UPGRADING)})
 _POLL_NS = 20_000
 
 assert _POLL_NS < UNAPPLIED_MAX_NS
-
-
-def _guess(request: Message) -> int:
-    """Return the value to pass on.  Any other would let a holder defer the request."""
-    return GUESSED if request.value == GUESSED else 0
 
 
 class Directory:
@@ -190,9 +185,7 @@ class Directory:
         if not others:
             self._grant(transaction)
             return
-        invalidate = Message(
-            _INVALIDATE, region.number, page, count, message.request, node, 0, _guess(message)
-        )
+        invalidate = Message(_INVALIDATE, region.number, page, count, message.request, node)
         for holder in nodes_in(others):
             region.send(holder, invalidate)
 
@@ -222,9 +215,7 @@ class Directory:
                 self._end(transaction)
                 return
             transaction.source = owner
-            region.send(
-                owner, Message(_FETCH, region.number, page, count, number, node, flags, _guess(asked))
-            )
+            region.send(owner, Message(_FETCH, region.number, page, count, number, node, flags))
 
     def sent(self, page: int, count: int) -> None:
         """Complete a transaction for pages that this node owned and has sent itself."""
