@@ -104,7 +104,7 @@ class RegionOptions(msgspec.Struct, frozen=True):
     writer: int | None = None
     #: True if a "release" region uses the update protocol.  The creator only allows this; the coordinator
     #: decides.
-    starts_single: bool = False
+    has_subscribers: bool = False
     #: Lets `Node.load` tell whether an existing region holds the requested file.  Nodes ignore it.
     origin: FileOrigin | Literal["checkpoint"] | None = None
     #: Set instead of `layout` if the region holds an object.

@@ -362,8 +362,8 @@ class Coordinator:
             )
         is_checked = self._members.checks_races and options.consistency == "release"  # that needs diffs
         may_pack = is_packable(options) and not is_checked
-        if options.starts_single and not (self._allows_subscribers and options.can_have_subscribers):
-            options = replace(options, starts_single=False)
+        if options.has_subscribers and not (self._allows_subscribers and options.can_have_subscribers):
+            options = replace(options, has_subscribers=False)
         region, created = self._store.create_region(options, self._store.nodes(), ready, address, may_pack)
         if not created:
             self._when_ready(region, answer)

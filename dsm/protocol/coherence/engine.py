@@ -96,7 +96,7 @@ class Engine(EngineBase):
     def add_region(self, info: RegionInfo) -> None:
         """Start managing the pages of a region."""
         number = info.region
-        if info.options.starts_single:
+        if info.options.has_subscribers:
             assert self.updates is not None
             self.regions[number] = UpdateRegion(self, info, self.updates)
         elif info.options.consistency == "release":

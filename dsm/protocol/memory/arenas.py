@@ -16,7 +16,9 @@ from dsm.base.types import RegionInfo, RegionOptions
 def is_packable(options: RegionOptions) -> bool:
     """Return whether a region is small, and an arena can keep all the promises of its options."""
     # Otherwise, the program may rely on a released write to survive at its home.
-    may_stay_with_writer = bool(options.replicas) or (options.starts_single and options.home == "first-touch")
+    may_stay_with_writer = bool(options.replicas) or (
+        options.has_subscribers and options.home == "first-touch"
+    )
     return (
         options.use == "array"
         and options.nbytes <= MAX_PACKED_BYTES

@@ -243,7 +243,7 @@ def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool
     requested.
     """
     requested = msgspec.structs.replace(
-        requested, source=existing.source, origin=existing.origin, starts_single=existing.starts_single
+        requested, source=existing.source, origin=existing.origin, has_subscribers=existing.has_subscribers
     )
     if not contents:
         requested = msgspec.structs.replace(requested, fill=existing.fill)
