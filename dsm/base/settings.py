@@ -259,7 +259,9 @@ class Settings:
         "DSM_CONSISTENCY",
         parsers.one_of(("sequential", "release"), _BOUNDED_ADVICE),
         "sequential",
-        "The default for arrays and regions: `sequential` or `release`. Use the same value in all workers.",
+        "The default for arrays and regions: `sequential` or `release`. Use the same value in all workers. "
+        "`dsm.attach(consistency=...)` overrides it.",
+        "--consistency MODEL",
     )
     single_writer = Variable(
         "DSM_SINGLE_WRITER", parsers.switch, True, "Let `release` arrays use the update protocol."

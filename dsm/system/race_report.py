@@ -58,8 +58,9 @@ def _closing_line(report: RaceReport) -> str:
         return "nothing to check for races: the job has one node. Try `dsm run -n 2 --nodes 2`"
     if not report.has_release_memory:
         return (
-            'nothing to check for races: no array has consistency="release". Set DSM_CONSISTENCY=release, or '
-            "DSM_HEAP_CONSISTENCY=release for heaps. A consistency= argument in the program overrides both"
+            'nothing to check for races: no array has consistency="release". Pass --consistency release, or '
+            "set DSM_HEAP_CONSISTENCY=release for heaps. A consistency= argument in the program overrides "
+            "both"
         )
     if len(report.writers) < 2:
         who = f"only node {report.writers[0]}" if report.writers else "no node"

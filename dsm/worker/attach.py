@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dsm.base.public import public
-from dsm.base.settings import CHECKPOINT_VARIABLES, settings
+from dsm.base.settings import CHECKPOINT_VARIABLES, Settings, settings
 from dsm.errors import DSMError, LimitError, UsageError
 from dsm.system.processes import fork_lock
 from dsm.worker.compat import exit_status, numpy_subscripts, pandas_blocks, picklers
@@ -38,7 +38,7 @@ _on_step: Callable[[int], None] | None = None
 
 
 @public
-def attach() -> Node:
+def attach(*, consistency: str | None = None) -> Node:
     """Attach this process to its node and return the node.
 
     The process joins the node of its job (`dsm run`, srun, mpirun, mpiexec, `dsm.dask`, `dsm.ray`), of its
@@ -47,6 +47,16 @@ def attach() -> Node:
 
     Under srun, mpirun and mpiexec, the call waits until all hosts have joined.  With checkpoints, it waits
     until all ranks have attached and the saved state has been restored.
+
+    Parameters
+    ----------
+    consistency
+        The default for the arrays and regions that this process creates from now on: ``"sequential"`` or
+        ``"release"``.  ``"release"`` is faster on several nodes, but the program must synchronize between a
+        write and another worker's access.  The choice overrides DSM_CONSISTENCY and ``dsm run
+        --consistency``, and lasts until the node is closed or lost.  Forked children keep it; spawned ones
+        do not.  None keeps the default as it is: an earlier call's choice, or else DSM_CONSISTENCY, or else
+        ``"sequential"``.
 
     Returns
     -------
@@ -60,8 +70,9 @@ def attach() -> Node:
         The manager of the node that DSM_NODE names has ended, a manager did not start, or the hosts of the
         job did not find each other in time.
     UsageError
-        An environment variable is malformed, the directory in DSM_RENDEZVOUS is unusable, or the
-        node is in another network namespace.  With checkpoints: the directory or its checkpoint is unusable.
+        `consistency` is invalid, or differs from an earlier call's.  An environment variable is malformed,
+        the directory in DSM_RENDEZVOUS is unusable, or the node is in another network namespace.  With
+        checkpoints: the directory or its checkpoint is unusable.
     AuthenticationError
         The manager belongs to another user.
     LimitError
@@ -70,10 +81,28 @@ def attach() -> Node:
     Examples
     --------
     >>> import dsm
-    >>> with dsm.attach() as node:
+    >>> with dsm.attach(consistency="release") as node:
     ...     a = node.array("grid", (1024, 1024), "f8")
     ...     a[0] = 1.0
     """
+    if consistency is None:
+        return _open_node()
+    chosen = Settings.consistency.parse(consistency, "consistency")
+    node = _open_node()
+    with _lock:
+        # Otherwise, a library could silently weaken the arrays that the program creates later.
+        if current.consistency not in (None, chosen):
+            raise UsageError(
+                f"cannot attach with consistency={chosen!r}: an earlier dsm.attach() in this process or its "
+                f"parent chose {current.consistency!r}. Omit the argument, and pass consistency={chosen!r} "
+                "to each array that needs it"
+            )
+        current.consistency = chosen
+    return node
+
+
+def _open_node() -> Node:
+    """Return this process's node, after attaching if it has no usable one."""
     global _attaching
     node: Node | None = current_node()
     if node is not None and not node.lost:
@@ -96,6 +125,7 @@ def attach() -> Node:
                 node.close()
                 node = None
             if node is None:
+                current.consistency = None
                 _reserve_standard_streams()
                 _prepare()
                 node = Node(find_node.join(_current_raiser()))

@@ -21,7 +21,6 @@ from dsm.base import arguments, dtypes, masks
 from dsm.base.heap_properties import heap_options
 from dsm.base.parsers import is_on, spelled
 from dsm.base.public import public
-from dsm.base.settings import settings
 from dsm.base.types import CONDITION_LOCK, CONSISTENCIES, MAX_UNITS, PLACEMENTS, RegionOptions
 from dsm.base.units import Duration
 from dsm.errors import UsageError
@@ -31,6 +30,7 @@ from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime import current
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
+from dsm.worker.runtime.current import default_consistency
 from dsm.worker.runtime.deferred import DeferredMethod, DeferredModule
 from dsm.worker.runtime.races import report_races
 from dsm.worker.runtime.threads import finishes_elsewhere
@@ -286,8 +286,8 @@ class Node(StoreCalls):
             ``"release"``: the array behaves the same way if the program orders conflicting accesses with
             locks, barriers or other synchronization objects.  Several nodes can then write to different parts
             of a page at the same time.  ``"bounded"``: a read can return a value that is up to
-            `max_staleness` old, and writers never wait for readers.  None uses DSM_CONSISTENCY, or
-            ``"sequential"`` if that variable is not set.
+            `max_staleness` old, and writers never wait for readers.  None uses this process's default,
+            which is ``"sequential"`` unless `dsm.attach` or DSM_CONSISTENCY has changed it.
         page_size
             How many bytes move between nodes at a time: a power of two from 4096 to ``"2M"``.  Use large
             pages for data that is read or written sequentially, and small pages for data that several nodes
@@ -1391,7 +1391,7 @@ class Node(StoreCalls):
         ...     a = np.load("input.npy")
         >>> pool.map(work, np.array_split(a, 8))  # sends references  # doctest: +SKIP
         """
-        name, consistency = numpy_heap.HEAP_NAME, settings.consistency
+        name, consistency = numpy_heap.HEAP_NAME, default_consistency()
         return numpy_heap.sharing(
             lambda: self.heap(name, manager="pooled", consistency=consistency, debug=False)
         )

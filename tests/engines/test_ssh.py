@@ -365,3 +365,8 @@ def test_another_installation_is_refused(run, tmp_path, script, text):
     job = run(on="alpha", code=WAIT, environment={"DSM_PYTHON": str(python)})
     assert job.status() == 1
     assert text in job.stderr
+
+
+def test_the_consistency_reaches_all_hosts(run):
+    job = run("--consistency", "release", code=SHARE + "print(node.arrays()['a'].consistency)")
+    assert (job.status(), job.stdout.split()) == (0, ["release", "release"])

@@ -13,7 +13,10 @@ from dsm.system.files.spill import check_directory
 
 CHECKPOINT_FLAGS = [VARIABLES[name] for name in CHECKPOINT_VARIABLES]
 PROFILE_FLAGS: list[Variable[Any, Any]] = [Settings.profile]
-NODE_FLAGS = [row for row in VARIABLES.values() if row.flag and row not in CHECKPOINT_FLAGS + PROFILE_FLAGS]
+ARRAY_FLAGS: list[Variable[Any, Any]] = [Settings.consistency]
+#: Only workers read these variables, and `dsm node` starts no workers.
+_WORKER_FLAGS = ARRAY_FLAGS + CHECKPOINT_FLAGS + PROFILE_FLAGS
+NODE_FLAGS = [row for row in VARIABLES.values() if row.flag and row not in _WORKER_FLAGS]
 
 
 def add_flags(parser: argparse.ArgumentParser, rows: list[Variable[Any, Any]]) -> None:

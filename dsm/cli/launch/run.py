@@ -8,12 +8,13 @@ import sys
 from collections.abc import Sequence
 
 from dsm.base import limits, parsers
-from dsm.base.settings import LAUNCHER_PRINTS_PROFILE, settings
+from dsm.base.settings import LAUNCHER_PRINTS_PROFILE, Settings, settings
 from dsm.cli.arguments import CommandParser, duration
 from dsm.cli.launch import job
 from dsm.cli.launch.hosts import ssh
 from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
 from dsm.cli.launch.options import (
+    ARRAY_FLAGS,
     CHECKPOINT_FLAGS,
     NODE_FLAGS,
     PROFILE_FLAGS,
@@ -29,7 +30,7 @@ from dsm.system.secret import read_secret
 _EPILOG = """\
 examples:
   dsm run -n 4 program.py input.dat
-  dsm run --hosts alpha:4,beta:4 program.py
+  dsm run --hosts alpha:4,beta:4 --consistency release program.py
   dsm run -n 8 --nodes 2 -m package.module --its-option
   dsm run -n 4 --timeout 60 --on-failure continue program.py
 
@@ -91,7 +92,7 @@ def _parser() -> CommandParser:
     parser.add_argument(
         "--timeout", type=duration, metavar="T", help="stop everything after T (90, 1h30m) and exit with 124"
     )
-    add_flags(parser, PROFILE_FLAGS + NODE_FLAGS + CHECKPOINT_FLAGS)
+    add_flags(parser, ARRAY_FLAGS + PROFILE_FLAGS + NODE_FLAGS + CHECKPOINT_FLAGS)
     parser.add_argument(
         "--secret-file",
         metavar="F",
@@ -254,6 +255,12 @@ def _apply_checkpoints(options: argparse.Namespace) -> None:
             directory.unlock()
 
 
+def _apply_consistency(options: argparse.Namespace) -> None:
+    if options.consistency is not None:
+        Settings.consistency.parse(options.consistency, "--consistency")
+    export_flags(options, ARRAY_FLAGS)
+
+
 def _apply_profile(options: argparse.Namespace) -> None:
     if options.profile is not None and not options.profile.strip():
         raise UsageError("--profile is empty: pass a directory")
@@ -279,6 +286,7 @@ def main(arguments: Sequence[str]) -> int:
         _apply_hosts(options)
         _check(options)
         log.configure(os.environ)
+        _apply_consistency(options)
         _apply_checkpoints(options)
         _apply_profile(options)
         secret = _read_secret(options.secret_file) if options.secret_file else None

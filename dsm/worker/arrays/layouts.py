@@ -22,6 +22,7 @@ from dsm.base.settings import settings
 from dsm.base.types import CONSISTENCIES, PLACEMENTS, ArrayLayout, RegionOptions
 from dsm.base.units import Duration, bytes_of, seconds_of
 from dsm.errors import LimitError, UsageError
+from dsm.worker.runtime.current import default_consistency
 
 #: Maximum size of a numpy array in bytes.
 _NUMPY_MAX_BYTES = 2**63 - 1
@@ -221,7 +222,7 @@ def region_options(
         fill = bytes([fill])
     if not isinstance(fill, bytes):
         raise UsageError(f"fill is {short_repr(fill)}. Pass bytes, or an integer from 0 to 255")
-    consistency = settings.consistency if consistency is None else consistency
+    consistency = default_consistency() if consistency is None else consistency
     check_options(consistency, home, size)
     return RegionOptions(
         nbytes=size,
@@ -268,9 +269,14 @@ def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool
     different = [
         f"{key} {old.get(key)}, not {new.get(key)}" for key in old | new if old.get(key) != new.get(key)
     ]
+    advice = f"Use the same options, call node.open({requested.name!r}), or choose another name"
+    if {existing.consistency, requested.consistency} == {"sequential", "release"}:
+        advice += (
+            f". This process's default is {default_consistency()!r}; set the same one in all workers with "
+            "dsm.attach(consistency=...) or `dsm run --consistency`"
+        )
     raise UsageError(
-        f"cannot open {requested.name!r}: it exists with {'; '.join(different) or 'other options'}. "
-        f"Use the same options, call node.open({requested.name!r}), or choose another name"
+        f"cannot open {requested.name!r}: it exists with {'; '.join(different) or 'other options'}. {advice}"
     )
 
 

@@ -12,10 +12,13 @@ import importlib
 from contextvars import ContextVar
 from typing import Any
 
+from dsm.base.settings import settings
 from dsm.errors import UsageError
 
 #: The `Node` of this process, or None; `dsm.worker.attach` sets it.
 node: Any = None
+#: The consistency that the program has passed to `dsm.attach` for `node`, or None.
+consistency: str | None = None
 #: The arguments of the `attach_to` call in progress.  `dsm.worker.discovery.find_node` reads them.
 opening: ContextVar[tuple[str, str]] = ContextVar("opening", default=("", ""))
 
@@ -24,6 +27,11 @@ def current_node() -> Any:
     """Return this process's node if it is open, or None."""
     found = node
     return None if found is None or found.closed else found
+
+
+def default_consistency() -> str:
+    """Return the consistency of a new array or region that names none."""
+    return consistency if consistency and current_node() is not None else settings.consistency
 
 
 def attach() -> Any:
