@@ -16,7 +16,6 @@ advances `node.step` after the barrier, where the state is complete.
 
 import argparse
 import sys
-from functools import partial
 
 import numpy as np
 
@@ -77,14 +76,13 @@ def reference(x, factors, steps):
 
 def open_matrix(node, options):
     """Return X.  A resumed job already has its values."""
-    settings = {"consistency": options.consistency, "page_size": 65536}
     if options.input:
-        x = node.load(options.input, "x", **settings)
+        x = node.load(options.input, "x", page_size=65536)
         if x.ndim != 2 or not x.size or x.dtype.kind not in "iuf":
             sys.exit(f"cannot factorize {options.input}: it must contain a matrix of real numbers")
         return x
     windows = terrain_windows(options.window)
-    x = node.array("x", (windows.shape[0] * windows.shape[1], options.window**2), "f4", **settings)
+    x = node.array("x", (windows.shape[0] * windows.shape[1], options.window**2), "f4", page_size=65536)
     if node.step == 0:
         for rows in blocks(x, node.part(x)):
             x[rows] = relief(windows, rows)
@@ -97,17 +95,16 @@ def main():
     parser.add_argument("--window", type=int, default=16, help="width of a window of the landscape (16)")
     parser.add_argument("--factors", type=int, default=4, help="rows of H (4)")
     parser.add_argument("--steps", type=int, default=40, help="passes over the matrix (40)")
-    parser.add_argument("--consistency", choices=("sequential", "release"), default="sequential")
+    parser.add_argument("--consistency", choices=("sequential", "release"), default="release")
     parser.add_argument("--check", action="store_true", help="compare the result with plain numpy")
     options = parser.parse_args()
     if not 2 <= options.window <= 300 or min(options.factors, options.steps) < 1:
         parser.error("--window must be from 2 to 300, and --factors and --steps at least 1")
 
-    node = dsm.attach()
+    node = dsm.attach(consistency=options.consistency)
     x = open_matrix(node, options)
-    array = partial(node.array, consistency=options.consistency)
-    w = array("w", (len(x), options.factors), fill=1, page_size=65536)
-    h = array("h", (options.factors, x.shape[1]))
+    w = node.array("w", (len(x), options.factors), fill=1, page_size=65536)
+    h = node.array("h", (options.factors, x.shape[1]))
     mine = blocks(x, node.part(x))
     if node.step == 0 and node.rank == 0:
         h[:] = first_guess(h.shape)

@@ -1,6 +1,6 @@
 """Solve Laplace's equation with Jacobi's method; each worker owns a block of rows.
 
-    dsm run -n 4 --nodes 2 examples/jacobi.py --consistency release --check
+    dsm run -n 4 --nodes 2 examples/jacobi.py --check
     dsm run -n 2 --nodes 2 examples/jacobi.py --size 2048 --sweeps 100
     python examples/jacobi.py --size 512
 
@@ -48,15 +48,15 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--size", type=int, default=1024, help="points in each direction (1024)")
     parser.add_argument("--sweeps", type=int, default=50, help="number of sweeps (50)")
-    parser.add_argument("--consistency", choices=("sequential", "release"), default="sequential")
+    parser.add_argument("--consistency", choices=("sequential", "release"), default="release")
     parser.add_argument("--check", action="store_true", help="compare the result with plain numpy")
     options = parser.parse_args()
     size, sweeps = options.size, options.sweeps
     if size < 3 or sweeps < 0:
         parser.error("--size must be at least 3, and --sweeps at least 0")
 
-    node = dsm.attach()
-    old, new = (node.array(name, (size, size), consistency=options.consistency) for name in ("old", "new"))
+    node = dsm.attach(consistency=options.consistency)
+    old, new = (node.array(name, (size, size)) for name in ("old", "new"))
 
     mine = node.part(old[1:-1])  # the edges do not change
     first, last = 1 + mine.start, 1 + mine.stop

@@ -13,7 +13,6 @@ The pictures move to each node once.  After that, only the sums travel, however 
 import argparse
 import sys
 import time
-from functools import partial
 
 import numpy as np
 
@@ -86,17 +85,16 @@ def main():
     parser.add_argument("--clusters", type=int, default=10, help="number of centroids (10)")
     parser.add_argument("--rounds", type=int, default=100, help="largest number of rounds (100)")
     parser.add_argument("--page-size", type=int, default=4096, help="bytes of a page of the pictures (4096)")
-    parser.add_argument("--consistency", choices=("sequential", "release"), default="sequential")
+    parser.add_argument("--consistency", choices=("sequential", "release"), default="release")
     parser.add_argument("--check", action="store_true", help="compare with plain numpy and scikit-learn")
     options = parser.parse_args()
     points, clusters = options.points, options.clusters
     if not 1 <= clusters <= points or options.rounds < 1:
         parser.error("--clusters and --rounds must be at least 1, and --points at least --clusters")
 
-    node = dsm.attach()
-    array = partial(node.array, consistency=options.consistency)
-    data = array("data", (points, 64), page_size=options.page_size, writer=0)  # read-only for the others
-    labels = array("labels", points, "i8")
+    node = dsm.attach(consistency=options.consistency)
+    data = node.array("data", (points, 64), page_size=options.page_size, writer=0)  # read-only for the others
+    labels = node.array("labels", points, "i8")
     mine = node.part(data)
     if node.rank == 0:
         data[:] = load_digits(points)

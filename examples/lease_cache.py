@@ -83,15 +83,15 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each lease (3)")
     parser.add_argument("--rows", type=int, default=100, help="rows of a tile (100)")
-    parser.add_argument("--consistency", choices=("sequential", "release"), default="sequential")
+    parser.add_argument("--consistency", choices=("sequential", "release"), default="release")
     parser.add_argument("--check", action="store_true", help="compare all tiles with the photographs")
     options = parser.parse_args()
     if options.seconds <= 0 or options.rows < 1:
         parser.error("--seconds must be positive, and --rows at least 1")
 
-    node = dsm.attach()
+    node = dsm.attach(consistency=options.consistency)
     tiles = load_tiles(options.rows)
-    tokens = node.array("tokens", len(tiles), "S65", consistency=options.consistency)
+    tokens = node.array("tokens", len(tiles), "S65")
     mine = range(len(tiles))[node.part(tiles)]
 
     with contextlib.ExitStack() as stack:

@@ -34,16 +34,15 @@ def main():
     parser.add_argument("--size", type=int, default=2048, help="rows and columns of the matrices (2048)")
     parser.add_argument("--page-size", type=int, default=65536, help="bytes: 4096 times a power of 2 (65536)")
     parser.add_argument("--no-prefetch", action="store_true", help="fetch pages by page faults")
-    parser.add_argument("--consistency", choices=("sequential", "release"), default="sequential")
+    parser.add_argument("--consistency", choices=("sequential", "release"), default="release")
     parser.add_argument("--check", action="store_true", help="compare the result with plain numpy")
     options = parser.parse_args()
     size = options.size
     if size < 1:
         parser.error("--size must be at least 1")
 
-    node = dsm.attach()
-    settings = {"consistency": options.consistency, "page_size": options.page_size}
-    a, b, c = (node.array(name, (size, size), **settings) for name in "abc")
+    node = dsm.attach(consistency=options.consistency)
+    a, b, c = (node.array(name, (size, size), page_size=options.page_size) for name in "abc")
     mine = node.part(c)
 
     rows = columns = np.arange(size)

@@ -47,7 +47,7 @@ def main():
     parser.add_argument("--rows", type=int, default=20, help="rows of a block (20)")
     parser.add_argument("--workers", type=int, default=4, help="processes of a pool (4)")
     parser.add_argument("--method", choices=multiprocessing.get_all_start_methods(), help="how they start")
-    parser.add_argument("--consistency", choices=("sequential", "release"), default="sequential")
+    parser.add_argument("--consistency", choices=("sequential", "release"), default="release")
     parser.add_argument("--check", action="store_true", help="compare the result with plain numpy")
     options = parser.parse_args()
     size, rows = options.size, options.rows
@@ -55,8 +55,9 @@ def main():
         parser.error("--size, --rows and --workers must be at least 1")
     context = multiprocessing.get_context(options.method)
 
-    node = dsm.attach()  # before the pools start, so that their processes join this node
-    picture = node.array("picture", (size, size), "u1", consistency=options.consistency)
+    # Attach before the pools start, so that their processes join this node.
+    node = dsm.attach(consistency=options.consistency)
+    picture = node.array("picture", (size, size), "u1")
     blocks = [(picture[first : first + rows], first, size) for first in range(0, size, rows)]
     mine = blocks[node.rank :: node.size]
 

@@ -36,16 +36,17 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--keys", type=int, default=10_000_000, help="number of keys (10000000)")
     parser.add_argument("--page-size", type=int, default=65536, help="bytes: 4096 times a power of 2 (65536)")
-    parser.add_argument("--consistency", choices=("sequential", "release"), default="sequential")
+    parser.add_argument("--consistency", choices=("sequential", "release"), default="release")
     parser.add_argument("--check", action="store_true", help="compare the result with numpy.sort")
     options = parser.parse_args()
     if options.keys < 0:
         parser.error("--keys must be at least 0")
 
-    node = dsm.attach()
+    node = dsm.attach(consistency=options.consistency)
     rank, size = node.rank, node.size
-    settings = {"consistency": options.consistency, "page_size": options.page_size}
-    keys, result = (node.array(name, options.keys, "i4", **settings) for name in ("keys", "result"))
+    keys, result = (
+        node.array(name, options.keys, "i4", page_size=options.page_size) for name in ("keys", "result")
+    )
 
     span = node.part(keys)
     block = keys[span]

@@ -72,14 +72,14 @@ def main():
     if options.size < 3 or options.steps < 1:
         parser.error("--size must be at least 3, and --steps at least 1")
 
-    node = dsm.attach()
+    node = dsm.attach(consistency=options.consistency)
     if options.kill not in (None, *node.nodes):
         parser.error(f"--kill must be one of the nodes {list(node.nodes)}")
     with ManagerConnection(socket_name(os.environ["DSM_NODE"])) as manager:
         print(f"rank {node.rank} runs on node {node.node_id}; to kill that node: kill -9 {manager.pid}")
 
     try:
-        grids = node.array("grids", (2, options.size, options.size), consistency=options.consistency)
+        grids = node.array("grids", (2, options.size, options.size))
         together(node, heat_edge, grids)
         for step in range(options.steps):
             if step == options.steps // 2 and node.node_id == options.kill:

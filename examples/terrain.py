@@ -11,7 +11,6 @@ block, a worker simply reads the neighbour's row: if the row is on another node,
 import argparse
 import sys
 import time
-from functools import partial
 from pathlib import Path
 
 import matplotlib
@@ -95,17 +94,16 @@ def main():
     parser.add_argument(
         "--output", type=Path, default="terrain.png", help="file of the picture (terrain.png)"
     )
-    parser.add_argument("--consistency", choices=("sequential", "release"), default="sequential")
+    parser.add_argument("--consistency", choices=("sequential", "release"), default="release")
     parser.add_argument("--check", action="store_true", help="compare the result with plain numpy")
     options = parser.parse_args()
     size, sweeps = options.size, options.sweeps
     if size < 3 or sweeps < 0:
         parser.error("--size must be at least 3, and --sweeps at least 0")
 
-    node = dsm.attach()
-    array = partial(node.array, consistency=options.consistency)
-    old, new = array("old", (size, size)), array("new", (size, size))
-    picture = array("picture", (size, size, 3), "u1")
+    node = dsm.attach(consistency=options.consistency)
+    old, new = node.array("old", (size, size)), node.array("new", (size, size))
+    picture = node.array("picture", (size, size, 3), "u1")
 
     mine = node.part(old)
     old[mine] = new[mine] = heights(size, mine)

@@ -18,7 +18,6 @@ import argparse
 import contextlib
 import sys
 import time
-from functools import partial
 
 import numpy as np
 
@@ -131,15 +130,14 @@ def main():
     parser.add_argument(
         "--cities", type=int, default=51, choices=range(3, 52), metavar="N", help="3 to 51 (51)"
     )
-    parser.add_argument("--consistency", choices=("sequential", "release"), default="sequential")
+    parser.add_argument("--consistency", choices=("sequential", "release"), default="release")
     parser.add_argument("--check", action="store_true", help="compare with the optimum, or with one process")
     options = parser.parse_args()
     x, y = np.array(EIL51.split(), "f8").reshape(-1, 2)[: options.cities].T
     road = np.floor(np.hypot(x[:, None] - x, y[:, None] - y) + 0.5)  # TSPLIB rounds distances
 
-    node = dsm.attach()
-    array = partial(node.array, consistency=options.consistency)
-    tasks, queue, best = create(array, road, fill=node.rank == 0)
+    node = dsm.attach(consistency=options.consistency)
+    tasks, queue, best = create(node.array, road, fill=node.rank == 0)
     node.barrier()
 
     started = time.perf_counter()
