@@ -60,7 +60,7 @@ def report_table(table):
 
 rows.rounds, rows.combine, rows.format_table = rounds, report_rounds, report_table
 wait_for_turn()
-sys.exit(bench.run(argparse.Namespace(rows=[sys.argv[3]], write=False, json=None)))
+sys.exit(bench.run(argparse.Namespace(rows=[sys.argv[3]], write=False, nodes=2, json=None)))
 """
 
 

@@ -77,12 +77,14 @@ GROUPS = {
 }
 #: Other names for rows.
 _ALIASES = {"jacobi": "stencil"}
+#: All nodes run on this machine, and `buckets` needs more memory with each one.
+_MAX_NODES = 64
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the options."""
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.epilog = "example:\n  dsm bench fault lock --json rows.json"
+    parser.epilog = "examples:\n  dsm bench fault lock --json rows.json\n  dsm bench kernels --nodes 4"
     parser.add_argument(
         "rows",
         nargs="*",
@@ -90,6 +92,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"rows or groups of rows (default: basic). Groups: {', '.join(GROUPS)}. Rows: {_row_names()}",
     )
     parser.add_argument("--write", action="store_true", help="measure only write faults (with fault)")
+    parser.add_argument(
+        "--nodes",
+        type=int,
+        default=2,
+        metavar="N",
+        help="run the kernels on N nodes with one worker each, and on N ranks of MPI (default: 2)",
+    )
     parser.add_argument("--json", type=_path, metavar="FILE", help="also write the rows to FILE")
 
 
@@ -114,6 +123,19 @@ def _can_write(file: Path) -> bool:
     return os.path.isdir(file.parent) and os.access(file.parent, os.W_OK | os.X_OK)
 
 
+def _nodes_error(nodes: int, names: list[str]) -> str | None:
+    """Return why these rows cannot run on this number of nodes; None if they can."""
+    if not 2 <= nodes <= _MAX_NODES:
+        return f"--nodes is {nodes}: pass a number from 2 to {_MAX_NODES}"
+    others = [name for name in names if name not in _KERNELS]
+    if nodes != 2 and others:
+        return (
+            f"cannot run {others[0]!r} on {nodes} nodes: --nodes applies only to the kernels. Omit --nodes, "
+            f"or run `dsm bench kernels --nodes {nodes}`"
+        )
+    return None
+
+
 def run(options: argparse.Namespace) -> int:
     """Measure and print the rows; return the exit status."""
     typed = (spelled(name, [*GROUPS, *ROWS, *_ALIASES]) for name in options.rows or ["basic"])
@@ -130,6 +152,9 @@ def run(options: argparse.Namespace) -> int:
         print(f"dsm bench: cannot write {options.json}: name a file in a writable directory", file=sys.stderr)
         return 2
     names = list(dict.fromkeys(row for name in asked for row in _expand(name, options.write)))
+    if refusal := _nodes_error(options.nodes, names):
+        print(f"dsm bench: {refusal}", file=sys.stderr)
+        return 2
 
     from subprocess import TimeoutExpired
     from unittest.mock import patch
@@ -149,6 +174,8 @@ def run(options: argparse.Namespace) -> int:
         if len(names) > 1 and not sys.stderr.isatty():
             print(position + name, file=sys.stderr, flush=True)
         measure = importlib.import_module(f"dsm.cli.bench.{ROWS[name]}").ROWS[name]
+        if name in _KERNELS:
+            measure = partial(measure, nodes=options.nodes)
         try:
             # The baselines use TCP too, and some rows share pages on purpose.
             with patch.dict(os.environ, DSM_DIRECT_COPY="off", DSM_HINTS="off"):
@@ -164,7 +191,7 @@ def run(options: argparse.Namespace) -> int:
             break
         loads.append(other_load())
     _show_progress("")
-    rows += list(geometric_means(rows))
+    rows += list(geometric_means(rows, options.nodes))
     if rows:
         print(format_table(rows))
         around = {name: max(loads[number : number + 2]) for number, name in enumerate(names)}

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from dsm.cli import bench
+from dsm.cli.bench.harness.mpi import find_mpi
 from dsm.cli.bench.harness.rows import combine
 from dsm.cli.bench.kernels import rows
 from dsm.cli.bench.kernels.programs import KERNELS
@@ -16,6 +17,7 @@ from dsm.cli.bench.kernels.running import run_shared
 from dsm.errors import DSMError, NodeLostError
 from dsm.testing import Cluster
 from helpers.kernels import SMALL
+from helpers.matrix import EVERYTHING
 
 
 @pytest.fixture(scope="module")
@@ -24,8 +26,14 @@ def cluster():
         yield cluster
 
 
-def interrupt(_):
+def interrupt(_, nodes=None):
     raise KeyboardInterrupt
+
+
+def run_bench(*words):
+    parser = argparse.ArgumentParser()
+    bench.add_arguments(parser)
+    return bench.run(parser.parse_args(words))
 
 
 def run_with_hook(node, name, consistency):
@@ -66,11 +74,13 @@ def test_without_mpi_the_rows_have_no_baseline_and_name_the_command_that_install
 
 
 def test_ctrl_c_ends_the_benchmark_and_keeps_the_finished_rows(monkeypatch, capsys, tmp_path):
-    monkeypatch.setitem(rows.ROWS, "stencil", lambda progress: [combine("finished", "ms", [2.0], [1.0])])
+    monkeypatch.setitem(
+        rows.ROWS, "stencil", lambda progress, nodes: [combine("finished", "ms", [2.0], [1.0])]
+    )
     monkeypatch.setitem(rows.ROWS, "cg", interrupt)
-    monkeypatch.setitem(rows.ROWS, "pagerank", lambda progress: pytest.fail("the benchmark went on"))
+    monkeypatch.setitem(rows.ROWS, "pagerank", lambda progress, nodes: pytest.fail("the benchmark went on"))
     file = tmp_path / "rows.json"
-    assert bench.run(argparse.Namespace(rows=["kernels"], write=False, json=file)) == 130
+    assert bench.run(argparse.Namespace(rows=["kernels"], write=False, nodes=2, json=file)) == 130
     output, errors = capsys.readouterr()
     assert "finished" in output and "finished" in file.read_text()
     assert errors.endswith("dsm bench: interrupted during cg\n")
@@ -90,11 +100,9 @@ def test_the_group_has_every_kernel():
 
 def test_jacobi_is_another_name_for_stencil(monkeypatch):
     measured = []
-    monkeypatch.setitem(rows.ROWS, "stencil", lambda progress: measured.append("stencil") or [])
-    parser = argparse.ArgumentParser()
-    bench.add_arguments(parser)
-    assert bench.run(parser.parse_args(["jacobi", "stencil"])) == 0
-    assert bench.run(parser.parse_args(["jacobi"])) == 0
+    monkeypatch.setitem(rows.ROWS, "stencil", lambda progress, nodes: measured.append("stencil") or [])
+    assert run_bench("jacobi", "stencil") == 0
+    assert run_bench("jacobi") == 0
     assert measured == ["stencil", "stencil"]
 
 
@@ -119,3 +127,65 @@ def test_the_geometric_mean_needs_all_kernels():
     (mean,) = rows.geometric_means(measured)
     assert (mean.value, mean.reached) == (pytest.approx(2), False)
     assert not list(rows.geometric_means(measured[1:]))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "suffix", "goals"), [(2, "", [1.5, 1.5, 1.1, 1.1]), (4, ", 4 nodes", [None, 2.5, None, None])]
+)
+def test_only_the_geometric_means_have_goals(monkeypatch, tmp_path, nodes, suffix, goals):
+    monkeypatch.setattr(rows, "find_mpi", lambda: ("mpirun", ""))
+    monkeypatch.setattr(rows, "_run_with_dsm", lambda name, model, is_rewritten, nodes: 3.0 * nodes)
+    monkeypatch.setattr(rows, "_run_with_mpi", lambda mpirun, name, nodes: nodes)
+    monkeypatch.setattr(rows, "_checked_ms", float)
+    monkeypatch.setattr("dsm.cli.bench.harness.noise.other_load", lambda: 0.0)
+    assert run_bench("kernels", "--nodes", str(nodes), "--json", str(tmp_path / "rows.json")) == 0
+    measured = msgspec.json.decode((tmp_path / "rows.json").read_bytes())
+    kernels, means = measured[:-4], measured[-4:]
+    assert {(row["value"], row["floor"], row["target"]) for row in kernels} == {(3 * nodes, nodes, None)}
+    assert [row["row"] for row in means] == [
+        f"geometric mean, {version}{model}{suffix}"
+        for version in ("", "rewritten, ")
+        for model in ("sequential", "release")
+    ]
+    assert [(row["value"], row["target"]) for row in means] == [(pytest.approx(3), goal) for goal in goals]
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        ("kernels --nodes 1", "--nodes is 1: pass a number from 2 to 64"),
+        ("kernels --nodes 65", "--nodes is 65: pass a number from 2 to 64"),
+        ("stencil lock --nodes 4", "cannot run 'lock' on 4 nodes: --nodes applies only to the kernels"),
+    ],
+)
+def test_an_unusable_number_of_nodes_is_refused_before_any_measurement(words, text, capsys):
+    assert run_bench(*words.split()) == 2
+    output, errors = capsys.readouterr()
+    assert not output and text in errors
+
+
+@pytest.fixture(scope="module", params=[2, 3, 4, 8])
+def separate_nodes(request):
+    with Cluster(nodes=request.param, direct_copy=False) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+@pytest.mark.parametrize("name", KERNELS)
+def test_both_versions_are_correct_on_any_number_of_nodes(separate_nodes, name, consistency):
+    for is_rewritten in False, True:
+        arguments = name, consistency, *SMALL[name], None, str(is_rewritten), is_rewritten
+        separate_nodes.all(run_shared, *arguments)[0].check()
+
+
+@pytest.mark.parametrize("ranks", [2, 3, 4, 8] if EVERYTHING else [3])
+@pytest.mark.parametrize("name", KERNELS)
+def test_the_mpi_version_is_correct_with_any_number_of_ranks(monkeypatch, name, ranks):
+    mpirun, missing = find_mpi()
+    if mpirun is None:
+        pytest.skip(missing)
+    size, steps = SMALL[name]
+    monkeypatch.setitem(KERNELS, name, KERNELS[name]._replace(size=size, steps=steps))
+    run = rows._run_with_mpi(mpirun, name, ranks)
+    run.check()
+    assert run.ranks == ranks

@@ -1,4 +1,7 @@
-"""Runs two ranks with dsm or with Open MPI, in the same way: over TCP on loopback, bound to processors."""
+"""Runs ranks with dsm or with Open MPI, in the same way: over TCP on loopback.
+
+Each rank has its own node.  Ranks are bound to processors, unless there are too few for all of them.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,8 @@ from dsm.system.processes import cpu_binding
 from dsm.system.processes.interpreter import module_command, search_path
 from dsm.testing import Cluster
 
-_RANKS = 2
-_TIMEOUT_S = 120.0
+#: Ranks may share processors, so a run's timeout grows with their number.
+_TIMEOUT_PER_RANK_S = 60.0
 #: For both versions.  By default, chance decides whether malloc returns numpy's temporary arrays to the
 #: system after each step, and faulting them in again can double the time.  These limits make it keep them.
 STEADY_ENVIRONMENT = {
@@ -49,22 +52,26 @@ def find_mpi() -> tuple[str | None, str]:
     return mpirun, ""
 
 
-def run_with_dsm(function: Callable[..., Any], *arguments: Any) -> Any:
+def run_with_dsm(function: Callable[..., Any], *arguments: Any, ranks: int = 2) -> Any:
     """Return rank 0's result.  The cluster is new, so its managers have learned nothing from earlier runs."""
-    with mock.patch.dict(os.environ, STEADY_ENVIRONMENT), Cluster(nodes=_RANKS, direct_copy=False) as cluster:
-        ranks = [range(rank, rank + 1) for rank in range(_RANKS)]
-        shares = cpu_binding.deal_processors(cpu_binding.usable_processors(), ranks)
+    with mock.patch.dict(os.environ, STEADY_ENVIRONMENT), Cluster(nodes=ranks, direct_copy=False) as cluster:
+        dealt = [range(rank, rank + 1) for rank in range(ranks)]
+        shares = cpu_binding.deal_processors(cpu_binding.usable_processors(), dealt)
         for node, processors in shares.items():  # as under `dsm run`
             cpu_binding.bind(cluster.managers[node].pid, processors)
             cpu_binding.bind(cluster.workers[node].pid, processors)
-        return cluster.all(function, *arguments, timeout=_TIMEOUT_S)[0]
+        return cluster.all(function, *arguments, timeout=ranks * _TIMEOUT_PER_RANK_S)[0]
 
 
-def run_with_mpi(mpirun: str, module: str, *arguments: object) -> Any:
+def run_with_mpi(mpirun: str, module: str, *arguments: object, ranks: int = 2) -> Any:
     """Run a module, and return its last line of output, which must be JSON."""
     fabric = ["--mca", "pml", "ob1", "--mca", "btl", "tcp,self", "--mca", "btl_tcp_if_include", "lo"]
-    placement = ["--oversubscribe", "-n", str(_RANKS)]
+    placement = ["--oversubscribe", "-n", str(ranks)]
+    if ranks > len(cpu_binding.usable_processors()):
+        # Open MPI counts all cores of the machine.  A rank that spins on a shared one delays the others.
+        placement += ["--bind-to", "none", "--mca", "mpi_yield_when_idle", "1"]
     root = ["--allow-run-as-root"] if os.geteuid() == 0 else []
     command = [mpirun, *root, *fabric, *placement, *module_command(module, *map(str, arguments))]
-    output = output_of(command, dict(os.environ, PYTHONPATH=search_path(), **STEADY_ENVIRONMENT), _TIMEOUT_S)
+    environment = dict(os.environ, PYTHONPATH=search_path(), **STEADY_ENVIRONMENT)
+    output = output_of(command, environment, ranks * _TIMEOUT_PER_RANK_S)
     return msgspec.json.decode(output.splitlines()[-1])

@@ -482,26 +482,30 @@ def _lu_numpy(trial: Trial) -> Any:
 
 
 class Kernel(NamedTuple):
-    """The versions of a kernel, its default size and number of steps, and its goals."""
+    """The versions of a kernel, and its default size and number of steps."""
 
     with_dsm: Callable[[Trial, Shared], Any]
     with_mpi: Callable[[Trial, Any], Any]
     with_numpy: Callable[[Trial], Any]
     size: int
     steps: int
-    #: The largest acceptable ratios to the MPI version's time, under ``"sequential"`` and ``"release"``.
-    goals: tuple[float, float]
+    #: True if all ranks need blocks of one size, as for MPI's ``Allgather`` and ``Alltoall``.
+    needs_equal_blocks: bool = False
+
+    def fitted(self, size: int, ranks: int) -> int:
+        """Return the largest size up to `size` that this number of ranks can run."""
+        return size - size % ranks if self.needs_equal_blocks else size
 
 
 KERNELS = {
-    "stencil": Kernel(_stencil, _stencil_mpi, _stencil_numpy, 1000, 200, (1.3, 1.3)),
-    "cg": Kernel(_cg, _cg_mpi, _cg_numpy, 400_000, 200, (1.3, 1.3)),
-    "pagerank": Kernel(_pagerank, _pagerank_mpi, _pagerank_numpy, 500_000, 30, (1.5, 1.5)),
-    "gradient": Kernel(_gradient, _gradient_mpi, _gradient_numpy, 1000, 200, (1.3, 1.3)),
-    "pipeline": Kernel(_pipeline, _pipeline_mpi, _pipeline_numpy, 120_000, 400, (1.3, 1.3)),
-    "transpose": Kernel(_transpose, _transpose_mpi, _transpose_numpy, 2000, 20, (1.7, 1.7)),
-    "buckets": Kernel(_buckets, _buckets_mpi, _buckets_numpy, 8_000_000, 1, (1.5, 1.5)),
-    "tasks": Kernel(_tasks, _tasks_mpi, _tasks_numpy, 100, 3000, (1.5, 2.0)),
-    "embedding": Kernel(_embedding, _embedding_mpi, _embedding_numpy, 500_000, 40, (3.0, 3.0)),
-    "lu": Kernel(_lu, _lu_mpi, _lu_numpy, 900, 899, (20.0, 4.0)),
+    "stencil": Kernel(_stencil, _stencil_mpi, _stencil_numpy, 1000, 200),
+    "cg": Kernel(_cg, _cg_mpi, _cg_numpy, 400_000, 200),
+    "pagerank": Kernel(_pagerank, _pagerank_mpi, _pagerank_numpy, 500_000, 30, needs_equal_blocks=True),
+    "gradient": Kernel(_gradient, _gradient_mpi, _gradient_numpy, 1000, 200),
+    "pipeline": Kernel(_pipeline, _pipeline_mpi, _pipeline_numpy, 120_000, 400),
+    "transpose": Kernel(_transpose, _transpose_mpi, _transpose_numpy, 2000, 20, needs_equal_blocks=True),
+    "buckets": Kernel(_buckets, _buckets_mpi, _buckets_numpy, 8_000_000, 1),
+    "tasks": Kernel(_tasks, _tasks_mpi, _tasks_numpy, 100, 3000),
+    "embedding": Kernel(_embedding, _embedding_mpi, _embedding_numpy, 500_000, 40),
+    "lu": Kernel(_lu, _lu_mpi, _lu_numpy, 900, 899),
 }

@@ -146,5 +146,3 @@ REWRITTEN: dict[str, Callable[[Trial, Shared, Any], Any]] = {
     "embedding": _embedding,
     "lu": _lu,
 }
-#: The largest acceptable ratio to the MPI version's time, and the same for the geometric mean of all ratios.
-GOAL, MEAN_GOAL = 1.3, 1.1

@@ -67,7 +67,7 @@ def run_shared(
     consistency
         The consistency model of all arrays.
     size, steps
-        By default, those of the benchmark.
+        By default, those of the benchmark.  Some kernels round `size` down to a multiple of the ranks.
     on_step
         Called with the number of each step before this rank begins it.
     label
@@ -78,7 +78,8 @@ def run_shared(
     if is_rewritten:
         deferred.load_all()  # the other versions' imports are not timed either
     kernel = KERNELS[name]
-    trial = Trial(size or kernel.size, steps or kernel.steps, node.rank, node.size, node.barrier, on_step)
+    size = kernel.fitted(size or kernel.size, node.size)
+    trial = Trial(size, steps or kernel.steps, node.rank, node.size, node.barrier, on_step)
     shared = Shared(node, f"{name} {consistency} {label}: ", consistency)
     result = REWRITTEN[name](trial, shared, node) if is_rewritten else kernel.with_dsm(trial, shared)
     report = _report(name, trial, result)
@@ -91,7 +92,7 @@ def _run_mpi(name: str, size: int, steps: int) -> None:
     from mpi4py import MPI
 
     world = MPI.COMM_WORLD
-    trial = Trial(size, steps, world.rank, world.size, world.Barrier)
+    trial = Trial(KERNELS[name].fitted(size, world.size), steps, world.rank, world.size, world.Barrier)
     report = _report(name, trial, KERNELS[name].with_mpi(trial, world))
     if world.rank == 0:
         print(msgspec.json.encode(report).decode())
