@@ -20,6 +20,7 @@ checked at every step.
 `sync`          programs with locks, barriers and other objects; with dying workers: `deaths`
 `litmus`        litmus tests of memory models
 `script`        scripted traces: engines driven step by step from a text file
+`exploration`   all interleavings of small cases
 `mutants`       deliberate bugs that the simulator must detect
 `runner`        one seed with its report, or many seeds in several processes
 ==============  =================================================================================
