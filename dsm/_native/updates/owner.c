@@ -31,7 +31,8 @@ static bool is_zero(const uint8_t *bytes, uint64_t count) { return !bytes[0] && 
  * it still has only zeros when another node wants to write to it, read-ahead has probably claimed it in vain. */
 static void share(updates_t *updates, region_t *region, uint64_t page, bool is_long, bool for_writing) {
   copy_t *copy = &region->copies[page];
-  bool may_rest = !(copy->flags & DSM_IS_PINNED), is_guess = for_writing && copy->flags & DSM_IS_CLAIMED;
+  bool may_rest = !(copy->flags & DSM_IS_PINNED);
+  bool is_guess = for_writing && copy->flags & DSM_IS_CLAIMED && !copy->uses;
   copy->flags &= ~(DSM_IS_PRIVATE | DSM_IS_CLAIMED);
   if (!is_long || !may_rest) {
     dsm_make_twin(updates, region, page);
@@ -119,8 +120,7 @@ enum dsm_progress dsm_advance_transfers(updates_t *updates) {
     if (has_node(&updates->dead, it->node) || has_node(&updates->dead, directory_of(it->run.region, it->run.page)))
       continue;
     nodes_t missing = missing_markers(updates, it);
-    bool is_due = it->is_announced && is_empty(&missing) &&
-                  !updates->host.is_congested(updates, it->node);
+    bool is_due = it->is_announced && is_empty(&missing) && !updates->host.is_congested(updates, it->node);
     if (is_due && sent >= BYTES_AT_ONCE) {
       progress = DSM_HAS_MORE;
     } else if (is_due && !is_settled(updates, it->run)) {

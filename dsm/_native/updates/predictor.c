@@ -15,8 +15,9 @@
 #define WINDOW_BYTES (UINT64_C(4) << 20)
 #define TAKEN_BYTES (UINT64_C(1) << 20) /* a window for writing, unless it is untouched: it may take others' pages */
 #define MOST_ROWS 64
-#define STRIDE_PAGES 3  /* at least; a shorter stride is a scan */
-#define DENSE_FAULTS 32 /* in a block; its other pages then cost less together than the next few faults */
+#define STRIDE_PAGES 3   /* at least; a shorter stride is a scan */
+#define SKIPPED_PAGES 16 /* that a scan may pass over without a fault */
+#define DENSE_FAULTS 32  /* in a block; its other pages then cost less together than the next few faults */
 
 typedef struct dsm_stream stream_t;
 
@@ -45,6 +46,14 @@ static uint64_t window_of(const region_t *region, const stream_t *stream, uint64
 static bool is_alike(const region_t *region, uint64_t page, uint64_t other) {
   bool is_open = !region->is_limited || other / region->block_pages == page / region->block_pages;
   return other < region->pages && is_open && region->states[other] == region->states[page];
+}
+
+/* A scan passes over the pages that the node already has. */
+static bool is_next(const region_t *region, const stream_t *stream, uint64_t page) {
+  if (page <= stream->high >> region->page_shift || page > stream->end + SKIPPED_PAGES) return false;
+  uint64_t next = stream->end;
+  while (next < page && has_access(region, next, stream->write)) next++;
+  return next >= page;
 }
 
 static void scan_up(updates_t *updates, region_t *region, stream_t *stream, uint64_t offset) {
@@ -137,7 +146,7 @@ static void fetch_if_dense(updates_t *updates, region_t *region, uint64_t page, 
 static stream_t *continue_stream(updates_t *updates, region_t *region, uint64_t offset, bool write) {
   uint64_t page = offset >> region->page_shift;
   EACH_STREAM(it, region, write) {
-    if (page > it->high >> region->page_shift && page <= it->end) return scan_up(updates, region, it, offset), it;
+    if (is_next(region, it, page)) return scan_up(updates, region, it, offset), it;
     if (page < it->low >> region->page_shift && page + 1 >= it->start)
       return scan_down(updates, region, it, offset), it;
   }
@@ -151,7 +160,7 @@ static stream_t *continue_stream(updates_t *updates, region_t *region, uint64_t 
 void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bool write) {
   uint64_t page = offset >> region->page_shift;
   enum state state = region->states[page];
-  if (state == READING || state == LEAVING || state == EXCLUSIVE || (state == SHARED && !write)) return;
+  if (state == READING || state == LEAVING || has_access(region, page, write)) return;
   region->copies[page].faults[write]++;
   region->faults++;
   stream_t *stream = continue_stream(updates, region, offset, write);

@@ -5,7 +5,7 @@
  *   subscriber.c   has a copy, or asks for one        JOIN, UPGRADE and LEAVE to the directory
  *   directory.c    orders changes of the subscribers  MEMBERS to the writers
  *   owner.c        serves new subscribers             DATA, after a MARKER from every other writer
- *   writer.c       keeps twins, and releases          UPDATE to the other subscribers
+ *   writer.c       compares twins, and releases       UPDATE to the other subscribers
  *   receiver.c     stores other nodes' changes        ACK, unless the barrier's round replaces it (rounds.c)
  *
  * A copy passes through these states.  Only DORMANT hides a valid copy from workers, to find out whether they use it.
@@ -39,6 +39,7 @@ enum { WANTS_ACK = 1, ENDS_ROUND = 2 };
 enum state { INVALID = 0, SHARED = 1, EXCLUSIVE = 2, READING = 3, LEAVING = 8, DORMANT = 9 }; /* states.py */
 #define LOST_OWNER (1u << 14)                                                                 /* table.py */
 
+#define MASK_WORDS (DSM_BLOCK / 64)
 #define PAYLOAD_BYTES 61440u /* leaves room for the header in the largest packet */
 
 typedef struct dsm_updates updates_t;
@@ -118,7 +119,7 @@ struct early_change {
 /* Which bytes of a block an update has changed.  Also the payload of CHANGES. */
 struct change {
   uint64_t stamp, block;
-  uint64_t mask[DSM_BLOCK / 64];
+  uint64_t mask[MASK_WORDS];
 };
 
 struct logged_change {
@@ -188,6 +189,9 @@ static inline bool is_lost(const region_t *region, uint64_t page) { return regio
 static inline bool has_copy(const region_t *region, uint64_t page) {
   return region->states[page] != INVALID && region->states[page] != READING;
 }
+static inline bool has_access(const region_t *region, uint64_t page, bool write) {
+  return region->states[page] == EXCLUSIVE || (region->states[page] == SHARED && !write);
+}
 
 /* Placement.directory for "first-touch". */
 static inline uint32_t directory_of(const region_t *region, uint64_t page) {
@@ -206,27 +210,47 @@ static inline bool overlaps(struct run a, struct run b) {
 /* Concurrent changes of a byte take effect in this order on every node. */
 static inline uint64_t stamp_of(uint64_t time, uint32_t node) { return time * DSM_NODES + node; }
 
-/* ---- updates.c ---- */
+/* ---- state.c ---- */
 
 void *dsm_allocate(size_t bytes); /* or end the process: the cluster recovers from that, but not from a lost change */
+/* The place in `regions` of the first one whose number is not lower. */
+region_t **dsm_region_position(const updates_t *updates, uint64_t number);
 region_t *dsm_update_region(const updates_t *updates, uint64_t number);
-header_t dsm_about(enum kind kind, uint8_t flags, struct run run, uint32_t node);
-void dsm_send(updates_t *updates, uint32_t node, header_t header, const void *payload, uint32_t length);
 bool dsm_prepare(updates_t *updates, struct run run);
+header_t dsm_about(enum kind kind, uint8_t flags, struct run run, uint32_t node);
+void dsm_enqueue(updates_t *updates, uint32_t sender, const header_t *header, const void *payload);
+void dsm_send(updates_t *updates, uint32_t node, header_t header, const void *payload, uint32_t length);
 
 /* The handler of a message.  `run.region` is NULL for the kinds that name no pages. */
 typedef void handler_t(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
                        const uint8_t *payload);
+
+/* ---- copies.c ---- */
+
+/* Give workers the access that the states of these pages allow. */
+void dsm_grant(updates_t *updates, struct run run);
+/* Make a page SHARED or DORMANT.  The revocation begins with the next dsm_flush_revocation. */
+void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum state state);
+void dsm_flush_revocation(updates_t *updates);
+void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page);
+void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page);
+void dsm_note_use(copy_t *copy);
+void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint32_t round);
+
+/* ---- change_log.c ---- */
+
+handler_t dsm_on_changes;
+void dsm_log_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp);
+void dsm_send_changes(updates_t *updates, uint32_t node, struct run run, uint64_t time);
+/* True if the log has changes of a block with higher stamps.  `mask` then gets their bytes. */
+bool dsm_find_later_changes(const updates_t *updates, const region_t *region, uint64_t block, uint64_t stamp,
+                            uint64_t *mask);
 
 /* ---- subscriber.c ---- */
 
 handler_t dsm_on_members, dsm_on_decline, dsm_on_lost, dsm_on_data;
 /* Request the missing access, with these flags of JOIN.  A page that turns out unused rests sooner if `is_guess`. */
 void dsm_request(updates_t *updates, struct run run, uint8_t flags, bool is_guess);
-/* Make a page SHARED or DORMANT.  The revocation begins with the next dsm_flush_revocation. */
-void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum state state);
-void dsm_flush_revocation(updates_t *updates);
-void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint32_t round);
 enum dsm_progress dsm_advance_leaving(updates_t *updates);
 void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *living);
 
@@ -244,8 +268,6 @@ enum dsm_progress dsm_advance_transfers(updates_t *updates);
 /* ---- writer.c ---- */
 
 handler_t dsm_on_ack;
-void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page);
-void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page);
 uint64_t dsm_request_release(updates_t *updates, bool needs_acks);
 /* True if every subscriber has this node's earlier changes, or will wait for them before it uses its copy. */
 bool dsm_is_released(const updates_t *updates);
@@ -253,10 +275,8 @@ enum dsm_progress dsm_advance_release(updates_t *updates);
 
 /* ---- receiver.c ---- */
 
-handler_t dsm_on_update, dsm_on_changes;
+handler_t dsm_on_update;
 bool dsm_is_valid_update(const updates_t *updates, const uint8_t *payload, uint32_t length);
-void dsm_log_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp);
-void dsm_send_changes(updates_t *updates, uint32_t node, struct run run, uint64_t time);
 /* Store the early changes of pages whose contents have arrived from a node in `round`, or drop those of others. */
 void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t round);
 

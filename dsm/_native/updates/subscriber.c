@@ -1,47 +1,5 @@
-/* A node's own copies: getting access to them, and giving up those that its workers no longer use.
- *
- * Loads leave no trace, so a copy that keeps getting updates becomes DORMANT now and then.  A fault wakes it, and makes
- * the next such test much later.  If more updates come first, the node unsubscribes (competitive updating: Karlin,
- * Manasse, Rudolph and Sleator, 1988).
- */
+/* A node's requests to the directory, and the answers: joining a page, becoming its writer, and leaving it. */
 #include "updates/state.h"
-
-/* The updates that make a copy dormant, by its `uses`.  They grow so fast that a loop soon has no faults. */
-static const uint16_t PATIENCE[] = {1, 4, 32, 256, 2048, 16384};
-#define MOST_USES (sizeof PATIENCE / sizeof *PATIENCE - 1)
-#define DORMANT_UPDATES 2 /* at least; with one, a worker that alternates two arrays would lose the idle one */
-
-/* ---- access ---- */
-
-void dsm_flush_revocation(updates_t *updates) {
-  struct run run = updates->revoking;
-  updates->revoking.region = NULL;
-  if (run.region) updates->host.revoke(run.region, run.page, run.end - run.page, updates->revoking_level);
-}
-
-void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum state state) {
-  uint32_t level = state == SHARED ? DSM_READ : DSM_NONE;
-  if (updates->revoking.region != region || updates->revoking.end != page || updates->revoking_level != level) {
-    dsm_flush_revocation(updates);
-    updates->revoking = (struct run){region, page, page};
-    updates->revoking_level = level;
-  }
-  updates->revoking.end++;
-  region->states[page] = (uint8_t)state;
-  region->copies[page].updates = 0;
-}
-
-/* Give workers the access that the states of these pages allow. */
-static void grant(updates_t *updates, struct run run) {
-  dsm_flush_revocation(updates);
-  const uint8_t *states = run.region->states;
-  for (uint64_t page = run.page, end; page < run.end; page = end) {
-    for (end = page + 1; end < run.end && states[end] == states[page];) end++;
-    if (states[page] == SHARED || states[page] == EXCLUSIVE)
-      updates->host.grant(run.region, page, end - page, states[page] == SHARED ? DSM_READ : DSM_WRITE);
-  }
-  updates->status.has_news = true;
-}
 
 /* ---- requests ---- */
 
@@ -67,12 +25,6 @@ static void add_to_batch(updates_t *updates, struct batch *batch, uint64_t page)
     batch->run.page = page;
   }
   batch->run.end = page + 1;
-}
-
-static void note_use(copy_t *copy) {
-  copy->uses = copy->uses < 1 ? 2 : copy->uses + (copy->uses < MOST_USES);
-  copy->updates = 0;
-  copy->flags &= ~DSM_IS_LEAVING;
 }
 
 /* Workers may write at once.  The next release waits until the directory has named the subscribers. */
@@ -103,7 +55,7 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, bool is_gues
       if (!copy->uses && (!is_guess || (page == run.page && flags & NEEDS_FIRST))) copy->uses = 1;
       add_to_batch(updates, &joins, page);
     } else if (state == DORMANT || (state == SHARED && flags & FOR_WRITING)) {
-      if (state == DORMANT) note_use(copy);
+      if (state == DORMANT) dsm_note_use(copy);
       region->states[page] = SHARED;
       if (flags & FOR_WRITING || copy->twin) make_writable(updates, &upgrades, page);
       if (page < granted.page) granted.page = page;
@@ -112,12 +64,12 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, bool is_gues
   }
   send_batch(updates, &joins);
   send_batch(updates, &upgrades);
-  if (granted.page < granted.end) grant(updates, granted);
+  if (granted.page < granted.end) dsm_grant(updates, granted);
 }
 
 uint64_t dsm_obtain(updates_t *updates, region_t *region, uint64_t page, uint64_t end, bool write) {
   dsm_request(updates, (struct run){region, page, end}, write ? FOR_WRITING : 0, false);
-  while (page < end && (region->states[page] == EXCLUSIVE || (region->states[page] == SHARED && !write))) page++;
+  while (page < end && has_access(region, page, write)) page++;
   return page;
 }
 
@@ -153,7 +105,7 @@ void dsm_on_data(updates_t *updates, uint32_t sender, const header_t *header, st
   }
   updates->status.counts.pages_in += run.end - run.page;
   updates->status.counts.bytes_in += (run.end - run.page) << region->page_shift;
-  grant(updates, run);
+  dsm_grant(updates, run);
 }
 
 static void forget_copy(updates_t *updates, region_t *region, uint64_t page) {
@@ -192,16 +144,17 @@ static void make_private(updates_t *updates, region_t *region, uint64_t page) {
   region->states[page] = EXCLUSIVE;
 }
 
-static void claim(updates_t *updates, struct run run) {
+/* A node that reads an untouched page may be early for its writer.  One that writes may only be filling the array. */
+static void claim(updates_t *updates, struct run run, bool for_writing) {
   region_t *region = run.region;
   if (region->needs_filling && !updates->host.prepare(region, run.page, run.end - run.page, true)) return;
   for (uint64_t page = run.page; page < run.end; page++) {
     make_private(updates, region, page);
     region->copies[page].flags |= DSM_IS_CLAIMED;
-    region->copies[page].uses = 0;
+    if (for_writing) region->copies[page].uses = 0;
     region->copies[page].version++;
   }
-  grant(updates, run);
+  dsm_grant(updates, run);
 }
 
 static void complete_leaving(updates_t *updates, struct run run) {
@@ -220,7 +173,7 @@ static void keep_alone(updates_t *updates, struct run run, bool is_answer) {
     if (has_copy(run.region, page) && (is_answer || run.region->states[page] != LEAVING))
       make_private(updates, run.region, page);
   }
-  grant(updates, run);
+  dsm_grant(updates, run);
 }
 
 /* Another node begins to write.  If this one has not used a page since it began to share it, the page is moving. */
@@ -252,7 +205,7 @@ void dsm_on_members(updates_t *updates, uint32_t sender, const header_t *header,
   }
   updates->status.has_news = true;
   if (header->flags & IS_UNTOUCHED) {
-    claim(updates, run);
+    claim(updates, run, header->flags & FOR_WRITING);
   } else if (is_empty(&receivers)) {
     keep_alone(updates, run, header->flags & IS_KEPT);
   } else if (header->node != updates->node) {
@@ -265,35 +218,6 @@ void dsm_on_members(updates_t *updates, uint32_t sender, const header_t *header,
 }
 
 /* ---- leaving ---- */
-
-void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint32_t round) {
-  copy_t *copy = &region->copies[page];
-  if (round && copy->updates && copy->round == (uint8_t)round) return; /* however many nodes write in one step */
-  copy->round = (uint8_t)round;
-  copy->updates += copy->updates < UINT16_MAX;
-  if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE) || region->states[page] == LEAVING) return;
-  if (region->states[page] != DORMANT) {
-    if (copy->updates >= PATIENCE[copy->uses]) dsm_lower_page(updates, region, page, DORMANT);
-  } else if (copy->updates >= DORMANT_UPDATES + PATIENCE[copy->uses] / 16) {
-    region->invalidations += !(copy->flags & DSM_IS_LEAVING);
-    dsm_unsubscribe(updates, region, page, page + 1);
-  }
-}
-
-void dsm_unsubscribe(updates_t *updates, region_t *region, uint64_t page, uint64_t end) {
-  for (; page < end; page++) {
-    copy_t *copy = &region->copies[page];
-    if (!has_copy(region, page) || region->states[page] == LEAVING || is_lost(region, page)) continue;
-    if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE | DSM_IS_LEAVING)) continue;
-    if (has_node(&updates->dead, directory_of(region, page))) continue;
-    if (region->states[page] != DORMANT) dsm_lower_page(updates, region, page, DORMANT);
-    copy->flags |= DSM_IS_LEAVING;
-    struct run *last = updates->leaving.count ? ITEM(updates->leaving, struct run, updates->leaving.count - 1) : NULL;
-    if (!last || last->region != region || last->end != page)
-      *(last = ADD(updates->leaving, struct run)) = (struct run){region, page, page};
-    last->end++;
-  }
-}
 
 /* Ordering rule 74.  Returns true if the run has no further page to leave. */
 static bool leave(updates_t *updates, struct run run, enum dsm_progress *progress) {

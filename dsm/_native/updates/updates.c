@@ -1,27 +1,7 @@
-/* One node's state of the update protocol: its regions, and the checking and dispatch of messages. */
-#include "system/os.h"
+/* The entry points of the update protocol: adding regions, checking and dispatching messages, and deaths. */
 #include "updates/state.h"
 
 #include <stdlib.h>
-
-/* ---- memory ---- */
-
-static void *checked(void *memory) {
-  if (!memory) dsm_die("dsm: cannot keep the pages of a release array coherent: the manager is out of memory\n");
-  return memory;
-}
-
-void *dsm_allocate(size_t bytes) { return checked(aligned_alloc(64, (bytes + 63) / 64 * 64)); }
-
-void *dsm_list_add(struct list *list, size_t size) {
-  if (list->count == list->room) list->items = checked(realloc(list->items, (list->room = 2 * list->room + 8) * size));
-  return (char *)list->items + list->count++ * size;
-}
-
-void dsm_list_remove(struct list *list, void *item, size_t size) {
-  char *end = (char *)list->items + --list->count * size;
-  memmove(item, (char *)item + size, (size_t)(end - (char *)item));
-}
 
 static void free_messages(struct list *messages) {
   EACH(struct message, it, *messages) free(it->payload);
@@ -52,25 +32,6 @@ void dsm_updates_free(updates_t *updates) {
 struct dsm_update_status *dsm_updates_status(updates_t *updates) { return &updates->status; }
 
 /* ---- regions ---- */
-
-/* The first region whose number is not lower. */
-static region_t **position_of(const updates_t *updates, uint64_t number) {
-  uint32_t low = 0, high = updates->regions.count;
-  while (low < high) {
-    uint32_t middle = (low + high) / 2;
-    if ((*ITEM(updates->regions, region_t *, middle))->number < number) {
-      low = middle + 1;
-    } else {
-      high = middle;
-    }
-  }
-  return ITEM(updates->regions, region_t *, low);
-}
-
-region_t *dsm_update_region(const updates_t *updates, uint64_t number) {
-  region_t **at = position_of(updates, number);
-  return at != ITEM(updates->regions, region_t *, updates->regions.count) && (*at)->number == number ? *at : NULL;
-}
 
 static void free_sets(region_t *region) {
   dsm_sets_free(&region->receivers, region->pages);
@@ -111,39 +72,8 @@ void dsm_updates_drop(updates_t *updates, region_t *region) {
     struct message *message = ITEM(updates->postponed, struct message, i);
     if (message->header.region == region->number) REMOVE_ITEM(updates->postponed, message);
   }
-  REMOVE_ITEM(updates->regions, position_of(updates, region->number));
+  REMOVE_ITEM(updates->regions, dsm_region_position(updates, region->number));
   free_sets(region);
-}
-
-bool dsm_prepare(updates_t *updates, struct run run) {
-  return !run.region->needs_restoring || updates->host.prepare(run.region, run.page, run.end - run.page, false);
-}
-
-/* ---- sending ---- */
-
-header_t dsm_about(enum kind kind, uint8_t flags, struct run run, uint32_t node) {
-  return (header_t){.kind = (uint8_t)kind,
-                    .flags = flags,
-                    .node = (uint16_t)node,
-                    .region = run.region->number,
-                    .count = (uint32_t)(run.end - run.page),
-                    .page = run.page};
-}
-
-static void enqueue(updates_t *updates, uint32_t sender, const header_t *header, const void *payload) {
-  uint8_t *copy = header->length ? memcpy(dsm_allocate(header->length), payload, header->length) : NULL;
-  *ADD(updates->inbox, struct message) = (struct message){sender, *header, copy};
-}
-
-void dsm_send(updates_t *updates, uint32_t node, header_t header, const void *payload, uint32_t length) {
-  header.family = DSM_FAMILY_UPDATES;
-  header.length = length;
-  header.value = updates->time;
-  if (node == updates->node) {
-    enqueue(updates, node, &header, payload);
-  } else if (!has_node(&updates->dead, node)) {
-    updates->host.send(updates, node, &header, payload);
-  }
 }
 
 /* ---- receiving ---- */
@@ -239,7 +169,7 @@ int dsm_updates_receive(updates_t *updates, uint32_t sender, const void *bytes, 
   if (!is_valid(updates, sender, &header, payload)) return -EBADMSG;
   drain_inbox(updates);
   if (must_wait(updates, &header)) {
-    enqueue(updates, sender, &header, payload);
+    dsm_enqueue(updates, sender, &header, payload);
   } else {
     dispatch(updates, sender, &header, payload);
   }

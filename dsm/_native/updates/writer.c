@@ -1,4 +1,4 @@
-/* Twins, and the releases that send their differences to the subscribers.
+/* Releases: they compare the twins, and send the differences to the subscribers.
  *
  * A page stays writable and keeps its twin across releases, so a loop has no faults.  The twin ends when the page has
  * not changed for some releases: the node revokes write access, and compares the page one last time.
@@ -19,27 +19,7 @@ static const uint16_t IDLE_RELEASES[] = {4, 16, 64, 256};
 #define SLICE_BLOCKS 1024 /* compared for one slice, so that the manager stays responsive */
 #define SLICES_AT_ONCE 4  /* then the links send them, so that the receivers work at the same time */
 
-/* ---- twins ---- */
-
-void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
-  dsm_prepare(updates, (struct run){region, page, page + 1});
-  struct dsm_twin *twin = region->copies[page].twin = dsm_allocate(sizeof *twin);
-  *twin = (struct dsm_twin){region, page, dsm_allocate(page_bytes(region)), 1, false};
-  updates->host.load(region, page << region->page_shift, twin->bytes, page_bytes(region));
-  *ADD(updates->release.twins, struct dsm_twin *) = twin;
-  updates->release.is_unsorted = true;
-  updates->status.counts.twin_bytes += page_bytes(region);
-  region->twin_count++;
-}
-
-void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
-  struct dsm_twin *twin = region->copies[page].twin;
-  free(twin->bytes);
-  *twin = (struct dsm_twin){0};
-  region->copies[page].twin = NULL;
-  updates->status.counts.twin_bytes -= page_bytes(region);
-  region->twin_count--;
-}
+/* ---- the list of twins ---- */
 
 static int by_place(const void *left, const void *right) {
   const struct dsm_twin *a = *(struct dsm_twin *const *)left, *b = *(struct dsm_twin *const *)right;

@@ -1,0 +1,104 @@
+/* A node's own copies: its workers' access to them, their twins, and whether they are still in use.
+ *
+ * Loads leave no trace, so a copy that keeps getting updates becomes DORMANT now and then.  A fault wakes it, and makes
+ * the next such test much later.  If more updates come first, the node unsubscribes (competitive updating: Karlin,
+ * Manasse, Rudolph and Sleator, 1988).
+ */
+#include "updates/state.h"
+
+#include <stdlib.h>
+
+/* The updates that make a copy dormant, by its `uses`.  They grow so fast that a loop soon has no faults. */
+static const uint16_t PATIENCE[] = {1, 4, 32, 256, 2048, 16384};
+#define MOST_USES (sizeof PATIENCE / sizeof *PATIENCE - 1)
+#define DORMANT_UPDATES 2 /* at least; with one, a worker that alternates two arrays would lose the idle one */
+
+/* ---- access ---- */
+
+void dsm_flush_revocation(updates_t *updates) {
+  struct run run = updates->revoking;
+  updates->revoking.region = NULL;
+  if (run.region) updates->host.revoke(run.region, run.page, run.end - run.page, updates->revoking_level);
+}
+
+void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum state state) {
+  uint32_t level = state == SHARED ? DSM_READ : DSM_NONE;
+  if (updates->revoking.region != region || updates->revoking.end != page || updates->revoking_level != level) {
+    dsm_flush_revocation(updates);
+    updates->revoking = (struct run){region, page, page};
+    updates->revoking_level = level;
+  }
+  updates->revoking.end++;
+  region->states[page] = (uint8_t)state;
+  region->copies[page].updates = 0;
+}
+
+void dsm_grant(updates_t *updates, struct run run) {
+  dsm_flush_revocation(updates);
+  const uint8_t *states = run.region->states;
+  for (uint64_t page = run.page, end; page < run.end; page = end) {
+    for (end = page + 1; end < run.end && states[end] == states[page];) end++;
+    if (states[page] == SHARED || states[page] == EXCLUSIVE)
+      updates->host.grant(run.region, page, end - page, states[page] == SHARED ? DSM_READ : DSM_WRITE);
+  }
+  updates->status.has_news = true;
+}
+
+/* ---- twins ---- */
+
+void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
+  dsm_prepare(updates, (struct run){region, page, page + 1});
+  struct dsm_twin *twin = region->copies[page].twin = dsm_allocate(sizeof *twin);
+  *twin = (struct dsm_twin){region, page, dsm_allocate(page_bytes(region)), 1, false};
+  updates->host.load(region, page << region->page_shift, twin->bytes, page_bytes(region));
+  *ADD(updates->release.twins, struct dsm_twin *) = twin;
+  updates->release.is_unsorted = true;
+  updates->status.counts.twin_bytes += page_bytes(region);
+  region->twin_count++;
+}
+
+void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
+  struct dsm_twin *twin = region->copies[page].twin;
+  free(twin->bytes);
+  *twin = (struct dsm_twin){0};
+  region->copies[page].twin = NULL;
+  updates->status.counts.twin_bytes -= page_bytes(region);
+  region->twin_count--;
+}
+
+/* ---- unused copies ---- */
+
+void dsm_note_use(copy_t *copy) {
+  copy->uses = copy->uses < 1 ? 2 : copy->uses + (copy->uses < MOST_USES);
+  copy->updates = 0;
+  copy->flags &= ~DSM_IS_LEAVING;
+}
+
+void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint32_t round) {
+  copy_t *copy = &region->copies[page];
+  if (round && copy->updates && copy->round == (uint8_t)round) return; /* however many nodes write in one step */
+  copy->round = (uint8_t)round;
+  copy->updates += copy->updates < UINT16_MAX;
+  if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE) || region->states[page] == LEAVING) return;
+  if (region->states[page] != DORMANT) {
+    if (copy->updates >= PATIENCE[copy->uses]) dsm_lower_page(updates, region, page, DORMANT);
+  } else if (copy->updates >= DORMANT_UPDATES + PATIENCE[copy->uses] / 16) {
+    region->invalidations += !(copy->flags & DSM_IS_LEAVING);
+    dsm_unsubscribe(updates, region, page, page + 1);
+  }
+}
+
+void dsm_unsubscribe(updates_t *updates, region_t *region, uint64_t page, uint64_t end) {
+  for (; page < end; page++) {
+    copy_t *copy = &region->copies[page];
+    if (!has_copy(region, page) || region->states[page] == LEAVING || is_lost(region, page)) continue;
+    if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE | DSM_IS_LEAVING)) continue;
+    if (has_node(&updates->dead, directory_of(region, page))) continue;
+    if (region->states[page] != DORMANT) dsm_lower_page(updates, region, page, DORMANT);
+    copy->flags |= DSM_IS_LEAVING;
+    struct run *last = updates->leaving.count ? ITEM(updates->leaving, struct run, updates->leaving.count - 1) : NULL;
+    if (!last || last->region != region || last->end != page)
+      *(last = ADD(updates->leaving, struct run)) = (struct run){region, page, page};
+    last->end++;
+  }
+}
