@@ -46,7 +46,7 @@ _Static_assert(sizeof(struct run) == 4, "the format of a payload");
 
 #define MASK_BYTES (DSM_BLOCK / 8)
 #define MOST_RUNS 127  /* with more runs, the mask is shorter */
-#define DENSE_BYTES 20 /* of a changed line, on average */
+#define DENSE_BYTES 56 /* of a changed line, on average */
 #define LINES_BYTES(lines) (sizeof(uint64_t) + (lines) * sizeof(struct dsm_line))
 #define MOST_ENTRY_BYTES (sizeof(struct entry) + LINES_BYTES(DSM_WORDS))
 
@@ -130,7 +130,7 @@ static uint64_t encode(const uint8_t *frame, uint8_t *twin, int options, uint64_
     encoding = FULL;
     memcpy(body, changes.snapshot, DSM_BLOCK);
     end = body + DSM_BLOCK;
-  } else if (options & DSM_DIFF_LINES && changes.bytes >= DENSE_BYTES * dsm_bits(changes.present)) {
+  } else if (changes.bytes >= DENSE_BYTES * dsm_bits(changes.present) && count_runs(changes.masks) > 8) {
     encoding = LINES;
     end = write_lines(&changes, body);
   } else if ((count = count_runs(changes.masks)) <= MOST_RUNS) {

@@ -17,7 +17,7 @@
 #define MOST_ROWS 64
 #define STRIDE_PAGES 3   /* at least; a shorter stride is a scan */
 #define SKIPPED_PAGES 16 /* that a scan may pass over without a fault */
-#define DENSE_FAULTS 32  /* in a block; its other pages then cost less together than the next few faults */
+#define DENSE_FAULTS 16  /* in a block; its other pages then cost less together than the next few faults */
 
 typedef struct dsm_stream stream_t;
 
@@ -108,11 +108,28 @@ static void move_down(const region_t *region, stream_t *stream, uint64_t distanc
 static void next_row(updates_t *updates, region_t *region, stream_t *stream, uint64_t rows, uint64_t offset) {
   /* Columns are often read one by one, so that each row's next page faults at another time. */
   if (rows <= stream->rows && !stream->write)
-    stream->slack = (uint32_t)least(2 * stream->slack + 64, page_bytes(region));
-  if (rows > stream->rows) stream->rows = stream->rows ? 4 * stream->rows : 2;
+    stream->slack = (uint32_t)least(2 * stream->slack + 256, page_bytes(region) / 4);
   move_down(region, stream, rows * stream->stride, offset);
-  stream->rows = (uint32_t)least(least(stream->rows, MOST_ROWS), WINDOW_BYTES / (stream->high - stream->low + 1) + 1);
+  stream->passed += (uint32_t)rows;
+  if (rows > stream->rows) {
+    stream->rows = (uint32_t)least(stream->rows ? 4 * stream->rows : 2, MOST_ROWS);
+  } else if (stream->rows > MOST_ROWS) {
+    stream->rows -= (uint32_t)rows; /* it has returned to rows whose end it knows */
+  }
+  stream->rows = (uint32_t)least(stream->rows, WINDOW_BYTES / (stream->high - stream->low + 1) + 1);
   dsm_request(updates, (struct run){region, stream->start, stream->end}, flags_of(stream), false);
+}
+
+/* If a fault is in the next columns of a row that the stream has passed, move the stream to the row before that. */
+static void return_to_row(const region_t *region, stream_t *stream, uint64_t offset) {
+  if (stream->write || offset >= stream->low || stream->rows + stream->passed < MOST_ROWS) return;
+  uint64_t back = (stream->low - offset - 1) / stream->stride + 2, distance = back * stream->stride;
+  if (back > stream->passed + 1 || distance > stream->low) return;
+  uint64_t column = offset + distance - stream->stride - stream->low;
+  if (column > stream->high - stream->low + stream->slack + page_bytes(region)) return;
+  stream->low = stream->high = offset - stream->stride;
+  stream->passed -= (uint32_t)back; /* the next row makes up for a wrap-around */
+  stream->rows += (uint32_t)back;
 }
 
 /* ---- other faults ---- */
@@ -136,11 +153,18 @@ static stream_t guess_stream(region_t *region, uint64_t offset, bool write) {
   return guess;
 }
 
-static void fetch_if_dense(updates_t *updates, region_t *region, uint64_t page, bool write) {
+/* The faults that count are those for absent pages, or those that have woken pages more often than this one. */
+static void request_if_dense(updates_t *updates, region_t *region, uint64_t page, enum state state, bool write) {
   struct run block = {region, page - page % region->block_pages, block_end(region, page, region->pages)};
-  uint32_t faults = 0;
-  for (page = block.page; page < block.end; page++) faults += region->copies[page].faults[write] != 0;
-  if (faults >= DENSE_FAULTS) dsm_request(updates, block, write ? FOR_WRITING : 0, true);
+  uint32_t faults = 0, uses = region->copies[page].uses;
+  for (const copy_t *copy = region->copies + block.page; copy < region->copies + block.end; copy++)
+    faults += state == INVALID ? copy->faults[write] != 0 : copy->uses >= uses;
+  if (faults < DENSE_FAULTS) return;
+  if (state == INVALID) dsm_request(updates, block, write ? FOR_WRITING : 0, true);
+  for (uint64_t end; state == DORMANT && block.page < block.end; block.page = end + 1) {
+    for (end = block.page; end < block.end && region->states[end] == DORMANT;) end++;
+    dsm_request(updates, (struct run){region, block.page, end}, 0, true);
+  }
 }
 
 static stream_t *continue_stream(updates_t *updates, region_t *region, uint64_t offset, bool write) {
@@ -151,6 +175,7 @@ static stream_t *continue_stream(updates_t *updates, region_t *region, uint64_t 
       return scan_down(updates, region, it, offset), it;
   }
   EACH_STREAM(it, region, write) {
+    return_to_row(region, it, offset);
     uint64_t rows = region->is_limited ? 0 : rows_after(region, it, it->stride, offset);
     if (rows && rows <= it->rows + 1) return next_row(updates, region, it, rows, offset), it;
   }
@@ -172,7 +197,7 @@ void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bo
     }
     *stream = guess;
     dsm_request(updates, (struct run){region, page, page + 1}, flags_of(stream), false);
-    if (state == INVALID && !region->is_limited) fetch_if_dense(updates, region, page, write);
+    if (state != SHARED && !region->is_limited) request_if_dense(updates, region, page, state, write);
   }
   stream->used_at = region->faults;
   if (stream->high - stream->low + page_bytes(region) < stream->stride) request_rows(updates, region, stream);

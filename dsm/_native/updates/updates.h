@@ -47,6 +47,7 @@ struct dsm_stream {
   uint64_t start, end; /* the pages that it has requested in that row; none: the stream is unused */
   uint64_t stride;     /* between its rows, or a guess at it if `rows` is 0 */
   uint32_t rows;       /* that it has requested ahead */
+  uint32_t passed;     /* rows before the latest one */
   uint32_t slack;      /* bytes beyond `high` that it requests as well */
   uint32_t used_at;    /* the region's `faults` at its latest one */
   _Bool write;
