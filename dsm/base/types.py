@@ -115,12 +115,6 @@ class RegionOptions(msgspec.Struct, frozen=True):
         """True if untouched pages need not be filled."""
         return not self.fill and self.source is None
 
-    @property
-    def can_have_subscribers(self) -> bool:
-        """True if the update protocol can serve a region with these options."""
-        is_plain = self.use == "array" and self.home == "first-touch" and not self.replicas
-        return is_plain and self.consistency == "release"
-
 
 class RegionInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """Describes a region in the metadata store and in all processes of the cluster."""

@@ -76,6 +76,13 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
   }
   struct entry entry = entry_of(run.region, run.page);
   bool is_untouched = !run.region->owners[run.page];
+  if (is_untouched && run.region->has_homes && node != updates->node) {
+    entry.owner = updates->node;
+    add_node(&entry.subscribers, entry.owner);
+    add_node(&entry.writers, entry.owner);
+    publish(updates, run, dsm_about(MEMBERS, IS_UNTOUCHED | IS_KEPT, run, entry.owner), &entry);
+    is_untouched = false;
+  }
   add_node(&entry.subscribers, node);
   if (is_untouched) entry.owner = node;
   if (is_untouched || flags & FOR_WRITING) add_node(&entry.writers, node);
@@ -93,7 +100,8 @@ void dsm_on_join(updates_t *updates, uint32_t sender, const header_t *header, st
       if (!(header->flags & NEEDS_FIRST)) break;
       part.end = part.page + 1;
     }
-    admit(updates, part, sender, header->flags);
+    nodes_t subscribers = set_at(&run.region->subscribers, run.page);
+    if (!has_node(&subscribers, sender)) admit(updates, part, sender, header->flags); /* a home may be one already */
     run.page = part.end;
     if (header->flags & WHILE_ALIKE) break;
   }

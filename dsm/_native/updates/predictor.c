@@ -25,8 +25,6 @@ typedef struct dsm_stream stream_t;
   for (stream_t *it = (region)->streams; it < (region)->streams + sizeof(region)->streams / sizeof *it; it++) \
     if (it->end && it->write == (for_writing))
 
-static uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
-
 static uint8_t flags_of(const stream_t *stream) { return stream->write ? FOR_WRITING : 0; }
 
 /* ---- scans ---- */

@@ -46,7 +46,7 @@ region_t *dsm_update_region(const updates_t *updates, uint64_t number) {
 }
 
 bool dsm_prepare(updates_t *updates, struct run run) {
-  return !run.region->needs_restoring || updates->host.prepare(run.region, run.page, run.end - run.page, false);
+  return !run.region->needs_preparing || updates->host.prepare(run.region, run.page, run.end - run.page, false);
 }
 
 /* ---- sending ---- */

@@ -193,14 +193,18 @@ static inline bool has_access(const region_t *region, uint64_t page, bool write)
   return region->states[page] == EXCLUSIVE || (region->states[page] == SHARED && !write);
 }
 
-/* Placement.directory for "first-touch". */
+/* Placement.directory. */
 static inline uint32_t directory_of(const region_t *region, uint64_t page) {
-  return region->members[(page / region->block_pages * 0x9E3779B1 >> 7) % region->member_count];
+  uint64_t run = page / region->run_pages;
+  return region->members[(region->has_homes ? run : run * 0x9E3779B1 >> 7) % region->member_count];
 }
 
+static inline uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
+
+/* Placement.request_end, but at most `end`. */
 static inline uint64_t block_end(const region_t *region, uint64_t page, uint64_t end) {
-  uint64_t limit = (page / region->block_pages + 1) * region->block_pages;
-  return limit < end ? limit : end;
+  end = least(end, (page / region->run_pages + 1) * region->run_pages);
+  return least(end, (page / region->block_pages + 1) * region->block_pages);
 }
 
 static inline bool overlaps(struct run a, struct run b) {

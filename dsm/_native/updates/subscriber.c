@@ -1,6 +1,8 @@
 /* A node's requests to the directory, and the answers: joining a page, becoming its writer, and leaving it. */
 #include "updates/state.h"
 
+#define HOME_USES 2 /* a home keeps a page that it does not use for four updates, and then lets it move */
+
 /* ---- requests ---- */
 
 /* Adjacent pages for one message to their directory. */
@@ -20,7 +22,7 @@ static void send_batch(updates_t *updates, struct batch *batch) {
 }
 
 static void add_to_batch(updates_t *updates, struct batch *batch, uint64_t page) {
-  if (batch->run.end != page || page % batch->run.region->block_pages == 0) {
+  if (batch->run.end != page || block_end(batch->run.region, batch->run.page, UINT64_MAX) == page) {
     send_batch(updates, batch);
     batch->run.page = page;
   }
@@ -144,17 +146,31 @@ static void make_private(updates_t *updates, region_t *region, uint64_t page) {
   region->states[page] = EXCLUSIVE;
 }
 
+static bool fill(updates_t *updates, struct run run) {
+  return !run.region->needs_filling || updates->host.prepare(run.region, run.page, run.end - run.page, true);
+}
+
 /* A node that reads an untouched page may be early for its writer.  One that writes may only be filling the array. */
 static void claim(updates_t *updates, struct run run, bool for_writing) {
   region_t *region = run.region;
-  if (region->needs_filling && !updates->host.prepare(region, run.page, run.end - run.page, true)) return;
+  if (!fill(updates, run)) return;
   for (uint64_t page = run.page; page < run.end; page++) {
+    copy_t *copy = &region->copies[page];
     make_private(updates, region, page);
-    region->copies[page].flags |= DSM_IS_CLAIMED;
-    if (for_writing) region->copies[page].uses = 0;
-    region->copies[page].version++;
+    copy->flags |= DSM_IS_CLAIMED;
+    copy->uses = region->has_homes ? HOME_USES : for_writing ? 0 : copy->uses;
+    copy->version++;
   }
   dsm_grant(updates, run);
+}
+
+/* Another node is the first to touch these pages.  The home needs no twins, because its workers get no access. */
+static void keep_at_home(updates_t *updates, struct run run) {
+  bool is_filled = fill(updates, run);
+  for (uint64_t page = run.page; page < run.end; page++) {
+    run.region->states[page] = is_filled ? DORMANT : READING;
+    run.region->copies[page].uses = HOME_USES;
+  }
 }
 
 static void complete_leaving(updates_t *updates, struct run run) {
@@ -204,7 +220,9 @@ void dsm_on_members(updates_t *updates, uint32_t sender, const header_t *header,
     copy->flags = (copy->flags & ~DSM_WILL_WRITE) | DSM_IS_WRITER | (is_owner ? DSM_IS_OWNER : 0);
   }
   updates->status.has_news = true;
-  if (header->flags & IS_UNTOUCHED) {
+  if (header->flags & IS_UNTOUCHED && header->flags & IS_KEPT) {
+    keep_at_home(updates, run);
+  } else if (header->flags & IS_UNTOUCHED) {
     claim(updates, run, header->flags & FOR_WRITING);
   } else if (is_empty(&receivers)) {
     keep_alone(updates, run, header->flags & IS_KEPT);

@@ -63,7 +63,9 @@ struct dsm_page_sets {
 struct dsm_update_region {
   uint32_t number, page_shift;
   uint64_t pages;
-  uint32_t block_pages; /* consecutive ones with the same directory node */
+  uint64_t run_pages;   /* consecutive ones with the same directory node */
+  uint32_t block_pages; /* a message crosses no multiple of this, or of `run_pages` */
+  _Bool has_homes;      /* the members take turns as the directory, which also gets the first copy of each page */
   uint32_t member_count;
   const uint16_t *members;
   uint64_t strides[2]; /* of the array's outer axes, in bytes; 0: none */
@@ -72,7 +74,7 @@ struct dsm_update_region {
   uint16_t *owners; /* as in table.py; every node that knows of a loss records it */
   struct dsm_copy *copies;
   _Bool needs_filling;   /* untouched pages are not zeros */
-  _Bool needs_restoring; /* frames may have been shed */
+  _Bool needs_preparing; /* frames may be shed or on disk, or count toward a limit */
   _Bool is_limited;      /* the region may exceed the memory limit, so faults need Python's consent */
   struct dsm_tables *tables;
   int frames_fd;
@@ -99,7 +101,7 @@ struct dsm_update_host {
   /* Copy from and to frames, without allocating memory for a mere read.  `from` is NULL for zeros. */
   void (*load)(struct dsm_update_region *region, uint64_t offset, uint8_t *to, uint64_t bytes);
   void (*store)(struct dsm_update_region *region, uint64_t offset, const uint8_t *from, uint64_t bytes);
-  /* Fill untouched frames, or restore shed ones.  Returns false if that fails; the region is then destroyed. */
+  /* Fill untouched frames, or get others ready for use.  Returns false if that fails; the region is then destroyed. */
   _Bool (*prepare)(struct dsm_update_region *region, uint64_t page, uint64_t count, _Bool is_untouched);
   void *context;
 };

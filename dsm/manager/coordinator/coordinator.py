@@ -70,8 +70,6 @@ class Coordinator:
         Maximum size of one lease in bytes, which depends on the address range.
     replicas
         Default number of backups.
-    spills
-        Whether the nodes keep pages on disk.
     """
 
     def __init__(
@@ -84,7 +82,6 @@ class Coordinator:
         lease_bytes: int | None,
         lease_space: int,
         replicas: int = 0,
-        spills: bool = False,
     ) -> None:
         self._store = store
         self._members = members
@@ -116,8 +113,6 @@ class Coordinator:
         )
         self.companies = admission.companies
         self._replicas = replicas
-        #: False if all `release` regions need the home-based protocol.
-        self._allows_subscribers = not (spills or members.checks_races)
         #: Handlers by type of question.
         self._questions: dict[type, QuestionHandler] = {
             control.CreateRegion: self._create_region,
@@ -362,7 +357,7 @@ class Coordinator:
             )
         is_checked = self._members.checks_races and options.consistency == "release"  # that needs diffs
         may_pack = is_packable(options) and not is_checked
-        if options.has_subscribers and not (self._allows_subscribers and options.can_have_subscribers):
+        if is_checked or options.replicas or options.consistency != "release":
             options = replace(options, has_subscribers=False)
         region, created = self._store.create_region(options, self._store.nodes(), ready, address, may_pack)
         if not created:

@@ -82,9 +82,8 @@ class CoordinatorRole:
         saved = store.records("settings", dict[int, _Settings])
         if settings is not None:
             saved[0] = settings
-        spills = bool(self._settings.spill_directory)
         self.coordinator = Coordinator(
-            store, self._members, self._acceptor, self._loop.call_later, self._ranks, *saved[0], spills
+            store, self._members, self._acceptor, self._loop.call_later, self._ranks, *saved[0]
         )
         self.coordinator.sync_names.on_forget.subscribe(self.on_forget)
         self._client.connect_locally(self.coordinator.ask)

@@ -122,6 +122,7 @@ class RegionSections:
         self.tables.set_gate(self.pages if is_on else 0)
         if isinstance(region := self.region, UpdateRegion):
             region.native.is_limited = is_on
+            region.native.needs_preparing = is_on or self.frames.failed
 
     def measure(self, index: int, was_evicted: bool) -> tuple[int, EvictionCost]:
         """Return the charge for a section that no worker has mapped, and the cost of evicting it."""
@@ -199,5 +200,3 @@ class RegionSections:
             self.frames.shed(*run)
         if self.frames.sheddings:
             self._driver.fast.drop_region(self.number)  # C would send shed frames as zeros
-            if isinstance(region := self.region, UpdateRegion):
-                region.native.needs_restoring = True

@@ -166,7 +166,7 @@ class PageDriver:
             self.engine, self.access, links, self.loans, lambda: self.gate is not None, self.perform
         )
         self.updates = self.engine.updates = start_updates(
-            self.engine.node, core.paths, self.frames, self.access
+            self.engine.node, core.paths, self.frames, self.access, self._observe_frames
         )
         self._reclaimer = Reclaimer(self.engine, self.frames, self.loans)
         #: What to do once the workers have lost access to a destroyed region or to closed sections, by a
@@ -200,6 +200,11 @@ class PageDriver:
     def set_epoch(self, epoch: int) -> None:
         """Put a new epoch into all later messages."""
         self.epoch = epoch
+
+    def _observe_frames(self, fill: Fill) -> None:
+        if self.gate:
+            self.gate.observe([fill])
+            self.updates.interrupt()
 
     def set_gate(self, gate: MemoryGate | None) -> None:
         """Start or stop passing the work that needs memory through a gate."""

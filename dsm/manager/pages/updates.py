@@ -2,30 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 from dsm._native import ffi, lib
 from dsm._native.paths import FastPaths
 from dsm.base.types import RegionInfo
 from dsm.manager.storage.access import WorkerAccess
 from dsm.manager.storage.frames import Frames
+from dsm.protocol.coherence.messages import Fill
 from dsm.protocol.coherence.updates.node import Updates
+
+#: Reports frames that may get memory, to the memory limit.
+Observe = Callable[[Fill], None]
+
+
+class _Context(NamedTuple):
+    frames: Frames
+    observe: Observe
 
 
 @ffi.def_extern(error=False)  # type: ignore[untyped-decorator]
 def dsm_prepare_frames(region: Any, page: int, count: int, is_untouched: bool) -> bool:
-    """Fill untouched frames, or restore shed ones; return False if the region's source has failed."""
-    frames: Frames = ffi.from_handle(region.context)
+    """Fill untouched frames, or get others ready for use; return False if the region's source has failed."""
+    frames, observe = ffi.from_handle(region.context)
     if is_untouched:
         frames.fill(page, count)
     else:
-        frames.restore(page, count)
-    region.needs_restoring |= frames.failed
+        frames.view(page, count)  # restores shed frames, and reserves space on disk
+    observe(Fill(region.number, page, count))
+    region.needs_preparing |= frames.failed
     return not frames.failed
 
 
-def start_updates(node: int, paths: FastPaths, frames: Mapping[int, Frames], access: WorkerAccess) -> Updates:
+def start_updates(
+    node: int, paths: FastPaths, frames: Mapping[int, Frames], access: WorkerAccess, observe: Observe
+) -> Updates:
     """Return the node's state of the update protocol, which the wait serves from now on."""
     links = paths.control_block.links
     driver = lib.dsm_update_driver_new(node, links, paths.enabled, lib.dsm_prepare_frames)
@@ -35,8 +47,8 @@ def start_updates(node: int, paths: FastPaths, frames: Mapping[int, Frames], acc
 
     def bind(info: RegionInfo, native: Any) -> None:
         bound = frames[info.region]
-        native.context = bound.handle = ffi.new_handle(bound)
-        native.frames, native.frames_fd = ffi.cast("uint8_t *", bound.address), bound.frames_fd
+        native.context = bound.handle = ffi.new_handle(_Context(bound, observe))
+        native.frames, native.frames_fd = ffi.cast("uint8_t *", bound.address), bound.direct_fd
         native.tables = access.tables[info.region].native
 
     return Updates(lib.dsm_update_driver_state(driver), lib.dsm_links_round(links), bind)

@@ -115,10 +115,11 @@ def test_the_peer_sees_no_write_that_follows_the_copying_of_the_queue(unread, st
 
 def test_a_deferred_message_is_not_overtaken(unread):
     rig, link, _, peer = unread
-    link.send_later(b"o" * 48)
-    link.send(b"n" * 48)
+    older, newer = b"o".ljust(48, b"\0"), b"n".ljust(48, b"\0")
+    link.send_later(older)
+    link.send(newer)
     rig.step()
-    assert peer.recv(96) == b"o" * 48 + b"n" * 48
+    assert peer.recv(96) == older + newer
 
 
 def test_a_deferred_message_leaves_on_its_own(unread):

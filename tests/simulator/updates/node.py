@@ -146,7 +146,7 @@ class Node:
         self.engine.add_region(RegionInfo(number, options, ADDRESS_LOW, program.members or tuple(program.threads)))
         region = self.engine.regions[number]
         region.placement.chunk_pages = region.placement.run_pages = program.block_pages
-        region.native.block_pages = program.block_pages
+        region.native.block_pages = region.native.run_pages = program.block_pages
 
     def close(self):
         """Free the memory that C has allocated for the regions."""

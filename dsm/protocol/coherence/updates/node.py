@@ -82,6 +82,10 @@ class Updates:
         if region is not None:
             self._watched.add(region)
 
+    def interrupt(self) -> None:
+        """Make the driver call `poll` soon, which also ends a wait in C."""
+        self.status.is_watched = self.status.has_news = True
+
     def poll(self) -> list[Callable[[], None]]:
         """Continue all waits.  Returns the callbacks that are due once the effects have been performed."""
         status = self.status
@@ -104,7 +108,7 @@ class Updates:
             then()
         else:
             self._callbacks.append((condition, then))
-            self.status.is_watched = self.status.has_news = True
+            self.interrupt()
 
     # -- releases and rounds -----------------------------------------------------------------------------
 

@@ -50,14 +50,17 @@ class UpdateRegion(RegionBase):
     def __init__(self, engine: EngineBase, info: RegionInfo, updates: Updates) -> None:
         super().__init__(engine, info, Placement(info), UpdateTable(info.pages))
         self._updates = updates
-        table = self.table
+        table, home = self.table, info.options.home
+        members = (self.placement.directory(0),) if isinstance(home, int) else info.members
         fields = {
             "number": info.region,
             "page_shift": self.page_size.bit_length() - 1,
             "pages": info.pages,
             "block_pages": self.placement.chunk_pages,
-            "member_count": len(info.members),
-            "members": ffi.new("uint16_t[]", info.members),
+            "run_pages": self.placement.run_pages,
+            "has_homes": home != "first-touch",
+            "member_count": len(members),
+            "members": ffi.new("uint16_t[]", members),
             "states": ffi.from_buffer("uint8_t[]", table.states),
             "owners": ffi.from_buffer("uint16_t[]", table.owners),
             "copies": ffi.from_buffer("struct dsm_copy[]", table.copies.view(np.uint8)),
@@ -116,7 +119,9 @@ class UpdateRegion(RegionBase):
         return self.has_flag(pages, lib.DSM_IS_PRIVATE)
 
     def receivers(self, page: int) -> list[int]:
-        """Return the nodes to which this one sends its changes of a page."""
+        """Return the nodes to which this one sends its changes of a page, as far as it knows."""
+        if self.native.has_homes and not self.table.flags[page] & lib.DSM_IS_WRITER:
+            return [home] if (home := self.placement.directory(page)) != self.node else []
         return nodes_of(lib.dsm_receivers_of(self.native, page))
 
     # -- pins --------------------------------------------------------------------------------------------
@@ -272,6 +277,8 @@ class UpdateRegion(RegionBase):
             is_listed
         ]
         rows["copyset"][is_listed] = counts[is_listed]
+        if not self.native.has_homes:  # only the directory knows which node has touched a page first
+            rows["home"][~is_listed | (owners == 0)] = UNKNOWN
         return rows
 
     def describe(self, page: int) -> str:
