@@ -70,7 +70,7 @@ void dsm_on_update(updates_t *updates, uint32_t sender, const header_t *header, 
   }
 }
 
-void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t round) {
+void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner, uint32_t round) {
   uint32_t kept = 0;
   EACH(struct early_change, it, updates->early_changes) {
     uint64_t page = page_of_block(it->region, dsm_entry_block(it->entry));
@@ -78,8 +78,8 @@ void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t round
       *ITEM(updates->early_changes, struct early_change, kept++) = *it;
       continue;
     }
-    /* Ordering rule 75: an owner that has passed a round has its changes, and perhaps later ones. */
-    bool is_included = precedes(it->round, round);
+    /* Ordering rule 75: the owner has its own changes and those of the rounds it has passed, and perhaps later ones. */
+    bool is_included = it->sender == owner || precedes(it->round, round);
     if (it->region->states[page] == SHARED && !is_included) store_entry(updates, it->region, it->entry, it->stamp);
     free(it->entry);
     updates->peers[it->sender].early--;
