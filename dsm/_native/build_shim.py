@@ -26,7 +26,6 @@ HEADERS = (
     "release/diff.h",
     "manager/fast_path/fast.h",
     "prefetch/plans.h",
-    "release/exchange.h",
     "manager/tls.h",
     "manager/watchdog.h",
     "system/process.h",

@@ -89,10 +89,6 @@ class TwinTable:
         runs = _ALIKE.finditer(ffi.buffer(self.states), page, page + count)
         return [(run.lastindex == 1, *run.span()) for run in runs]
 
-    def differs(self, runs: Runs) -> bool:
-        """Return whether a page of `runs` differs from its twin.  Each page must have one."""
-        return bool(lib.dsm_differs(self._arguments[0], self.twins, self._shift, words(runs), len(runs)))
-
     def compare(self, runs: Runs, keep: bool) -> Runs:
         """Return the pages of `runs` that differ from their twins.  With `keep`, update these twins."""
         changed: Runs = np.empty((sum(runs[:, 1].tolist()), 2), np.int64)
@@ -172,13 +168,6 @@ def pages_of(pages: int, page_size: int, payload: Buffer) -> Runs:
     out = words(runs)
     count = lib.dsm_patch_runs(pages, shift, _bytes(payload), len(payload), out)
     return runs[: _checked(count)].copy()
-
-
-def overlap(pages: int, page_size: int, first: Buffer, second: Buffer) -> Runs:
-    """Return the pages in which two diffs change the same byte.  Both must be valid."""
-    runs, shift = _room_for_runs(pages, first), page_size.bit_length() - 1
-    count = lib.dsm_patch_overlap(shift, _bytes(first), len(first), _bytes(second), len(second), words(runs))
-    return runs[:count]
 
 
 def _room_for_runs(pages: int, payload: Buffer) -> Runs:

@@ -353,7 +353,6 @@ void dsm_barriers_set_updates(struct dsm_barriers *barriers, struct dsm_updates 
 struct dsm_barriers *dsm_barriers_new(int node_fd); /* NULL with errno on failure */
 void dsm_barriers_free(struct dsm_barriers *barriers);
 struct dsm_local_barriers *dsm_barriers_local_barriers(struct dsm_barriers *barriers);
-struct dsm_exchanges *dsm_barriers_exchanges(struct dsm_barriers *barriers);
 /* Let the fast path serve a tree; NULL takes it back. */
 void dsm_barriers_serve(struct dsm_barriers *barriers, uint32_t object, struct dsm_tree *tree);
 

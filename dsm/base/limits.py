@@ -77,10 +77,6 @@ MAX_DATA_BYTES = MAX_PAGE_BYTES
 LOAN_MIN_BYTES = 64 * 1024
 #: Maximum number of bytes of changed pages in one message that a release sends.
 MAX_DIFF_BYTES = 4 * 1024 * 1024
-#: A home passes carried diffs on to the copies of a page only if there are at most this many.
-MAX_UPDATED_COPIES = 3
-#: A home stops updating a node's copies of a region about this many bytes after that node's last diff.
-MAX_UPDATE_BYTES = 32 * 1024 * 1024
 #: Maximum number of bytes of write notices that one message about a synchronization object can carry.
 MAX_NOTICE_BYTES = 4 * 1024 * 1024
 #: A barrier is lent once the same workers have met this many times in a row, unless it has too many parties.

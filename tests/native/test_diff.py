@@ -336,7 +336,7 @@ def test_runs_outside_the_region_raise_an_error():
 
 
 def scribbled(seed):
-    """Return a diff with every encoding, and a mask of the bytes that it changes."""
+    """Return a diff with every encoding."""
     space, random = Space(pages=32), np.random.default_rng(seed)
     for page in space.frames.reshape(-1, PAGE):
         start, length, step = (
@@ -345,21 +345,12 @@ def scribbled(seed):
             random.choice([1, 4]),
         )
         page[start * (length < PAGE) :][:length:step] += 1
-    return space.diff((0, 32))[0][0], space.frames != space.twins
-
-
-@pytest.mark.parametrize("page_size", [PAGE, 2 * PAGE])
-@pytest.mark.parametrize("seed", range(20))
-def test_two_diffs_overlap_only_where_they_change_the_same_byte(seed, page_size):
-    (first, ours), (second, theirs) = scribbled(seed), scribbled(seed + 100)
-    common = (ours & theirs).reshape(-1, page_size).any(axis=1)
-    found = diffs.overlap(len(common), page_size, first, second)
-    assert _pages(found.tolist()) == np.flatnonzero(common).tolist()
+    return space.diff((0, 32))[0][0]
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_diff_changes_the_selected_twins_like_frames(seed):
-    space, (payload, _) = Space(pages=32, seed=1), scribbled(seed)
+    space, payload = Space(pages=32, seed=1), scribbled(seed)
     table = diffs.TwinTable(address(space.frames), -1, address(space.twins), 32, PAGE)
     table.make(4, 28)
     table.patch(payload, runs_array((0, 10), (12, 20)))

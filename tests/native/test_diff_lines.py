@@ -39,15 +39,6 @@ def test_lines_leave_the_bytes_of_other_writers(coder, low, high):
     assert (target == expected).all() and (twin == page).all()
 
 
-@pytest.mark.parametrize("density", [0.01, 0.2, 1])
-def test_lines_overlap_with_another_diff_only_in_a_common_byte(coder, density):
-    first, second = _changes(0.5), _changes(density, seed=1)
-    second[first != 0] = 0
-    assert not len(diffs.overlap(1, PAGE, _diff(coder, first), _diff(coder, second)))
-    first[2000] = second[2000] = 1
-    assert len(diffs.overlap(1, PAGE, _diff(coder, first), _diff(coder, second)))
-
-
 @pytest.mark.parametrize(("present", "size"), [(0, 0), (1, 0), (1, 71), (1, 144), (3, 72)])
 def test_lines_that_do_not_match_their_bitmap_are_rejected(present, size):
     with pytest.raises(WireError):

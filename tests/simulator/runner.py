@@ -34,7 +34,6 @@ from simulator.mutants import (
     Mutants,
     backup_batches,
     bounded,
-    carried,  # noqa: F401 (adds mutants to the model "release")
     companies,
     eviction,  # noqa: F401 (adds mutants to several models)
     fast_path,
@@ -54,13 +53,7 @@ from simulator.pages.program import PageStyle
 from simulator.plans import PLANS_PARTS
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
-from simulator.release.exchanges import EXCHANGE_PARTS
-from simulator.release.races import (
-    CHECKED_EXCHANGE_PARTS,
-    CHECKED_PARTS,
-    CHECKED_REMOTE_PARTS,
-    CheckedCluster,
-)
+from simulator.release.races import CHECKED_PARTS, CHECKED_REMOTE_PARTS, CheckedCluster
 from simulator.remote import REMOTE_PARTS, RemoteAccessCluster
 from simulator.rows import with_rows
 from simulator.turns import TURNS_PARTS, TurnsCluster
@@ -93,12 +86,8 @@ class Model(NamedTuple):
 MODELS = {
     "sequential": Model(SimulatedCluster, Parts(), sequential.mutant, 3_000, RELEASE_ONLY | BOUNDED_ONLY),
     "release": Model(ReleaseCluster, RELEASE_PARTS, release.mutant, 2_000, BOUNDED_ONLY),
-    "exchanges": Model(ReleaseCluster, EXCHANGE_PARTS, Mutants(), 2_000, frozenset(TRANSITIONS)),
     "release_eviction": Model(ReleaseCluster, CRAMPED_PARTS, release_eviction.mutant, 2_000, BOUNDED_ONLY),
     "races": Model(CheckedCluster, CHECKED_PARTS, races.mutant, 2_000, frozenset(TRANSITIONS)),
-    "races_exchanges": Model(
-        CheckedCluster, CHECKED_EXCHANGE_PARTS, Mutants(), 2_000, frozenset(TRANSITIONS)
-    ),
     "races_remote": Model(
         CheckedCluster, CHECKED_REMOTE_PARTS, races.remote_mutant, 2_000, frozenset(TRANSITIONS)
     ),

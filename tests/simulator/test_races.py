@@ -6,7 +6,7 @@ from helpers.matrix import EVERYTHING
 from simulator import report, run_seed
 
 
-@pytest.mark.parametrize(("model", "seeds"), [("races", 30), ("races_exchanges", 6), ("races_remote", 30)])
+@pytest.mark.parametrize(("model", "seeds"), [("races", 30), ("races_remote", 30)])
 def test_there_is_no_false_report_and_no_missed_race(model, seeds):
     outcomes = [
         run_seed(seed, model=model, faults="none") for seed in range(seeds * (10 if EVERYTHING else 1))

@@ -6,9 +6,8 @@
  * returns to Python.  So a hook never overtakes an item that was left for Python.  Only two hooks run while Python
  * does. Python must be able to handle every item, because any item may come after one that was left.
  *
- * The paths for pages and barriers may have unfinished work when the wait returns.  Python adopts it before it does
- * anything else (fast_path.py, steady_releases.py).  The exception is *advice*: Python then only predicts accesses, and
- * continues the same wait.
+ * The path for pages may have unfinished work when the wait returns.  Python adopts it before it does anything else
+ * (fast_path.py).  The exception is *advice*: Python then only predicts accesses, and continues the same wait.
  */
 #ifndef DSM_PATHS_H
 #define DSM_PATHS_H

@@ -12,8 +12,8 @@
  *   FULL            4096 bytes, all of which changed
  *   LINES           u64 with a bit for each changed line of 64 bytes; then for each, a u64 mask and all its bytes
  *
- * Numbers are little-endian.  Each block uses the shortest encoding, except that carried diffs use LINES for dense
- * changes.  An unchanged byte is never stored, because the receiver may have another writer's value there.
+ * Numbers are little-endian.  Each block uses the shortest encoding, except that DSM_DIFF_LINES chooses LINES for
+ * dense changes.  An unchanged byte is never stored, because the receiver may have another writer's value there.
  *
  * Workers may write while a diff is made or stored:
  *
@@ -180,17 +180,6 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
   return (int64_t)used;
 }
 
-uint64_t dsm_diff_carried(uint64_t frames, uint64_t twins, uint32_t page_shift, uint64_t page, uint64_t next,
-                          uint8_t *out) {
-  uint32_t shift = page_shift - DSM_BLOCK_SHIFT;
-  uint64_t used = 0;
-  for (uint64_t block = page << shift, end = (page + 1) << shift; block < end; block++) {
-    uint64_t following = block + 1 < end ? block + 1 : next << shift;
-    used += diff_block(frames, twins, DSM_DIFF_KEEP | DSM_DIFF_LINES, block, following, out + used);
-  }
-  return used;
-}
-
 /* memcmp is unsafe here.  It loads the first differing byte twice, and returns 0 if a worker has changed that byte back
  * in between, even if later bytes differ.  Addresses must be multiples of 16, and `bytes` of 256. */
 static bool differs(const uint8_t *frame, const uint8_t *twin, uint64_t bytes) {
@@ -203,14 +192,6 @@ static bool differs(const uint8_t *frame, const uint8_t *twin, uint64_t bytes) {
 #pragma GCC unroll 16
     for (uint32_t i = 0; i < STEP_PAIRS; i++) any |= now[at + i] ^ old[at + i];
     if (any[0] | any[1]) return true;
-  }
-  return false;
-}
-
-int dsm_differs(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *runs, uint64_t count) {
-  for (const uint64_t *run = runs; run < runs + 2 * count; run += 2) {
-    uint64_t at = run[0] << page_shift;
-    if (differs((void *)(frames + at), (void *)(twins + at), run[1] << page_shift)) return true;
   }
   return false;
 }
@@ -404,27 +385,6 @@ void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift,
   }
 }
 
-/* Scattered pages defeat the processor's own prefetching. */
-static void prefetch_lines(uint64_t frames, uint64_t twins, struct part part) {
-  for (uint64_t present = part.entry.encoding == LINES ? present_in(part.body) : 0; present; present &= present - 1) {
-    uint64_t at = ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT) + 64 * (uint64_t)__builtin_ctzll(present);
-    __builtin_prefetch((const void *)(frames + at), 1);
-    __builtin_prefetch((const void *)(twins + at), 1);
-  }
-}
-
-void dsm_patch_both(uint64_t frames, uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
-                    uint64_t length) {
-  for (const uint8_t *at = payload; at < payload + length;) {
-    struct part part = part_at(at);
-    uint64_t offset = (uint64_t)part.entry.block << DSM_BLOCK_SHIFT;
-    at = part.next;
-    if (at < payload + length) prefetch_lines(frames, twins, part_at(at));
-    store((uint8_t *)(frames + offset), &part);
-    if (states[offset >> page_shift] == DSM_TWIN_LIVE) store((uint8_t *)(twins + offset), &part);
-  }
-}
-
 /* ---- selecting and listing pages ---- */
 
 int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length,
@@ -458,7 +418,7 @@ int64_t dsm_patch_runs(uint64_t pages, uint32_t page_shift, const uint8_t *paylo
   return (int64_t)count;
 }
 
-/* ---- comparing two diffs ---- */
+/* ---- single entries ---- */
 
 static void set_bits(uint64_t *mask, struct run run) {
   for (uint32_t at = run.offset, end = at + run.length; at < end; at = (at | 63) + 1) {
@@ -511,29 +471,4 @@ void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame,
   }
   store(frame, &part);
   if (twin) store(twin, &part);
-}
-
-static bool parts_overlap(const struct part *first, const struct part *second) {
-  bool are_lines = first->entry.encoding == LINES && second->entry.encoding == LINES;
-  if (are_lines && !(present_in(first->body) & present_in(second->body))) return false;
-  uint64_t masks[2][DSM_WORDS], common = 0;
-  changed_bytes(first, masks[0]);
-  changed_bytes(second, masks[1]);
-  for (uint32_t i = 0; i < DSM_WORDS; i++) common |= masks[0][i] & masks[1][i];
-  return common;
-}
-
-uint64_t dsm_patch_overlap(uint32_t page_shift, const uint8_t *first, uint64_t first_length, const uint8_t *second,
-                           uint64_t second_length, uint64_t *runs) {
-  const uint8_t *first_end = first + first_length, *second_end = second + second_length;
-  uint64_t count = 0;
-  while (first < first_end && second < second_end) {
-    struct part a = part_at(first), b = part_at(second);
-    if (a.entry.block == b.entry.block && parts_overlap(&a, &b)) {
-      dsm_note_page(a.entry.block >> (page_shift - DSM_BLOCK_SHIFT), runs, &count);
-    }
-    if (a.entry.block <= b.entry.block) first = a.next;
-    if (b.entry.block <= a.entry.block) second = b.next;
-  }
-  return count;
 }

@@ -35,16 +35,11 @@ uint64_t dsm_entry_max(void);
  * `changed` needs room for (pages of the runs + count + 1) / 2 rows. */
 int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
                  uint64_t count, int options, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed);
-/* Like dsm_diff with both options, for one page.  `out` must have room for all its blocks.  Prefetches page `next`. */
-uint64_t dsm_diff_carried(uint64_t frames, uint64_t twins, uint32_t page_shift, uint64_t page, uint64_t next,
-                          uint8_t *out);
 /* Write the entry of one block, with DSM_DIFF_KEEP, and return its size; 0 if nothing has changed. */
 uint64_t dsm_diff_block(const uint8_t *frame, uint8_t *twin, uint64_t block, uint8_t *out);
 /* Like dsm_diff, but only list the changed pages.  Returns the number of rows in `changed`. */
 int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
                     uint64_t count, int keep, uint64_t *changed);
-/* True if a page of these valid runs differs from its twin.  Stops at the first difference. */
-int dsm_differs(uint64_t frames, uint64_t twins, uint32_t page_shift, const uint64_t *runs, uint64_t count);
 
 /* The next three return -EBADMSG, and have no effect, if the payload is malformed or has blocks outside the region. */
 
@@ -70,14 +65,8 @@ void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame,
 /* Decode an entry: its block, the mask of its changed bytes and, unless `values` is NULL, these bytes at their offsets
  * in the block.  Returns the next entry. */
 const uint8_t *dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *mask, uint8_t *values);
-/* Store all changed bytes in the frames, and in the twins that exist. */
-void dsm_patch_both(uint64_t frames, uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
-                    uint64_t length);
 /* Like dsm_patch, for the twins that these pages have. */
 void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
                      uint64_t length, const uint64_t *runs, uint64_t count);
-/* Like dsm_patch_runs, for the pages in which two payloads change the same byte. */
-uint64_t dsm_patch_overlap(uint32_t page_shift, const uint8_t *first, uint64_t first_length, const uint8_t *second,
-                           uint64_t second_length, uint64_t *runs);
 
 #endif

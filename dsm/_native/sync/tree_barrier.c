@@ -8,11 +8,10 @@
  * In the one barrier that counts its rounds (rounds.c), messages end with *deliveries*.  Each travels up until the
  * subtree contains its receiver, and then down with PROCEED.
  *
- * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them if rounds need no acquire, and
- * at most a steady memory release (exchange.c).  Python calls them on the same state, so there is nothing to log.
+ * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them if a round needs no acquire, and
+ * no release of the home-based protocol.  Python calls them on the same state, so there is nothing to log.
  */
 #include "manager/paths.h"
-#include "release/exchange.h"
 #include "shim.h"
 #include "sync/local_barrier.h"
 #include "updates/nodes.h"
@@ -27,7 +26,6 @@ struct dsm_barriers {
   struct dsm_path path;
   struct dsm_node_control_block *node;
   struct dsm_tree *trees[DSM_LOCAL_BARRIERS]; /* those that the fast path serves */
-  struct dsm_exchanges exchanges;
   struct dsm_updates *updates;
   bool has_tickets; /* a tree may be waiting for a release of these */
 };
@@ -220,17 +218,6 @@ static void released(struct dsm_path *path, struct dsm_tree *tree) {
   advance(path, tree);
 }
 
-static struct dsm_exchanges *exchanges_of(struct dsm_path *path) { return &((struct dsm_barriers *)path)->exchanges; }
-
-static void continue_release(struct dsm_path *path) {
-  struct dsm_exchanges *exchanges = exchanges_of(path);
-  struct dsm_tree *tree = exchanges->tree;
-  path->is_busy = tree && !dsm_exchange_advance(exchanges, path);
-  if (!tree || path->is_busy) return;
-  exchanges->tree = NULL;
-  released(path, tree);
-}
-
 static void release_updates(struct dsm_barriers *barriers, struct dsm_tree *tree) {
   struct dsm_updates *updates = barriers->updates;
   tree->ticket = !updates ? 0 : tree->updates ? dsm_round_release(updates) : dsm_release(updates);
@@ -263,13 +250,12 @@ static bool has_changes(struct dsm_updates *updates) {
 static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
   struct dsm_tree *tree = event->op == DSM_OP_GATHERED ? find_tree(path, event->object) : NULL;
   if (!tree) return false;
-  /* A report can be stale, and the race check must not compare pages before the last thread has arrived. */
-  if (tree->is_fenced && !(list_seated(tree) && dsm_exchange_is_ready(exchanges_of(path), tree->round))) return false;
-  if (tree->is_fenced && has_changes(((struct dsm_barriers *)path)->updates)) return false;
+  /* Python may take a fenced tree back after any wait, so its round must not wait for a ticket.  A report can be stale,
+   * and a release counts only if it begins after the last thread has arrived. */
+  if (tree->is_fenced && (!list_seated(tree) || has_changes(((struct dsm_barriers *)path)->updates))) return false;
   if (!dsm_tree_gather(tree)) return false;
   if (tree->is_fenced) {
-    dsm_exchange_begin(exchanges_of(path), tree);
-    continue_release(path);
+    released(path, tree);
   } else {
     release_updates((struct dsm_barriers *)path, tree);
   }
@@ -278,19 +264,11 @@ static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
 
 static uint64_t on_pass(struct dsm_path *path) {
   if (((struct dsm_barriers *)path)->has_tickets) continue_tickets((struct dsm_barriers *)path);
-  if (path->is_busy) continue_release(path);
-  return path->is_busy && dsm_exchange_can_send(exchanges_of(path)) ? dsm_now() : 0;
-}
-
-static bool on_idle(struct dsm_path *path, bool was_idle) {
-  (void)was_idle;
-  return path->is_busy && dsm_exchange_can_send(exchanges_of(path));
+  return 0;
 }
 
 static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header,
                        const uint8_t *payload) {
-  if (header->family == DSM_FAMILY_COHERENCE)
-    return dsm_exchange_receive(exchanges_of(path), path, sender, header, payload);
   if (header->family != DSM_FAMILY_SYNC || (header->kind != ARRIVE && header->kind != PROCEED)) return false;
   struct dsm_tree *tree = find_tree(path, header->region);
   if (!tree || header->page != tree->loan) return false;
@@ -311,7 +289,7 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
 struct dsm_barriers *dsm_barriers_new(int node_fd) {
   struct dsm_barriers *barriers = calloc(1, sizeof *barriers);
   if (!barriers) return NULL;
-  barriers->path = (struct dsm_path){.event = on_event, .message = on_message, .pass = on_pass, .idle = on_idle};
+  barriers->path = (struct dsm_path){.event = on_event, .message = on_message, .pass = on_pass};
   barriers->node = dsm_map_file(node_fd, sizeof *barriers->node, true);
   if (barriers->node) return barriers;
   free(barriers);
@@ -326,8 +304,6 @@ void dsm_barriers_free(struct dsm_barriers *barriers) {
 struct dsm_local_barriers *dsm_barriers_local_barriers(struct dsm_barriers *barriers) {
   return &barriers->node->local_barriers;
 }
-
-struct dsm_exchanges *dsm_barriers_exchanges(struct dsm_barriers *barriers) { return &barriers->exchanges; }
 
 void dsm_barriers_set_updates(struct dsm_barriers *barriers, struct dsm_updates *updates) {
   barriers->updates = updates;

@@ -50,7 +50,6 @@ from dsm.manager.storage.twins import TwinMemory, Twins
 from dsm.protocol.coherence.base import NodeQueries
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import (
-    DIFF_KINDS,
     TURN_KINDS,
     Discard,
     Effect,
@@ -73,7 +72,7 @@ from dsm.system.log import logger
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
-_DATA, _CONFIRM = int(Kind.DATA), int(Kind.CONFIRM)
+_DATA, _DIFF, _CONFIRM = int(Kind.DATA), int(Kind.DIFF), int(Kind.CONFIRM)
 
 #: Pause between freeing two parts of a large region, so that the loop can do other work.
 _FREE_PAUSE_NS = 1_000_000
@@ -194,8 +193,6 @@ class PageDriver:
             Discard: self._reclaimer.discard,
             WhenSafe: self._when_safe,
         }
-        #: Kind of diff -> its handler, which takes the sender, header and payload, and the region's frames.
-        self.diffs: dict[int, Callable[[int, Message, memoryview, Frames], None]] = {}
 
     def set_epoch(self, epoch: int) -> None:
         """Put a new epoch into all later messages."""
@@ -356,10 +353,10 @@ class PageDriver:
         if kind == _DATA:
             self._install(message, payload)
             return
-        if kind in DIFF_KINDS:
+        if kind == _DIFF:
             frames = self.frames.get(message.region)
             if frames is not None:
-                self.diffs[message.kind](link.node, message, payload, frames)
+                self._store_diff(message, payload, frames)
             return
         if kind in (_FETCH, _INVALIDATE):
             self.poll_applied()
@@ -390,7 +387,7 @@ class PageDriver:
         message = self._checked(link, fields)
         if message.kind == _DATA:
             self._frames_of(message, fields[7])
-        elif message.kind not in DIFF_KINDS:
+        elif message.kind != _DIFF:
             raise WireError(
                 f"malformed message of kind {message.kind}: only pages and diffs may have a payload"
             )
@@ -406,7 +403,12 @@ class PageDriver:
         if diff is None:
             self._installed(message, frames)
         else:
-            self.diffs[message.kind](link.node, message, diff, frames)
+            self._store_diff(message, diff, frames)
+
+    def _store_diff(self, message: Message, payload: memoryview, frames: Frames) -> None:
+        """Report a complete diff to the engine; raise `WireError` if it is malformed."""
+        self.engine.diff_arrived(message, frames.named(payload), payload, time.monotonic_ns())
+        self.perform()
 
     def _borrow(self, link: Link, fields: Fields) -> None:
         """Handle a `DATA` message whose pages are still in the frames of a node on this host."""

@@ -48,9 +48,6 @@ class FastPages(Handover):
         self._perform = perform
         self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
         self._hooks: Any = None
-        #: Called before and after the engine adopts the unfinished work on pages.
-        self.before_take_back: list[Callable[[], None]] = []
-        self.after_take_back: list[Callable[[], None]] = []
         #: What C was last told.  Most rounds of the loop change none of it, and writing to C is slow.
         self._conditions = False, False, 0
 
@@ -111,16 +108,12 @@ class FastPages(Handover):
             self.hand_over(time.monotonic_ns())
 
     def _after_wait(self) -> None:
-        for step in self.before_take_back:
-            step()
         has_payloads = lib.dsm_fast_io_stop(self._hooks)
         discards = self._discards
         self.engine.effects += [Discard(*entry) for entry in discards.entries[0 : discards.count]]
         discards.count = 0
         self.take_back(time.monotonic_ns(), self._adopt_payloads if has_payloads else None)
         self._perform()
-        for step in self.after_take_back:
-            step()
 
     def _adopt_payloads(self) -> None:
         for link in self._links.values():

@@ -81,8 +81,7 @@ class Reservations:
         self._members = np.array(members, np.uint16).data
         nodes = {"owners": table.owner, "members": self._members}
         if isinstance(region, ReleaseRegion):
-            arrays |= {"twinned": region.writer.home_twins, "grouped": region.requester.grouped}
-            arrays["vacated"] = region.requester.vacated
+            arrays["twinned"] = region.writer.home_twins
             nodes["homes"] = region.placement.home
         fields = {
             **{name: ffi.from_buffer("uint8_t[]", array) for name, array in arrays.items()},
@@ -308,7 +307,7 @@ class Handover:
     ) -> None:
         number = region.number
         if not self._allows_bulk(number):
-            region.requester.note_fault(page, worker, write)
+            region.requester.look_ahead(page, worker, write)
             return
         is_current = calls == self.native.trails[worker].calls
         inside = None if write else region.read_ahead.moving_run.fault(page, calls, bool(was_requested))

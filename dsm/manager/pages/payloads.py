@@ -17,8 +17,9 @@ import msgspec
 from dsm.manager.peers.link import Link
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.engine import Engine
-from dsm.protocol.coherence.messages import DIFF_KINDS, Message
+from dsm.protocol.coherence.messages import Kind, Message
 
+_DIFF = int(Kind.DIFF)
 #: The largest page whose trailing zeros are not sent (`DSM_FEW_BYTES`).
 _MAX_TRIMMED_BYTES = 16 << 10
 _ZEROS = bytes(_MAX_TRIMMED_BYTES)
@@ -77,7 +78,7 @@ class Payloads:
         payload = self.arriving[link] = _Payload(message)
         if frames is None:
             link.sink(None)
-        elif message.kind in DIFF_KINDS:
+        elif message.kind == _DIFF:
             payload.scratch = self._spare if len(self._spare) >= length else bytearray(length)
             self._spare = bytearray()
             link.sink(memoryview(payload.scratch)[:length])
@@ -108,7 +109,7 @@ class Payloads:
         frames = self._frames.get(message.region)
         if frames is None or scratch is None:
             return message, None
-        if message.kind in DIFF_KINDS:
+        if message.kind == _DIFF:
             self._spare = scratch
             return message, memoryview(scratch)[:length]
         size = frames.page_size

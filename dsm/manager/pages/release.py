@@ -10,32 +10,22 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from dsm.errors import WireError
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.twins import Twins
 from dsm.protocol.coherence.messages import (
-    DIFF_KINDS,
     Acquired,
     Apply,
-    DropTwins,
-    Kind,
     LowerRuns,
     Message,
     Released,
     Runs,
     SendDiff,
     SendPayload,
-    SendTwins,
     Twin,
 )
 from dsm.protocol.coherence.release.flushes import diff_header
 from dsm.protocol.vector_time import Time, covers
 from dsm.protocol.wire.header import pack_coherence
-
-_DIFF, _UPDATE, _PRIVATIZE = int(Kind.DIFF), int(Kind.UPDATE), int(Kind.PRIVATIZE)
-#: A link with this many payloads in its queue gets no updates.  Each payload may occupy a large buffer.
-_MAX_QUEUED_PAYLOADS = 16
 
 
 class ChangeObserver(Protocol):
@@ -75,16 +65,13 @@ class ReleaseDriver:
             {
                 LowerRuns: self._lower_runs,
                 Twin: self._twin,
-                DropTwins: self._drop_twins,
                 SendDiff: self._diff,
-                SendTwins: self._send_twins,
                 Apply: self._apply,
                 SendPayload: self._send_payload,
                 Released: self._released,
                 Acquired: self._acquired,
             }
         )
-        pages.diffs.update(dict.fromkeys(DIFF_KINDS, self._arrived))
         pages.events.on_dropped.subscribe(self._drop_region)
 
     def set_observer(self, observer: ChangeObserver) -> None:
@@ -111,29 +98,6 @@ class ReleaseDriver:
         self._tickets += 1
         self._acquires[self._tickets] = then
         self._pages.engine.fence.acquire(self._tickets, target, time.monotonic_ns())
-        self._pages.perform()
-
-    # -- diffs from other nodes --------------------------------------------------------------------------
-
-    def _arrived(self, sender: int, message: Message, payload: memoryview, frames: Frames) -> None:
-        """Report a complete diff or PRIVATIZE to the engine.
-
-        Raises
-        ------
-        WireError
-            Its payload is malformed.
-        """
-        engine = self._pages.engine
-        if message.kind == _DIFF:
-            engine.diff_arrived(message, frames.named(payload), payload, time.monotonic_ns())
-        elif message.kind == _PRIVATIZE:
-            twins = self.twins_of(message.region)
-            engine.twins_arrived(message, *twins.match(payload, message.page, message.count))
-        else:
-            runs = frames.named(payload)
-            if runs.item(0) < message.page or runs.item(-2) + runs.item(-1) > message.page + message.count:
-                raise WireError(f"malformed diff: it has pages outside {message.page}+{message.count}")
-            engine.update_arrived(sender, message, (runs, payload), frames.overlap)
         self._pages.perform()
 
     # -- regions -----------------------------------------------------------------------------------------
@@ -163,15 +127,12 @@ class ReleaseDriver:
         self._pages.loans.recall(self._pages.frames[effect.region], effect.page, effect.count)
         self.twins_of(effect.region).make(effect.page, effect.count)
 
-    def _drop_twins(self, effect: DropTwins) -> None:
-        self._twins[effect.region].drop(effect.runs)
-
     def _diff(self, effect: SendDiff) -> None:
         pages = self._pages
         frames = pages.frames[effect.region]
         twins, node = self.twins_of(effect.region), pages.engine.node
-        if effect.node != node or effect.is_carried or frames.region.options.replicas:
-            payloads, changed = twins.diff(effect.runs, effect.keep, effect.is_carried)
+        if effect.node != node or frames.region.options.replicas:
+            payloads, changed = twins.diff(effect.runs, effect.keep)
         elif self._observer:
             payloads, changed = [], self._observer.compare(effect)
         else:
@@ -182,9 +143,6 @@ class ReleaseDriver:
         if self._observer:
             self._observer.diffed(effect, parts)
         pages.engine.diffed(effect.region, effect.request, changed, list(parts), time.monotonic_ns())
-
-    def _send_twins(self, effect: SendTwins) -> None:
-        self.send(effect.node, effect.message, self._twins[effect.message.region].pack(effect.runs))
 
     def _apply(self, effect: Apply) -> None:
         assert isinstance(effect.payload, memoryview)
@@ -197,13 +155,8 @@ class ReleaseDriver:
 
     def _send_payload(self, effect: SendPayload) -> None:
         assert isinstance(effect.payload, memoryview)
-        message, payload = effect.message, effect.payload
-        link = self._pages.links.get(effect.node)
-        if message.kind == _UPDATE and link and link.queued_payloads >= _MAX_QUEUED_PAYLOADS:
-            return
-        if effect.runs is not None:
-            payload = memoryview(self._pages.frames[message.region].forwarded(payload, effect.runs))
-        self.send(effect.node, message, payload)
+        part = self._pages.frames[effect.message.region].forwarded(effect.payload, effect.runs)
+        self.send(effect.node, effect.message, memoryview(part))
 
     def send(self, node: int, message: Message, payload: memoryview) -> None:
         """Send a message with a payload immediately."""

@@ -251,11 +251,6 @@ class Link:
             self._bridge.flush()
 
     @property
-    def queued_payloads(self) -> int:
-        """The number of long payloads that wait for room in the socket."""
-        return int(self._c.referenced)
-
-    @property
     def unread(self) -> int:
         """The bytes that wait for room in the socket."""
         return int(self._c.unread) if self._c.blocked else 0

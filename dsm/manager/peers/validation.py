@@ -12,8 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
-
 from dsm.base.limits import ADDRESS_ALIGNMENT, MAX_NODES, MAX_RANK, MAX_WORKERS_PER_NODE
 from dsm.base.types import RegionInfo
 from dsm.errors import UsageError, WireError
@@ -21,7 +19,6 @@ from dsm.manager.metadata.options import check_options
 from dsm.protocol.coherence.engine import AnyRegion
 from dsm.protocol.coherence.messages import NO_REGION, Flag, Kind, Message
 from dsm.protocol.coherence.release.region import ReleaseRegion
-from dsm.protocol.coherence.release.runs import masked_pages
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.transactions import CopyRemoval, CopySearch
 from dsm.protocol.coherence.updates.region import UpdateRegion
@@ -36,8 +33,7 @@ _GRANT, _DIFF, _DIFFED, _DROP, _MOVED = (
     int(k) for k in (Kind.GRANT, Kind.DIFF, Kind.DIFFED, Kind.DROP, Kind.MOVED)
 )
 _HOME, _REFUSED, _HOLDERS = int(Flag.HOME), int(Kind.REFUSED), int(Kind.HOLDERS)
-_EVICT, _KEEPER, _UPDATE = int(Kind.EVICT), int(Kind.KEEPER), int(Kind.UPDATE)
-_PRIVATIZE, _REJECTED = int(Kind.PRIVATIZE), int(Kind.REJECTED)
+_EVICT, _KEEPER = int(Kind.EVICT), int(Kind.KEEPER)
 _ABOUT_EVICTION = frozenset((_EVICT, int(Kind.PROBE), _KEEPER))
 #: Requests to a directory node or home.
 _REQUESTS = frozenset(int(k) for k in (Kind.GET, Kind.AHEAD))
@@ -46,9 +42,9 @@ _TO_DIRECTORY = frozenset(int(k) for k in (Kind.INVALIDATED, Kind.CONFIRM, Kind.
 #: Answers to a requester.
 _TO_REQUESTER = frozenset(int(k) for k in (Kind.DATA, Kind.GRANT, Kind.DECLINE, Kind.VOID, Kind.LOST))
 #: Answers from a home under release consistency.
-_FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED, _REFUSED, _REJECTED))
+_FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED, _REFUSED))
 #: Further kinds that name their sender, as (in regions without replicas, in regions with replicas).
-_BY_REPLICATION = (int(Kind.REHOMED), int(Kind.EXCHANGE), _PRIVATIZE), (int(Kind.HOME_CLAIM), int(Kind.TAKEN))
+_BY_REPLICATION = (int(Kind.REHOMED),), (int(Kind.HOME_CLAIM), int(Kind.TAKEN))
 
 
 def page_message(region: AnyRegion, message: Message, sender: int) -> str | None:
@@ -76,12 +72,10 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
         if region.placement.request_end(page) < page + count and count > region.placement.chunk_pages:
             return f"pages {page}+{count} span more than one block"
         return f"node {sender} forwarded this node's own request" if node == sender == region.node else None
-    if kind in (_DROP, _REJECTED) and (wrong := _mask(message)):
+    if kind == _DROP and (wrong := _mask(message)):
         return wrong
     if kind in (_DIFF, _DROP) or kind in _BY_REPLICATION[region.replica is not None]:
         return None if node == sender else f"node {sender} sent it on behalf of node {node}"
-    if kind == _UPDATE and not region.replica:
-        return "it returns this node's own diff" if node == region.node else None
     if kind in _FROM_HOME:
         if node != region.node and kind != _LOST:  # LOST names the node that died
             return f"it answers a request from node {node}"
@@ -89,9 +83,7 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
             return f"it names node {message.value - 1} as the home of page {page}"
         if kind in (_MOVED, _REFUSED) and message.value >= MAX_NODES:
             return f"it names node {message.value} as the home of page {page}"
-        if kind in (_DIFFED, _REFUSED, _REJECTED):
-            return _answer_to_flush(region, message, sender)
-        if kind == _MOVED and message.value == region.node:
+        if kind in (_DIFFED, _REFUSED) or (kind == _MOVED and message.value == region.node):
             return None
         return _answer_to_request(region, message)
     if kind == _HOLDERS:
@@ -99,24 +91,6 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
             return f"it names impossible holders of pages {page}+{count}"
         return _answer_to_request(region, message)
     return "the region's consistency model does not use such messages"
-
-
-def _answer_to_flush(region: ReleaseRegion, message: Message, sender: int) -> str | None:
-    """Check that an EXCHANGE or PRIVATIZE is answered by its receiver, and only for its open pages."""
-    flush = region.writer.flushes.get(message.request)
-    if flush is None:
-        return None
-    if message.kind == (_REJECTED if flush.kind == _DIFF else _REFUSED):
-        return f"it cannot answer a message of kind {flush.kind}"
-    if flush.kind == _DIFF:
-        return None
-    if sender != flush.home:
-        return f"node {sender} answered a message to node {flush.home}"
-    if message.kind == _REJECTED:
-        were_sent = np.isin(masked_pages(message), flush.pages, assume_unique=True).all()
-        return None if were_sent else "it refuses pages that were not sent"
-    fewest, pages = flush.left if flush.kind == _PRIVATIZE else 1, message.value
-    return None if fewest <= pages <= flush.left else f"it answers {pages} pages, but {flush.left} are open"
 
 
 def _mask(message: Message) -> str | None:

@@ -57,13 +57,6 @@ class ChangeFinder:
         else:
             then()
 
-    def needs_flush(self, region: int, runs: Runs) -> bool:
-        """Return whether one of these pages differs from its twin.  If not, they count as flushed."""
-        if self._pages.twins[region].differs(runs):
-            return True
-        lib.dsm_places_flushed(self._update(region), words(runs), len(runs), True)
-        return False
-
     def diffed(self, effect: SendDiff, parts: list[tuple[Runs, memoryview]]) -> None:
         """Record the changes in the payloads of a diff."""
         region = self._update(effect.region)

@@ -42,7 +42,7 @@ class RaceDriver:
         places = WritePlaces(core, pages)
         recorder = ChangeRecorder(pages.engine, self._send, places.known)
         finder = ChangeFinder(pages, release, recorder, places)
-        pages.engine.enable_race_check(finder.needs_flush)
+        pages.engine.enable_race_check()
         release.set_observer(finder)
         remote.set_recorder(finder.stored)
         regions.on_filling.subscribe(finder.begin_filling)

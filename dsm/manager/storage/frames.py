@@ -296,11 +296,6 @@ class Frames:
         """Return the part of a `DIFF` for these pages, possibly empty.  Raises the same errors as `named`."""
         return diffs.select(self.region.pages, self.page_size, payload, runs)
 
-    def overlap(self, first: object, second: object) -> Runs:
-        """Return the pages in which two valid diffs change the same byte."""
-        assert isinstance(first, memoryview) and isinstance(second, memoryview)
-        return diffs.overlap(self.region.pages, self.page_size, first, second)
-
     def discard(self, count: int) -> bool:
         """Record that the contents of `count` frames are obsolete; return True if it is time to `reclaim`."""
         self._discarded += count * self.page_size

@@ -14,7 +14,6 @@ import mmap
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable
 
 import numpy as np
 import numpy.typing as npt
@@ -22,11 +21,11 @@ import numpy.typing as npt
 from dsm._native import diffs, lib
 from dsm._native.table_memory import MAP_NORESERVE
 from dsm.base.limits import MAX_DIFF_BYTES, MIN_PAGE_BYTES
-from dsm.errors import InternalError, LimitError, WireError
+from dsm.errors import InternalError, LimitError
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, count_of, pages_of
+from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, count_of
 from dsm.system.capacity import overcommit_is_strict
 
 #: Limit for the memory of dropped twins.
@@ -37,7 +36,6 @@ _FRUGAL_KEPT_BYTES = 512 * 1024
 SMALL_BYTES = 256 * 1024
 #: Number of large buffers to keep.  New memory costs about as much as the diff that fills it.
 _SPARE_BUFFERS = 4
-_PAGE_NUMBER_BYTES = 8
 
 
 class TwinMemory:
@@ -151,7 +149,7 @@ class Twins:
         self._kept -= reused * self._frames.page_size
         self._memory.changed(self)
 
-    def diff(self, runs: Runs, keep: bool = False, lines: bool = False) -> tuple[list[memoryview], Runs]:
+    def diff(self, runs: Runs, keep: bool = False) -> tuple[list[memoryview], Runs]:
         """Compare frames with their twins.
 
         Parameters
@@ -161,8 +159,6 @@ class Twins:
         keep
             True if workers may still be writing to these pages.  The compared contents then become the new
             twins.  Otherwise, the twins are dropped.
-        lines
-            True to send dense changes as whole lines, which are longer but faster.
 
         Returns
         -------
@@ -183,7 +179,7 @@ class Twins:
         pages = count_of(runs)
         most = pages * (frames.page_size // MIN_PAGE_BYTES) * diffs.ENTRY_MAX
         comparison = diffs.DiffStream(
-            frames.address, table.twins, frames.region.pages, frames.page_size, runs, keep, lines
+            frames.address, table.twins, frames.region.pages, frames.page_size, runs, keep
         )
         payloads = []
         while not comparison.done:
@@ -204,10 +200,6 @@ class Twins:
         if not keep:
             self._drop(table, runs)
         return changed
-
-    def differs(self, runs: Runs) -> bool:
-        """Return whether `compare` would find a changed page."""
-        return self._table_with(runs).differs(runs)
 
     def _table_with(self, runs: Runs) -> diffs.TwinTable:
         if self._table is None or not self._table.has(runs):
@@ -235,34 +227,6 @@ class Twins:
     def settled(self, page: int, count: int) -> bytearray:
         """Return a copy of pages without their unflushed writes."""
         return bytearray().join(twin or self._frames.view(*run) for run, twin in self._split(page, count))
-
-    def pack(self, runs: Runs) -> memoryview:
-        """Return the payload of a `PRIVATIZE`: the numbers of the pages, and then their twins."""
-        return memoryview(
-            bytearray().join([pages_of(runs).data, *(self.settled(*run) for run in runs.tolist())])
-        )
-
-    def match(self, payload: memoryview, first: int, count: int) -> tuple[Pages, Callable[[int], bool]]:
-        """Return the pages of a payload from `pack`, and a function that compares one with `settled`.
-
-        Raises
-        ------
-        WireError
-            The payload is malformed, or has pages outside the given range.
-        """
-        size = self._frames.page_size
-        number, rest = divmod(len(payload), _PAGE_NUMBER_BYTES + size)
-        pages = np.frombuffer(payload, np.int64, number).copy()
-        if (
-            rest
-            or not number
-            or pages[0] < first
-            or pages[-1] >= first + count
-            or (pages[1:] <= pages[:-1]).any()
-        ):
-            raise WireError(f"malformed twins of {self._which(first, count)}")
-        offsets = dict(zip(pages.tolist(), range(pages.nbytes, len(payload), size), strict=True))
-        return pages, lambda page: self.settled(page, 1) == payload[offsets[page] :][:size]
 
     def merge(self, page: int, data: bytes) -> None:
         """Replace the contents of pages, except for their unflushed writes.  Workers may have access."""

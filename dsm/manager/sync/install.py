@@ -19,7 +19,6 @@ from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.open_objects import OpenObjects
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
-from dsm.manager.sync.steady_releases import SteadyRounds
 from dsm.manager.workers.job import Job
 from dsm.manager.workers.session import WorkerSession, relay
 from dsm.protocol.wire import control
@@ -128,8 +127,5 @@ def _add_fast_paths(core: Core, pages: PageDriver, sync: Sync) -> None:
     sync.start(local_barriers)
     if core.paths.enabled:
         core.paths.add(sync.delegation.start(core.node_fd))
-        steady = SteadyRounds(pages, sync.barriers, local_barriers)
-        core.loop.before_wait.extend((sync.delegation.delegate, steady.hand_over))
-        pages.fast.before_take_back.append(steady.take_back)
-        pages.fast.after_take_back.append(steady.resume)
+        core.loop.before_wait.extend((sync.delegation.delegate, sync.barriers.serve_quiet))
     core.paths.add(local_barriers.path)

@@ -30,8 +30,6 @@ _COUNT = struct.Struct("<H")
 _WIDE = 1 << 15
 #: Room for the numbers that precede the payload in a cluster with replicas.
 _PREFIX_BYTES = 32
-#: Comparing and checking this much takes about a millisecond.
-_LONG_RELEASE_BYTES = 2 << 20
 
 
 class Ordering:
@@ -82,14 +80,9 @@ class Ordering:
         return not (fence.regions or fence.backup_batch or fence.time or self._waiting)
 
     @property
-    def has_waiting_calls(self) -> bool:
-        """Whether a worker's call is waiting for a memory release."""
-        return bool(self._waiting)
-
-    @property
-    def has_long_release(self) -> bool:
-        """Whether the race check will keep the manager busy for milliseconds in the next memory release."""
-        return self._fence.checked_bytes >= _LONG_RELEASE_BYTES
+    def is_quiet(self) -> bool:
+        """Whether Python would have nothing to do in a memory release, and no call is waiting for one."""
+        return not self._waiting and self._fence.is_quiet
 
     # -- order of a worker's calls -------------------------------------------------------------------------
 

@@ -118,11 +118,6 @@ class TreeBarriers:
         }
 
     @property
-    def rounds(self) -> int:
-        """The completed rounds of all open local barriers.  Nodes that use the same barriers agree on it."""
-        return sum(local_barrier.rounds for local_barrier in self._open.values())
-
-    @property
     def _needs_fence(self) -> bool:
         return self._ordering.is_needed and bool(self._peers)
 
@@ -326,17 +321,12 @@ class TreeBarriers:
             if local_barrier.plan.is_fenced != self._needs_fence:
                 self.close(number)
 
-    def serve_steady(self, is_steady: Callable[[], bool]) -> bool:
-        """If releases are steady, let C run the fenced rounds that have no new time to pass on.
-
-        Returns whether there are any (ordering rule 89).
-        """
-        fenced, now = [it for it in self._open.values() if it.plan.is_fenced], self._ordering.time
-        quiet = [it for it in fenced if covers(it.common_time, now) and covers(it.common_time, it.time)]
-        is_served = bool(quiet) and not self._ordering.has_waiting_calls and is_steady()
-        for local_barrier in fenced:
-            local_barrier.serve(is_served and local_barrier in quiet)
-        return is_served
+    def serve_quiet(self) -> None:
+        """Let C run the fenced rounds that have nothing to release and no new time (ordering rule 89)."""
+        for it in self._open.values():
+            if it.plan.is_fenced:
+                is_quiet = self._ordering.is_quiet and covers(it.common_time, self._ordering.time)
+                it.serve(is_quiet and covers(it.common_time, it.time))
 
     # -- rounds that the fast path has left to Python (ordering rule 58) ----------------------------------
 
@@ -345,20 +335,6 @@ class TreeBarriers:
         local_barrier = self._open.get(number)
         if local_barrier is None or not local_barrier.gather():
             return
-
-        def release() -> None:
-            if self._open.get(number) is local_barrier:
-                self.release(number)
-
-        # Another node may still need a page for its step.  The second timer follows a read of the links.
-        if self._ordering.has_long_release:
-            self._call_later(0, partial(self._call_later, 0, release))
-        else:
-            release()
-
-    def release(self, number: int) -> None:
-        """Perform the memory release for a full local barrier, and continue its round."""
-        local_barrier = self._open[number]
         updates = self._ordering.updates if local_barrier.plan.routes else None
         release = updates.release_in_round if updates else self._ordering.release_now
         then = partial(self._released, local_barrier)

@@ -19,7 +19,7 @@ from dsm.base.limits import BULK_WINDOW_BYTES
 from dsm.base.types import RegionInfo
 from dsm.errors import InternalError
 from dsm.protocol.coherence.hold import HoldTimes, key_of
-from dsm.protocol.coherence.messages import Effect, Level, Message, Raise, Runs, Send
+from dsm.protocol.coherence.messages import Effect, Level, Message, Raise, Send
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.placement import Placement
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, Rows, rows_of
@@ -97,8 +97,6 @@ class EngineBase(abc.ABC):
         self.active: set[int] = set()
         #: True if every writable page of a `release` region needs a twin, for the race check.
         self.checks_races = False
-        #: ``may_differ(region, runs)`` is False only if these pages now equal their twins.
-        self.may_differ: Callable[[int, Runs], bool] = lambda region, runs: True
         self.last_token = 0
         #: The last request number that was assigned.
         self.last_request = 0

@@ -25,9 +25,7 @@ from dsm.protocol.coherence.bounded import BoundedRegion
 from dsm.protocol.coherence.messages import TURN_KINDS, DiffPart, Effect, Kind, Message, Runs
 from dsm.protocol.coherence.page_table.rows import Rows
 from dsm.protocol.coherence.release.fence import Fence
-from dsm.protocol.coherence.release.flushes import Overlap
 from dsm.protocol.coherence.release.region import ReleaseRegion
-from dsm.protocol.coherence.release.runs import Pages
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.turns import Turns
 from dsm.protocol.coherence.updates.node import Updates
@@ -35,7 +33,6 @@ from dsm.protocol.coherence.updates.region import UpdateRegion
 
 #: Number of messages to keep for the history of a page.  A longer history would not fit in the CPU cache.
 _HISTORY_LENGTH = 64
-_EXCHANGE = int(Kind.EXCHANGE)
 
 #: A region of any consistency model; a `BoundedRegion` is a `SequentialRegion`.
 AnyRegion: TypeAlias = SequentialRegion | ReleaseRegion | UpdateRegion
@@ -85,13 +82,9 @@ class Engine(EngineBase):
         """
         self._add_backed_up, self._drop_backed_up = add, drop
 
-    def enable_race_check(self, may_differ: Callable[[int, Runs], bool]) -> None:
-        """Make every change to a `release` page show in a diff.  Call this before adding regions.
-
-        Rounds skip the carried pages for which `may_differ` returns False.
-        """
+    def enable_race_check(self) -> None:
+        """Make every change to a `release` page show in a diff.  Call this before adding regions."""
         self.checks_races = True
-        self.may_differ = may_differ
 
     def add_region(self, info: RegionInfo) -> None:
         """Start managing the pages of a region."""
@@ -336,23 +329,6 @@ class Engine(EngineBase):
             self._recent.append(message)
             region.home.patch(message, runs, payload)
             self._drain()
-
-    def update_arrived(self, sender: int, message: Message, part: DiffPart, overlap: Overlap) -> None:
-        """Apply an UPDATE or EXCHANGE that has arrived completely."""
-        region = self.regions.get(message.region)
-        if isinstance(region, ReleaseRegion):
-            self._recent.append(message)
-            if message.kind == _EXCHANGE:
-                region.exchanges.receive(message, *part, overlap)
-            else:
-                region.writer.updates.receive(sender, message, *part, overlap)
-
-    def twins_arrived(self, message: Message, pages: Pages, is_equal: Callable[[int], bool]) -> None:
-        """Handle a PRIVATIZE.  `is_equal` compares a page in it with this node's twin, or else its frame."""
-        region = self.regions.get(message.region)
-        if isinstance(region, ReleaseRegion):
-            self._recent.append(message)
-            region.privatizer.receive(message, pages, is_equal)
 
     # -- the driver --------------------------------------------------------------------------------------
 

@@ -62,7 +62,7 @@ class Kind(IntEnum):
     LOST = 14
     #: W to H: the bytes of these pages that W has changed, as payload (`release`).  Answered by `DIFFED`.
     DIFF = 15
-    #: H or a partner to W: the bytes are stored.
+    #: H to W: the bytes are stored.
     DIFFED = 16
     #: R to H: I no longer have a copy of these pages.
     DROP = 17
@@ -92,23 +92,11 @@ class Kind(IntEnum):
     TURN = 28
     #: That node to the arbiter: I have ended my turn, or no longer want it.
     END_TURN = 29
-    #: H to C: the payload of a carried `DIFF` from `node`, which may be H itself.  It has no answer.
-    UPDATE = 30
-    #: W to the only other holder of these pages, which is H or C: a carried diff.  Each page is answered by
-    #: `DIFFED`, and then needs no write notice, or by `REJECTED`.
-    EXCHANGE = 31
-    #: W to the same node: only I keep changing these pages, so give me their homes and drop your copies.  The
-    #: payload has W's twins.  Answered like `EXCHANGE`.
-    PRIVATIZE = 32
-    #: Partner to W: I refuse these pages of your `EXCHANGE` or `PRIVATIZE`.
-    REJECTED = 33
 
 
 #: The kinds of messages about turns.  They name their sender as `node`, and `NO_REGION` as their region.
 TURN_KINDS = frozenset(map(int, (Kind.WANT_TURN, Kind.TURN, Kind.END_TURN)))
 NO_REGION = 0
-#: The kinds of messages whose payload is a diff or twins, and never goes straight into frames.
-DIFF_KINDS = frozenset(map(int, (Kind.DIFF, Kind.UPDATE, Kind.EXCHANGE, Kind.PRIVATIZE)))
 
 
 class Flag(IntFlag):
@@ -130,8 +118,6 @@ class Flag(IntFlag):
     HOME = 32
     #: Belongs to a prefetch plan.  It is only a hint to send the pages without a loan; any node may drop it.
     PLANNED = 64
-    #: In the answer to a carried `DIFF`: a hint that only the writer has copies of these pages.
-    SOLE = 128
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
@@ -148,10 +134,9 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: Depends on the kind.  `DATA` and `GRANT` under `release`: 1 + the home, or with `HOME` the copyset.
     #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
-    #: `DIFF` and `UPDATE`: the writer's interval if this is a carried diff, or else 0.
     #: Other requests of the single-writer protocol: a hint that the holder may defer them (plans.md).
     #: Other `DATA` of a region with backup batches: at least the timestamp of its pages.
-    #: `EVICT`, `PROBE`, `KEEPER`, `DROP` and `REJECTED`: a bit mask of pages in the range, or 0 for all.
+    #: `EVICT`, `PROBE`, `KEEPER` and `DROP`: a bit mask of pages in the range, or 0 for all.
     value: int = 0
 
 
@@ -335,17 +320,10 @@ class Twin(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
-class DropTwins(msgspec.Struct, frozen=True, gc=False):
-    """Drop the twins of pages that have become private.  Workers may be writing to the frames."""
-
-    region: int
-    runs: Runs
-
-
 class SendDiff(msgspec.Struct, frozen=True, gc=False):
     """Compare these frames with their twins, and send the changed bytes to `node` in `DIFF` messages.
 
-    If `node` is this node, nothing is sent, and payloads are made only for replicas or with `is_carried`.
+    If `node` is this node, nothing is sent, and payloads are made only for replicas.
 
     The driver takes one snapshot of each frame, compares it, and sends the differences (ordering rule 1).
     With `keep`, the snapshot becomes the new twin.  Without `keep`, no worker has write access, and the twin
@@ -357,15 +335,6 @@ class SendDiff(msgspec.Struct, frozen=True, gc=False):
     runs: Runs
     request: int
     keep: bool = False
-    is_carried: bool = False
-
-
-class SendTwins(msgspec.Struct, frozen=True, gc=False):
-    """Send a `PRIVATIZE` to `node`, with the twins of these pages."""
-
-    node: int
-    message: Message
-    runs: Runs
 
 
 class Apply(msgspec.Struct, frozen=True, gc=False):
@@ -381,8 +350,7 @@ class SendPayload(msgspec.Struct, frozen=True, gc=False):
 
     node: int
     message: Message
-    #: None for all of a payload that this node has made, which then needs no copy.
-    runs: Runs | None
+    runs: Runs
     payload: object
 
 
@@ -460,9 +428,7 @@ Effect = (
     | SendContents
     | SendPageReport
     | Twin
-    | DropTwins
     | SendDiff
-    | SendTwins
     | Apply
     | SendPayload
     | Replicate

@@ -220,7 +220,7 @@ class RemoteAccess(msgspec.Struct, eq=False):
         history, pages = self._histories[call.region], call.offsets // region.page_size
         if not isinstance(region, ReleaseRegion):
             chosen = np.flatnonzero(history.count_uses(pages, self._engine.is_limited(call.region)))
-        else:  # no page should move, because it would be compared at every release
+        else:  # no page should move, because it would need a twin and a diff
             chosen = np.flatnonzero(~self._store_here(region, call))
         guesses = history.owners[pages[chosen]].astype(np.int64) - 1
         call.began = self._engine.ages

@@ -29,7 +29,7 @@ from dsm.base.limits import (
     MAX_ROUND_BYTES,
 )
 from dsm.errors import WireError
-from dsm.protocol.coherence.messages import DIFF_KINDS, Kind, Message
+from dsm.protocol.coherence.messages import Kind, Message
 from dsm.protocol.wire import updates
 from dsm.protocol.wire.calls import Op, SyncKind
 from dsm.protocol.wire.companies import ChainKind
@@ -71,7 +71,7 @@ LOCAL_OPS = (Op.PREFETCH, Op.PIN, Op.UNPIN, Op.REHOME)
 LENGTH_LIMITS: dict[int, int] = {
     **{Family.COHERENCE << 8 | kind: 0 for kind in Kind},
     Family.COHERENCE << 8 | Kind.DATA: MAX_DATA_BYTES,
-    **{Family.COHERENCE << 8 | kind: MAX_DIFF_BYTES for kind in DIFF_KINDS},
+    Family.COHERENCE << 8 | Kind.DIFF: MAX_DIFF_BYTES,
     **{Family.SYNC << 8 | kind: MAX_NOTICE_BYTES for kind in (*SyncKind, *Op) if kind not in LOCAL_OPS},
     **{
         Family.SYNC << 8 | kind: MAX_NOTICE_BYTES + MAX_ROUND_BYTES

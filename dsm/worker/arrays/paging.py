@@ -179,14 +179,8 @@ def rehome(array: Any, regions: RegionTable, release: Callable[[], None]) -> int
         release()
         prefetch(array, regions, True)
         return pages.pages
-    # Carried pages stay writable, so they cannot move.  The first request stops carrying them, and the
-    # second one moves them.
-    for _ in range(2):
-        release()
-        moved = _fetch(Op.REHOME, pages, False, f"moving the home of {_label(pages)}")
-        if moved == pages.pages:
-            break
-    return moved
+    release()
+    return _fetch(Op.REHOME, pages, False, f"moving the home of {_label(pages)}")
 
 
 def _fetch(

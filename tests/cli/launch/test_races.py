@@ -151,12 +151,11 @@ node.barrier()
 def test_the_line_of_a_page_that_stayed_writable_is_marked(check):
     done = check("""
 a = node.array("a", 3, "i8")
-for _ in range(50):
-    a[rank] += 1
-    node.barrier()
-a[2] = rank + 1
+with node.pin(a, write=True):
+    node.release()
+    a[2] = rank + 1
 """)
-    assert done.stderr.count("or in a later step  a[rank] += 1") == 2, done.stderr
+    assert done.stderr.count("or in a later step  with node.pin(a, write=True):") == 2, done.stderr
 
 
 def test_all_workers_of_a_node_that_could_have_written_are_named(check):

@@ -7,8 +7,6 @@ import pytest
 
 from dsm.testing import Cluster
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
-
 ROWS = 600
 
 
@@ -19,7 +17,7 @@ def counts(node):
 
 def write_columns(node, width, passes):
     """Return the write faults, messages and fetched pages of each pass."""
-    matrix = node.array(f"matrix {width}", (ROWS, width), consistency="release", home=0)
+    matrix = node.array(f"matrix {width}", (ROWS, width), consistency="release")
     own = matrix[:, width * node.rank // node.size : width * (node.rank + 1) // node.size]
     seen = [counts(node)]
     for step in range(passes):
@@ -43,7 +41,7 @@ def test_columns_that_fill_whole_pages_stop_moving(four):
 
 def exchange_borders(node, sweeps):
     """Return the write faults of the second half of the sweeps."""
-    grids = [node.array(name, 2048, consistency="release", home=0) for name in ("even", "odd")]
+    grids = [node.array(name, 2048, consistency="release") for name in ("even", "odd")]
     faults = []
     for sweep in range(sweeps):
         if node.rank == 0:
@@ -88,7 +86,7 @@ def test_homes_follow_a_writer_whose_first_page_has_already_moved(two):
 
 def write_half(node, megabytes):
     """Return the write faults of filling one half of an array, and of a store far into the other half."""
-    array = node.array("long stream", (2, megabytes << 17), consistency="release", home=0)
+    array = node.array("long stream", (2, megabytes << 17), consistency="release")
     node.barrier()
     before = node.statistics().faults_write
     if node.rank == 1:

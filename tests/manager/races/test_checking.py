@@ -1,7 +1,6 @@
 """The parts of the race check: the history of writes, the checker, the recorder and the names of elements."""
 
 import ctypes
-import mmap
 
 import numpy as np
 import pytest
@@ -92,16 +91,6 @@ def test_a_diff_reveals_exactly_the_unflushed_writes_that_it_overwrites():
     assert offsets(found) == np.flatnonzero((ours > 0) & (theirs > 0)).tolist()
     assert (frame == np.where(theirs, theirs, ours)).all()
     assert (twin == theirs).all()
-
-
-def test_runs_differ_from_their_twins_exactly_if_one_of_their_bytes_does():
-    frames, twins = np.frombuffer(mmap.mmap(-1, 10 * 4096), "u1").reshape(2, -1)
-    table = diffs.TwinTable(frames.ctypes.data, -1, twins.ctypes.data, 5, 4096)
-    runs = np.array([[0, 1], [2, 2]])
-    for at in range(len(frames)):
-        frames[at] = 1
-        assert table.differs(runs) == (at // 4096 in (0, 2, 3))
-        frames[at] = 0
 
 
 ALL = np.ones(4096, bool)

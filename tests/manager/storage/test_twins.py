@@ -251,12 +251,3 @@ def test_a_comparison_lists_each_change_once(side):
     home.bytes[6 * PAGE] = 0
     assert home.twins.compare(rows((2, 6))).tolist() == [[3, 1]]
     assert not home.twins.has_any(2, 6)
-
-
-@pytest.mark.parametrize(
-    ("pages", "extra"), [([], 0), ([2], 1), ([1], 0), ([6], 0), ([3, 3], 0), ([4, 3], 0)]
-)
-def test_malformed_twins_are_rejected(side, pages, extra):
-    payload = np.array(pages, np.int64).tobytes() + bytes(len(pages) * PAGE + extra)
-    with pytest.raises(WireError):
-        side().twins.match(memoryview(payload), 2, 4)

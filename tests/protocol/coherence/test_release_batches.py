@@ -123,9 +123,7 @@ def test_releases_skip_a_region_until_it_is_written_again(node):
     fence, region = node.engine.fence, node.engine.regions[1]
     fence.release(1, 0)
     assert [node.store() for _ in range(3)] == [(0, 2), (2, 2), (4, 2)]
-    for ticket in range(2, 100):
-        fence.release(ticket, 0)
-    assert fence.is_idle and not region.is_active and region.sharing.round < 10
+    assert fence.is_idle and not region.is_active
     node.engine.prefetch(1, 0, 1, True, 2, 0)
     node.perform()
     fence.release(100, 0)

@@ -5,11 +5,9 @@ from __future__ import annotations
 from unittest import mock
 
 from dsm.protocol.coherence.release.base import ReleaseBase
-from dsm.protocol.coherence.release.carried.carrier import Carrier
 from dsm.protocol.coherence.release.fence import Fence
 from dsm.protocol.coherence.remote_access import RemoteAccess
 from simulator.mutants import Mutants
-from simulator.release.exchanges import EXCHANGING
 from simulator.release.frames import TwinningNode
 from simulator.release.races import CheckedNode
 
@@ -41,19 +39,6 @@ def write_joins_earlier_unlock(awaits_unlocks):
     return False
 
 
-@mutant(93, breaks=CheckedNode.differs, **EXCHANGING)
-def changed_group_skipped(differs, node, region, runs):
-    """A round skips carried pages that have changed."""
-    return False
-
-
-@mutant(86, breaks=Carrier.diffed, **EXCHANGING)
-def compared_page_never_noticed(diffed, carrier, number, *arguments):
-    """A page that was private when it was selected gets no notices after another node has fetched it."""
-    if carrier._flushes[number].kind:
-        diffed(carrier, number, *arguments)
-
-
 # -- rule 94: publish an interval after checkers get its changes -------------------------------------------
 
 
@@ -62,8 +47,8 @@ def checker_not_awaited(await_checkers, fence, is_waiting):
     """A release ends while its changes are in flight, so later writes can overtake them."""
 
 
-@mutant(94, breaks=Fence.note_changes, **EXCHANGING)
-def exchange_closes_no_interval(note_changes, fence):
+@remote_mutant(94, breaks=Fence.note_changes)
+def no_interval_without_notices(note_changes, fence):
     """A release without write notices does not advance the node's vector time."""
 
 

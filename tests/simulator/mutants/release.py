@@ -117,9 +117,9 @@ class LaggingBackups(AlwaysFaults):
 
 
 @mutant(1, breaks=ReleaseRegion.begin_round)
-def diff_before_revocation(begin_round, region, interval):
+def diff_before_revocation(begin_round, region):
     """A frame is compared with its twin before every worker has lost write access."""
-    begin_round(region, interval)
+    begin_round(region)
     for token in list(region.writer.lowering):
         region.lowered(token)
 

@@ -15,8 +15,8 @@ from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 
 #: By the model to which the callers are added.
-BY_MODEL = {name: Mutants() for name in ("savepoints", "release", "exchanges", "bounded")}
-savepoints, release, exchanges, bounded = BY_MODEL.values()
+BY_MODEL = {name: Mutants() for name in ("savepoints", "release", "bounded")}
+savepoints, release, bounded = BY_MODEL.values()
 
 
 class HotPages(BoundedShape):
@@ -52,7 +52,7 @@ def expired_copy_counts_as_writable(skip, bulks, page, count):
             bulks._advance(bulk)
 
 
-@exchanges(91, breaks=ReleaseBase.keeps_homes)
+@release(91, breaks=ReleaseBase.keeps_homes)
 def home_leaves_before_release(keeps_homes, region, page, count):
     """A home moves while its manager's additions are in the frame, but not in the twin."""
     return False

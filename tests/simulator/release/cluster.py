@@ -108,7 +108,7 @@ class ReleaseShape(Shape):
 
 
 class SmallPages(ReleaseShape):
-    """Regions of many small pages, in which write groups and invalidations bridge gaps."""
+    """Regions of many small pages."""
 
     @classmethod
     def draw_region(cls, random: Random, number: int, nodes: int) -> RegionInfo:
@@ -166,10 +166,10 @@ class EagerWriter(Writer):
 
     __slots__ = ()
 
-    def wanted_homes(self, page: int, first: int, end: int) -> list[list[int]]:
+    def wanted_homes(self, page: int) -> list[list[int]]:
         """Return the homes to request before a page is written."""
         self.streaks[self.streaks > 0] = 255
-        return super().wanted_homes(page, first, end)
+        return super().wanted_homes(page)
 
 
 _WANTED = {State.INVALID: 0, State.SHARED: 1, State.EXCLUSIVE: 3}
@@ -300,8 +300,6 @@ class ReleaseCluster(SimulatedCluster):
         self._barriers = _BARRIERS
         #: Whether homes move as often as possible.
         self.homes_move = random.random() < 0.3
-        #: Whether exchanged pages become private after a single change.
-        self.privatizes = seed % 2 == 1
         self.log_bounds = random.choice(((2, 10), (5, 1000), (1000, 40), (1000, 100_000)))
         super().__init__(seed, shape or parts.shape.draw(random), parts, keep=keep)
         self.losses.membership = self.membership
@@ -355,10 +353,6 @@ class ReleaseCluster(SimulatedCluster):
             joined.writer.batch_pages = 1
         if self.homes_move and joined is not None:
             joined.writer.__class__ = EagerWriter
-        if self.privatizes and joined is not None:
-            carrier = joined.writer.carrier
-            carrier.review_rounds = 2
-            carrier.sole.min_streak, carrier.sole.max_period = 1, 4
 
     # -- objects ----------------------------------------------------------------------------------
 

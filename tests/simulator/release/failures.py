@@ -101,11 +101,6 @@ class ReleaseLosses(Losses):
             for page in range(message.page, message.page + message.count):
                 truth.tainted.add(page)
                 self.tally["homes given to the dead"] += 1
-        elif message.kind == Kind.DIFFED and self.is_gone(effect.node):  # it may answer a PRIVATIZE
-            directory = self.engines[sender].regions[message.region].placement.directory
-            for page in range(message.page, message.page + message.count):
-                if directory(page) == effect.node and self._is_homeless(message.region, page):
-                    truth.tainted.add(page)
 
     def _is_homeless(self, number: int, page: int) -> bool:
         """Whether no survivor is the home of a page."""

@@ -13,11 +13,9 @@ import numpy as np
 
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.messages import (
-    DIFF_KINDS,
     Apply,
     DiffPart,
     Discard,
-    DropTwins,
     Fill,
     Kind,
     LowerRuns,
@@ -25,7 +23,6 @@ from dsm.protocol.coherence.messages import (
     Runs,
     SendDiff,
     SendPayload,
-    SendTwins,
     Twin,
 )
 from simulator.network import Transfer
@@ -138,12 +135,6 @@ def changes_of(changes: list[Byte], runs: Runs) -> list[Byte]:
     return [change for change in changes if change[0] in pages]
 
 
-def overlap(first: list[Byte], second: list[Byte]) -> Runs:
-    """Return the pages in which two payloads change the same byte."""
-    places = {change[:2] for change in first}
-    return runs_of(touched_pages([change for change in second if change[:2] in places]))
-
-
 def header(region: int, request: int, node: int, changes: list[Byte]) -> Message:
     """Return the header of a message with at least one change."""
     low, high = changes[0][0], changes[-1][0]
@@ -156,8 +147,6 @@ class TwinningNode(SyncNode):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.actions[Twin] = self.do_twin
-        self.actions[DropTwins] = self.do_drop_twins
-        self.actions[SendTwins] = self.do_send_twins
         self.actions[SendPayload] = self.do_send_payload
         self.halves[LowerRuns] = self.begin_lower_runs, self.finish_lower_runs
         self.halves[SendDiff] = self.begin_diff, self.finish_diff
@@ -205,11 +194,6 @@ class TwinningNode(SyncNode):
             home.twins[page] = list(home.frames[page])
             for transfer in home.sending.get(page, ()):
                 transfer.copied.add(page)
-
-    def do_drop_twins(self, effect: DropTwins) -> None:
-        """Drop twins without comparing them."""
-        for page in pages_of(effect.runs):
-            del self.frames_of(effect.region, effect).twins[page]
 
     def begin_diff(self, effect: SendDiff) -> None:
         """Copy the first half of each frame."""
@@ -270,18 +254,12 @@ class TwinningNode(SyncNode):
             link.send_transfer(DiffTransfer(link.sender, link.receiver, message, home, changes))
 
     def do_send_payload(self, effect: SendPayload) -> None:
-        """Send a payload, or a part of it."""
+        """Send a part of a payload again."""
         home = self.frames_of(effect.message.region, effect)
-        if self.losses.gone and effect.runs is not None and effect.message.kind == Kind.DIFF:
+        if self.losses.gone:
             self.losses.tally["diffs repeated after a death"] += 1
-        changes = effect.payload if effect.runs is None else changes_of(effect.payload, effect.runs)
+        changes = changes_of(effect.payload, effect.runs)
         self.send_diff(effect.node, effect.message, home, changes)
-
-    def do_send_twins(self, effect: SendTwins) -> None:
-        """Send all bytes of some twins."""
-        home = self.frames_of(effect.message.region, effect)
-        contents = [(page, *byte) for page in pages_of(effect.runs) for byte in enumerate(home.twins[page])]
-        self.send_diff(effect.node, effect.message, home, contents)
 
     def begin_apply(self, effect: Apply) -> None:
         """Store the first half of the changed bytes."""
@@ -339,7 +317,7 @@ class TwinningNode(SyncNode):
 
     def header(self, transfer: Transfer) -> None:
         """Handle the header of a message with pages; a diff is handled as a whole."""
-        if transfer.message.kind not in DIFF_KINDS:
+        if transfer.message.kind != Kind.DIFF:
             super().header(transfer)
 
     def end(self, transfer: Transfer) -> None:
@@ -354,14 +332,4 @@ class TwinningNode(SyncNode):
         self.world.note(What.DIFF, self.number, sender, message.page, message.count, message)
         if not self.regions[message.region].dropped:
             runs = runs_of(touched_pages(transfer.changes))
-            if message.kind == Kind.DIFF:
-                self.engine.diff_arrived(message, runs, transfer.changes, self.world.now)
-            elif message.kind == Kind.PRIVATIZE:
-                self._match_twins(message, transfer.changes)
-            else:
-                self.engine.update_arrived(sender, message, (runs, transfer.changes), overlap)
-
-    def _match_twins(self, message: Message, contents: list[Byte]) -> None:
-        home, pages = self.regions[message.region], touched_pages(contents)
-        unequal = {page for page, at, byte in contents if home.twins.get(page, home.frames[page])[at] != byte}
-        self.engine.twins_arrived(message, np.array(pages), lambda page: page not in unequal)
+            self.engine.diff_arrived(message, runs, transfer.changes, self.world.now)

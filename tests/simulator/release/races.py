@@ -17,7 +17,6 @@ from dsm.errors import Status
 from dsm.manager.races.history import WriteHistory
 from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.protocol.coherence.release.fence import _INTERNAL
-from dsm.protocol.coherence.release.runs import pages_of
 from dsm.protocol.coherence.remote_access import RemoteAccess, RowCall
 from dsm.protocol.races.checker import Checker
 from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, ChangeRecorder
@@ -26,7 +25,6 @@ from dsm.protocol.wire.calls import Op
 from dsm.protocol.wire.races import ChangeBatch
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster, ReleaseShape
 from simulator.release.eviction import CrampedNode
-from simulator.release.exchanges import Neighbours, Partners
 from simulator.release.frames import Byte, touched_pages
 from simulator.release.node import Pending, ReleaseThread
 from simulator.release.program import ReleaseStyle, releases
@@ -86,7 +84,7 @@ class CheckedNode(CrampedNode):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._infos = {}
-        self.engine.enable_race_check(self.differs)
+        self.engine.enable_race_check()
         self.recorder = ChangeRecorder(self.engine, self._send_batch, [()])
         self.checker = Checker(partial(_WatchedHistory, self), self.engine.dead)
         self.receivers[ChangeBatch] = self._batch_arrived
@@ -101,7 +99,7 @@ class CheckedNode(CrampedNode):
         self.run(partial(self.recorder.node_lost, number))
 
     def have_plenty_of_memory(self) -> None:
-        """Neither evict pages nor flush in batches, so that diffs can be carried."""
+        """Neither evict pages nor flush in batches."""
         self._chance, self.engine.fence._batch_bytes = 0, None
 
     def _send_batch(self, node: int, batch: ChangeBatch) -> None:
@@ -124,10 +122,6 @@ class CheckedNode(CrampedNode):
             self.checker.check(region)
 
     # -- changes -----------------------------------------------------------------------------------------
-
-    def differs(self, region: int, runs) -> bool:
-        frames, twins = self.regions[region].frames, self.regions[region].twins
-        return any(list(frames[page]) != list(twins[page]) for page in pages_of(runs).tolist())
 
     def _record(self, region: int, changed: list[Byte]) -> None:
         if pages := touched_pages(changed):
@@ -268,16 +262,6 @@ class MostlyLoneThreads(ReleaseShape):
         return shape
 
 
-class Couple(Partners):
-    """Two nodes with one thread each, whose plans have unprotected cells."""
-
-    @classmethod
-    def draw(cls, random):
-        while (shape := super().draw(random)).nodes * shape.workers > 2:
-            pass
-        return shape
-
-
 class Racy(ReleaseStyle):
     """Programs with unprotected cells.  Synchronization for other cells orders many of their writes."""
 
@@ -326,5 +310,4 @@ class CheckedCluster(ReleaseCluster):
 CHECKED_PARTS = replace(
     RELEASE_PARTS, node=CheckedNode, truth=RaceOracle, shape=MostlyLoneThreads, style=Racy
 )
-CHECKED_EXCHANGE_PARTS = replace(CHECKED_PARTS, shape=Couple, style=Neighbours)
 CHECKED_REMOTE_PARTS = replace(CHECKED_PARTS, node=RemoteCheckedNode)

@@ -10,10 +10,9 @@
  */
 #include "manager/fast_path/roles.h"
 
-#define FAULT_BATCH 32      /* read-ahead sees random reads in batches of this size */
-#define MOST_DOUBLINGS 2    /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
-#define ISOLATED_FAULTS 4   /* as in patterns.py */
-#define SHORT_STEP 4        /* a fault this close to either end of a recent window continues it */
+#define FAULT_BATCH 32   /* read-ahead sees random reads in batches of this size */
+#define MOST_DOUBLINGS 2 /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
+#define SHORT_STEP 4     /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
 
@@ -124,22 +123,6 @@ static bool completes_batch(struct dsm_fast *path, const region_t *region) {
   return true;
 }
 
-/* AccessPatterns.note_vacated_fault.  Returns true if read-ahead should not see the fault. */
-static bool note_vacated_fault(struct dsm_trail *trail, const region_t *region, uint64_t page) {
-  if (!region->vacated || !region->vacated[page]) return false;
-  trail->vacated_faults = trail->vacated_at == trail->calls ? trail->vacated_faults + 1 : 1;
-  trail->vacated_at = trail->calls;
-  return trail->vacated_faults <= ISOLATED_FAULTS;
-}
-
-/* Neighbouring vacated pages with the same home usually belong to one row, so the reader will need the next one. */
-static void ask_for_neighbour(struct dsm_fast *path, region_t *region, uint64_t page) {
-  uint64_t next = page + 1;
-  if (path->is_gated || !available(path, region->number, next, 1) || region->notes[next] & DSM_NOTE_BUSY) return;
-  if (!region->vacated[next] || region->states[next] != INVALID) return;
-  if (directory_of(region, next) == directory_of(region, page)) dsm_ask_home(path, region, next);
-}
-
 bool dsm_fast_fault(struct dsm_fast *path, uint64_t number, uint64_t page, bool write, uint64_t waiter, uint64_t worker,
                     uint64_t ip, uint64_t now) {
   set_time(path, now);
@@ -151,21 +134,18 @@ bool dsm_fast_fault(struct dsm_fast *path, uint64_t number, uint64_t page, bool 
   uint8_t state = region->states[page];
   uint32_t directory = directory_of(region, page);
   if (region->notes[page] & DSM_NOTE_BUSY || !is_usable(path, directory)) return false;
-  bool is_fetchable = state == INVALID || (state == READING && region->homes && region->vacated[page]);
-  if (region->homes && (write || region->grouped[page] || !is_fetchable || directory == path->node)) return false;
+  if (region->homes && (write || state != INVALID || directory == path->node)) return false;
 
   bool is_requested = !permits(state, write) && !is_missing(state, write);
   bool is_foreseen = is_contested(region, page, write) || (is_requested && region->notes[page] & DSM_NOTE_PLANNED);
   struct dsm_trail *trail = &path->trails[worker];
-  bool is_hidden = note_vacated_fault(trail, region, page);
-  is_foreseen |= is_hidden;
   enum lead lead = is_foreseen || permits(state, write) ? NO_LEAD : dsm_follow_trail(trail, key, write);
   if (write && !is_requested) dsm_fast_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
   if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
   if (!is_foreseen && !permits(state, write) && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
   if (lead == WEAK_LEAD && is_near_window(path, key)) lead = STRONG_LEAD;
   if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
-  if (lead != NO_LEAD || (region->homes && !is_hidden)) {
+  if (lead != NO_LEAD || region->homes) {
     uint32_t detail = trail->calls * 2u + is_requested;
     dsm_log(path, (struct dsm_fast_record){DSM_DID_FAULT, number, page, worker, write, detail});
     if (lead == STRONG_LEAD || (!write && completes_batch(path, region))) {
@@ -173,7 +153,6 @@ bool dsm_fast_fault(struct dsm_fast *path, uint64_t number, uint64_t page, bool 
     }
   }
   dsm_await_page(path, region, &(struct dsm_fault_wait){number, page, write, waiter, worker, now});
-  if (is_hidden) ask_for_neighbour(path, region, page);
   dsm_drain(path);
   return true;
 }

@@ -32,8 +32,8 @@ struct dsm_fast_region {
   bool is_paused; /* faults must wait in the engine for this node's turn */
   uint8_t *notes;
   uint8_t *taken; /* the `timestamp` at which C last dropped each page for another node's write */
-  /* The engine's own arrays.  `homes`, `twinned`, `grouped` and `vacated` are NULL with a single writer. */
-  uint8_t *states, *counters[3], *twinned, *grouped, *vacated;
+  /* The engine's own arrays.  `homes` and `twinned` are NULL with a single writer. */
+  uint8_t *states, *counters[3], *twinned;
   uint16_t *owners, *homes;
   uint64_t *copysets;
   /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
@@ -138,7 +138,6 @@ struct dsm_trail {
   uint32_t muted;                       /* how many further faults read-ahead does not see */
   uint32_t calls;                       /* counts the worker's synchronizations */
   uint32_t announced_at, announcements; /* `calls` at the worker's latest announcement, and how many have had it */
-  uint32_t vacated_at, vacated_faults;  /* the same for its faults on vacated pages */
 };
 
 struct dsm_instruction {

@@ -62,8 +62,6 @@ struct dsm_request *dsm_ask_ahead(struct dsm_fast *path, region_t *region, const
   return NULL;
 }
 
-void dsm_ask_home(struct dsm_fast *path, region_t *region, uint64_t page) { ask(path, region, GET, page, 1, 0, 0); }
-
 /* ---- waiting threads ---- */
 
 void dsm_await_page(struct dsm_fast *path, region_t *region, const struct dsm_fault_wait *wait) {

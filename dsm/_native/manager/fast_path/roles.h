@@ -168,8 +168,6 @@ bool dsm_log(struct dsm_fast *path, struct dsm_fast_record record);
 void dsm_count(struct dsm_fast *path, region_t *region, uint32_t counter, uint64_t page, uint64_t count);
 /* Wake a faulting thread as soon as this node has its page. */
 void dsm_await_page(struct dsm_fast *path, region_t *region, const struct dsm_fault_wait *wait);
-/* Request a missing page of a region with multiple writers, although no thread needs it yet. */
-void dsm_ask_home(struct dsm_fast *path, region_t *region, uint64_t page);
 /* Request the first run of missing pages in [like->page, end), with the flags and value of `like`.  NULL if no page is
  * missing. */
 struct dsm_request *dsm_ask_ahead(struct dsm_fast *path, region_t *region, const message_t *like, uint64_t end);

@@ -57,10 +57,6 @@ class Copysets:
         word = self.word[page]
         return word if word < _INTERNED else self._sets[word]
 
-    def is_only(self, pages: npt.NDArray[np.int64], node: int) -> npt.NDArray[np.bool_]:
-        """Return whether `node` is alone in the copyset of each page."""
-        return np.equal(self.words[pages], np.uint64(self._word_of(1 << node)))
-
     def assign(self, page: int, count: int, nodes: int) -> None:
         """Replace the copysets of a range of pages."""
         word = nodes if nodes < _INTERNED else self._intern(nodes)

@@ -74,13 +74,6 @@ class PageCounts:
             for full in pages[lows == 0].tolist():
                 self._overflow(full)
 
-    def add(self, pages: npt.NDArray[np.int64], counts: npt.NDArray[np.int64]) -> None:
-        """Add `counts` to the counters of `pages`, which must be distinct."""
-        sums = counts + self._lows[pages]
-        self._lows[pages] = sums & _FULL
-        for full in pages.repeat(sums // (_FULL + 1)).tolist():
-            self.carry(full, 1)
-
     def carry(self, page: int, count: int) -> None:
         """Count the overflows of bytes in `low_bytes`, which may have been incremented again since."""
         for each in range(page, page + count):

@@ -2,5 +2,5 @@
 
 `region` combines the roles of a node: `requester`, `writer`, `home` and `acquirer`.  `fence` orders the
 node's releases and acquires.  `replicas` keeps the backups of a replicated region, and recovers it after a
-death.  `carried` keeps pages writable on several nodes.  `eviction` frees memory.
+death.  `eviction` frees memory.
 """

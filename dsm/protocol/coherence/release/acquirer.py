@@ -8,7 +8,7 @@
 The acquire completes only after all of these steps (ordering rule 4).
 
 If a notice names a page that this node has not used since its last invalidation, the node leaves the page's
-copyset.  It does the same after vacating a page (`privatizer`).  The home can then make the page private.
+copyset.  The home can then make the page private.
 """
 
 from __future__ import annotations
@@ -19,15 +19,11 @@ from dsm.protocol.coherence.messages import Discard, Kind, Level, LowerRuns, Mes
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import HOLDING, State
 from dsm.protocol.coherence.release.base import ReleaseBase
-from dsm.protocol.coherence.release.intervals import Interval
-from dsm.protocol.coherence.release.patterns import AccessPatterns
 from dsm.protocol.coherence.release.requester import ReleaseRequester
 from dsm.protocol.coherence.release.runs import (
-    NONE,
     Pages,
     below,
     distinct,
-    gaps_of,
     masked_ranges,
     merged,
     pages_of,
@@ -39,11 +35,10 @@ _INVALID, _EXCLUSIVE = int(State.INVALID), int(State.EXCLUSIVE)
 #: Sets of states as lookup tables.  A lookup is much faster than `np.isin`.
 _IN_FLIGHT = np.array([state in (State.READING, State.WRITING, State.AHEAD) for state in State])
 _HERE = np.array([state in HOLDING for state in State])
-_AT_REST = np.array([state in (State.INVALID, State.SHARED) for state in State])
 #: States of a page that is being invalidated, or has been requested again since.
 _INVALIDATED = _IN_FLIGHT | np.array([state in (State.INVALIDATING, State.INVALID) for state in State])
 _NONE_LEVEL = int(Level.NONE)
-_AHEAD, _DROP = int(Kind.AHEAD), int(Kind.DROP)
+_DROP = int(Kind.DROP)
 
 
 class Acquirer:
@@ -53,7 +48,6 @@ class Acquirer:
         "_backlog",
         "_evicting",
         "_noticed",
-        "_patterns",
         "_pinned",
         "_requester",
         "_writer",
@@ -63,13 +57,10 @@ class Acquirer:
         "region",
     )
 
-    def __init__(
-        self, region: ReleaseBase, requester: ReleaseRequester, writer: Writer, patterns: AccessPatterns
-    ) -> None:
+    def __init__(self, region: ReleaseBase, requester: ReleaseRequester, writer: Writer) -> None:
         self.region = region
         self._requester = requester
         self._writer = writer
-        self._patterns = patterns
         #: Token of a `LowerRuns` -> the clean and the dirty pages to which workers are losing access.
         self.lowering: dict[int, tuple[Pages, Pages]] = {}
         #: Number of a diff -> pages to drop once the diff is acknowledged.
@@ -94,21 +85,6 @@ class Acquirer:
         """True while a pin prevents this node from dropping a copy."""
         return self._pinned is not None
 
-    def take_stale(self, interval: Interval) -> Runs:
-        """Read the write notices of an interval, once, and return those that invalidate copies."""
-        region = self.region
-        runs = interval.pages.get(region.number, NONE)
-        if region.replica or not len(runs):
-            return runs
-        pages = pages_of(below(runs, region.table.pages))
-        region.sharing.note_others(pages)
-        self._writer.carrier.sole.note_others(pages)
-        stale = self._writer.updates.unpatched(interval, pages)
-        if len(stale) == len(pages):
-            return runs
-        self._writer.streaks[pages] = 0
-        return runs_of(stale)
-
     def invalidate(self, runs: Runs | None) -> None:
         """Invalidate the copies of these pages.  None means all pages whose home is another node."""
         region = self.region
@@ -123,7 +99,6 @@ class Acquirer:
         if not len(pages):
             return
         self._writer.end_streaks(pages)
-        pages = self._bridged(pages)
         states = table.states[pages]
         here = pages[_HERE.take(states)]
         self._revoke(here)
@@ -143,23 +118,6 @@ class Acquirer:
         self._evicting[pages] = True
         self._noticed[pages] = False
         self._lower(pages)
-
-    def vacate(self, pages: Pages) -> None:
-        """Evict copies, and then leave their copysets."""
-        self._patterns.vacated[pages] = True
-        self.evict(pages)
-
-    def _bridged(self, pages: Pages) -> Pages:
-        """Add the clean or write-shared copies in short gaps, so that workers unmap and refetch long runs."""
-        region = self.region
-        gaps = gaps_of(pages, self._patterns.gap)
-        if not len(gaps):
-            return pages
-        # A copy whose home is dead could not be fetched again.
-        kept = np.isin(region.placement.directories(gaps), (region.node, *region.engine.dead))
-        states = region.table.states[gaps]
-        is_cheap = _AT_REST.take(states) | ((states == _EXCLUSIVE) & region.sharing.shared(gaps))
-        return merged(pages, gaps[is_cheap & ~kept & ~region.pinned(gaps)])
 
     def _revoke(self, pages: Pages) -> None:
         region = self.region
@@ -203,8 +161,7 @@ class Acquirer:
 
     def _drop(self, pages: Pages) -> None:
         region = self.region
-        is_eviction = self._evicting[pages[0]]  # an acquire and an eviction never share a revocation
-        if is_eviction:
+        if self._evicting[pages[0]]:  # an acquire and an eviction never share a revocation
             self._end_eviction(pages)
         if region.replica:
             self._keep(pages[region.placement.mine(pages)])
@@ -214,17 +171,9 @@ class Acquirer:
         for page, count in runs_of(pages[region.table.states[pages] == _INVALID]).tolist():
             region.effects.append(Discard(region.number, page, count))
         self._requester.serve_pages(pages)
-        if is_eviction:
-            self._leave_copysets(
-                pages[self._patterns.vacated[pages] & (region.table.states[pages] == _INVALID)]
-            )
-            return
-        for page, count in self._patterns.refetch(pages):
-            self._requester.post(_AHEAD, "ask-ahead", page, count, 0)
 
     def _end_eviction(self, pages: Pages) -> None:
         self._evicting[pages] = False
-        self._patterns.forget(pages)
         self._writer.streaks[pages] = 0  # a node that is short of memory must not attract homes
         if not self.region.placement.phase:  # ordering rule 67
             self._keep(pages[self.region.orphaned(pages) & ~self._noticed[pages]])

@@ -8,7 +8,6 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm.protocol.coherence.base import RegionBase
-from dsm.protocol.coherence.release.carried.sharing import WriteSharing
 from dsm.protocol.coherence.release.home_table import Homes
 from dsm.protocol.coherence.release.replicas.replica import RegionReplica
 from dsm.protocol.coherence.release.runs import Pages
@@ -17,16 +16,13 @@ from dsm.protocol.coherence.release.runs import Pages
 class ReleaseBase(RegionBase):
     """One `release` region on one node, without its roles."""
 
-    __slots__ = ("replica", "sharing", "sources", "unreleased")
+    __slots__ = ("replica", "unreleased")
 
     has_one_writer = False
     needs_releases = True
     placement: Homes
     #: None if the region has no replicas.
     replica: RegionReplica | None
-    sharing: WriteSharing
-    #: For each copy, 1 + the only home that may update it, or 0 (ordering rule 82).
-    sources: npt.NDArray[np.uint16]
     #: The pages to which the manager has added values that it has yet to release.
     unreleased: dict[object, Pages]
 
@@ -60,10 +56,6 @@ class ReleaseBase(RegionBase):
         if not self.engine.dead:
             return np.zeros(len(pages), np.bool_)
         return np.isin(self.placement.directories(pages), list(self.engine.dead))
-
-    def has_sole_copy(self, node: int, pages: Pages) -> npt.NDArray[np.bool_]:
-        """Return for each page whether this node is its home, and `node` is alone in its copyset."""
-        return self.table.copysets.is_only(pages, node) & self.placement.mine(pages)
 
     def keep_homes(self, pages: Pages) -> Callable[[], None]:
         """Keep homes on this node until the returned function is called (ordering rule 91)."""

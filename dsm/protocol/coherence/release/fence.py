@@ -145,21 +145,16 @@ class Fence:
         return not self._queue and not self._current
 
     @property
-    def checked_bytes(self) -> int:
-        """The size of the carried pages under the race check; otherwise 0."""
-        regions = self.active() if self._engine.checks_races else ()
-        return sum(len(it.writer.carrier.pages) * it.page_size for it in regions)
+    def is_quiet(self) -> bool:
+        """True if a release would have nothing to do, and so would close no interval."""
+        has_work = self._engine.active or self.has_changes or self.evictions
+        return self.is_idle and not (has_work or self.backup_batch or self.replicated)
 
     def release(self, ticket: int, now: int) -> None:
         """Send the writes of this node to the homes of their pages; ends with `Released`."""
         self._engine.now = now
         self._queue.append(Ticket(ticket, None))
         self._run()
-
-    def adopt_round(self) -> None:
-        """Let the next release wait for the flushes of a round that C has begun."""
-        assert self.is_idle
-        self._current.append(Ticket(_INTERNAL, None))
 
     def acquire(self, ticket: int, time: Time, now: int) -> None:
         """Invalidate all copies that are stale at `time`; ends with `Acquired`.
@@ -211,9 +206,8 @@ class Fence:
         while queue and (queue[0].time is None) == is_release:
             self._current.append(queue.popleft())
         if is_release:
-            interval = at(self.time, self._engine.node) + 1
             for region in self.active():
-                region.begin_round(interval)
+                region.begin_round()
             if self.backup_batch:  # ordering rule 36
                 self._is_saving = True
                 self.backup_batch(self._saved)
@@ -231,7 +225,7 @@ class Fence:
         named = {number for each in intervals for number in each.pages if number in self.regions}
         for number in sorted(named | self._distrusting):
             region = self.regions[number]
-            runs = union(map(region.acquirer.take_stale, intervals)) if number in named else NONE
+            runs = union(each.pages.get(number, NONE) for each in intervals)
             if len(runs) or region.acquirer.distrusted is not None:
                 region.acquirer.invalidate(runs)
             if region.acquirer.distrusted is None:
@@ -246,9 +240,7 @@ class Fence:
         effects = self._engine.effects
         if current[0].time is None:
             regions = self.active()
-            # Carried diffs have an interval of their own (ordering rule 81).
-            self._close_interval({it.number: it.writer.carrier.end_round() for it in regions})
-            self._close_interval({it.number: it.end_round() for it in regions}, self.has_changes)
+            self._close_interval({it.number: it.end_round() for it in regions})
             # A new set, because iterating over a set takes as long as at its largest.
             self._engine.active = {it.number for it in regions if it.is_active}
             effects += [
@@ -258,9 +250,9 @@ class Fence:
             self.time = join(self.time, self._target)
             effects += [Acquired(ticket.number) for ticket in current if ticket.number != _INTERNAL]
 
-    def _close_interval(self, changed: dict[int, Runs], even_if_empty: bool = False) -> None:
+    def _close_interval(self, changed: dict[int, Runs]) -> None:
         pages = {number: runs for number, runs in changed.items() if len(runs)}
-        if pages or even_if_empty:
+        if pages or self.has_changes:
             self.has_changes = False
             node = self._engine.node
             number = at(self.time, node) + 1

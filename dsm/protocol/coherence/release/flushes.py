@@ -8,36 +8,28 @@ at a time, so no duplicate can arrive after the release and overwrite later writ
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 import numpy as np
 
 from dsm.protocol.coherence.messages import DiffPart, Flag, Kind, Message, Runs, SendPayload
 from dsm.protocol.coherence.release.base import ReleaseBase
-from dsm.protocol.coherence.release.runs import Pages, common, count_of, masked_pages, pages_of, runs_of
+from dsm.protocol.coherence.release.runs import Pages, common, count_of
 
-#: Returns the pages in which two payloads change the same byte.
-Overlap: TypeAlias = Callable[[object, object], Runs]
-
-_DIFF, _EXCHANGE, _PRIVATIZE = int(Kind.DIFF), int(Kind.EXCHANGE), int(Kind.PRIVATIZE)
+_DIFF = int(Kind.DIFF)
 _HOME = int(Flag.HOME)
 
 
 class Flush:
     """The diffs of a set of pages.  If this node is their home, only backups acknowledge them."""
 
-    __slots__ = ("detours", "home", "in_round", "interval", "kind", "left", "pages", "parts", "refusers")
+    __slots__ = ("detours", "home", "in_round", "left", "pages", "parts", "refusers")
 
-    def __init__(self, home: int, pages: Pages, in_round: bool, interval: int = 0, kind: int = _DIFF) -> None:
+    def __init__(self, home: int, pages: Pages, in_round: bool) -> None:
         #: The receiver and the pages of the current attempt.
         self.home = home
         self.pages = pages
         #: True if the flush belongs to the interval that is closing, False if it belongs to the open one.
         self.in_round = in_round
-        #: The interval of a carried diff, or else 0.
-        self.interval = interval
-        #: The message of the current attempt: `DIFF`, `EXCHANGE` or `PRIVATIZE`.
-        self.kind = kind
         #: Number of unanswered pages.  A page that is split between two messages counts twice.
         self.left = len(pages)
         self.parts: Sequence[DiffPart] = ()
@@ -66,47 +58,18 @@ class Flushes(dict[int, Flush]):
     def __init__(self, region: ReleaseBase, on_stored: Callable[[int], None]) -> None:
         self._region = region
         self._on_stored = on_stored
-        #: The pages that need write notices because a partner has not applied their exchange.
-        self.unexchanged: list[Runs] = []
 
     def sent(self, number: int, changed: Pages, parts: Sequence[DiffPart]) -> None:
         """Wait until the `changed` pages of a flush are stored."""
         region, flush = self._region, self[number]
         flush.pages, flush.parts = changed, parts
         flush.left = sum(count_of(runs) for runs, _ in parts)
-        if flush.kind == _DIFF:  # for exchanges, the carrier does this once
-            self.distrust_other_homes(flush.home, flush.pages)
         if not parts:
             self._continue(number)
         elif flush.home == region.node:
             self._back_up(number)
         elif flush.home in region.engine.dead and not region.placement.phase:
             self._retry(number)
-
-    def adopt(self, number: int, partner: int, part: DiffPart) -> None:
-        """Wait for the answer to an exchange that C has sent."""
-        flush = self[number] = Flush(partner, pages_of(part[0]), True, kind=_EXCHANGE)
-        flush.parts = [part]
-
-    def distrust_other_homes(self, home: int, pages: Pages) -> None:
-        """Ignore updates of other homes, which are not ordered with diffs to `home` (ordering rule 82)."""
-        if len(pages) and home != self._region.node and not self._region.replica:
-            sources = self._region.sources
-            sources[pages[sources[pages] != home + 1]] = 0
-
-    def crossed(self, update: Message, payload: object, overlap: Overlap) -> list[Pages]:
-        """Return the pages in which an update would undo a diff in flight (ordering rule 83)."""
-        return [
-            pages_of(overlap(payload, own))
-            for flush in self.values()
-            for runs, own in flush.parts
-            if runs.item(0) < update.page + update.count and update.page < runs.item(-2) + runs.item(-1)
-        ]
-
-    def awaits_partner(self, page: int, count: int) -> bool:
-        """Return whether an unanswered `EXCHANGE` or `PRIVATIZE` has a page of this range."""
-        sent = (flush.pages for flush in self.values() if flush.kind != _DIFF)
-        return any(pages.searchsorted(page) < pages.searchsorted(page + count) for pages in sent)
 
     def unstored(self) -> list[Pages]:
         """Return the pages whose diffs are in flight, as arrays in any order."""
@@ -139,13 +102,6 @@ class Flushes(dict[int, Flush]):
             flush.refusers[page] = flush.refusers.get(page, 0) | refuser
         self._answered(message.request, message.count)
 
-    def rejected(self, message: Message) -> None:
-        """Record that a partner has refused some pages."""
-        if flush := self.get(message.request):
-            pages = masked_pages(message).tolist()
-            flush.detours |= dict.fromkeys(pages, flush.home)
-            self._answered(message.request, len(pages))
-
     def _answered(self, number: int, pages: int) -> None:
         flush = self[number]
         flush.left -= pages
@@ -159,13 +115,8 @@ class Flushes(dict[int, Flush]):
     def _continue(self, number: int) -> None:
         """Begin the next attempt, or end the flush."""
         flush = self[number]
-        if flush.kind == _PRIVATIZE:  # it has no changes to deliver
-            flush.detours.clear()
-        if flush.detours:
-            if flush.kind == _EXCHANGE:
-                self._end_exchange(flush)
-            routes = ((page, self._route(flush, page)) for page in flush.detours)
-            flush.detours = {page: node for page, node in routes if node is not None}
+        routes = ((page, self._route(flush, page)) for page in flush.detours)
+        flush.detours = {page: node for page, node in routes if node is not None}
         if not flush.detours:
             del self[number]
             self._on_stored(number)
@@ -174,19 +125,11 @@ class Flushes(dict[int, Flush]):
         flush.pages = np.array(sorted(page for page, node in flush.detours.items() if node == flush.home))
         flush.detours = {page: node for page, node in flush.detours.items() if node != flush.home}
         flush.left = 0
-        self.distrust_other_homes(flush.home, flush.pages)
         region = self._region
         for runs, payload in flush.parts_for(flush.pages):
             flush.left += count_of(runs)
             header = diff_header(region.number, runs, number, region.node)
             region.effects.append(SendPayload(flush.home, header, runs, payload))
-
-    def _end_exchange(self, flush: Flush) -> None:
-        """Issue notices for the refused pages, and keep those whose homes still need an ordinary diff."""
-        flush.kind = _DIFF
-        self.unexchanged.append(runs_of(np.array(sorted(flush.detours))))  # ordering rule 86
-        is_mine = self._region.placement.is_mine
-        flush.detours = {page: node for page, node in flush.detours.items() if not is_mine(page)}
 
     def _route(self, flush: Flush, page: int) -> int | None:
         """Return the next node to try for a page; None if the page is lost."""
@@ -208,8 +151,7 @@ class Flushes(dict[int, Flush]):
     def repeat(self, node: int | None = None) -> None:
         """Send the diffs again that `node` has not answered; by default, those to all other nodes."""
         for number, flush in list(self.items()):
-            is_sent = flush.parts or flush.kind == _PRIVATIZE
-            if is_sent and flush.home != self._region.node and node in (None, flush.home):
+            if flush.parts and flush.home != self._region.node and node in (None, flush.home):
                 self._retry(number)
 
     def withdraw(self, pages: Pages) -> list[DiffPart]:
@@ -224,9 +166,7 @@ class Flushes(dict[int, Flush]):
         return parts
 
 
-def diff_header(
-    region: int, runs: Runs, number: int, writer: int, interval: int = 0, kind: int = _DIFF
-) -> Message:
+def diff_header(region: int, runs: Runs, number: int, writer: int) -> Message:
     """Return the header of a diff that changes the pages in `runs`."""
     low, high = runs.item(0), runs.item(-2) + runs.item(-1)
-    return Message(kind, region, low, high - low, number, writer, 0, interval)
+    return Message(_DIFF, region, low, high - low, number, writer)

@@ -38,7 +38,6 @@ from dsm.protocol.coherence.page_table.copysets import MESSAGE_MASK, NODES_PER_M
 from dsm.protocol.coherence.page_table.states import PENDING, State
 from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.release.home_table import Phase
-from dsm.protocol.coherence.release.patterns import AccessPatterns
 from dsm.protocol.coherence.release.requester import ReleaseRequester
 from dsm.protocol.coherence.release.runs import NONE, Pages, count_of, masked_pages, pages_of, runs_of
 from dsm.protocol.coherence.release.writer import Writer
@@ -47,11 +46,11 @@ _INVALID, _EXCLUSIVE, _DOWNGRADING = int(State.INVALID), int(State.EXCLUSIVE), i
 _INVALIDATING = int(State.INVALIDATING)
 _PENDING = frozenset(int(state) for state in PENDING)
 _IS_PENDING = np.array([state in PENDING for state in State])
-_HOME, _FRESH, _WRITE = int(Flag.HOME), int(Flag.FRESH), int(Flag.WRITE)
+_HOME, _FRESH = int(Flag.HOME), int(Flag.FRESH)
 _GRANT, _DATA, _LOST, _MOVED, _REFUSED, _DIFFED = (
     int(k) for k in (Kind.GRANT, Kind.DATA, Kind.LOST, Kind.MOVED, Kind.REFUSED, Kind.DIFFED)
 )
-_HOLDERS, _SOLE = int(Kind.HOLDERS), int(Flag.SOLE)
+_HOLDERS = int(Kind.HOLDERS)
 _READ_LEVEL = int(Level.READ)
 
 
@@ -65,12 +64,9 @@ def _part_of(message: Message, page: int, count: int) -> Message:
 class Home:
     """This node in its role as the home of pages in one region."""
 
-    __slots__ = ("_patterns", "lowering", "queue", "region", "requester", "writer")
+    __slots__ = ("lowering", "queue", "region", "requester", "writer")
 
-    def __init__(
-        self, region: ReleaseBase, requester: ReleaseRequester, writer: Writer, patterns: AccessPatterns
-    ) -> None:
-        self._patterns = patterns
+    def __init__(self, region: ReleaseBase, requester: ReleaseRequester, writer: Writer) -> None:
         self.region = region
         self.requester = requester
         self.writer = writer
@@ -139,10 +135,7 @@ class Home:
 
     def _serve(self, message: Message, page: int, count: int) -> None:
         """Serve pages whose home is this node, in runs of pages with the same state."""
-        if message.flags & _HOME and (
-            self.writer.flushes.awaits_partner(page, count)  # ordering rule 87
-            or self.region.keeps_homes(page, count)  # ordering rule 91
-        ):
+        if message.flags & _HOME and self.region.keeps_homes(page, count):  # ordering rule 91
             self._enqueue(message, page, count)
             return
         replica = self.region.replica
@@ -215,16 +208,8 @@ class Home:
         pages = np.arange(page, page + count)
         self.writer.send_diffs(self.writer.twinned(pages), in_round=False)
         self.region.table.transition("downgraded", page, count)
-        is_shared = self._is_written_by_both(page, count)
         self.resume(pages)
-        if is_shared:  # make twins now, or this node's workers would fault on the pages again
-            self.requester.ask_ahead(page, count, True)
         self.requester.serve_waiters(page, count)
-
-    def _is_written_by_both(self, page: int, count: int) -> bool:
-        """True if another node is waiting to write to a run that this node has probably not finished."""
-        has_writer = any(message.flags == _WRITE for message in self.queue.get(page, ()))
-        return has_writer and count > 1 and self._patterns.is_being_written(page, count)
 
     def _enqueue(self, message: Message, page: int, count: int) -> None:
         self.queue.setdefault(page, []).append(_part_of(message, page, count))
@@ -240,7 +225,7 @@ class Home:
                     self.request(message)
 
     def resume_all(self) -> None:
-        """Serve the rehoming requests that were waiting for a pin or an exchange to end."""
+        """Serve the rehoming requests that were waiting for a pin or `keep_homes` to end."""
         if self.queue:
             self.resume(np.array([min(self.queue), max(self.queue)]))
 
@@ -255,8 +240,6 @@ class Home:
             return
         value = region.node + 1 if region.placement.is_mine(page) else requester + 1
         if value != requester + 1:
-            if region.engine.checks_races and region.table.copysets.of(page) >> requester & 1:
-                region.sharing.note_refetched(page, count)
             region.table.copysets.add(slice(page, page + count), 1 << requester)
         self._send(message, page, count, fresh, flags & ~_HOME, value)
 
@@ -337,12 +320,7 @@ class Home:
             region.effects.append(Raise(region.number, page, count, _READ_LEVEL))
             self.requester.serve_waiters(page, count)
         if not replica:
-            self.writer.end_lingering(pages)
-            self.writer.updates.add_credit(message.node, len(pages))
-            if message.value:
-                self.writer.updates.send(message.node, message.value, pages, (mine, payload))
-            is_sole = message.value and region.has_sole_copy(message.node, pages).all()
-            self._acknowledge(message, count_of(mine), _SOLE if is_sole else 0)
+            self._acknowledge(message, count_of(mine))
 
     def _fill_fresh(self, pages: Pages) -> list[tuple[int, int]]:
         """Fill the frames of fresh pages before a diff is applied to them, and return their runs."""
@@ -363,10 +341,10 @@ class Home:
             refusal = Message(_REFUSED, diff.region, page, count, diff.request, diff.node, flags, home)
             self.region.send(diff.node, refusal)
 
-    def _acknowledge(self, diff: Message, pages: int, flags: int = 0) -> None:
+    def _acknowledge(self, diff: Message, pages: int) -> None:
         """Tell the writer how many of its pages are stored."""
         writer = diff.node
-        done = Message(_DIFFED, diff.region, diff.page, diff.count, diff.request, writer, flags, pages)
+        done = Message(_DIFFED, diff.region, diff.page, diff.count, diff.request, writer, 0, pages)
         self.region.send(writer, done)
 
     # -- when a node dies ----------------------------------------------------------------------------------

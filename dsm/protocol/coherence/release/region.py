@@ -17,31 +17,23 @@ import numpy as np
 
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase
-from dsm.protocol.coherence.messages import DIFF_KINDS, Flag, Kind, Message, Runs
+from dsm.protocol.coherence.messages import Flag, Kind, Message, Runs
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import UNKNOWN, Rows
 from dsm.protocol.coherence.page_table.states import READABLE, State
 from dsm.protocol.coherence.release.acquirer import Acquirer
 from dsm.protocol.coherence.release.base import ReleaseBase
-from dsm.protocol.coherence.release.carried.exchanges import Exchanges
-from dsm.protocol.coherence.release.carried.privatizer import Privatizer
-from dsm.protocol.coherence.release.carried.sharing import WriteSharing
 from dsm.protocol.coherence.release.eviction import ReleaseEviction, ReleaseEvictions, ReleaseEvictor
 from dsm.protocol.coherence.release.home import Home
 from dsm.protocol.coherence.release.home_table import Homes, Phase
-from dsm.protocol.coherence.release.patterns import AccessPatterns
 from dsm.protocol.coherence.release.replicas.replica import RegionReplica
 from dsm.protocol.coherence.release.requester import ReleaseRequester
 from dsm.protocol.coherence.release.runs import runs_of
 from dsm.protocol.coherence.release.writer import Writer
 
-_DIFF, _PRIVATIZE, _SOLE = int(Kind.DIFF), int(Kind.PRIVATIZE), int(Flag.SOLE)
-_KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME | Flag.SOLE)
+_KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME)
 #: Kinds of messages that may cover any number of pages.
-_UNLIMITED = (
-    frozenset(map(int, (Kind.DIFFED, Kind.DROP, Kind.MOVED, Kind.REFUSED, Kind.REJECTED, Kind.REHOMED)))
-    | DIFF_KINDS
-)
+_UNLIMITED = frozenset(map(int, (Kind.DIFF, Kind.DIFFED, Kind.DROP, Kind.MOVED, Kind.REFUSED, Kind.REHOMED)))
 
 
 class ReleaseRegion(ReleaseBase):
@@ -65,10 +57,8 @@ class ReleaseRegion(ReleaseBase):
         "_evictor",
         "_page_size",
         "acquirer",
-        "exchanges",
         "home",
         "is_paused",
-        "privatizer",
         "requester",
         "writer",
     )
@@ -83,25 +73,19 @@ class ReleaseRegion(ReleaseBase):
         super().__init__(engine, info, Homes(engine.node, info))
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
-        self.sharing = WriteSharing(info.pages, info.options.page_size, engine.checks_races)
-        self.sources = sparse.zeros(info.pages, np.uint16)
         self.unreleased = {}
-        patterns = AccessPatterns(self, info.options.page_size)
-        self.writer = Writer(self, patterns, self._diff_stored)
-        self.requester = ReleaseRequester(self, self.writer, patterns)
-        self.home = Home(self, self.requester, self.writer, patterns)
-        self.acquirer = Acquirer(self, self.requester, self.writer, patterns)
+        self.writer = Writer(self, self._diff_stored)
+        self.requester = ReleaseRequester(self, self.writer)
+        self.home = Home(self, self.requester, self.writer)
+        self.acquirer = Acquirer(self, self.requester, self.writer)
         self._evictor = ReleaseEvictor(self.home, self.acquirer)
         self._evictions = evictions
-        self.exchanges = Exchanges(self.writer, self.requester)
-        self.privatizer = Privatizer(self.requester, self.acquirer, self._evictor)
         self._page_size = info.options.page_size
         #: True while a round must not start another batch.
         self.is_paused = False
         self.handlers = self.requester.handlers() | self.home.handlers()
-        self.handlers[Kind.DIFFED] = self._acknowledged
-        self.handlers[Kind.REFUSED] = self.writer.refused
-        self.handlers[Kind.REJECTED] = self.writer.rejected
+        self.handlers[Kind.DIFFED] = self.writer.flushes.acknowledged
+        self.handlers[Kind.REFUSED] = self.writer.flushes.refused
         if self.replica:
             self.placement.reset(engine.leader, engine.dead, engine.is_lost)
             self.placement.on_claimed = self.replica.claim
@@ -110,16 +94,15 @@ class ReleaseRegion(ReleaseBase):
         if not engine.checks_races:
             self.claim_if_alone(info)
 
-    # -- interactions between roles --- --------------------------------------------------------------------
+    # -- interactions between roles ------------------------------------------------------------------------
 
-    def begin_round(self, interval: int) -> None:
+    def begin_round(self) -> None:
         """Start closing the open interval (see `Writer.begin_round`)."""
-        self.writer.carrier.allow_exchanges(not self.home.has_queued_moves)  # ordering rule 87
-        self.requester.rewind_pins(self.writer.begin_round(interval))
+        self.requester.rewind_pins(self.writer.begin_round())
 
     def end_round(self) -> Runs:
         """Return the write notices of a round (`Writer.end_round`), and deactivate an unused region."""
-        self.is_active = self.writer.has_pages or self.sharing.has_recent_writes
+        self.is_active = self.writer.has_pages
         return self.writer.end_round()
 
     def continue_round(self) -> None:
@@ -134,11 +117,6 @@ class ReleaseRegion(ReleaseBase):
         if (self.placement.phase or self.home.lowering) and self.twins_all_pages:
             return True
         return self.writer.is_busy or self.writer.has_backlog or self.acquirer.is_busy
-
-    @property
-    def is_steady(self) -> bool:
-        """True if the region's next round, and the exchanges that it receives, can run in C."""
-        return not (self.is_busy or self.pins) and self.writer.is_steady
 
     def lowered(self, token: int) -> None:
         """Continue after every worker has acknowledged a `Lower` or `LowerRuns` of this region."""
@@ -157,24 +135,14 @@ class ReleaseRegion(ReleaseBase):
         if self.placement.phase is not Phase.COLLECTING:  # ordering rule 34
             handler(message)
 
-    def _acknowledged(self, message: Message) -> None:
-        flush = self.writer.flushes.get(message.request)
-        if flush and flush.kind == _PRIVATIZE:
-            self.privatizer.accepted(flush)
-        elif flush and flush.kind == _DIFF and flush.interval:
-            self.writer.carrier.note_copies(flush.pages, bool(message.flags & _SOLE))
-        self.writer.flushes.acknowledged(message)
-
     def _diff_stored(self, request: int) -> None:
         self.acquirer.flushed(request)
-        if self.home.queue and not self.replica:
-            self.engine.resume_later(self)  # ordering rule 87
         self.requester.rehomings.advance()
         self.continue_round()
         self._advance_fence()
 
     def resume(self) -> None:
-        """Retry the operations that were waiting for a pin or an exchange."""
+        """Retry the operations that were waiting for a pin or for `keep_homes`."""
         self.acquirer.unpinned()
         self.home.resume_all()
         self._advance_fence()
@@ -190,7 +158,6 @@ class ReleaseRegion(ReleaseBase):
     def node_lost(self, node: int) -> None:
         """Recover from the death of a node.  With replicas, home recovery does most of this."""
         if not self.replica:
-            self.writer.carrier.request_review()
             self.requester.announce_homes()
             self.requester.directory_lost(node)
             self.writer.flushes.repeat(node)

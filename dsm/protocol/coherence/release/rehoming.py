@@ -66,10 +66,7 @@ class RehomeRequests:
         """Move the homes of a range of pages to this node.
 
         Ends with a `Wake` whose result is the number of pages in the range whose home is now this node.
-        Carried pages do not move yet, but the next release makes them read-only.
         """
-        self.region.sharing.forget(page, count)
-        self._writer.carrier.request_review()
         self.active.append(RehomeRequest(page, count, waiter, self.region.engine.ages, write))
         self.advance()
 

@@ -16,7 +16,6 @@ import itertools
 from collections.abc import Callable
 
 import numpy as np
-import numpy.typing as npt
 
 from dsm.errors import Status
 from dsm.protocol.coherence.base import Handlers
@@ -25,9 +24,8 @@ from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import MESSAGE_MASK
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.base import ReleaseBase
-from dsm.protocol.coherence.release.patterns import AccessPatterns
 from dsm.protocol.coherence.release.rehoming import RehomeRequests
-from dsm.protocol.coherence.release.runs import Pages, equal_runs, run_around, runs_of
+from dsm.protocol.coherence.release.runs import Pages, run_around, runs_of
 from dsm.protocol.coherence.release.writer import Writer
 from dsm.protocol.coherence.sequential.requester import Request, Requester
 
@@ -37,8 +35,6 @@ _GET, _AHEAD = int(Kind.GET), int(Kind.AHEAD)
 _FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
 #: Upper bound for the faults in an untouched block, including those that wait for its arbiter.
 _FAULTS_PER_BLOCK = 4
-_FETCHING = (int(State.READING), int(State.WRITING), int(State.AHEAD))
-_IS_FETCHING = np.array([state in _FETCHING for state in State])
 _READ_LEVEL, _WRITE_LEVEL = int(Level.READ), int(Level.WRITE)
 
 
@@ -48,7 +44,6 @@ class ReleaseRequester(Requester):
     __slots__ = (
         "_declined",
         "_forwarded_by",
-        "_patterns",
         "_pulled",
         "_unpredicted",
         "_work",
@@ -60,10 +55,9 @@ class ReleaseRequester(Requester):
 
     region: ReleaseBase
 
-    def __init__(self, region: ReleaseBase, writer: Writer, patterns: AccessPatterns) -> None:
+    def __init__(self, region: ReleaseBase, writer: Writer) -> None:
         super().__init__(region)
         self._writer = writer
-        self._patterns = patterns
         #: True for each page whose remote home may list this node in the copyset.
         self.in_copyset = sparse.zeros(region.table.pages, np.bool_)
         #: Numbers of the unanswered requests for homes.
@@ -97,47 +91,19 @@ class ReleaseRequester(Requester):
 
     # -- from a fault to a request -------------------------------------------------------------------------
 
-    def fault(self, page: int, write: bool, waiter: int, worker: int, instruction: int) -> None:
-        """Fetch a page or make it writable for a faulting thread."""
-        self._patterns.used(page)
-        super().fault(page, write, waiter, worker, instruction)
-
-    def touched(self, page: int, worker: int) -> None:
-        """Open the next read-ahead window, and record that the page is still being used."""
-        self._patterns.used(page)
-        super().touched(page, worker)
-
     def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> None:
         """Request the pages that are likely to follow a fault."""
-        patterns, table = self._patterns, self.region.table
         interval, declined = self._declined
         if declined and interval == self.region.engine.interval[0]:
             self._declined = interval, declined - 1
-        elif patterns.written[page]:
-            if table.state[page] in _FETCHING:
-                self.ask_ahead(page, patterns.write_group(page)[1] - page, False)
-        elif write and (window := patterns.write_window(page, is_requested)):
-            first, end = window
-            if first < end:
-                self.ask_ahead(first, end - first, True)
-        elif self._opens_scattered and (window := patterns.scattered_window(page, write)):
-            if write:
-                self.region.sharing.note_scattered(*window)
-            self.ask_ahead(*window, write)
         elif self._unpredicted:
             self._unpredicted -= 1
-        elif write or not patterns.note_vacated_fault(page):
+        else:
             super().look_ahead(page, worker, write, is_requested)
 
     def expect_declined(self, pages: int) -> None:
         """Do not read ahead for this many faults, because remote access would also decline the new copies."""
         self._declined = self.region.engine.interval[0], pages
-
-    @property
-    def _opens_scattered(self) -> bool:
-        """True if scattered faults open whole windows, because the race check rules out a single writer."""
-        region = self.region
-        return region.engine.checks_races and not (region.replica or region.engine.is_limited(region.number))
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Get access to pages that are all INVALID, or (for writing) all SHARED.
@@ -163,7 +129,7 @@ class ReleaseRequester(Requester):
             elif state == _SHARED:
                 stop = self._run_end(page, end)
                 if count == 1:
-                    self._open_group(page)
+                    self._open_or_pull(page)
                 else:
                     self._open(page, stop - page)
                 page = stop
@@ -217,19 +183,12 @@ class ReleaseRequester(Requester):
         if region.replica and region.replica.restore(np.arange(first, last)):
             self.serve_waiters(first, last - first)
 
-    def _open_group(self, page: int) -> None:
-        """Make a SHARED page writable together with its write group, or ask for their homes."""
-        table = self.region.table
-        first, end = self._patterns.write_group(page, self._writer.batch_pages // 2)
-        for low, count in self._writer.wanted_homes(page, first, end):
+    def _open_or_pull(self, page: int) -> None:
+        """Make a SHARED page writable, or ask for its home if this node has been its only writer."""
+        for low, count in self._writer.wanted_homes(page):
             self.pull(low, count)
-        if table.state[page] != _SHARED:
-            return
-        while first < end:
-            stop = self._run_end(first, end)
-            if table.state[first] == _SHARED:
-                self._open(first, stop - first)
-            first = stop
+        if self.region.table.state[page] == _SHARED:
+            self._open(page, 1)
 
     def _open(self, page: int, count: int) -> None:
         """Make SHARED pages writable."""
@@ -272,8 +231,6 @@ class ReleaseRequester(Requester):
         table.transition("claim" if writable else "receive", start, count)
         if write and region.twins_all_pages:
             self._writer.made_writable(start, count)
-        elif write:
-            self._patterns.opened(slice(start, start + count))
         region.effects.append(Raise(region.number, start, count, _WRITE_LEVEL if writable else _READ_LEVEL))
         while region.take_mark(start, count) >= 0:  # these pages were not read ahead
             pass
@@ -298,11 +255,9 @@ class ReleaseRequester(Requester):
                 self._become_home(page, count, message.value)
             elif message.value:
                 region.placement.set(page, count, message.value - 1)
-            region.sources[page : page + count] = 0 if message.flags & _HOME else message.value
             if message.flags & _FRESH:
                 region.effects.append(Fill(region.number, page, count))
             region.table.versions.run(page, count)
-            self._patterns.vacated[page : page + count] = False
             self.in_copyset[page : page + count] = not region.placement.is_mine(page)
             if write:
                 region.table.transition("install-exclusive", page, count)
@@ -323,17 +278,6 @@ class ReleaseRequester(Requester):
         pages = slice(page, page + count)
         region.table.copysets.remove(pages, MESSAGE_MASK | absent)  # keep the nodes from HOLDERS messages
         region.table.copysets.add(pages, copyset & ~absent)
-
-    def take_homes(self, pages: Pages, partner: int) -> None:
-        """Become the home of pages that only this node and their old home, `partner`, have."""
-        region = self.region
-        region.placement.set_each(pages, region.node)
-        region.table.copysets.add(pages, 1 << partner)
-        self._pulled[pages], self.in_copyset[pages] = True, False
-        founders = region.placement.founders.directories(pages)
-        is_unaware = (founders != partner) & (founders != region.node)
-        for founder, page, count in equal_runs(pages[is_unaware], founders[is_unaware]):
-            self._announce(founder, page, count)
 
     def _announce(self, node: int, page: int, count: int) -> None:
         region = self.region
@@ -391,35 +335,11 @@ class ReleaseRequester(Requester):
 
     # -- faults that the fast path has served -------------------------------------------------------------
 
-    @property
-    def grouped(self) -> memoryview:
-        """One byte for each page, nonzero if a fault on it must fetch its write group immediately."""
-        return self._patterns.written.data
-
-    @property
-    def vacated(self) -> memoryview:
-        """One byte for each page; see `AccessPatterns.note_vacated_fault`."""
-        return self._patterns.vacated.data
-
     def note_copy(self, page: int) -> None:
         """Do the bookkeeping of `install`."""
-        self.in_copyset[page], self._patterns.vacated[page] = True, False
-        self.region.sources[page] = self.region.placement.home[page]
-
-    def note_fault(self, page: int, worker: int, write: bool) -> None:
-        """Do the bookkeeping of `fault`, and read ahead."""
-        self._patterns.used(page)
-        super().note_fault(page, worker, write)
+        self.in_copyset[page] = True
 
     # -- data that is no longer wanted ---------------------------------------------------------------------
-
-    def needs_no_notice(self, pages: Pages) -> npt.NDArray[np.bool_]:
-        """Return whether each page can do without a change that its home has just sent (ordering rule 86)."""
-        states = self.region.table.states[pages]
-        needs_none: npt.NDArray[np.bool_] = (states == _INVALID) & ~self.in_copyset[pages]
-        if not self._forwarded_by:  # otherwise, an answer may come from a former home
-            needs_none |= _IS_FETCHING.take(states)
-        return needs_none
 
     def void_pages(self, pages: Pages) -> None:
         """Mark pages (ascending; all READING, WRITING or AHEAD) as void, so their data is not installed."""

@@ -55,15 +55,6 @@ def runs_of(pages: Pages) -> Runs:
     return runs
 
 
-def gaps_of(pages: Pages, gap: int) -> Pages:
-    """Return the pages in the gaps between ascending `pages` that are at most `gap` pages long."""
-    if not len(pages) or pages.item(-1) - pages.item(0) < len(pages):
-        return NO_PAGES
-    lengths = pages[1:] - pages[:-1] - 1
-    short = (lengths > 0) & (lengths <= gap)
-    return pages_of(np.stack((pages[:-1][short] + 1, lengths[short]), axis=1))
-
-
 def merged(pages: Pages, others: Pages) -> Pages:
     """Merge two disjoint sets of pages."""
     return np.sort(np.concatenate((pages, others)), kind="stable")

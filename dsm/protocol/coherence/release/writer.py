@@ -17,9 +17,8 @@ In a replicated region, the home makes twins of all pages it writes, and sends t
 The race check needs the same twins.
 
 Pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which saves a fault
-and a revocation in each interval.  Without replicas or the race check, this applies only to rounds of a few
-pages, such as the border rows of a grid.
-Pages in blocks that other nodes also write are left to the `carrier`.
+and a revocation in each interval.  Without replicas, this applies only to rounds of a few pages, such as
+the border rows of a grid, and not under the race check, which learns source lines from faults.
 """
 
 from __future__ import annotations
@@ -27,19 +26,24 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 import numpy as np
-import numpy.typing as npt
 
 from dsm.base.limits import SOLE_WRITER_RELEASES
-from dsm.protocol.coherence.messages import DiffPart, Level, LowerRuns, Message, Runs, SendDiff, Twin
+from dsm.protocol.coherence.messages import DiffPart, Level, LowerRuns, Runs, SendDiff, Twin
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.counts import INCREMENTED
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release.base import ReleaseBase
-from dsm.protocol.coherence.release.carried.carrier import Carrier
-from dsm.protocol.coherence.release.carried.updates import Updates
 from dsm.protocol.coherence.release.flushes import Flush, Flushes
-from dsm.protocol.coherence.release.patterns import AccessPatterns
-from dsm.protocol.coherence.release.runs import NO_PAGES, NONE, Pages, count_of, pages_of, runs_of, union
+from dsm.protocol.coherence.release.runs import (
+    NO_PAGES,
+    NONE,
+    Pages,
+    count_of,
+    pages_of,
+    run_around,
+    runs_of,
+    union,
+)
 
 _SHARED, _EXCLUSIVE, _DOWNGRADING = int(State.SHARED), int(State.EXCLUSIVE), int(State.DOWNGRADING)
 _READ_LEVEL = int(Level.READ)
@@ -50,10 +54,6 @@ _MAX_RUNS = 4096
 _MAX_LINGER = 8
 #: The limit without replicas.  It is enough for a program that writes two arrays in turn.
 _SHORT_LINGER = 2
-#: The race check learns source lines from faults, so pages linger only after this many further openings.
-_EXACT_OPENINGS = 3
-#: Comparing this much in vain takes about as long as the fault and the revocation that lingering saves.
-_MAX_VAIN_BYTES = 8 << 20
 #: Without replicas, pages linger only if the round has at most this fraction of a bulk window.
 _LINGER_SHARE = 32
 #: A page with several writers counts as *contested* until a single one has changed it this many times.
@@ -69,8 +69,6 @@ class Writer:
     ----------
     region
         The region.
-    patterns
-        Records which pages change.
     on_stored
         Called with the number of a flush once its home has stored it.
     """
@@ -82,23 +80,17 @@ class Writer:
         "_contested",
         "_idle",
         "_opened",
-        "_patterns",
         "_twinned",
         "_written",
         "batch_pages",
-        "carrier",
         "flushes",
         "lowering",
         "region",
         "streaks",
-        "updates",
     )
 
-    def __init__(
-        self, region: ReleaseBase, patterns: AccessPatterns, on_stored: Callable[[int], None]
-    ) -> None:
+    def __init__(self, region: ReleaseBase, on_stored: Callable[[int], None]) -> None:
         self.region = region
-        self._patterns = patterns
         #: Tracked pages that became writable since the last round began, as runs in any order.
         self._written: list[tuple[int, int]] = []
         #: Pages known to have changed in the open interval, and in the one that is closing.
@@ -123,8 +115,6 @@ class Writer:
         self.streaks = sparse.zeros(region.table.pages, np.uint8)
         #: Nonzero if another node has recently ended a page's streak.  Further write notices count down.
         self._contested = sparse.zeros(region.table.pages, np.uint8)
-        self.updates = Updates(region, self.flushes)
-        self.carrier = Carrier(region, self.flushes, self.updates, self._twinned, self._lingers)
 
     @property
     def is_busy(self) -> bool:
@@ -134,12 +124,7 @@ class Writer:
     @property
     def has_pages(self) -> bool:
         """True if the next round has pages to flush."""
-        return bool(self._written) or self.carrier.has_pages
-
-    @property
-    def is_steady(self) -> bool:
-        """True if the next round would only exchange or compare the same pages as the last one."""
-        return not (self._written or self._changed) and self._may_carry and self.carrier.sends_no_diffs
+        return bool(self._written)
 
     @property
     def has_backlog(self) -> bool:
@@ -153,16 +138,19 @@ class Writer:
 
     # -- pages become writable -----------------------------------------------------------------------------
 
-    def wanted_homes(self, page: int, first: int, end: int) -> list[list[int]]:
-        """Return the runs of a write group whose home this node, as their only writer, should become.
+    def wanted_homes(self, page: int) -> list[list[int]]:
+        """Return the runs around a faulting page whose home this node, as their only writer, should become.
 
-        They are SHARED and have one home.  The faulting `page` need not be among them: it may have moved
-        before the rest of its group.
+        They are SHARED and have one home.  `page` need not be among them: it may have moved before its
+        neighbours.
         """
         if self.streaks[page] < SOLE_WRITER_RELEASES:
             return []
         region = self.region
-        pages = first + np.flatnonzero(self.streaks[first:end] >= SOLE_WRITER_RELEASES)
+        most = min(region.bulk_pages, self.batch_pages // 2)
+        low = max(0, page - most)
+        first, end = run_around(self.streaks[low : page + most + 1] >= SOLE_WRITER_RELEASES, page - low)
+        pages = np.arange(low + first, low + end)
         pages = pages[(region.table.states[pages] == _SHARED) & ~region.placement.mine(pages)]
         if not len(pages):
             return []
@@ -185,22 +173,16 @@ class Writer:
         """Track pages that have become EXCLUSIVE, unless they are private.  A `Raise` for them follows."""
         region = self.region
         span = slice(page, page + count)
-        self._patterns.opened(span)
-        if region.replica:  # ordering rule 32
-            self._twinned[span] = True
-            self._count_opening(span, _MAX_LINGER)
+        if region.twins_all_pages:  # ordering rules 32 and 93
+            if region.replica:
+                self._twinned[span] = True
+                self._count_opening(span, _MAX_LINGER)
+            else:
+                self._twinned[span] = region.placement.mine(np.arange(page, page + count))
             region.effects.append(Twin(region.number, page, count))
             self.track(page, count)
             return
-        if region.engine.checks_races:
-            self._twinned[span] = region.placement.mine(np.arange(page, page + count))
-            vain_bytes = (region.sharing.idle_rounds - _SHORT_LINGER) * count * region.page_size
-            is_busy = region.sharing.has_recent_writes and vain_bytes <= _MAX_VAIN_BYTES
-            self._count_opening(span, _MAX_LINGER + _EXACT_OPENINGS if is_busy else 0)
-            region.effects.append(Twin(region.number, page, count))
-            self.track(page, count)
-            return
-        if count == 1 and not (self._may_carry and region.sharing.shared(page)):
+        if count == 1:
             if not region.placement.is_mine(page):
                 region.effects.append(Twin(region.number, page, 1))
             elif not region.table.copysets.word[page]:
@@ -238,17 +220,13 @@ class Writer:
 
     # -- a round -------------------------------------------------------------------------------------------
 
-    def begin_round(self, interval: int) -> Runs:
+    def begin_round(self) -> Runs:
         """Start closing the open interval, and return the pages to which workers are losing write access.
 
-        `interval` is its number.  Once `is_busy` is False again, its writes have reached their homes.
+        Once `is_busy` is False again, its writes have reached their homes.
         """
-        self._patterns.end_interval()
         self._closing, self._changed = self._changed, []
-        self.region.sharing.begin_round()
-        if not self.has_pages:
-            return NONE
-        runs = self.carrier.begin_round(self._take_written(), interval, self._may_carry)
+        runs = self._take_written()
         if not len(runs):
             return NONE
         if not self.region.twins_all_pages and count_of(runs) * _LINGER_SHARE <= self.region.bulk_pages:
@@ -263,14 +241,6 @@ class Writer:
         mine = self.region.placement.mine(pages)
         self._backlog = pages[~mine]
         return union([self._flush_batch(pages[mine]), self.continue_round()])
-
-    @property
-    def _may_carry(self) -> bool:
-        region = self.region
-        if not region.sharing.has_conflicts:
-            return False
-        is_short_of_memory = self.batch_pages < region.table.pages or region.engine.is_limited(region.number)
-        return not (region.replica or is_short_of_memory)
 
     def _compare_lingering(self, runs: Runs) -> Runs:
         """Compare the pages that linger with their twins, and return the other runs.
@@ -313,16 +283,14 @@ class Writer:
         noticed = pages[mine & (fetched | ~self._twinned[pages])]
         if len(noticed):
             self._closing.append(runs_of(noticed))
-            self._patterns.assume_changed(noticed)
-            region.sharing.note_own(noticed)
             table.versions.each(noticed)
         # Pages that were flushed early are no longer EXCLUSIVE.  Pages that became private need no tracking.
         private = mine & (table.copysets.words[pages] == 0) & ~self._twinned[pages]
         live = (table.states[pages] == _EXCLUSIVE) & ~private
         pinned = live & region.pinned(pages, write=True)
-        if region.twins_all_pages:
+        if region.replica:
             self._idle[pages] += 1
-            pinned |= live & mine & self._lingers(pages)
+            pinned |= live & mine & (self._idle[pages] < self._opened[pages])
         if np.count_nonzero(pinned):
             self._flush_pinned(pages[pinned & (~mine | self._twinned[pages])], pages[pinned])
             live &= ~pinned
@@ -335,10 +303,6 @@ class Writer:
         self.lowering[token] = lowered
         region.effects.append(LowerRuns(region.number, runs, _READ_LEVEL, token))
         return runs
-
-    def _lingers(self, pages: Pages) -> npt.NDArray[np.bool_]:
-        delay = 0 if self.region.replica else _EXACT_OPENINGS
-        return np.less(self._idle[pages] + delay, self._opened[pages])
 
     def _flush_pinned(self, twinned: Pages, pages: Pages) -> None:
         """Send the changes made so far to pinned pages, and keep tracking these pages."""
@@ -364,8 +328,6 @@ class Writer:
             return []
         if not keep:
             self._twinned[pages] = False
-        if not in_round:
-            self.carrier.request_review()
         parts = self.region.placement.split(runs_of(pages))
         return [self._send_diff(home, runs, in_round, keep) for home, runs in parts]
 
@@ -384,39 +346,23 @@ class Writer:
         if flush is None:
             return
         pages = pages_of(changed)
-        self._patterns.compared(flush.pages, pages)
         if len(changed):
             self.region.table.versions.each(pages)
-            if flush.in_round and not self.region.replica:
-                self.region.sharing.note_own(pages)
-            if flush.interval:
-                self.carrier.diffed(request, changed, pages, parts)
-            else:
-                self.streaks[pages] = INCREMENTED.take(self.streaks[pages])
-                (self._closing if flush.in_round else self._changed).append(changed)
-                self._idle[pages] = 0
+            self.streaks[pages] = INCREMENTED.take(self.streaks[pages])
+            (self._closing if flush.in_round else self._changed).append(changed)
+            self._idle[pages] = 0
         self.flushes.sent(request, pages, parts)
 
     def end_round(self) -> Runs:
         """Return the pages that changed during the interval that has just closed."""
         # An eviction or a move may have flushed pages of this interval during the round (ordering rule 65).
-        closing = self._closing + self._changed + self.flushes.unexchanged
+        closing = self._closing + self._changed
         if not closing:
             return NONE
-        self._closing, self._changed, self.flushes.unexchanged = [], [], []
+        self._closing, self._changed = [], []
         return union(closing)
 
     # -- other nodes ---------------------------------------------------------------------------------------
-
-    def refused(self, message: Message) -> None:
-        """Record that the receiver of a diff is not the home of some pages."""
-        self.carrier.request_review()
-        self.flushes.refused(message)
-
-    def rejected(self, message: Message) -> None:
-        """Record that a partner has refused some pages."""
-        self.carrier.request_review()
-        self.flushes.rejected(message)
 
     def home_moved(self, page: int, count: int) -> None:
         """Keep write notices in the open interval for written pages whose home is moving to another node."""
@@ -425,11 +371,6 @@ class Writer:
         if given.any():
             self._changed.append(runs_of(pages[given]))
         self._written = [(low, number) for low, number in runs_of(pages[~given]).tolist()]
-
-    def end_lingering(self, pages: Pages) -> None:
-        """Record that another node has changed these pages.  The race check applies diffs to twins slowly."""
-        if self.region.engine.checks_races:
-            self._opened[pages] = 0
 
     def end_streaks(self, pages: Pages) -> None:
         """Record that other nodes have changed these pages."""

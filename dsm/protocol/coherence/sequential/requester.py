@@ -324,10 +324,6 @@ class Requester:
             left.update(known.open or range(known.page, known.page + known.count))
             request.page, request.count = min(left), max(left) + 1 - min(left)
 
-    def note_fault(self, page: int, worker: int, write: bool) -> None:
-        """Read ahead after a fault that the fast path has served."""
-        self.look_ahead(page, worker, write)
-
     # -- declined and void read-ahead -------------------------------------------------------------------
 
     def decline(self, message: Message) -> None:
