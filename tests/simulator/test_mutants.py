@@ -82,7 +82,6 @@ KNOWN_SEEDS = {
     ("remote", "unanswered-store-repeated"): 73,
     ("rows_savepoints", "unanswered-addition-repeated"): 32,
     ("rows_release", "added-to-a-copy"): 12,
-    ("rows_release", "home-leaves-before-release"): 21,
     ("rows_bounded", "expired-copy-counts-as-writable"): 50,
     ("rows_bounded", "copy-outlives-call"): 1,
     ("rows_bounded", "copy-in-flight-ignored"): 190,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.protocol.coherence.bounded import BoundedRegion, BoundedRequester
-from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.rows.requester import RowRequester
 from dsm.protocol.coherence.rows.serving import RowServer
 from dsm.protocol.coherence.sequential.bulk import BulkRequests
@@ -50,12 +49,6 @@ def expired_copy_counts_as_writable(skip, bulks, page, count):
         if not bulk.pin and page <= bulk.cursor < page + count:
             bulk.cursor = min(page + count, bulk.end)
             bulks._advance(bulk)
-
-
-@release(91, breaks=ReleaseBase.keeps_homes)
-def home_leaves_before_release(keeps_homes, region, page, count):
-    """A home moves while its manager's additions are in the frame, but not in the twin."""
-    return False
 
 
 @release(92, breaks=RowRequester._drop_stale_copies)

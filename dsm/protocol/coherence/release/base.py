@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -23,7 +24,7 @@ class ReleaseBase(RegionBase):
     placement: Homes
     #: None if the region has no replicas.
     replica: RegionReplica | None
-    #: The pages to which the manager has added values that it has yet to release.
+    #: For the race check: the pages to which the manager has added values that it has yet to release.
     unreleased: dict[object, Pages]
 
     @property
@@ -57,17 +58,8 @@ class ReleaseBase(RegionBase):
             return np.zeros(len(pages), np.bool_)
         return np.isin(self.placement.directories(pages), list(self.engine.dead))
 
-    def keep_homes(self, pages: Pages) -> Callable[[], None]:
-        """Keep homes on this node until the returned function is called (ordering rule 91)."""
+    def note_additions(self, pages: Pages) -> Callable[[], None]:
+        """List pages in `unreleased` until the returned function is called."""
         key = object()
         self.unreleased[key] = pages
-
-        def end() -> None:
-            del self.unreleased[key]
-            self.engine.resume_later(self)
-
-        return end
-
-    def keeps_homes(self, page: int, count: int) -> bool:
-        """Return whether `keep_homes` covers a page of this range."""
-        return any(((kept >= page) & (kept < page + count)).any() for kept in self.unreleased.values())
+        return partial(self.unreleased.__delitem__, key)

@@ -75,11 +75,6 @@ class Home:
         #: Token of a `Lower` -> pages (first, count) to which workers are losing write access.
         self.lowering: dict[int, tuple[int, int]] = {}
 
-    @property
-    def has_queued_moves(self) -> bool:
-        """True while a request for homes is waiting."""
-        return any(message.flags & _HOME for parts in self.queue.values() for message in parts)
-
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a home; `DIFF` comes through `Engine.diff_arrived`."""
         return {
@@ -135,9 +130,6 @@ class Home:
 
     def _serve(self, message: Message, page: int, count: int) -> None:
         """Serve pages whose home is this node, in runs of pages with the same state."""
-        if message.flags & _HOME and self.region.keeps_homes(page, count):  # ordering rule 91
-            self._enqueue(message, page, count)
-            return
         replica = self.region.replica
         if replica:
             replica.restore(np.arange(page, page + count))
@@ -225,7 +217,7 @@ class Home:
                     self.request(message)
 
     def resume_all(self) -> None:
-        """Serve the rehoming requests that were waiting for a pin or `keep_homes` to end."""
+        """Serve the rehoming requests that were waiting for a pin to end."""
         if self.queue:
             self.resume(np.array([min(self.queue), max(self.queue)]))
 

@@ -142,7 +142,7 @@ class ReleaseRegion(ReleaseBase):
         self._advance_fence()
 
     def resume(self) -> None:
-        """Retry the operations that were waiting for a pin or for `keep_homes`."""
+        """Retry the operations that were waiting for a pin."""
         self.acquirer.unpinned()
         self.home.resume_all()
         self._advance_fence()

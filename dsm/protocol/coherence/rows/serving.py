@@ -2,7 +2,7 @@
 
 Only the manager of a page's owner or home adds to it, so additions need no lock.  It acts like one of its own
 workers: it gets access from the engine, and releases its writes if the region needs that.  So twins, write
-notices, backups and invalidations need no special cases (ordering rules 90 and 91).
+notices, backups and invalidations need no special cases (ordering rule 90).
 """
 
 from __future__ import annotations
@@ -185,9 +185,7 @@ class RowServer:
         """Return which pages must wait, whatever their state."""
         if region.withholds_requests:
             return True
-        if isinstance(region, ReleaseRegion):  # or constant additions could keep a home from moving
-            return bool(batch.operation.adds and region.unreleased and region.home.has_queued_moves)
-        if isinstance(region, UpdateRegion):
+        if isinstance(region, ReleaseRegion | UpdateRegion):
             return False
         if region.pins and batch.waiter is None and (batch.operation.adds or not region.pins_for_writing):
             return region.pinned(pages, write=not batch.operation.adds)
@@ -234,7 +232,7 @@ class RowServer:
             if region.needs_releases and batch.waiter is None:  # ordering rule 36
                 self._release(batch, lambda: None)
         elif batch.operation.adds:
-            self._release(batch, region.keep_homes(pages_of(region, pieces)))  # ordering rule 91
+            self._release(batch, region.note_additions(pages_of(region, pieces)))
 
     def _release(self, batch: Batch, then: Callable[[], None]) -> None:
         def released() -> None:
