@@ -20,12 +20,12 @@ def test_there_are_no_import_cycles(imports):
 
 
 def test_the_simulator_drives_only_the_protocols(imports):
-    """The exceptions run the manager's coordinator, fast path, plans and history of writes."""
+    """The exceptions run the manager's coordinator, fast path, plans, history of writes and updates."""
     layers = {
         imported.split(".")[1]
         for module in imports
         if module.startswith("simulator.") and ".test_" not in module
-        if not {"metadata", "fast_path", "plans", "races"} & set(module.split("."))
+        if not {"metadata", "fast_path", "plans", "races", "updates"} & set(module.split("."))
         for imported in imports[module]
         if imported.startswith("dsm.")
     }

@@ -21,6 +21,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 #: The headers that declare what Python uses.
 HEADERS = (
+    "sync/barriers.h",
     "shim.h",
     "interpose/numpy.h",
     "release/diff.h",

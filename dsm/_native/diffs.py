@@ -120,14 +120,12 @@ class DiffStream:
     keep : bool
         Make the compared contents the new twins.  Workers may write during the comparison only if this is
         true.
-    lines : bool
-        Encode dense changes as whole lines.
     """
 
     __slots__ = ("_arguments", "_changed", "_cursor", "_runs", "_words")
 
     def __init__(
-        self, frames: int, twins: int, pages: int, page_size: int, runs: Runs, keep: bool, lines: bool = False
+        self, frames: int, twins: int, pages: int, page_size: int, runs: Runs, keep: bool
     ) -> None:
         # C code uses the addresses of these arrays, so they must live as long as this object.
         self._runs = runs
@@ -135,8 +133,7 @@ class DiffStream:
         self._cursor = ffi.new("uint64_t[3]")
         self._words = words(self._changed)
         shift = page_size.bit_length() - 1
-        options = keep * lib.DSM_DIFF_KEEP | lines * lib.DSM_DIFF_LINES
-        self._arguments = (frames, twins, pages, shift, words(runs), len(runs), options, self._cursor)
+        self._arguments = (frames, twins, pages, shift, words(runs), len(runs), keep, self._cursor)
 
     def fill(self, buffer: bytearray | memoryview) -> int:
         """Write entries to a buffer of at least `ENTRY_MAX` bytes, and return the number of bytes written."""

@@ -32,10 +32,10 @@ def address(array):
 class Shim:
     """The shim as this machine runs it."""
 
-    def diff(self, frames, twins, keep=False, lines=False):
+    def diff(self, frames, twins, keep=False):
         pages = frames.size // PAGE
         runs = np.array([[0, pages]], np.int64)
-        comparison = diffs.DiffStream(address(frames), address(twins), pages, PAGE, runs, keep, lines)
+        comparison = diffs.DiffStream(address(frames), address(twins), pages, PAGE, runs, keep)
         buffer = bytearray(pages * diffs.ENTRY_MAX)
         used = comparison.fill(buffer)
         assert comparison.done
@@ -66,13 +66,13 @@ class Plain:
         self.library = ctypes.CDLL(str(library))
         self.library.dsm_diff.restype = ctypes.c_int64
 
-    def diff(self, frames, twins, keep=False, lines=False):
+    def diff(self, frames, twins, keep=False):
         u64, pages = ctypes.c_uint64, frames.size // PAGE
         room = pages * diffs.ENTRY_MAX
         out, cursor, changed = (ctypes.c_uint8 * room)(), (u64 * 3)(), (u64 * (2 * pages + 2))()
         where = u64(address(frames)), u64(address(twins)), u64(pages), 12
         runs = (u64 * 2)(0, pages), u64(1)
-        used = self.library.dsm_diff(*where, *runs, keep | lines << 1, cursor, out, u64(room), changed)
+        used = self.library.dsm_diff(*where, *runs, keep, cursor, out, u64(room), changed)
         assert cursor[0] == 1
         return bytes(out[:used])
 
@@ -88,7 +88,7 @@ class Plain:
 # -- the reference -----------------------------------------------------------------------------------------
 
 BLOCK = 4096
-RUNS, MASK, FULL, LINES = 1, 2, 3, 4
+RUNS, MASK, FULL = 1, 2, 3
 
 
 def entry(block: int, encoding: int, body: bytes) -> bytes:
@@ -118,7 +118,7 @@ def bodies(frame: np.ndarray, twin: np.ndarray) -> dict[int, bytes]:
 
 
 def payload(frames: np.ndarray, twins: np.ndarray, page_size: int, runs: list[tuple[int, int]]) -> bytes:
-    """Return the diff of some runs of pages, with each block in its shortest encoding."""
+    """Return the diff of some runs of pages, in the encodings that C chooses."""
     out = b""
     for page, count in runs:
         for block in range(page * page_size // BLOCK, (page + count) * page_size // BLOCK):
@@ -126,6 +126,9 @@ def payload(frames: np.ndarray, twins: np.ndarray, page_size: int, runs: list[tu
             found = bodies(frames[part], twins[part])
             if found:
                 encoding = min(found, key=lambda each: len(found[each]))
+                changed = frames[part] != twins[part]
+                if changed.sum() >= 3584 and len(runs_of(changed)) > 8:  # faster than many runs
+                    encoding = MASK
                 out += entry(block, encoding, found[encoding])
     return out
 

@@ -10,10 +10,9 @@
  *   RUNS            u16 count; count times (u16 offset, u16 length), ascending, with gaps; then the bytes of all runs
  *   MASK            512 bytes: bit b % 8 of byte b / 8 is set if byte b changed; then the changed bytes
  *   FULL            4096 bytes, all of which changed
- *   LINES           u64 with a bit for each changed line of 64 bytes; then for each, a u64 mask and all its bytes
  *
- * Numbers are little-endian.  Each block uses the shortest encoding, except that DSM_DIFF_LINES chooses LINES for
- * dense changes.  An unchanged byte is never stored, because the receiver may have another writer's value there.
+ * Numbers are little-endian.  An unchanged byte is never stored, because the receiver may have another writer's value
+ * there.
  *
  * Workers may write while a diff is made or stored:
  *
@@ -29,7 +28,7 @@
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "payloads are sent as they are in memory");
 
-enum encoding { RUNS = 1, MASK = 2, FULL = 3, LINES = 4 };
+enum encoding { RUNS = 1, MASK = 2, FULL = 3 };
 
 struct entry {
   uint32_t block;
@@ -46,19 +45,11 @@ _Static_assert(sizeof(struct run) == 4, "the format of a payload");
 
 #define MASK_BYTES (DSM_BLOCK / 8)
 #define MOST_RUNS 127  /* with more runs, the mask is shorter */
-#define DENSE_BYTES 56 /* of a changed line, on average */
-#define LINES_BYTES(lines) (sizeof(uint64_t) + (lines) * sizeof(struct dsm_line))
-#define MOST_ENTRY_BYTES (sizeof(struct entry) + LINES_BYTES(DSM_WORDS))
+#define DENSE_BYTES 3584 /* the mask then adds at most a seventh, and is faster than ... */
+#define FEW_RUNS 8 /* ... more runs than these */
+#define MOST_ENTRY_BYTES (sizeof(struct entry) + MASK_BYTES + DSM_BLOCK)
 
 static uint64_t padded(uint64_t length) { return (length + 7) & ~UINT64_C(7); }
-
-static const struct dsm_line *lines_of(const uint8_t *body) { return (const void *)(body + LINES_BYTES(0)); }
-
-static uint64_t present_in(const uint8_t *body) {
-  uint64_t present;
-  memcpy(&present, body, sizeof present);
-  return present;
-}
 
 /* ---- making a diff ---- */
 
@@ -107,21 +98,10 @@ static uint8_t *write_runs(const uint64_t *changed, const uint8_t *snapshot, uin
   return out;
 }
 
-/* Write the body of a LINES entry and return its end. */
-static uint8_t *write_lines(const struct dsm_changes *changes, uint8_t *body) {
-  memcpy(body, &changes->present, sizeof changes->present);
-  struct dsm_line *line = (void *)(body + LINES_BYTES(0));
-  for (uint64_t left = changes->present; left; left &= left - 1, line++) {
-    line->mask = changes->masks[__builtin_ctzll(left)];
-    memcpy(line->bytes, changes->snapshot + 64 * __builtin_ctzll(left), 64);
-  }
-  return (uint8_t *)line;
-}
-
 /* Write the entry of a block and return its size, 0 if nothing changed.  Prefetch the block `ahead` bytes further. */
-static uint64_t encode(const uint8_t *frame, uint8_t *twin, int options, uint64_t block, uint64_t ahead, uint8_t *out) {
+static uint64_t encode(const uint8_t *frame, uint8_t *twin, int keep, uint64_t block, uint64_t ahead, uint8_t *out) {
   struct dsm_changes changes;
-  dsm_take_lines(frame, twin, options & DSM_DIFF_KEEP, ahead, &changes);
+  dsm_take_lines(frame, twin, keep, ahead, &changes);
   if (!changes.present) return 0;
   uint8_t *body = out + sizeof(struct entry), *end;
   enum encoding encoding;
@@ -130,10 +110,7 @@ static uint64_t encode(const uint8_t *frame, uint8_t *twin, int options, uint64_
     encoding = FULL;
     memcpy(body, changes.snapshot, DSM_BLOCK);
     end = body + DSM_BLOCK;
-  } else if (changes.bytes >= DENSE_BYTES * dsm_bits(changes.present) && count_runs(changes.masks) > 8) {
-    encoding = LINES;
-    end = write_lines(&changes, body);
-  } else if ((count = count_runs(changes.masks)) <= MOST_RUNS) {
+  } else if ((count = count_runs(changes.masks)) <= (changes.bytes < DENSE_BYTES ? MOST_RUNS : FEW_RUNS)) {
     encoding = RUNS;
     end = write_runs(changes.masks, changes.snapshot, count, body);
   } else {
@@ -148,19 +125,19 @@ static uint64_t encode(const uint8_t *frame, uint8_t *twin, int options, uint64_
   return padded(length);
 }
 
-static uint64_t diff_block(uint64_t frames, uint64_t twins, int options, uint64_t block, uint64_t next, uint8_t *out) {
+static uint64_t diff_block(uint64_t frames, uint64_t twins, int keep, uint64_t block, uint64_t next, uint8_t *out) {
   uint64_t at = block << DSM_BLOCK_SHIFT, ahead = (next - block) << DSM_BLOCK_SHIFT;
-  return encode((const uint8_t *)(frames + at), (uint8_t *)(twins + at), options, block, ahead, out);
+  return encode((const uint8_t *)(frames + at), (uint8_t *)(twins + at), keep, block, ahead, out);
 }
 
 uint64_t dsm_diff_block(const uint8_t *frame, uint8_t *twin, uint64_t block, uint8_t *out) {
-  return encode(frame, twin, DSM_DIFF_KEEP, block, DSM_BLOCK, out);
+  return encode(frame, twin, true, block, DSM_BLOCK, out);
 }
 
 uint64_t dsm_entry_max(void) { return MOST_ENTRY_BYTES + DSM_GATHER_EXTRA; }
 
 int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
-                 uint64_t count, int options, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed) {
+                 uint64_t count, int keep, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed) {
   uint32_t shift = page_shift - DSM_BLOCK_SHIFT; /* from pages to blocks */
   uint64_t used = 0;
   for (; cursor[0] < count; cursor[0]++, cursor[1] = 0) {
@@ -172,7 +149,7 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
       uint64_t block = first + cursor[1];
       bool ends_run = cursor[1] + 1 == blocks && cursor[0] + 1 < count;
       uint64_t next = ends_run ? runs[2 * cursor[0] + 2] << shift : block + 1;
-      uint64_t bytes = diff_block(frames, twins, options, block, next, out + used);
+      uint64_t bytes = diff_block(frames, twins, keep, block, next, out + used);
       if (bytes) dsm_note_page(block >> shift, changed, &cursor[2]);
       used += bytes;
     }
@@ -255,7 +232,6 @@ static bool body_is_valid(uint32_t encoding, const uint8_t *body, uint32_t lengt
     case RUNS: return runs_are_valid(body, length);
     case MASK: return mask_is_valid(body, length);
     case FULL: return length == DSM_BLOCK;
-    case LINES: return length > LINES_BYTES(0) && length == LINES_BYTES(dsm_bits(present_in(body)));
     default: return false;
   }
 }
@@ -308,7 +284,6 @@ static void store(uint8_t *frame, const struct part *part) {
   switch (part->entry.encoding) {
     case RUNS: store_runs(frame, part->body); break;
     case MASK: dsm_scatter(part->body, frame, part->body + MASK_BYTES); break;
-    case LINES: dsm_store_lines(present_in(part->body), lines_of(part->body), frame); break;
     default: memcpy(frame, part->body, DSM_BLOCK);
   }
 }
@@ -433,10 +408,6 @@ static void changed_bytes(const struct part *part, uint64_t *mask) {
     return;
   }
   memset(mask, part->entry.encoding == FULL ? 0xff : 0, MASK_BYTES);
-  uint64_t present = part->entry.encoding == LINES ? present_in(part->body) : 0;
-  for (const struct dsm_line *line = lines_of(part->body); present; present &= present - 1, line++) {
-    mask[__builtin_ctzll(present)] = line->mask;
-  }
   uint16_t count = 0;
   if (part->entry.encoding == RUNS) memcpy(&count, part->body, sizeof count);
   for (uint32_t i = 0; i < count; i++) {

@@ -23,19 +23,17 @@ int64_t dsm_twin_end(uint8_t *states, uint64_t pages, const uint64_t *runs, uint
 /* Return the memory of ended twins to the system, with this advice for madvise. */
 int dsm_twin_release(uint64_t twins, uint8_t *states, uint64_t pages, uint32_t page_shift, int advice);
 
-enum { DSM_DIFF_KEEP = 1, DSM_DIFF_LINES = 2 };
-
 /* The free bytes that dsm_diff needs to write another entry. */
 uint64_t dsm_entry_max(void);
 /* Compare the frames of the runs with their twins and write the changed bytes to `out` until it is full.  Returns the
- * number of bytes written.  With DSM_DIFF_KEEP, the compared contents become the twins, and workers may write
- * meanwhile.  DSM_DIFF_LINES allows the encoding LINES.
+ * number of bytes written.  With `keep`, the compared contents become the twins, and workers may write
+ * meanwhile.
  *   cursor[0], [1]   the run, and the block in it, where the next call continues; done when cursor[0] == count
  *   cursor[2]        the number of rows in `changed`, which lists the pages with a changed byte
  * `changed` needs room for (pages of the runs + count + 1) / 2 rows. */
 int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
-                 uint64_t count, int options, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed);
-/* Write the entry of one block, with DSM_DIFF_KEEP, and return its size; 0 if nothing has changed. */
+                 uint64_t count, int keep, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed);
+/* Write the entry of one block, with `keep`, and return its size; 0 if nothing has changed. */
 uint64_t dsm_diff_block(const uint8_t *frame, uint8_t *twin, uint64_t block, uint8_t *out);
 /* Like dsm_diff, but only list the changed pages.  Returns the number of rows in `changed`. */
 int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,

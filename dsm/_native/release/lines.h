@@ -1,14 +1,8 @@
-/* Compares and stores the changed lines of a block (diff.c).  Unlike a packed diff, a line needs no shuffling. */
+/* Compares a block with its twin, in lines of 64 bytes (diff.c). */
 #ifndef DSM_LINES_H
 #define DSM_LINES_H
 
 #include "release/simd.h"
-
-/* Part of a payload, so it may have any alignment. */
-struct __attribute__((packed, may_alias)) dsm_line {
-  uint64_t mask;
-  uint8_t bytes[64];
-};
 
 /* The changes of a block. */
 struct dsm_changes {
@@ -59,15 +53,6 @@ DSM_AVX2 static void dsm_take_lines_avx2(const uint8_t *frame, uint8_t *twin, bo
                                          struct dsm_changes *out) {
   dsm_take_lines_with(dsm_take_avx2, frame, twin, keep, ahead, out);
 }
-
-DSM_BYTE_MASKS static void dsm_store_lines_masked(uint64_t present, const struct dsm_line *line, uint8_t *frame) {
-  for (; present; present &= present - 1, line++) {
-    uint8_t *to = frame + 64 * __builtin_ctzll(present);
-    uint64_t mask = line->mask;
-    _mm256_mask_storeu_epi8(to, (uint32_t)mask, _mm256_loadu_si256((const void *)line->bytes));
-    _mm256_mask_storeu_epi8(to + 32, (uint32_t)(mask >> 32), _mm256_loadu_si256((const void *)(line->bytes + 32)));
-  }
-}
 #endif
 
 /* Apply dsm_take to each line of a block.  Prefetch the block that is `ahead` bytes further. */
@@ -80,25 +65,6 @@ static inline void dsm_take_lines(const uint8_t *frame, uint8_t *twin, bool keep
   }
 #endif
   dsm_take_lines_with(dsm_take, frame, twin, keep, ahead, out);
-}
-
-/* Store only the changed bytes of the lines in a block. */
-static inline void dsm_store_lines(uint64_t present, const struct dsm_line *line, uint8_t *frame) {
-#ifdef DSM_X86
-  if (dsm_has_byte_masks()) {
-    dsm_store_lines_masked(present, line, frame);
-    return;
-  }
-#endif
-  for (; present; present &= present - 1, line++) {
-    uint8_t *to = frame + 64 * __builtin_ctzll(present);
-    uint64_t mask = line->mask;
-#pragma GCC unroll 8
-    for (uint32_t at = 0; at < 64; at += 8, mask >>= 8) {
-      const struct dsm_moves *moves = &dsm_moves_by_mask[mask & 255];
-      dsm_move(moves->width, to + at, moves->spread, line->bytes + at, moves->spread);
-    }
-  }
 }
 
 #endif
