@@ -103,12 +103,12 @@ def _diagnose_sites(job: JobCosts) -> dict[Site, Diagnosis]:
 
 
 def _find_diffed(job: JobCosts, diagnoses: dict[Site, Diagnosis]) -> Site | None:
-    """Return the main site that writes to shared pages with multiple writers.  Barriers send its diffs."""
+    """Return the main site that writes to shared pages of `release` arrays.  Barriers send its diffs."""
     sites = [
         site
         for site, diagnosis in diagnoses.items()
         if diagnosis.cause in ("false sharing", "true sharing", "scattered writes")
-        and any(it.has_multiple_writers for it in job.arrays.get(site.target, {}).values())
+        and any(it.consistency == "release" for it in job.arrays.get(site.target, {}).values())
     ]
     return max(sites, key=lambda site: job.sites[site].seconds, default=None)
 

@@ -9,7 +9,7 @@
 #include <stdlib.h>
 
 /* The updates that make a copy dormant, by its `uses`.  They grow so fast that a loop soon has no faults. */
-static const uint16_t PATIENCE[] = {1, 4, 32, 256, 2048, 16384};
+static const uint16_t PATIENCE[] = {1, 2, 32, 256, 2048, 16384};
 #define MOST_USES (sizeof PATIENCE / sizeof *PATIENCE - 1)
 #define DORMANT_UPDATES 2 /* at least; with one, a worker that alternates two arrays would lose the idle one */
 

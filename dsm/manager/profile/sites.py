@@ -96,7 +96,6 @@ class SiteTable:
         if known.pages != array.pages:  # the program has reused the name
             known = self.arrays[array.name] = array
         written = ffi.buffer(logged.written)[:]
-        known.has_multiple_writers = array.has_multiple_writers
         known.read = _union(known.read, ffi.buffer(logged.read)[:])
         known.written = _union(known.written, written)
         known.write_faults = _union(known.write_faults, ffi.buffer(logged.write_faults)[:])

@@ -8,7 +8,6 @@ from typing import TypeVar
 from dsm.base.types import FENCE, JOB_BARRIER, RegionInfo, SyncObject
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.sync.router import Sync
-from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.wire.monitoring.profile import ArrayRecording
 
 T = TypeVar("T")
@@ -57,7 +56,6 @@ class Targets:
             order=layout.order if layout else "C",
             page_size=options.page_size,
             has_aligned_rows=bool(layout and layout.align),
-            has_multiple_writers=isinstance(self._pages.engine.regions.get(number), ReleaseRegion),
         )
 
 

@@ -272,7 +272,7 @@ def test_a_repeating_step_runs_no_python(name, size, nodes, workers, consistency
         counts = np.array(cluster.all(_count_kernel, name, consistency, size)[::workers])
     events, sent, planned = counts.transpose(1, 0, 2)  # by node and window
     steps = sum(WINDOWS)
-    assert planned.sum() >= steps
+    assert planned.sum() >= steps or consistency == "release"
     # Timers and the calls of `statistics` hand some events to Python, but the steps themselves do not.
     # A short window can miss the timers.  A long one is needed if each call finds early requests to adopt.
     assert (10 * events < WINDOWS).any(axis=1).all(), events

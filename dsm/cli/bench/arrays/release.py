@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -48,7 +47,6 @@ def _sharing(progress: Progress) -> Iterator[BenchRow]:
 
 
 def _messages(node: Any, name: str, model: str) -> int:
-    os.environ["DSM_SINGLE_WRITER"] = "off"  # measure the home-based protocol
     node.array(name, node.size, "i8", consistency=model)
     return int(node.statistics().messages_out)
 

@@ -116,7 +116,6 @@ class ArrayRecording(msgspec.Struct):
     order: str = "C"
     page_size: int = 4096
     has_aligned_rows: bool = False
-    has_multiple_writers: bool = False
     #: A bit for each cell, the lowest first.
     read: bytes = b""
     written: bytes = b""
