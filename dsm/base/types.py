@@ -124,7 +124,9 @@ class RegionInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     options: RegionOptions
     #: Address of the region's first byte, which is the same in every worker.
     address: int
-    #: Nodes that can be the home of the region's pages: those that were alive when the region was created.
+    #: Nodes that can be the first home of a page: all that were alive when the region was created.  Nodes
+    #: join one at a time in ascending order, so any other node below the highest member was already dead.
+    #: Recovery with replicas relies on this to decide whether a lost company may have held pages.
     members: tuple[int, ...]
     #: For a packed region, the number of the arena that has its pages; otherwise 0.
     arena: int = 0

@@ -14,8 +14,6 @@ from dataclasses import replace
 from random import Random
 from typing import Any, NamedTuple
 
-from msgspec import structs
-
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.messages import (
     Message,
@@ -40,7 +38,7 @@ from simulator.bounded import (
     BoundedTruth,
     bounded,
 )
-from simulator.cluster import Parts, Shape, SimulatedCluster, draw_region
+from simulator.cluster import Parts, Shape, SimulatedCluster, draw_region, with_replicas
 from simulator.failures import AlwaysFaults, Losses, SimulatedMembership
 from simulator.node import SimulatedNode
 from simulator.program import PREFETCH, UNIQUE, ProgramCall, Touch
@@ -291,7 +289,7 @@ class BackupBatchShape(Shape):
     @staticmethod
     def region(random: Random, number: int, nodes: int) -> RegionInfo:
         """Draw a region.  As in a real cluster, only nodes that joined later are not its members."""
-        return _with_replicas(draw_region(random, number, nodes))
+        return with_replicas(draw_region(random, number, nodes))
 
 
 class BoundedBackupBatchShape(BackupBatchShape):
@@ -300,12 +298,7 @@ class BoundedBackupBatchShape(BackupBatchShape):
     @staticmethod
     def region(random: Random, number: int, nodes: int) -> RegionInfo:
         """Draw a region."""
-        return _with_replicas(bounded(random, draw_region(random, number, nodes)))
-
-
-def _with_replicas(region: RegionInfo) -> RegionInfo:
-    options = structs.replace(region.options, replicas=1)
-    return structs.replace(region, options=options, members=tuple(range(max(region.members) + 1)))
+        return with_replicas(bounded(random, draw_region(random, number, nodes)))
 
 
 class FaultsAndReleases(AlwaysFaults):

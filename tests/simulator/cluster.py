@@ -98,6 +98,15 @@ def draw_region(random: Random, number: int, nodes: int) -> RegionInfo:
     return RegionInfo(number, options, ADDRESS_LOW + (number << 36), members)
 
 
+def with_replicas(region: RegionInfo, replicas: int = 1) -> RegionInfo:
+    """Give a region replicas, and fill the gaps between its members.
+
+    Recovery assumes that a node in such a gap died before the region was created (see `RegionInfo.members`).
+    """
+    options = replace(region.options, replicas=replicas)
+    return replace(region, options=options, members=tuple(range(max(region.members) + 1)))
+
+
 def unfinished(region: AnyRegion) -> str:
     """Describe what is still in progress in a region; empty if nothing is."""
     requester, holder = region.requester, region.holder

@@ -20,7 +20,7 @@ from dsm.protocol.coherence.release.intervals import Log
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.writer import Writer
 from dsm.protocol.wire.calls import Op
-from simulator.cluster import Parts, Shape, SimulatedCluster, name_filled
+from simulator.cluster import Parts, Shape, SimulatedCluster, name_filled, with_replicas
 from simulator.failures import Losses
 from simulator.node import SimulatedNode
 from simulator.release.backups import check_backups, check_copies
@@ -126,8 +126,7 @@ class BackedShape(ReleaseShape):
         """Draw a shape."""
         shape = cls(random.choice((3, 3, 4, 5)), random.choice((1, 2)), 1, replicas=random.choice((1, 1, 2)))
         for number in range(1, random.choice((1, 1, 2)) + 1):
-            region = cls.draw_region(random, number, shape.nodes)
-            shape.regions.append(replace(region, options=replace(region.options, replicas=shape.replicas)))
+            shape.regions.append(with_replicas(cls.draw_region(random, number, shape.nodes), shape.replicas))
         shape.steps = random.choice((40, 80, 160)) // (shape.nodes * shape.workers)
         return shape
 
