@@ -122,7 +122,7 @@ def forked_commands(command_server):
 
 
 @pytest.fixture(scope="module")
-def multiple_writers():
+def home_based():
     """Give `release` arrays the home-based protocol.  Request it with `usefixtures`, before any cluster."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSM_SINGLE_WRITER", "off")

@@ -185,9 +185,9 @@ class ControlBlock:
         """Add to the counter of destructions that covers a synchronization object, and return the sum."""
         return int(lib.dsm_control_block_destructions(self._control_block, number, more))
 
-    def set_multiple_writers(self, exist: bool) -> None:
-        """Tell all workers whether a region has multiple writers."""
-        lib.dsm_control_block_set_multiple_writers(self._control_block, exist)
+    def set_vector_times(self, exist: bool) -> None:
+        """Tell all workers whether a region uses the home-based protocol."""
+        lib.dsm_control_block_set_vector_times(self._control_block, exist)
 
     def add(self, worker: int, worker_fd: int, nudge_fd: int) -> None:
         """Attach a worker, given the file of its control block and its service thread's eventfd."""

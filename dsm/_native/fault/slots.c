@@ -229,11 +229,11 @@ SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, ui
   return has_ended;
 }
 
-/* With replicas or multiple writers, most answers need Python in several managers, which polling would slow down. */
+/* With replicas or vector times, most answers need Python in several managers, which polling would slow down. */
 SIGNAL_SAFE static bool expects_quick_peers(void) {
   const struct dsm_node_control_block *node = dsm_worker.node;
   return load_relaxed(&node->has_peers) && !load_relaxed(&node->replicated) &&
-         !load_relaxed(&node->has_multiple_writers);
+         !load_relaxed(&node->has_vector_times);
 }
 
 /* The thread spins first, then sleeps.  The manager stores the answer and `state`, then loads `sleeping`.  The thread

@@ -99,8 +99,8 @@ uint32_t dsm_control_block_destructions(struct dsm_control_block *control_block,
   return atomic_fetch_add(&control_block->node->destructions[object % DSM_CELLS], more) + more;
 }
 
-void dsm_control_block_set_multiple_writers(struct dsm_control_block *control_block, int exist) {
-  store_relaxed(&control_block->node->has_multiple_writers, exist);
+void dsm_control_block_set_vector_times(struct dsm_control_block *control_block, int exist) {
+  store_relaxed(&control_block->node->has_vector_times, exist);
 }
 
 int dsm_control_block_add(struct dsm_control_block *control_block, uint32_t worker, int worker_fd, int nudge_fd) {

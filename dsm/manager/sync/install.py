@@ -72,7 +72,7 @@ def install_sync(
         done()
 
     def review_fence() -> None:
-        core.control_block.set_multiple_writers(bool(pages.engine.fence.regions))
+        core.control_block.set_vector_times(bool(pages.engine.fence.regions))
         sync.barriers.review()
 
     for op in Op:

@@ -5,7 +5,7 @@ known to have acquired, and the order of each worker's calls.  A call with relea
 node's writes have reached the homes of their pages, and later calls from the same worker wait behind it.  A
 call carries the vector time of the calling node, and its reply carries the time of the object.  Both include
 any write notices that the receiver may lack.  As long as no region in the cluster uses
-the multiple-writer protocol, messages carry no times, and calls wait only for backup batches.
+the home-based protocol, messages carry no times, and calls wait only for backup batches.
 
 A payload consists of a u16 count, that many u32 or u64 values (the time), and intervals (see
 `dsm.protocol.coherence.release.intervals`).

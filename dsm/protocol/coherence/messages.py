@@ -199,7 +199,7 @@ class RowAnswer(msgspec.Struct, array_like=True):
     number: int
     #: An int16 for each piece; empty if all were served.
     routes: bytes = b""
-    #: With multiple writers: the time that covers the additions, and its write notices.
+    #: Under the home-based protocol: the time that covers the additions, and its write notices.
     time: _VectorTime = ()
     notices: bytes = b""
     #: The fields of a `RowError`, if the request has failed.

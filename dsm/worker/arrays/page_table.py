@@ -123,7 +123,7 @@ def assemble(answer: PageTableRows, rows: Rows) -> npt.NDArray[Any]:
     for name in ("owner", "copyset"):
         table[name] = np.where(known, rows[name][which, every], rows[name].max(axis=0))[:, None]
     table["home"] = np.where(known, nodes[which], rows["home"]).T
-    if answer.consistency == "release":  # with a single writer, the owner has the master copy
+    if answer.consistency == "release":  # under the update protocol, the owner counts as the home
         table["home"] = np.where(table["owner"] >= 0, table["owner"], table["home"])
     return table.reshape(-1)
 

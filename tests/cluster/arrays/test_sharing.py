@@ -14,7 +14,7 @@ from helpers.companies import kill_node, wait_protected
 from helpers.etcd import needs_etcd
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 
 class Tagged(np.ndarray):

@@ -12,7 +12,7 @@ import pytest
 import dsm
 from dsm.testing import Cluster
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 WORDS = 300_000
 

@@ -9,7 +9,7 @@ from dsm.system.processes import proc
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 ITEMS = 1 << 20
 

@@ -19,7 +19,7 @@ from helpers.frames import frame_files
 from helpers.sequential_programs import ITEMS
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 _LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 #: Pages that are too far apart and too irregular for read-ahead.

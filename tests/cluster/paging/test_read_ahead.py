@@ -11,7 +11,7 @@ from dsm.base.limits import OS_PAGE_BYTES
 from dsm.system.libc import libc
 from dsm.testing import Cluster
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 ROWS = 512
 ORDER = np.random.default_rng(0).permutation(ROWS)

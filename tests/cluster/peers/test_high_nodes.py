@@ -10,7 +10,7 @@ from dsm.protocol.wire.membership import MetaKind
 from dsm.testing.cluster import Worker
 from helpers.raw_connections import TIMEOUT_S, OpenCluster
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 NODES = (0, MAX_NODES - 2, MAX_NODES - 1)
 

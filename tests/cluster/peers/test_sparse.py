@@ -22,7 +22,7 @@ from helpers.matrix import IS_LARGE
 from helpers.raw_connections import OpenCluster, RawPeer
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 large_only = pytest.mark.skipif(not IS_LARGE, reason="run by `make scale`")
 

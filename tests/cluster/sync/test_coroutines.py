@@ -12,7 +12,7 @@ import dsm
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization.coroutines import LONG_WAITS
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 #: More tasks than a process has slots.
 MANY = 300

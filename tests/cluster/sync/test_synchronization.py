@@ -14,7 +14,7 @@ from dsm.testing import Cluster
 from helpers.processes import waits_in_futex
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 #: Deadline, in seconds, for waits that a death should end.
 SOON_S = 10

@@ -19,7 +19,7 @@ from dsm.testing import Cluster
 from dsm.worker.synchronization import objects
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("multiple_writers")
+pytestmark = pytest.mark.usefixtures("home_based")
 
 
 def meet(node, name, parties, rounds=1, timeout=None):

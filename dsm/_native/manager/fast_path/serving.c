@@ -1,5 +1,5 @@
 /* The serving side of the fast path, like dsm/protocol/coherence/sequential/serving.py: the directory assigns pages,
- * and the holder sends or drops them.  Under the multiple-writer protocol, the holder also acts as the home of single
+ * and the holder sends or drops them.  Under the home-based protocol, the holder also acts as the home of single
  * pages.
  */
 #include "manager/fast_path/roles.h"
