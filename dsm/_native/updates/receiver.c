@@ -70,7 +70,7 @@ void dsm_on_update(updates_t *updates, uint32_t sender, const header_t *header, 
   }
 }
 
-void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner, uint32_t round) {
+void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner, const header_t *data) {
   uint32_t kept = 0;
   EACH(struct early_change, it, updates->early_changes) {
     uint64_t page = page_of_block(it->region, dsm_entry_block(it->entry));
@@ -78,8 +78,10 @@ void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner
       *ITEM(updates->early_changes, struct early_change, kept++) = *it;
       continue;
     }
-    /* Ordering rule 75: the owner has its own changes and those of the rounds it has passed, and perhaps later ones. */
-    bool is_included = it->sender == owner || precedes(it->round, round);
+    /* Ordering rule 75: the pages have their owner's earlier changes, those of the rounds that it has passed, and
+     * perhaps later ones.  A later change of the owner can overtake them while this node is behind. */
+    bool is_owners = data && it->sender == owner && it->stamp <= stamp_of(data->value, owner);
+    bool is_included = is_owners || (data && precedes(it->round, data->request));
     if (it->region->states[page] == SHARED && !is_included) store_entry(updates, it->region, it->entry, it->stamp);
     free(it->entry);
     updates->peers[it->sender].early--;

@@ -281,8 +281,8 @@ enum dsm_progress dsm_advance_release(updates_t *updates);
 
 handler_t dsm_on_update;
 bool dsm_is_valid_update(const updates_t *updates, const uint8_t *payload, uint32_t length);
-/* Store the early changes of pages whose contents have arrived from `owner` in `round`, or drop those of others. */
-void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner, uint32_t round);
+/* Store the early changes of pages whose contents have arrived in `data` from `owner`, or drop those of others. */
+void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner, const header_t *data);
 
 /* ---- rounds.c ---- */
 

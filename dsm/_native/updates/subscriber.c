@@ -100,7 +100,7 @@ void dsm_on_data(updates_t *updates, uint32_t sender, const header_t *header, st
     region->copies[page].updates = 0;
     region->copies[page].version++;
   }
-  dsm_settle_early_changes(updates, run, sender, header->request);
+  dsm_settle_early_changes(updates, run, sender, header);
   for (uint64_t page = run.page; header->flags & FOR_WRITING && page < run.end; page++) {
     dsm_make_twin(updates, region, page);
     region->states[page] = EXCLUSIVE;
@@ -122,7 +122,7 @@ void dsm_on_decline(updates_t *updates, uint32_t sender, const header_t *header,
   for (uint64_t page = run.page; page < run.end; page++) {
     if (run.region->states[page] == READING) forget_copy(updates, run.region, page);
   }
-  dsm_settle_early_changes(updates, run, DSM_NODES, 0);
+  dsm_settle_early_changes(updates, run, 0, NULL);
 }
 
 /* A copy that no writer knows of would become stale.  Its frame stays, because workers may still have it mapped. */
@@ -135,7 +135,7 @@ static void lose(updates_t *updates, region_t *region, uint64_t page, uint32_t n
 
 void dsm_on_lost(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
   for (uint64_t page = run.page; page < run.end; page++) lose(updates, run.region, page, header->node);
-  dsm_settle_early_changes(updates, run, DSM_NODES, 0);
+  dsm_settle_early_changes(updates, run, 0, NULL);
 }
 
 /* ---- changes of the subscribers ---- */
@@ -288,7 +288,7 @@ void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *livin
     if (!(copy->flags & DSM_IS_WRITER)) dsm_sets_assign(&region->receivers, region->pages, page, page + 1, &others);
     copy->flags = (copy->flags & ~(DSM_WILL_WRITE | DSM_IS_LEAVING)) | DSM_IS_WRITER;
   }
-  dsm_settle_early_changes(updates, run, DSM_NODES, 0);
+  dsm_settle_early_changes(updates, run, 0, NULL);
   dsm_flush_revocation(updates);
 }
 

@@ -64,7 +64,7 @@ void dsm_updates_drop(updates_t *updates, region_t *region) {
     if ((*twin)->region == region && (*twin)->bytes) dsm_end_twin(updates, region, (*twin)->page);
   }
   dsm_flush_revocation(updates);
-  dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, DSM_NODES, 0);
+  dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0, NULL);
   remove_runs(&updates->leaving, sizeof(struct run), region);
   remove_runs(&updates->joins, sizeof(struct join), region);
   remove_runs(&updates->transfers, sizeof(struct transfer), region);
