@@ -167,6 +167,7 @@ struct dsm_updates {
     bool is_comparing;
     uint32_t round;            /* in which it started */
     uint32_t next, end, block; /* positions in `twins`, and within the current one */
+    uint64_t settled_at;       /* a time after which all its unconfirmed changes were made */
     nodes_t receivers;         /* of the started release, so far */
     nodes_t has_acknowledged;  /* ever */
     nodes_t unconfirmed;       /* receivers that rely on a round which has not ended */
@@ -213,6 +214,16 @@ static inline bool overlaps(struct run a, struct run b) {
 
 /* Concurrent changes of a byte take effect in this order on every node. */
 static inline uint64_t stamp_of(uint64_t time, uint32_t node) { return time * DSM_NODES + node; }
+
+/* True if every subscriber has this node's earlier changes, or will wait for them before it uses its copy. */
+static inline bool is_released(const updates_t *updates) {
+  return updates->status.released == updates->release.started && is_empty(&updates->release.unconfirmed);
+}
+
+/* No change of this node with a timestamp up to this time is in flight. */
+static inline uint64_t settled_time(const updates_t *updates) {
+  return is_released(updates) ? updates->time : updates->release.settled_at;
+}
 
 /* ---- state.c ---- */
 
@@ -273,8 +284,6 @@ enum dsm_progress dsm_advance_transfers(updates_t *updates);
 
 handler_t dsm_on_ack;
 uint64_t dsm_request_release(updates_t *updates, bool needs_acks);
-/* True if every subscriber has this node's earlier changes, or will wait for them before it uses its copy. */
-bool dsm_is_released(const updates_t *updates);
 enum dsm_progress dsm_advance_release(updates_t *updates);
 
 /* ---- receiver.c ---- */

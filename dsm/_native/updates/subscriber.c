@@ -247,7 +247,7 @@ static bool leave(updates_t *updates, struct run run, enum dsm_progress *progres
     if (!updates->host.is_revoked(run.region, page, 1, DSM_NONE)) {
       *progress = DSM_AWAITS_WORKERS;
       is_done = false;
-    } else if (copy->twin || (copy->flags & DSM_IS_WRITER && !dsm_is_released(updates))) {
+    } else if (copy->twin || (copy->flags & DSM_IS_WRITER && !is_released(updates))) {
       bool awaits_round = !copy->twin && updates->round.stage != NO_ROUND && !updates->status.is_watched;
       if (updates->status.released == updates->release.requested && !awaits_round) dsm_request_release(updates, true);
       is_done = false;

@@ -178,6 +178,7 @@ static bool release_slice(updates_t *updates) {
 static void begin_release(updates_t *updates) {
   __auto_type release = &updates->release;
   tidy_twins(updates);
+  release->settled_at = settled_time(updates);
   release->started = release->requested;
   release->is_counted = !release->needs_acks && updates->round.stage == AWAITS_ROOT;
   release->round = updates->round.number;
@@ -212,16 +213,12 @@ enum dsm_progress dsm_advance_release(updates_t *updates) {
 
 uint64_t dsm_request_release(updates_t *updates, bool needs_acks) {
   __auto_type release = &updates->release;
-  if (!release->twins.count && dsm_is_released(updates)) return release->requested;
+  if (!release->twins.count && is_released(updates)) return release->requested;
   release->needs_acks |= needs_acks;
   return release->requested = release->started + 1;
 }
 
 uint64_t dsm_release(updates_t *updates) { return dsm_request_release(updates, true); }
-
-bool dsm_is_released(const updates_t *updates) {
-  return updates->status.released == updates->release.started && is_empty(&updates->release.unconfirmed);
-}
 
 void dsm_on_ack(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
   remove_node(&updates->status.awaited, sender);

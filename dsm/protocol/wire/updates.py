@@ -29,7 +29,8 @@ class UpdateKind(IntEnum):
     DECLINE = 6
     #: D to S: these pages were lost with `node`.
     LOST = 7
-    #: W to O: my later changes also go to `node`, whose MEMBERS had the same `request`.
+    #: W to O: my later changes also go to `node`, whose MEMBERS had the same `request`.  `value` is a
+    #: time before all my changes that are in flight.
     MARKER = 8
     #: O to S, before DATA: the timestamps of the bytes that a change in flight must not replace.
     CHANGES = 9
