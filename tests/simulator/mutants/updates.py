@@ -1,7 +1,8 @@
-"""Mutants of the update protocol.  Each replaces text in a C file, which is then compiled for the simulator."""
+"""Mutants of the update protocol.  Most replace text in its C code, which is then compiled."""
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import functools
 import re
@@ -18,6 +19,7 @@ from dsm.protocol.coherence.updates import node, region, waits
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutant, Mutants
 from simulator.updates import barrier
+from simulator.updates.program import Churn, ChurningRounds, PrivatePages, RacingChurn, Relay, Rounds
 
 _NATIVE = Path(_native.__file__).parent
 _FILES = [it for it in sorted(_NATIVE.glob("updates/*.c")) if it.name != "driver.c"]
@@ -28,19 +30,21 @@ _COMPILER = ["cc", "-std=c11", "-D_GNU_SOURCE", "-DDSM_PLAIN", "-w", "-fPIC", f"
 @functools.cache
 def _unchanged():
     """Return a directory with the object files of the real code."""
-    folder = tempfile.TemporaryDirectory()
+    folder = tempfile.TemporaryDirectory(prefix="dsm-mutants-")
+    atexit.register(folder.cleanup)
     subprocess.run([*_COMPILER, "-c", *_FILES], cwd=folder.name, check=True)
     return folder
 
 
 @functools.cache
-def _compiled(file, old, new):
+def _compiled(old, new):
     """Return an object like `lib`, with the functions of the changed protocol."""
     pattern = r"\s+".join(map(re.escape, old.split()))
-    source, count = re.subn(pattern, lambda _: new, (_NATIVE / "updates" / file).read_text())
-    assert count == 1, f"{file} does not contain this exactly once: {old}"
+    files = [it for it in _FILES for _ in re.findall(pattern, it.read_text())]
+    assert len(files) == 1, f"the protocol must contain this once, not {len(files)} times: {old}"
+    source = re.sub(pattern, lambda _: new, files[0].read_text())
     folder = Path(_unchanged().name)
-    objects = [it for it in folder.glob("*.o") if it.stem != Path(file).stem]
+    objects = [it for it in folder.glob("*.o") if it.stem != files[0].stem]
     with tempfile.NamedTemporaryFile(dir=folder, suffix=".so") as library:
         command = [*_COMPILER, "-shared", "-Wl,-Bsymbolic", "-o", library.name, *objects, "-xc", "-"]
         subprocess.run(command, input=source, text=True, check=True)
@@ -76,41 +80,54 @@ def _add(rule, name, about, *change, **conditions):
 
 # fmt: off
 _add(71, "markers-not-awaited", "The owner sends a page while another writer's change is on its way to it",
-     "owner.c", "it->is_announced && is_empty(&missing)", "it->is_announced")
+     "&& is_empty(&missing)", "", style=Churn)
 _add(71, "sent-without-receivers", "A release does not wait until the directory has named the subscribers",
-     "writer.c", "flags & DSM_IS_WRITER)) return false;", "flags & DSM_IS_WRITER)) {}")
+     "DSM_IS_WRITER)) return false;", "DSM_IS_WRITER)) {}")
 _add(72, "frame-sent-instead-of-twin", "A new subscriber gets a change that is undone before its release",
-     "owner.c", "struct dsm_twin *twin = region->copies[page].twin;", "struct dsm_twin *twin = NULL;")
+     "twin->bytes + offset % page_bytes(region)", "region->frames + offset", style=Churn)
 _add(72, "sent-before-revocation", "The owner sends a page without a twin while a worker can write to it",
-     "owner.c", "is_due && !is_settled(updates, it->run)", "false")
+     "!is_settled(updates, it->run)", "false", style=PrivatePages)
 _add(72, "twin-ended-before-revocation", "A twin ends while a worker can still write to its page",
-     "writer.c", "return updates->host.is_revoked(twin->region, twin->page, 1, DSM_READ);", "return true;")
+     "updates->host.is_revoked(twin->region, twin->page, 1, DSM_READ)", "true", style=PrivatePages)
 _add(73, "departure-overtakes-join", "The directory lets an owner leave before a new subscriber has the page",
-     "directory.c", "if (has_joins(updates, run)) { *ADD", "if (false) { *ADD")
+     "if (overlaps(join->run, run)) return true;", "")
 _add(73, "joining-node-becomes-owner", "After a death, a node that has no copy yet becomes the owner",
-     "directory.c", "exclude_joining(updates, &part, &holders);", "", faults=AlwaysFaults)
+     "exclude_joining(updates, &part, &holders);", "", faults=AlwaysFaults, style=Churn)
 _add(74, "left-with-twin", "A node unsubscribes before it has sent its changes",
-     "subscriber.c", "if (copy->twin || (copy->flags", "if ((copy->flags")
+     "if (copy->twin || (copy->flags", "if ((copy->flags")
 _add(74, "left-before-acknowledgement", "A writer unsubscribes while its changes are in flight",
-     "subscriber.c", "&& !dsm_is_released(updates)", "&& false")
+     "&& !dsm_is_released(updates)", "&& false", style=Churn)
 _add(74, "left-while-mapped", "A node unsubscribes while a worker can still read its copy",
-     "subscriber.c", "!updates->host.is_revoked(run.region, page, 1, DSM_NONE)", "false")
+     "!updates->host.is_revoked(run.region, page, 1, DSM_NONE)", "false")
 _add(75, "early-change-dropped", "A change that overtakes its page is lost",
-     "receiver.c", "== SHARED && !is_included", "== SHARED && false")
+     "&& !is_included", "&& false", style=Churn)
 _add(75, "early-change-acknowledged", "A change is acknowledged before its page has arrived",
-     "receiver.c", "!peer->is_owed_ack || peer->early", "!peer->is_owed_ack")
+     "|| peer->early", "", style=Relay)
 _add(75, "early-change-repeated", "A change of an earlier round replaces a later one in the arriving page",
-     "receiver.c", "precedes(it->round, round)", "false")
+     "precedes(it->round, data->request)", "false", style=ChurningRounds)
+_add(75, "owners-change-repeated", "The owner's old change replaces its later store to the private page",
+     "it->sender == owner", "false", style=PrivatePages)
+_add(75, "owners-later-change-dropped", "The owner's change is dropped if it overtakes the page",
+     "&& it->stamp <= stamp_of(data->value, owner)", "", style=ChurningRounds)
 _add(95, "never-behind", "A node acts on messages from the next step before it has this step's updates",
-     "rounds.c", "return updates->round.stage != NO_ROUND &&", "return false &&")
+     "*updates->round.latest != updates->round.number", "false", style=Rounds)
 _add(95, "served-while-behind", "A node that lacks a round's updates handles other nodes' messages",
-     "updates.c", "if (!dsm_is_behind(updates)) return false;", "return false;")
+     "if (!dsm_is_behind(updates)) return false;", "return false;", style=ChurningRounds)
+_add(95, "page-sent-while-behind", "An owner that lacks a round's updates sends a page as if it had them",
+     "if (dsm_is_behind(updates)) return progress;", "", style=ChurningRounds)
 _add(96, "counted-update-unconfirmed", "A release relies on a round that has not ended",
-     "writer.c", "release->receivers = release->unconfirmed;", "")
+     "release->receivers = release->unconfirmed;", "", style=Rounds)
 _add(96, "cancelled-round-not-drained", "After a recall, a node does not wait for the round's updates",
-     "rounds.c", "updates->round.awaited = updates->round.acknowledged;", "updates->round.awaited = (nodes_t){0};")
+     "awaited = updates->round.acknowledged", "awaited = (nodes_t){0}", style=Rounds)
 _add(97, "racing-changes-unordered", "Changes of one byte take effect in their order of arrival",
-     "receiver.c", "is_late ? kept : NULL", "NULL")
+     "is_late ? kept : NULL", "NULL", style=RacingChurn)
 _add(97, "timestamps-not-sent", "A new subscriber does not learn which bytes have recent timestamps",
-     "receiver.c", "if (length) dsm_send(updates, node, dsm_about(CHANGES", "if (false) dsm_send(updates, node, dsm_about(CHANGES")
+     "dsm_send_changes(updates, transfer->node, run, transfer->time);", "", style=RacingChurn)
+_add(97, "change-in-flight-overlooked", "A node that joins again cannot reject an old change",
+     "? dsm_settled_time(updates)", "? updates->time", style=RacingChurn)
 # fmt: on
+
+
+@mutant(96, breaks=barrier.Barrier.on_closed, style=Rounds)
+def closing_not_reported(on_closed, home, loan):
+    """The home ignores PLAN_CLOSED, although the node's resubmission must wait for the recall."""

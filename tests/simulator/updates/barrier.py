@@ -1,7 +1,7 @@
 """One node's part in the job's barrier, as `TreeBarriers` and ``tree_barrier.c`` drive the update protocol.
 
-Node 0 lends the barrier after an ordinary round.  Any node may close it, and resubmits its thread; the home then
-recalls the loan.
+Node 0 lends the barrier after an ordinary round.  Any node may close it, and resubmits its thread; the home
+then recalls the loan.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Barrier:
     def __init__(self, node, parties, updates, send, wake):
         self._node, self._parties, self._updates, self._send, self._wake = node, parties, updates, send, wake
         #: The rounds that this node's thread has left, and whether it is waiting in the next.
-        self._rounds, self._is_seated = 0, False
+        self.rounds, self._is_seated = 0, False
         self._loan, self.plan, self._is_released = 0, None, False
         #: (loan, round) -> child -> its deliveries.
         self._arrivals = defaultdict(dict)
@@ -89,10 +89,10 @@ class Barrier:
 
     def _call(self):
         self._is_seated = False
-        self._updates.release(partial(self._send, 0, "on_call", self._node, self._rounds))
+        self._updates.release(partial(self._send, 0, "on_call", self._node, self.rounds))
 
     def on_reply(self):
-        self._rounds, self._is_seated = self._rounds + 1, False
+        self.rounds, self._is_seated = self.rounds + 1, False
         self._wake()
 
     def arrive(self):
@@ -105,7 +105,9 @@ class Barrier:
 
     def _released(self, loan):
         if self.plan and loan == self._loan:
-            self._own = tuple((self._node, it) for it in nodes_of(lib.dsm_round_receivers(self._updates.native)))
+            self._own = tuple(
+                (self._node, it) for it in nodes_of(lib.dsm_round_receivers(self._updates.native))
+            )
             self._is_released = True
             self._advance()
 

@@ -1,7 +1,8 @@
 """Runs a program on nodes of the update protocol, in a random order of their inputs.
 
-Each seed makes some links, workers and managers far slower than the others.  It may also congest links, close the
-barrier, and crash a node.  Besides the checks of each node, no wait may remain, and all copies must agree in the end.
+Each seed makes some links, workers and managers far slower than the others, for a while or for good.  It may
+also congest links, close the barrier, and crash a node.  Besides the checks of each node, no wait may remain,
+and all copies must agree in the end.
 """
 
 from __future__ import annotations
@@ -14,8 +15,11 @@ from dsm.protocol.wire.updates import UpdateKind
 from simulator.failures import AlwaysFaults, NoFaults
 from simulator.trace import What
 from simulator.updates.node import Node
-from simulator.updates.program import random_program
+from simulator.updates.program import STYLES, UpdateStyle, random_program
+from simulator.updates.truth import Truth
 from simulator.world import TRACE_TAIL, Violation, World
+
+_SLOW = (0.03, 0.001, 0.00001)
 
 
 def shown(what):
@@ -52,6 +56,10 @@ class UpdateCluster:
         self.world = World(seed, keep=keep)
         self.coverage, self.tally = {}, Counter()
         self._faults = parts.faults
+        self._style = (
+            parts.style if issubclass(parts.style, UpdateStyle) else self.world.random.choice(STYLES)
+        )
+        self._closing = self._congestion = 0
         self.nodes = {}
         #: (node, sender) -> its inputs from that sender.  None stands for the coordinator and the system.
         self._queues = defaultdict(deque)
@@ -61,9 +69,12 @@ class UpdateCluster:
     def start(self, program):
         """Create the nodes."""
         random = self.world.random
-        self.nodes = {number: Node(number, program, random.random() < 0.5) for number in program.threads}
-        slow_share = random.choice((0, 0.1, 0.3))
-        self._speeds = defaultdict(lambda: random.choice((0.03, 0.003)) if random.random() < slow_share else 1)
+        truth = Truth(self.nodes, program.has_races)
+        self.nodes |= {it: Node(it, program, random.random() < 0.5, truth) for it in program.threads}
+        slow_share = random.choice(self._style.slow_shares)
+        self._speeds = defaultdict(lambda: random.choice(_SLOW) if random.random() < slow_share else 1)
+        #: The chance that an input changes the speed of its source.
+        self._restlessness = random.choice((0, 0.3, 1, 1))
         self._inputs = {number: node.inputs() for number, node in self.nodes.items()}
         for number, what in warm_up(program):
             self._apply(number, what)
@@ -94,19 +105,33 @@ class UpdateCluster:
             what = self._queues[choice].popleft()
             if not self._queues[choice]:
                 del self._queues[choice]
+        self._disturb_before(number, what)
+        if self.world.random.random() < self._restlessness:
+            del self._speeds[choice]
         self._apply(number, what)
         return True
 
     def _disturb(self):
         random = self.world.random
-        number, other = random.choice(list(self.nodes)), random.choice(list(self.nodes))
-        if random.random() < 0.6:
+        if random.random() < self._closing / 30:
+            self._apply(random.choice(list(self.nodes)), ("close_barrier",))
+        if random.random() < self._congestion:
+            self._congest(*random.choices(list(self.nodes), k=2))
+
+    def _disturb_before(self, number, what):
+        """Close the barrier just before its round ends, or congest a link just before a page is due on it."""
+        random = self.world.random
+        if "on_proceed" in what and random.random() < self._closing:
             self._apply(number, ("close_barrier",))
-        else:
-            self._apply(number, ("set_congested", other, True))
-            self._queues[number, None].append(("set_congested", other, False))
-        if self._speeds and random.random() < 0.3:
-            del self._speeds[random.choice(list(self._speeds))]
+        if "on_update" in what and random.random() < 10 * self._congestion:
+            _, _, _, kind, _, joiner, *_ = unpack(what[4])
+            if kind == UpdateKind.MARKER:
+                self._congest(number, joiner)
+
+    def _congest(self, number, other):
+        self._apply(number, ("set_congested", other, True))
+        self._queues[number, None].append(("set_congested", other, False))
+        self._speeds[number, None] = self.world.random.choice((1, *_SLOW))
 
     def _crash(self):
         number = self.world.random.choice(list(self.nodes)[1:])
@@ -118,15 +143,15 @@ class UpdateCluster:
         for other in self.nodes:
             self._queues[other, None].append(("learn_of_death", number))
 
-    def run(self, max_events, disturbance=0.0, crashes=()):
+    def run(self, max_events, crashes=()):
         """Run the program to its end, crash a node at each event of `crashes`, and check the result."""
         try:
             while self._choose():
                 if self.world.events > max_events:
                     raise Violation(f"the program has not ended after {max_events} events")
-                if self.world.random.random() < disturbance:
-                    self._disturb()
-                if self.world.events in crashes and len(self.nodes) > 1:
+                self._disturb()
+                if crashes and self.world.events >= crashes[0] and len(self.nodes) > 1:
+                    crashes = crashes[1:]
                     self._crash()
             for number, node in self.nodes.items():
                 if waits := node.unfinished():
@@ -137,17 +162,28 @@ class UpdateCluster:
             if not self.tally:  # a dead node may have sent its last changes to only some
                 check_agreement({number: node.copies() for number, node in self.nodes.items()})
         finally:
-            for node in self.nodes.values():
-                node.close()
+            self.close()
+
+    def run_steps(self, steps):
+        """Give the first thread of each node further steps, by node, and apply inputs until none is left."""
+        for number, node in self.nodes.items():
+            node.threads[0].steps += steps[number]
+            self._inputs[number] = node.inputs()
+        while self._choose():
+            pass
+
+    def close(self):
+        for node in self.nodes.values():
+            node.close()
 
     def run_random(self, min_events, max_events):
         """Run a random program."""
         random = self.world.random
-        program = random_program(random, min_events // 6)
-        self.start(program._replace(is_warm=random.random() < 0.3))
+        self.start(random_program(random, min_events // 6, self._style))
         has_faults = self._faults is AlwaysFaults or (self._faults is not NoFaults and random.random() < 0.3)
         crashes = random.sample(range(min_events), random.choice((1, 1, 2))) if has_faults else ()
-        self.run(max_events, random.choice((0, 0.003, 0.03)), crashes)
+        self._closing, self._congestion = map(random.choice, (self._style.closings, self._style.congestions))
+        self.run(max_events, sorted(crashes))
 
 
 class _Shown:

@@ -1,7 +1,7 @@
 """A node of the update protocol: the real engine, with frames, access tables and one worker for each thread.
 
-`Node.apply` takes an input, which is a tuple that starts with the name of a method.  It returns the messages that the
-node sends.  `Node.inputs` lists the inputs that come from inside the node.
+`Node.apply` takes an input, which is a tuple that starts with the name of a method.  It returns the messages
+that the node sends.  `Node.inputs` lists the inputs that come from inside the node.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from simulator.updates.program import FILL
 from simulator.world import Violation
 
 _FREED = 0xEE
+_MOST_PASSES = 1000
+_VALID = frozenset((State.SHARED, State.EXCLUSIVE, State.DORMANT))
 #: The node whose C code is running.
 _running: list[Node] = []
 
@@ -75,7 +77,9 @@ def _load(region, offset, to, count):
 
 
 def _store(region, offset, source, count):
-    _memory(region).frames[offset : offset + count] = np.frombuffer(ffi.buffer(source, count), "u1") if source else 0
+    _memory(region).frames[offset : offset + count] = (
+        np.frombuffer(ffi.buffer(source, count), "u1") if source else 0
+    )
 
 
 def _prepare(region, page, count, is_untouched):
@@ -107,16 +111,16 @@ class Thread:
 
     def __init__(self, steps):
         self.steps = deque(steps)
-        #: None, or what it waits for: "memory", "release" or "others".
+        #: None, or what it waits for: "memory", ("barrier", round) or ("signal", number).
         self.awaits = None
         self.pins = []
 
 
 class Node:
-    """With `is_eager`, the manager finishes its pending work after each input."""
+    """With `is_eager`, the manager finishes its pending work after each input.  `truth` checks its copies."""
 
-    def __init__(self, number, program, is_eager):
-        self.number, self._is_eager = number, is_eager
+    def __init__(self, number, program, is_eager, truth=None):
+        self.number, self._is_eager, self._truth = number, is_eager, truth
         self.threads = [Thread(steps) for steps in program.threads[number]]
         self.memory = {it: Memory(program, len(self.threads)) for it in range(1, program.regions + 1)}
         self.congested, self._signals, self._sent, self._own = set(), set(), [], deque()
@@ -125,6 +129,7 @@ class Node:
         #: The nodes with which threads have lost pages.
         self._blamed = set()
         self._has_work = False
+        self._keeps_log = program.has_races
         self._round = ffi.new("uint32_t *")
         code = updates_module.lib
         native = ffi.gc(code.dsm_updates_new(number, _HOST, self._round), code.dsm_updates_free)
@@ -143,7 +148,9 @@ class Node:
     def _add_region(self, number, program):
         size, fill = program.pages * program.page_size, bytes([FILL] * program.is_filled)
         options = RegionOptions(size, None, program.page_size, "release", fill=fill, has_subscribers=True)
-        self.engine.add_region(RegionInfo(number, options, ADDRESS_LOW, program.members or tuple(program.threads)))
+        self.engine.add_region(
+            RegionInfo(number, options, ADDRESS_LOW, program.members or tuple(program.threads))
+        )
         region = self.engine.regions[number]
         region.placement.chunk_pages = region.placement.run_pages = program.block_pages
         region.native.block_pages = region.native.run_pages = program.block_pages
@@ -162,7 +169,7 @@ class Node:
         found = [("step", index) for index, it in enumerate(self.threads) if it.steps and not it.awaits]
         for worker in range(len(self.threads)):
             levels = ((it.applied[worker], it.wanted) for it in self.memory.values())
-            if any(has > may for applied, wanted in levels for has, may in zip(applied, wanted, strict=True)):
+            if any(int.from_bytes(applied) & ~int.from_bytes(wanted) for applied, wanted in levels):
                 found.append(("run_commands", worker))
         return [*found, ("advance",)] if self._has_work else found
 
@@ -171,15 +178,30 @@ class Node:
         _running.append(self)
         try:
             self._has_work = True
+            if not self._keeps_log:
+                self._forget_log()
             getattr(self, what[0])(*what[1:])
             self._perform()
-            while self._is_eager and self._has_work:
-                self.advance()
-                self._perform()
+            if self._is_eager:
+                self._finish_work()
         finally:
             _running.pop()
         sent, self._sent = self._sent, []
         return sent
+
+    def _finish_work(self):
+        for _ in range(_MOST_PASSES):
+            if not self._has_work:
+                return
+            self.advance()
+            self._perform()
+        raise Violation(f"node {self.number} never finishes its work")
+
+    def _forget_log(self):
+        """Act as if the log of timestamps had overflowed, because it hides bugs in the order of changes."""
+        for region in self.engine.regions.values():
+            for page in range(region.native.pages):
+                region.native.copies[page].change = 0
 
     def send(self, node, method, *arguments):
         if node == self.number:
@@ -193,6 +215,8 @@ class Node:
         self._round[0] = max(self._round[0], round)
         if method == "on_update":
             self.updates.receive(sender, arguments[0], memoryview(arguments[1]))
+            if self._truth and arguments[1]:
+                self._truth.check(self)
         else:
             self._call(method, *arguments)
 
@@ -212,7 +236,10 @@ class Node:
             for then in due:
                 then()
         while self._withheld and not self.updates.is_behind:
-            self.threads[self._withheld.pop(0)].awaits = None
+            thread = self.threads[self._withheld.pop(0)]
+            if self._truth and thread.awaits[0] == "barrier":
+                self._truth.passed(self, thread.awaits[1])
+            thread.awaits = None
 
     def _perform(self):
         while self._own or self.engine.effects:
@@ -315,15 +342,23 @@ class Node:
             thread.pins.remove(step._replace(kind="pin"))
             self.engine.unpin(step.region, step.offset, step.count, bool(step.value), 0)
             thread.awaits = None
+        elif step.kind == "read_ahead":
+            runs = np.array([[step.offset, step.count]])
+            self.engine.regions[step.region].requester.ask_runs(runs, bool(step.value))
+            thread.awaits = None
         elif step.kind == "barrier":
-            thread.awaits = ("barrier",)
+            thread.awaits = "barrier", self.barrier.rounds
+            if self._truth:
+                self._truth.arrived(self.number, self.barrier.rounds)
             self.barrier.arrive()
+        elif step.kind == "release":
+            self.release(partial(setattr, thread, "awaits", None))
         elif step.kind == "wait":
             thread.awaits = "signal", step.value
             if step.value in self._signals:
                 self._answer(index)
         else:
-            self.updates.release(partial(self._signal, index, step))
+            self.release(partial(self._signal, index, step))
 
     def _signal(self, index, step):
         self.threads[index].awaits = None
@@ -340,7 +375,9 @@ class Node:
             memory.applied[index][page] = memory.wanted[page]
         if is_store:
             memory.frames[step.offset : step.offset + step.count] = step.value
-        elif (found := memory.frames[step.offset]) != step.value:
+            if self._truth:
+                self._truth.stored(self.number, page, step)
+        elif step.value not in (None, found := memory.frames[step.offset]):
             raise Violation(f"node {self.number} has loaded {found} instead of {step.value} from {step[1:3]}")
         self.threads[index].steps.popleft()
 
@@ -361,14 +398,25 @@ class Node:
         found += [f"a page is {State(it).name}" for it in set(states) & {State.READING, State.INVALIDATING}]
         return tuple(found)
 
+    def has_copy(self, region, page):
+        native = self.engine.regions[region].native
+        return native.states[page] in _VALID and native.owners[page] < LOST
+
     def copies(self):
         """Return the contents of this node's copies, by region and page."""
-        found = {}
-        for number, region in self.engine.regions.items():
-            table, memory = region.table, self.memory[number]
-            for page in np.flatnonzero((table.states != State.INVALID) & (table.owners < LOST)).tolist():
-                found[number, page] = memory.page(page).tobytes()
-        return found
+        return {
+            (region, page): memory.page(page).tobytes()
+            for region, memory in self.memory.items()
+            for page in range(len(memory.wanted))
+            if self.has_copy(region, page)
+        }
 
-    def release(self):
-        self.updates.release(lambda: None)
+    def release(self, then=lambda: None):
+        time = self._truth and self._truth.time
+
+        def released():
+            if self._truth:
+                self._truth.released(self.number, time)
+            then()
+
+        self.updates.release(released)
