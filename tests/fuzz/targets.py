@@ -29,6 +29,7 @@ from dsm.protocol.wire.memory import lease_service
 from dsm.server.loop_calls import now_ms
 from dsm.server.service import Service
 from fuzz.store import store_frames, store_requests, valid_frames
+from fuzz.updates import updates, valid_messages
 from helpers.lease_servers import request_header
 from helpers.lease_tables import check_table
 from helpers.links import LinkRig
@@ -237,7 +238,7 @@ def _check_replies(heard: bytes) -> None:
 
 TARGETS: list[Callable[[bytes], None]] = [
     header, framing, stranger, middleman, local, metadata, lease_stranger, lease_client, store_frames,
-    store_requests,
+    store_requests, updates,
 ]  # fmt: skip
 
 
@@ -314,5 +315,6 @@ def seeds() -> Iterator[bytes]:
     yield from (b"\x08\x20" + each for each in valid_frames())
     yield from (bytes([8, step]) + b"".join(valid_frames()) for step in (0, 1))
     yield from (b"\x09" + Random(seed).randbytes(1000) for seed in range(10))
+    yield from (b"\x0a" + b"".join(valid_messages()[first:]) for first in range(len(valid_messages())))
     yield b"\3"
     yield b"\3" + bytes([0, 5, 1, 2, 7, 9])
