@@ -150,3 +150,9 @@ def test_a_planted_bug_is_found_and_its_trace_replays(name):
             replay(world, found.value.trace)
     assert isinstance(found.value.__cause__, Violation), "the mutant itself has failed"
     assert replayed.value.trace == found.value.trace
+
+
+@pytest.mark.xfail(raises=Counterexample, strict=True, reason="a round stops waiting for a dead sender")
+def test_no_thread_passes_a_counted_round_without_the_updates_of_a_party_that_has_crashed():
+    with world_of(CASES["a counted round overtakes an update"]._replace(mortal=1)) as world:
+        explore(world)
