@@ -124,9 +124,7 @@ class DiffStream:
 
     __slots__ = ("_arguments", "_changed", "_cursor", "_runs", "_words")
 
-    def __init__(
-        self, frames: int, twins: int, pages: int, page_size: int, runs: Runs, keep: bool
-    ) -> None:
+    def __init__(self, frames: int, twins: int, pages: int, page_size: int, runs: Runs, keep: bool) -> None:
         # C code uses the addresses of these arrays, so they must live as long as this object.
         self._runs = runs
         self._changed: Runs = np.empty(((sum(runs[:, 1].tolist()) + len(runs) + 1) // 2 + 1, 2), np.int64)

@@ -264,7 +264,10 @@ class Settings:
         "--consistency MODEL",
     )
     single_writer = Variable(
-        "DSM_SINGLE_WRITER", parsers.switch, True, "If off, `release` arrays send every change to its home, which is slower."
+        "DSM_SINGLE_WRITER",
+        parsers.switch,
+        True,
+        "If off, `release` arrays send every change to its home, which is slower.",
     )
     syscalls = Variable("DSM_SYSCALLS", parsers.switch, True, "Let system calls fetch absent pages.")
     announce = Variable("DSM_ANNOUNCE", parsers.switch, True, "Fetch the pages of a fancy index in bulk.")

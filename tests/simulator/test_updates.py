@@ -16,8 +16,8 @@ from simulator.updates.program import STYLES, Program, Step
 
 PARTS = MODELS["updates"].parts
 PAGE_BYTES = 4096
-#: The steps in which the nodes of a stencil subscribe, and first acknowledge each other's updates.
-WARM_UP = 4
+#: The steps in which the nodes of a stencil subscribe, acknowledge updates and wake their dormant copies.
+WARM_UP = 8
 
 
 def check_seeds(seeds, **options):
@@ -79,7 +79,5 @@ def test_a_steady_step_sends_one_message_to_each_neighbour_besides_the_barrier(n
 
 
 def test_the_busiest_node_of_a_steady_step_has_no_more_messages_in_a_larger_cluster():
-    """With 64 nodes, the barrier's tree is not full yet: no node has both a parent and eight children."""
-    sizes = (1 + BARRIER_FANOUT + BARRIER_FANOUT**2, 256)
-    few, many = (max(it.total() for it in steady_step(nodes)[0].values()) for nodes in sizes)
+    few, many = (max(it.total() for it in steady_step(nodes)[0].values()) for nodes in (64, 256))
     assert few == many == 2 * (2 + 1 + BARRIER_FANOUT)

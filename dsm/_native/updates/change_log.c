@@ -2,7 +2,7 @@
  *
  * Changes of one byte arrive in order if the program has no race.  Otherwise, nodes could get them in different orders,
  * and disagree about the byte from then on.  So each node logs which bytes the latest changes have covered, and a
- * change never replaces one with a higher timestamp (ordering rule 97).
+ * change never replaces one with a higher timestamp (ordering rule 83).
  */
 #include "updates/state.h"
 
@@ -71,11 +71,11 @@ void dsm_send_changes(updates_t *updates, uint32_t node, struct run run, uint64_
   if (length) dsm_send(updates, node, dsm_about(CHANGES, 0, run, node), updates->buffer, length);
 }
 
-void dsm_on_changes(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
-                    const uint8_t *payload) {
+void dsm_on_changes(updates_t *updates, struct input in) {
+  struct run run = in.run;
   struct change change;
-  for (uint32_t at = 0; at < header->length; at += sizeof change) {
-    memcpy(&change, payload + at, sizeof change);
+  for (uint32_t at = 0; at < in.header->length; at += sizeof change) {
+    memcpy(&change, in.payload + at, sizeof change);
     uint64_t page = page_of_block(run.region, change.block);
     if (page >= run.page && page < run.end && run.region->states[page] == READING)
       *log_change(updates, run.region, change.block, change.stamp) = change;

@@ -93,19 +93,21 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
   publish(updates, run, header, &entry);
 }
 
-void dsm_on_join(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
+void dsm_on_join(updates_t *updates, struct input in) {
+  struct run run = in.run;
   while (run.page < run.end) {
     struct run part = leading_part(run);
-    if (header->flags & IF_UNTOUCHED && run.region->owners[run.page]) {
-      if (!(header->flags & NEEDS_FIRST)) break;
+    if (in.header->flags & IF_UNTOUCHED && run.region->owners[run.page]) {
+      if (!(in.header->flags & NEEDS_FIRST)) break;
       part.end = part.page + 1;
     }
     nodes_t subscribers = set_at(&run.region->subscribers, run.page);
-    if (!has_node(&subscribers, sender)) admit(updates, part, sender, header->flags); /* a home may be one already */
+    if (!has_node(&subscribers, in.sender))
+      admit(updates, part, in.sender, in.header->flags); /* a home may be one already */
     run.page = part.end;
-    if (header->flags & WHILE_ALIKE) break;
+    if (in.header->flags & WHILE_ALIKE) break;
   }
-  if (run.page < run.end) dsm_send(updates, sender, dsm_about(DECLINE, 0, run, sender), NULL, 0);
+  if (run.page < run.end) dsm_send(updates, in.sender, dsm_about(DECLINE, 0, run, in.sender), NULL, 0);
 }
 
 static bool has_joins(const updates_t *updates, struct run run) {
@@ -136,15 +138,15 @@ static void change(updates_t *updates, struct run run, uint32_t node, enum kind 
   publish(updates, run, header, &entry);
 }
 
-void dsm_on_change(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
-                   const uint8_t *payload) {
+void dsm_on_change(updates_t *updates, struct input in) {
+  struct run run = in.run;
   if (has_joins(updates, run)) {
-    *ADD(updates->postponed, struct message) = (struct message){sender, *header, NULL};
+    *ADD(updates->postponed, struct message) = (struct message){in.sender, *in.header, NULL};
     return;
   }
   for (struct run part; run.page < run.end; run.page = part.end) {
     part = leading_part(run);
-    change(updates, part, sender, header->kind);
+    change(updates, part, in.sender, in.header->kind);
   }
 }
 
@@ -158,14 +160,13 @@ static void resume_postponed(updates_t *updates) {
       continue;
     }
     REMOVE_ITEM(updates->postponed, waiting);
-    dsm_on_change(updates, message.sender, header, run, NULL);
+    dsm_on_change(updates, (struct input){message.sender, header, NULL, run});
   }
 }
 
-void dsm_on_joined(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
-                   const uint8_t *payload) {
+void dsm_on_joined(updates_t *updates, struct input in) {
   EACH(struct join, join, updates->joins) {
-    if (join->node != sender || join->owner != header->node || !overlaps(join->run, run)) continue;
+    if (join->node != in.sender || join->owner != in.header->node || !overlaps(join->run, in.run)) continue;
     REMOVE_ITEM(updates->joins, join);
     resume_postponed(updates);
     return;

@@ -162,7 +162,10 @@ static uint64_t on_pass(struct dsm_path *path) {
   return progress == DSM_IDLE ? 0 : dsm_now() + (driver->has_more ? 0 : RECHECK_NS);
 }
 
-static bool on_idle(struct dsm_path *path, bool was_idle) { return ((struct dsm_update_driver *)path)->has_more; }
+static bool on_idle(struct dsm_path *path, bool was_idle) {
+  (void)was_idle;
+  return ((struct dsm_update_driver *)path)->has_more;
+}
 
 struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links *links, bool is_fast,
                                                 bool (*prepare)(region_t *, uint64_t, uint64_t, bool)) {

@@ -18,11 +18,10 @@ static struct transfer *transfer_of(updates_t *updates, const header_t *header, 
   return added;
 }
 
-void dsm_on_marker(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
-                   const uint8_t *payload) {
-  struct transfer *transfer = transfer_of(updates, header, run);
-  add_node(&transfer->marked, sender);
-  if (header->value < transfer->time) transfer->time = header->value;
+void dsm_on_marker(updates_t *updates, struct input in) {
+  struct transfer *transfer = transfer_of(updates, in.header, in.run);
+  add_node(&transfer->marked, in.sender);
+  if (in.header->value < transfer->time) transfer->time = in.header->value;
 }
 
 static bool is_zero(const uint8_t *bytes, uint64_t count) { return !bytes[0] && !memcmp(bytes, bytes + 1, count - 1); }

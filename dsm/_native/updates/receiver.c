@@ -36,14 +36,13 @@ bool dsm_is_valid_update(const updates_t *updates, const uint8_t *payload, uint3
   return true;
 }
 
-void dsm_on_update(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
-                   const uint8_t *payload) {
-  uint64_t stamp = stamp_of(header->value, sender), counted = UINT64_MAX;
+void dsm_on_update(updates_t *updates, struct input in) {
+  uint64_t stamp = stamp_of(in.header->value, in.sender), counted = UINT64_MAX;
   struct entry_prefix prefix;
   region_t *region = NULL;
-  for (uint64_t at = 0, bytes; at < header->length; at += sizeof prefix + bytes) {
-    memcpy(&prefix, payload + at, sizeof prefix);
-    const uint8_t *entry = payload + at + sizeof prefix;
+  for (uint64_t at = 0, bytes; at < in.header->length; at += sizeof prefix + bytes) {
+    memcpy(&prefix, in.payload + at, sizeof prefix);
+    const uint8_t *entry = in.payload + at + sizeof prefix;
     bytes = dsm_entry_bytes(entry);
     if (!region || region->number != prefix.region) {
       region = dsm_update_region(updates, prefix.region);
@@ -53,19 +52,19 @@ void dsm_on_update(updates_t *updates, uint32_t sender, const header_t *header, 
     if (!region || region->states[page] == INVALID || is_lost(region, page)) continue;
     if (region->states[page] != READING) {
       store_entry(updates, region, entry, stamp);
-      if (page != counted) dsm_count_update(updates, region, counted = page, header->request);
+      if (page != counted) dsm_count_update(updates, region, counted = page, in.header->request);
     } else {
       uint8_t *copy = memcpy(dsm_allocate(bytes), entry, bytes);
       *ADD(updates->early_changes, struct early_change) =
-          (struct early_change){region, sender, header->request, stamp, copy};
-      updates->peers[sender].early++;
+          (struct early_change){region, in.sender, in.header->request, stamp, copy};
+      updates->peers[in.sender].early++;
     }
   }
-  if (header->flags & WANTS_ACK) {
-    updates->peers[sender].is_owed_ack = true;
-    acknowledge(updates, sender);
-  } else if (header->flags & ENDS_ROUND) {
-    updates->peers[sender].ended_round = header->request;
+  if (in.header->flags & WANTS_ACK) {
+    updates->peers[in.sender].is_owed_ack = true;
+    acknowledge(updates, in.sender);
+  } else if (in.header->flags & ENDS_ROUND) {
+    updates->peers[in.sender].ended_round = in.header->request;
     dsm_check_round(updates);
   }
 }

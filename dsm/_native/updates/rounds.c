@@ -6,7 +6,7 @@
  * Other nodes may pass the round earlier, and then send newer changes, ask for pages, or pass on a lock.  Every message
  * between nodes therefore carries the highest round that its sender has heard of.  A node that hears of the end of its
  * own round is *behind* until it has all updates.  Meanwhile, it holds back the protocol's other messages and the
- * answers to its threads (ordering rule 95).  Only one barrier in a cluster counts its rounds like this.
+ * answers to its threads (ordering rule 81).  Only one barrier in a cluster counts its rounds like this.
  */
 #include "updates/state.h"
 
@@ -47,21 +47,30 @@ void dsm_round_cancel(updates_t *updates) {
   dsm_check_round(updates);
 }
 
-void dsm_on_ping(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
-  dsm_send(updates, sender, (header_t){.kind = PONG}, NULL, 0);
+void dsm_on_ping(updates_t *updates, struct input in) {
+  dsm_send(updates, in.sender, (header_t){.kind = PONG}, NULL, 0);
 }
 
-void dsm_on_pong(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
-  if (updates->round.stage == AWAITS_PONGS) remove_node(&updates->round.awaited, sender);
+void dsm_on_pong(updates_t *updates, struct input in) {
+  if (updates->round.stage == AWAITS_PONGS) remove_node(&updates->round.awaited, in.sender);
   dsm_check_round(updates);
+}
+
+/* Ordering rule 82.  A round that the root has not completed needs no updates of a dead node. */
+static bool needs_dead_node(const updates_t *updates, uint32_t node) {
+  bool is_complete = updates->round.stage == AWAITS_UPDATES || *updates->round.latest != updates->round.number;
+  return is_complete && has_node(&updates->round.parties, node);
 }
 
 void dsm_check_round(updates_t *updates) {
   __auto_type round = &updates->round;
   if (round->stage != AWAITS_UPDATES && round->stage != AWAITS_PONGS) return;
   EACH_NODE(node, &round->awaited) {
-    bool has_ended = round->stage == AWAITS_UPDATES && updates->peers[node].ended_round == round->number;
-    if (!has_ended && !has_node(&updates->dead, node)) return;
+    if (updates->peers[node].ended_round == round->number) continue;
+    if (!has_node(&updates->dead, node)) return;
+    if (!needs_dead_node(updates, node)) continue;
+    updates->status.is_stale = updates->status.is_watched = updates->status.has_news = true;
+    return;
   }
   set_stage(updates, NO_ROUND);
   updates->status.has_news = true;

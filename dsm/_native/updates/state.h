@@ -236,9 +236,14 @@ header_t dsm_about(enum kind kind, uint8_t flags, struct run run, uint32_t node)
 void dsm_enqueue(updates_t *updates, uint32_t sender, const header_t *header, const void *payload);
 void dsm_send(updates_t *updates, uint32_t node, header_t header, const void *payload, uint32_t length);
 
-/* The handler of a message.  `run.region` is NULL for the kinds that name no pages. */
-typedef void handler_t(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
-                       const uint8_t *payload);
+/* A valid message, and its handler. */
+struct input {
+  uint32_t sender;
+  const header_t *header;
+  const uint8_t *payload;
+  struct run run; /* without a region for the kinds that name no pages */
+};
+typedef void handler_t(updates_t *updates, struct input in);
 
 /* ---- copies.c ---- */
 

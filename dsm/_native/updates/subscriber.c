@@ -77,31 +77,32 @@ uint64_t dsm_obtain(updates_t *updates, region_t *region, uint64_t page, uint64_
 
 /* ---- answers ---- */
 
-void dsm_on_data(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
+void dsm_on_data(updates_t *updates, struct input in) {
+  struct run run = in.run;
   region_t *region = run.region;
-  uint64_t at = (run.page << region->page_shift) + header->node * (uint64_t)PAYLOAD_BYTES;
+  uint64_t at = (run.page << region->page_shift) + in.header->node * (uint64_t)PAYLOAD_BYTES;
   uint64_t rest = (run.end << region->page_shift) - at, span = rest < PAYLOAD_BYTES ? rest : PAYLOAD_BYTES;
   bool is_wanted = true; /* after a death, another owner may send the pages again */
   for (uint64_t page = run.page; page < run.end; page++) is_wanted &= region->states[page] == READING;
   if (is_wanted && dsm_prepare(updates, run)) {
-    uint64_t whole = (header->length + DSM_BLOCK - 1) / DSM_BLOCK * DSM_BLOCK;
-    if (whole > header->length) {
-      payload = memcpy(updates->buffer, payload, header->length);
-      memset(updates->buffer + header->length, 0, whole - header->length);
+    uint64_t whole = (in.header->length + DSM_BLOCK - 1) / DSM_BLOCK * DSM_BLOCK;
+    if (whole > in.header->length) {
+      in.payload = memcpy(updates->buffer, in.payload, in.header->length);
+      memset(updates->buffer + in.header->length, 0, whole - in.header->length);
     }
-    if (whole) updates->host.store(region, at, payload, whole);
+    if (whole) updates->host.store(region, at, in.payload, whole);
     if (whole < span) updates->host.store(region, at + whole, NULL, span - whole);
   }
   if (span < rest) return;
-  dsm_send(updates, directory_of(region, run.page), dsm_about(JOINED, 0, run, sender), NULL, 0);
+  dsm_send(updates, directory_of(region, run.page), dsm_about(JOINED, 0, run, in.sender), NULL, 0);
   if (!is_wanted) return;
   for (uint64_t page = run.page; page < run.end; page++) {
     region->states[page] = SHARED;
     region->copies[page].updates = 0;
     region->copies[page].version++;
   }
-  dsm_settle_early_changes(updates, run, sender, header);
-  for (uint64_t page = run.page; header->flags & FOR_WRITING && page < run.end; page++) {
+  dsm_settle_early_changes(updates, run, in.sender, in.header);
+  for (uint64_t page = run.page; in.header->flags & FOR_WRITING && page < run.end; page++) {
     dsm_make_twin(updates, region, page);
     region->states[page] = EXCLUSIVE;
   }
@@ -117,8 +118,8 @@ static void forget_copy(updates_t *updates, region_t *region, uint64_t page) {
   updates->status.has_news = true;
 }
 
-void dsm_on_decline(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
-                    const uint8_t *payload) {
+void dsm_on_decline(updates_t *updates, struct input in) {
+  struct run run = in.run;
   for (uint64_t page = run.page; page < run.end; page++) {
     if (run.region->states[page] == READING) forget_copy(updates, run.region, page);
   }
@@ -133,8 +134,9 @@ static void lose(updates_t *updates, region_t *region, uint64_t page, uint32_t n
   region->owners[page] = (uint16_t)(LOST_OWNER + node);
 }
 
-void dsm_on_lost(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
-  for (uint64_t page = run.page; page < run.end; page++) lose(updates, run.region, page, header->node);
+void dsm_on_lost(updates_t *updates, struct input in) {
+  struct run run = in.run;
+  for (uint64_t page = run.page; page < run.end; page++) lose(updates, run.region, page, in.header->node);
   dsm_settle_early_changes(updates, run, 0, NULL);
 }
 
@@ -200,10 +202,10 @@ static void give_way(updates_t *updates, struct run run) {
   }
 }
 
-void dsm_on_members(updates_t *updates, uint32_t sender, const header_t *header, struct run run,
-                    const uint8_t *payload) {
+void dsm_on_members(updates_t *updates, struct input in) {
+  struct run run = in.run;
   struct members members = {0};
-  memcpy(&members, payload, header->length);
+  memcpy(&members, in.payload, in.header->length);
   nodes_t receivers, writers;
   for (uint32_t i = 0; i < DSM_NODE_WORDS; i++) {
     receivers.words[i] = members.words[i].subscribers;
@@ -220,18 +222,18 @@ void dsm_on_members(updates_t *updates, uint32_t sender, const header_t *header,
     copy->flags = (copy->flags & ~DSM_WILL_WRITE) | DSM_IS_WRITER | (is_owner ? DSM_IS_OWNER : 0);
   }
   updates->status.has_news = true;
-  if (header->flags & IS_UNTOUCHED && header->flags & IS_KEPT) {
+  if (in.header->flags & IS_UNTOUCHED && in.header->flags & IS_KEPT) {
     keep_at_home(updates, run);
-  } else if (header->flags & IS_UNTOUCHED) {
-    claim(updates, run, header->flags & FOR_WRITING);
+  } else if (in.header->flags & IS_UNTOUCHED) {
+    claim(updates, run, in.header->flags & FOR_WRITING);
   } else if (is_empty(&receivers)) {
-    keep_alone(updates, run, header->flags & IS_KEPT);
-  } else if (header->node != updates->node) {
-    header_t marker = dsm_about(MARKER, 0, run, header->node);
-    marker.request = header->request;
-    if (header->flags & IS_JOIN && is_owner) dsm_begin_transfer(updates, header, run, &writers);
-    if (header->flags & IS_JOIN && !is_owner) dsm_send(updates, (uint32_t)members.owner, marker, NULL, 0);
-    if (header->flags & FOR_WRITING) give_way(updates, run);
+    keep_alone(updates, run, in.header->flags & IS_KEPT);
+  } else if (in.header->node != updates->node) {
+    header_t marker = dsm_about(MARKER, 0, run, in.header->node);
+    marker.request = in.header->request;
+    if (in.header->flags & IS_JOIN && is_owner) dsm_begin_transfer(updates, in.header, run, &writers);
+    if (in.header->flags & IS_JOIN && !is_owner) dsm_send(updates, (uint32_t)members.owner, marker, NULL, 0);
+    if (in.header->flags & FOR_WRITING) give_way(updates, run);
   }
 }
 

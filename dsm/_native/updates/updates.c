@@ -137,11 +137,11 @@ static void dispatch(updates_t *updates, uint32_t sender, const header_t *header
     run = (struct run){dsm_update_region(updates, header->region), header->page, header->page + header->count};
     if (!run.region) return; /* it was destroyed */
   }
-  KINDS[header->kind].handle(updates, sender, header, run, payload);
+  KINDS[header->kind].handle(updates, (struct input){sender, header, payload, run});
   dsm_flush_revocation(updates);
 }
 
-/* Ordering rule 95. */
+/* Ordering rule 81. */
 static bool must_wait(const updates_t *updates, const header_t *header) {
   if (!dsm_is_behind(updates)) return false;
   bool ends_round = header->kind == UPDATE && header->request == updates->round.number;

@@ -119,6 +119,7 @@ struct dsm_update_status {
   _Bool is_watched;         /* Python has such calls */
   _Bool has_dropped;        /* some region's `dropped` has grown */
   _Bool is_in_round;
+  _Bool is_stale; /* a node has died before its updates for a completed round arrived, so this node must end */
 };
 
 /* `round` is the highest round that this node has heard of.  The caller must pass it on with every message. */

@@ -188,7 +188,7 @@ static void begin_release(updates_t *updates) {
   release->end = release->twins.count;
   release->receivers = (nodes_t){0};
   if (release->is_counted) return;
-  /* Ordering rule 96.  An acknowledgement also covers the earlier updates on its link. */
+  /* Ordering rule 82.  An acknowledgement also covers the earlier updates on its link. */
   release->receivers = release->unconfirmed;
   release->unconfirmed = (nodes_t){0};
 }
@@ -220,7 +220,7 @@ uint64_t dsm_request_release(updates_t *updates, bool needs_acks) {
 
 uint64_t dsm_release(updates_t *updates) { return dsm_request_release(updates, true); }
 
-void dsm_on_ack(updates_t *updates, uint32_t sender, const header_t *header, struct run run, const uint8_t *payload) {
-  remove_node(&updates->status.awaited, sender);
-  add_node(&updates->release.has_acknowledged, sender);
+void dsm_on_ack(updates_t *updates, struct input in) {
+  remove_node(&updates->status.awaited, in.sender);
+  add_node(&updates->release.has_acknowledged, in.sender);
 }

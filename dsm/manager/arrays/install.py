@@ -49,7 +49,7 @@ def install_arrays(
     rows = RowDriver(core, pages, release, residency)
 
     def finish_rows(worker: int) -> float:
-        """Delay the report of a worker's death until its batch has ended (ordering rule 92)."""
+        """Delay the report of a worker's death until its batch has ended (ordering rule 86)."""
         if not rows.is_serving(worker):
             return 0
         pages.remove_worker(worker)  # the batch must not wait for the worker's acknowledgements or pins

@@ -36,7 +36,7 @@ from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.pages.fast_path import FastPages
 from dsm.manager.pages.payloads import Payloads, padded, trimmed
 from dsm.manager.pages.reclaimer import Reclaimer
-from dsm.manager.pages.updates import start_updates
+from dsm.manager.pages.updates import STALE, start_updates
 from dsm.manager.pages.waiters import NO_WAITER, SLOT_BITS, SLOT_MASK, Waiters
 from dsm.manager.peers import validation
 from dsm.manager.peers.link import Link
@@ -150,7 +150,7 @@ class PageDriver:
         self.backups = BackupPages(self.frames, self._disk)
         self._backup_batch_bytes = _MAX_BACKUP_BATCH_BYTES
         new_contents = self.backups.backup_store_contents if self._disk else None
-        self._call_later = core.loop.call_later
+        self._call_later, self._shut_down = core.loop.call_later, core.members.shut_down
         self.backup_batches = BackupBatchService(self.engine, replicator, self.run, self.soon, new_contents)
         self._unreported = self.backup_batches.recovery.awaited
         #: Epoch of the cluster, which goes into every header.
@@ -470,7 +470,9 @@ class PageDriver:
         if self._disk and self.backup_batches.batcher.unrequested_bytes > self._backup_batch_bytes:
             self.when_saved(lambda: None)
         engine, status = self.engine, self.updates.status
-        if status.has_dropped or (status.has_news and status.is_watched):
+        if status.is_stale:
+            self._shut_down(STALE)
+        elif status.has_dropped or (status.has_news and status.is_watched):
             self.run(lambda: self._due.extend(self.updates.poll()))
         deadline = engine.deadline
         if deadline is not None and deadline <= now:

@@ -143,7 +143,7 @@ class Ordering:
             waiting.popleft()()
 
     def before_plain_acquire(self, target: Time) -> None:
-        """Prepare for `acquire`, if the thread's call has not released (ordering rule 93)."""
+        """Prepare for `acquire`, if the thread's call has not released (ordering rule 87)."""
         if self._fence.regions:
             self._driver.record_changes(target)
 

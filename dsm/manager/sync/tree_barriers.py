@@ -279,7 +279,7 @@ class TreeBarriers:
             return
         updates, home = self._ordering.updates, local_barrier.info.home
         if local_barrier.plan.routes and updates and updates.status.is_in_round and home != self._node:
-            # The resubmissions may have to wait for the recall (ordering rule 96).
+            # The resubmissions may have to wait for the recall (ordering rule 82).
             self._send(home, SyncKind.PLAN_CLOSED, number, 0, 0, local_barrier.loan, 0, b"")
         threads, round = local_barrier.close(), local_barrier.released_round
         for position, (worker, slot, token, since, value) in enumerate(threads):
@@ -288,7 +288,7 @@ class TreeBarriers:
             call = SlotCall(
                 worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0, value=value
             )
-            self._resubmit(call, round is not None and not local_barrier.plan.routes)  # ordering rule 96
+            self._resubmit(call, round is not None and not local_barrier.plan.routes)  # ordering rule 82
 
     def remove_object(self, number: int) -> None:
         """Forget a barrier that was closed or dropped, if this node has no further part in it."""

@@ -134,7 +134,7 @@ def _is_within(region: AnyRegion, offsets: Numbers, size: int) -> bool:
 
 def _permits(region: AnyRegion, pages: Numbers, is_store: bool) -> npt.NDArray[np.bool_]:
     states = region.table.states[pages]
-    if isinstance(region, UpdateRegion):  # ordering rule 95
+    if isinstance(region, UpdateRegion):  # ordering rule 81
         return region.private(pages) & (not region.withholds_requests)
     if not isinstance(region, ReleaseRegion):
         return (_MAY_STORE if is_store else _MAY_LOAD).take(states)
@@ -241,7 +241,7 @@ class RemoteAccess(msgspec.Struct, eq=False):
     def _note_served(self, call: RowCall, served: Numbers) -> None:
         call.served[served] = True
         if call.is_store and len(served) and self._checked(call.region):
-            self._record(call, call.offsets[served])  # ordering rule 93
+            self._record(call, call.offsets[served])  # ordering rule 87
 
     def _route(self, call: RowCall, chosen: Numbers, nodes: Numbers, hops: int, now: int) -> None:
         """Send rows to their next nodes, and end the call if no request is in flight."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Annotated
 
@@ -71,11 +71,24 @@ def make_plans(
     return plans
 
 
+def _subtree_sizes(nodes: int) -> Iterator[int]:
+    """Divide the nodes below a root as in a complete tree, in which the fewest nodes pass messages on."""
+    least, most = 0, 1
+    while most * BARRIER_FANOUT < nodes:
+        least, most = most, most * BARRIER_FANOUT + 1
+    spare = nodes - least * BARRIER_FANOUT
+    for _ in range(min(nodes, BARRIER_FANOUT)):
+        extra = min(spare, most - least)
+        spare -= extra
+        yield least + extra
+
+
 def _connect(plans: dict[int, BarrierPlan], root: int, *others: int) -> None:
-    size = -(-len(others) // BARRIER_FANOUT) or 1
-    for start in range(0, len(others), size):
+    start = 0
+    for size in _subtree_sizes(len(others)):
         child = others[start]
         _connect(plans, *others[start : start + size])
+        start += size
         plans[child].parent = root
         plans[root].children[child] = plans[child].total
 

@@ -290,7 +290,9 @@ def test_a_release_times_out_if_a_home_is_stopped_and_can_be_repeated(cluster):
 def use(node, consistency, how):
     """Return the message of a timeout, or None."""
     # Under `release`, a node sends a few pages without revoking its workers' access.
-    array = node.array("distant", PAGE * (64 if consistency == "release" else 1), "i8", consistency=consistency)
+    array = node.array(
+        "distant", PAGE * (64 if consistency == "release" else 1), "i8", consistency=consistency
+    )
     try:
         how(node, array)
         node.check()

@@ -77,6 +77,9 @@ CASES = {
         program([], ([store(0, 1), RELEASE], [WAIT, store(0, 2), RELEASE]), [EVICT, signal(1), READ_AHEAD]),
         subscribed(writers=(1,), readers=(2,)),
     ),
+    "two nodes touch a page with a home": Case(
+        program([store(0, 1), signal(1)], [store(1, 2), WAIT, load(0, 1), RELEASE], home="cyclic")
+    ),
     "counted rounds": Case(
         rounds([store(0, 1), BARRIER, load(1, 2), BARRIER], [store(1, 2), BARRIER, store(0, 3), BARRIER]),
         subscribed(writers=(0, 1)),
@@ -107,6 +110,7 @@ CASES = {
         program([store(0, 1), RELEASE], [], [READ_AHEAD], directory=1), subscribed(writers=(2,)), mortal=1
     ),
 }
+CASES["a sender crashes in a counted round"] = CASES["a counted round overtakes an update"]._replace(mortal=1)
 #: The recall gives this case 670,000 states, so only `make matrix` completes it.
 CLOSED_ROUND = CASES["a counted round overtakes an update"]._replace(closers=(2,))
 if EVERYTHING:
@@ -129,6 +133,7 @@ BUGS = {
     "counted-update-unconfirmed": "a signal overtakes a counted round",
     "closing-not-reported": "a counted round of two nodes is closed",
     "cancelled-round-not-drained": "a counted round of three nodes is closed",
+    "dead-sender-ignored": "a sender crashes in a counted round",
     "racing-changes-unordered": "two racing writers",
     "timestamps-not-sent": "a join during a race",
 }
@@ -150,9 +155,3 @@ def test_a_planted_bug_is_found_and_its_trace_replays(name):
             replay(world, found.value.trace)
     assert isinstance(found.value.__cause__, Violation), "the mutant itself has failed"
     assert replayed.value.trace == found.value.trace
-
-
-@pytest.mark.xfail(raises=Counterexample, strict=True, reason="a round stops waiting for a dead sender")
-def test_no_thread_passes_a_counted_round_without_the_updates_of_a_party_that_has_crashed():
-    with world_of(CASES["a counted round overtakes an update"]._replace(mortal=1)) as world:
-        explore(world)

@@ -48,6 +48,7 @@ class _NodeState:
     def __init__(self, node, path):
         self.path, self.unfinished, self.copies = path, node.unfinished(), node.copies()
         self.actions = [Action(node.number, what) for what in node.inputs()]
+        self.must_end = node.must_end
         self.steps_left = len(node.threads[0].steps)
         self.is_in_round = node.updates.status.is_in_round and node.barrier.plan is not None
         #: Input -> the next state, and the messages that it sends.
@@ -117,15 +118,16 @@ class UpdateWorld(NamedTuple):
         mortal, closers = None if what == _CRASH else self.mortal, () if what == _CLOSE else self.closers
         if sender is not None:
             queues[number * count + sender] = queues[number * count + sender][1:]
-        if what == _CRASH:
-            nodes[number] = None
-            queues[:: count + 1] = [(("learn_of_death", number),)] * count
-            queues[number * count : (number + 1) * count] = [()] * count
-        else:
+        if what != _CRASH:
             nodes[number], sent = self.real.after(number, nodes[number], what)
             for receiver, message in sent:
                 if nodes[receiver]:
                     queues[receiver * count + number] += (message,)
+        if what == _CRASH or nodes[number].must_end:
+            nodes[number] = None
+            for other in range(count):
+                queues[other * (count + 1)] += (("learn_of_death", number),) * bool(nodes[other])
+            queues[number * count : (number + 1) * count] = [()] * count
         return UpdateWorld(self.real, mortal, closers, tuple(nodes), tuple(queues))
 
     def key(self):

@@ -13,41 +13,41 @@ from simulator.release.races import CheckedNode
 
 mutant, remote_mutant = Mutants(), Mutants()
 
-# -- rule 93: record each change in its own interval -------------------------------------------------------
+# -- rule 87: record each change in its own interval -------------------------------------------------------
 
 
-@mutant(93, breaks=ReleaseBase.twins_all_pages)
+@mutant(87, breaks=ReleaseBase.twins_all_pages)
 def private_pages_unchecked(twins_all_pages, region):
     """A home writes to its untouched pages without twins."""
     return region.replica is not None
 
 
-@mutant(93, breaks=CheckedNode.before_acquire)
+@mutant(87, breaks=CheckedNode.before_acquire)
 def write_recorded_after_acquire(before_acquire, node, call):
     """A write gets the vector time of a later acquire."""
 
 
-@mutant(93, breaks=CheckedNode.store_bytes)
+@mutant(87, breaks=CheckedNode.store_bytes)
 def overwritten_write_forgotten(store_bytes, node, effect, changes):
     """Another node's diff erases an unflushed write."""
     TwinningNode.store_bytes(node, effect, changes)
 
 
-@mutant(93, breaks=(CheckedNode, "awaits_unlocks"))
+@mutant(87, breaks=(CheckedNode, "awaits_unlocks"))
 def write_joins_earlier_unlock(awaits_unlocks):
     """A thread continues after an unlock, so its next writes become part of that release."""
     return False
 
 
-# -- rule 94: publish an interval after checkers get its changes -------------------------------------------
+# -- rule 88: publish an interval after checkers get its changes -------------------------------------------
 
 
-@mutant(94, breaks=Fence.await_checkers)
+@mutant(88, breaks=Fence.await_checkers)
 def checker_not_awaited(await_checkers, fence, is_waiting):
     """A release ends while its changes are in flight, so later writes can overtake them."""
 
 
-@remote_mutant(94, breaks=Fence.note_changes)
+@remote_mutant(88, breaks=Fence.note_changes)
 def no_interval_without_notices(note_changes, fence):
     """A release without write notices does not advance the node's vector time."""
 
@@ -68,7 +68,7 @@ def stored_beside_twin(owned, access, region, offsets, size, is_store):
     return owned(access, region, offsets, size, False)
 
 
-@remote_mutant(93, breaks=RemoteAccess._note_served)
+@remote_mutant(87, breaks=RemoteAccess._note_served)
 def remote_store_unrecorded(note_served, access, call, served):
     """A node does not record the rows that it has stored remotely."""
     call.served[served] = True

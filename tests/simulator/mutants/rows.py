@@ -51,19 +51,19 @@ def expired_copy_counts_as_writable(skip, bulks, page, count):
             bulks._advance(bulk)
 
 
-@release(92, breaks=RowRequester._drop_stale_copies)
+@release(86, breaks=RowRequester._drop_stale_copies)
 def own_addition_not_acquired(drop_stale_copies, requester, batch):
     """A caller keeps the copies from before its addition."""
     return ()
 
 
-@bounded(92, breaks=BoundedRegion.expire_now)
+@bounded(86, breaks=BoundedRegion.expire_now)
 def copy_outlives_call(expire_now, region, pages, then):
     """A caller keeps its copies until they expire."""
     then()
 
 
-@bounded(92, breaks=BoundedRequester.reads_of, shape=HotPages)
+@bounded(86, breaks=BoundedRequester.reads_of, shape=HotPages)
 def copy_in_flight_ignored(reads_of, requester, pages):
     """A copy from before a call arrives after it."""
     return set()

@@ -96,7 +96,7 @@ _add(73, "joining-node-becomes-owner", "After a death, a node that has no copy y
 _add(74, "left-with-twin", "A node unsubscribes before it has sent its changes",
      "if (copy->twin || (copy->flags", "if ((copy->flags")
 _add(74, "left-before-acknowledgement", "A writer unsubscribes while its changes are in flight",
-     "&& !dsm_is_released(updates)", "&& false", style=Churn)
+     "&& !is_released(updates)", "&& false", style=Churn)
 _add(74, "left-while-mapped", "A node unsubscribes while a worker can still read its copy",
      "!updates->host.is_revoked(run.region, page, 1, DSM_NONE)", "false")
 _add(75, "early-change-dropped", "A change that overtakes its page is lost",
@@ -109,25 +109,27 @@ _add(75, "owners-change-repeated", "The owner's old change replaces its later st
      "it->sender == owner", "false", style=PrivatePages)
 _add(75, "owners-later-change-dropped", "The owner's change is dropped if it overtakes the page",
      "&& it->stamp <= stamp_of(data->value, owner)", "", style=ChurningRounds)
-_add(95, "never-behind", "A node acts on messages from the next step before it has this step's updates",
-     "*updates->round.latest != updates->round.number", "false", style=Rounds)
-_add(95, "served-while-behind", "A node that lacks a round's updates handles other nodes' messages",
+_add(81, "never-behind", "A node acts on messages from the next step before it has this step's updates",
+     "!is_empty(&updates->round.acknowledged)", "false", style=Rounds)
+_add(81, "served-while-behind", "A node that lacks a round's updates handles other nodes' messages",
      "if (!dsm_is_behind(updates)) return false;", "return false;", style=ChurningRounds)
-_add(95, "page-sent-while-behind", "An owner that lacks a round's updates sends a page as if it had them",
+_add(81, "page-sent-while-behind", "An owner that lacks a round's updates sends a page as if it had them",
      "if (dsm_is_behind(updates)) return progress;", "", style=ChurningRounds)
-_add(96, "counted-update-unconfirmed", "A release relies on a round that has not ended",
+_add(82, "counted-update-unconfirmed", "A release relies on a round that has not ended",
      "release->receivers = release->unconfirmed;", "", style=Rounds)
-_add(96, "cancelled-round-not-drained", "After a recall, a node does not wait for the round's updates",
+_add(82, "cancelled-round-not-drained", "After a recall, a node does not wait for the round's updates",
      "awaited = updates->round.acknowledged", "awaited = (nodes_t){0}", style=Rounds)
-_add(97, "racing-changes-unordered", "Changes of one byte take effect in their order of arrival",
+_add(82, "dead-sender-ignored", "A node passes a round without the updates of a sender that has died",
+     "!needs_dead_node(updates, node)", "true", faults=AlwaysFaults, style=ChurningRounds)
+_add(83, "racing-changes-unordered", "Changes of one byte take effect in their order of arrival",
      "is_late ? kept : NULL", "NULL", style=RacingChurn)
-_add(97, "timestamps-not-sent", "A new subscriber does not learn which bytes have recent timestamps",
+_add(83, "timestamps-not-sent", "A new subscriber does not learn which bytes have recent timestamps",
      "dsm_send_changes(updates, transfer->node, run, transfer->time);", "", style=RacingChurn)
-_add(97, "change-in-flight-overlooked", "A node that joins again cannot reject an old change",
-     "? dsm_settled_time(updates)", "? updates->time", style=RacingChurn)
+_add(83, "change-in-flight-overlooked", "A node that joins again cannot reject an old change",
+     "? settled_time(updates)", "? updates->time", style=RacingChurn)
 # fmt: on
 
 
-@mutant(96, breaks=barrier.Barrier.on_closed, style=Rounds)
+@mutant(82, breaks=barrier.Barrier.on_closed, style=Rounds)
 def closing_not_reported(on_closed, home, loan):
     """The home ignores PLAN_CLOSED, although the node's resubmission must wait for the recall."""

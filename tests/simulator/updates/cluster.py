@@ -92,6 +92,8 @@ class UpdateCluster:
             if receiver in self.nodes:
                 self._queues[receiver, number].append(message)
         self._inputs[number] = node.inputs()
+        if node.must_end:
+            self._crash(number)
 
     def _choose(self, may_step=True):
         """Apply one input; return False if there is none."""
@@ -108,7 +110,8 @@ class UpdateCluster:
         self._disturb_before(number, what)
         if self.world.random.random() < self._restlessness:
             del self._speeds[choice]
-        self._apply(number, what)
+        if number in self.nodes:
+            self._apply(number, what)
         return True
 
     def _disturb(self):
@@ -123,7 +126,7 @@ class UpdateCluster:
         random = self.world.random
         if "on_proceed" in what and random.random() < self._closing:
             self._apply(number, ("close_barrier",))
-        if "on_update" in what and random.random() < 10 * self._congestion:
+        elif "on_update" in what and random.random() < 10 * self._congestion:
             _, _, _, kind, _, joiner, *_ = unpack(what[4])
             if kind == UpdateKind.MARKER:
                 self._congest(number, joiner)
@@ -133,8 +136,7 @@ class UpdateCluster:
         self._queues[number, None].append(("set_congested", other, False))
         self._speeds[number, None] = self.world.random.choice((1, *_SLOW))
 
-    def _crash(self):
-        number = self.world.random.choice(list(self.nodes)[1:])
+    def _crash(self, number):
         self.tally["a node"] += 1
         self.nodes.pop(number).close()
         del self._inputs[number]
@@ -152,7 +154,7 @@ class UpdateCluster:
                 self._disturb()
                 if crashes and self.world.events >= crashes[0] and len(self.nodes) > 1:
                     crashes = crashes[1:]
-                    self._crash()
+                    self._crash(self.world.random.choice(list(self.nodes)[1:]))
             for number, node in self.nodes.items():
                 if waits := node.unfinished():
                     raise Violation(f"node {number} is stuck: {', '.join(waits)}")

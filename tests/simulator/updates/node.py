@@ -10,6 +10,7 @@ from collections import deque
 from functools import partial
 
 import numpy as np
+from msgspec.structs import replace
 
 from dsm._native import ffi, lib
 from dsm.base.limits import ADDRESS_LOW
@@ -148,6 +149,7 @@ class Node:
     def _add_region(self, number, program):
         size, fill = program.pages * program.page_size, bytes([FILL] * program.is_filled)
         options = RegionOptions(size, None, program.page_size, "release", fill=fill, has_subscribers=True)
+        options = replace(options, home=program.home)
         self.engine.add_region(
             RegionInfo(number, options, ADDRESS_LOW, program.members or tuple(program.threads))
         )
@@ -163,6 +165,11 @@ class Node:
         _running.pop()
 
     # -- inputs and outputs --------------------------------------------------------------------------------
+
+    @property
+    def must_end(self):
+        """True if the manager would shut down.  The node must then crash."""
+        return self.updates.status.is_stale
 
     def inputs(self):
         """Return the inputs that this node's threads, workers and manager could make next."""

@@ -44,6 +44,7 @@ class Program(NamedTuple):
     #: The pages that have one directory node, and the nodes that can be one; by default, all.
     block_pages: int = 1
     members: tuple[int, ...] = ()
+    home: str = "first-touch"
     is_filled: bool = False
     #: True if the barrier counts its rounds from the start, as if all nodes had exchanged updates before.
     is_warm: bool = False
@@ -276,6 +277,7 @@ def random_program(random: Random, length: int, style: type[UpdateStyle]) -> Pro
         members=tuple(sorted(random.sample(numbers, random.choice((1, 2, len(numbers)))))),
         is_filled=random.random() < 0.2,
         is_warm=random.random() < 0.3,
+        home="cyclic" if random.random() < 0.2 else "first-touch",
         has_races=bool(weights.get("race") or weights.get("long race")),
     )
     generator = _Generator(random, shape, style)

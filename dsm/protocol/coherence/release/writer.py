@@ -173,7 +173,7 @@ class Writer:
         """Track pages that have become EXCLUSIVE, unless they are private.  A `Raise` for them follows."""
         region = self.region
         span = slice(page, page + count)
-        if region.twins_all_pages:  # ordering rules 32 and 93
+        if region.twins_all_pages:  # ordering rules 32 and 87
             if region.replica:
                 self._twinned[span] = True
                 self._count_opening(span, _MAX_LINGER)

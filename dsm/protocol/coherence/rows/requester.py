@@ -74,7 +74,7 @@ class RowRequester:
         self.pieces_served = 0
 
     def call(self, batch: Batch) -> Steps:
-        """Serve all pieces, in program order with the thread's loads and stores (ordering rule 92)."""
+        """Serve all pieces, in program order with the thread's loads and stores (ordering rule 86)."""
         if batch.operation.adds and self._server.region_of(batch).needs_releases:
             yield from wait_for(self._host.release)
         routes, is_guessed = self._first_routes(self._server.region_of(batch), batch)

@@ -127,7 +127,7 @@ class Updates:
         lib.dsm_round_count(self.latest_round)
 
     def end_counting(self, then: Callable[[], None]) -> None:
-        """Call `then` once no update from or to this node relies on a round (ordering rule 96)."""
+        """Call `then` once no update from or to this node relies on a round (ordering rule 82)."""
         lib.dsm_round_cancel(self.native)
         self._when(lambda: not self.status.is_in_round, lambda: self.release(then))
 

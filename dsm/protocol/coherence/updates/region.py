@@ -91,7 +91,7 @@ class UpdateRegion(RegionBase):
 
     @property
     def withholds_requests(self) -> bool:
-        """True while this node's copies must not be used for other nodes (ordering rule 95)."""
+        """True while this node's copies must not be used for other nodes (ordering rule 81)."""
         return self._updates.is_behind
 
     def poll(self) -> bool:
