@@ -257,7 +257,7 @@ struct dsm_cell {
 struct dsm_node_control_block {
   uint32_t magic;
   _Atomic uint32_t replicated;            /* the cluster has replicas */
-  _Atomic uint32_t has_vector_times; /* some region uses the home-based protocol */
+  _Atomic uint32_t has_vector_times;      /* some region uses the home-based protocol */
   _Atomic uint32_t has_peers;             /* this node has had a link to another one */
   _Atomic uint32_t preempts;              /* the manager has raised its priority, because workers may compute */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */

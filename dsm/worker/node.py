@@ -294,8 +294,8 @@ class Node(StoreCalls):
             write.  Sizes below the OS page, which has 16 or 64 KiB on some Arm systems, are rounded up.
         home
             ``"first-touch"``, ``"block"``, ``"cyclic"`` or the number of a node.  This determines the home
-            node of each page, which keeps the page's directory entry or, with ``"release"``, its master copy.
-            With ``"release"``, the home of a page later moves to the node that writes the page.
+            node of each page, which keeps the page's directory entry.  With ``"release"``, the home also gets
+            the first copy.  If it does not use that copy, the page moves to the node that writes it.
         fill
             Initial value of every item, which must be convertible to `dtype` without loss.  For every dtype,
             0 means that all bytes are zero, as in `numpy.zeros`.
@@ -457,7 +457,7 @@ class Node(StoreCalls):
                     fill(region)
                 has_other_homes = options.home != "first-touch"
                 if options.consistency == "release" and (has_other_homes or region.options.replicas):
-                    self.release()  # the homes and backups need the contents
+                    self.release()  # other nodes and backups need the contents
                 self._regions.mark_ready(region)
             except BaseException:
                 region.destroy(force=True)
@@ -723,9 +723,9 @@ class Node(StoreCalls):
         """Return a context manager that fetches the pages of an array and keeps them on this node.
 
         Use this when the kernel or a device accesses the memory directly, as with O_DIRECT, io_uring and
-        RDMA.  Ordinary I/O on files, pipes and sockets needs no pin.  Other nodes that need the pages have to
-        wait until the ``with`` block ends, so keep it short.  With ``consistency="release"``, a thread that
-        holds a pin can release a lock, but it cannot acquire one or wait at a barrier.
+        RDMA.  Ordinary I/O on files, pipes and sockets needs no pin.  Other nodes that need the pages may
+        have to wait until the ``with`` block ends, so keep it short.  With ``consistency="release"``, a
+        thread that holds a pin can release a lock, but it cannot acquire one or wait at a barrier.
 
         Parameters
         ----------
@@ -791,8 +791,8 @@ class Node(StoreCalls):
         Returns
         -------
         int
-            How many of the pages now have their home on this node.  This does not include pages that another
-            worker on this node was writing, or pages that were lost when a node died.
+            How many of the pages now have their home on this node.  Pages that are in use may not
+            move, and pages that were lost when a node died do not count.
 
         Raises
         ------
@@ -833,8 +833,8 @@ class Node(StoreCalls):
             ``home``
                 The page's home node.
             ``owner``
-                The node that has the writable copy, or was the last to have it.  -1: no node has had one yet,
-                or the home did not answer; -2: the page was lost when a node died.
+                The node that provides the page to others; with ``"sequential"``, its latest writer.  -1: it
+                has no owner yet, or the home did not answer; -2: the page was lost when a node died.
             ``permissions``
                 How workers on the node can access the page without a fault: ``"---"``, ``"r--"`` or
                 ``"rw-"``.

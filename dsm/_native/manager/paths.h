@@ -4,7 +4,7 @@
  * The wait offers each slot event and each whole message to the hooks of the paths.  A hook either handles the item and
  * returns true, or leaves it untouched and returns false.  If no hook takes an item, the wait offers nothing more and
  * returns to Python.  So a hook never overtakes an item that was left for Python.  Only two hooks run while Python
- * does. Python must be able to handle every item, because any item may come after one that was left.
+ * does.  Python must be able to handle every item, because any item may come after one that was left.
  *
  * The path for pages may have unfinished work when the wait returns.  Python adopts it before it does anything else
  * (fast_path.py).  The exception is *advice*: Python then only predicts accesses, and continues the same wait.

@@ -85,10 +85,11 @@ int dsm_tree_combine(struct dsm_tree *tree, uint64_t now);
 int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices,
                      uint32_t value_bytes);
 void dsm_tree_restart(struct dsm_tree *tree);
-/* Add the deliveries at the end of a message, before it is applied.  Copy those for a route, and return their bytes. */
+/* Record the deliveries at the end of a message.  Call this before dsm_tree_arrive or dsm_tree_proceed. */
 int dsm_tree_add_deliveries(struct dsm_tree *tree, const void *deliveries, uint32_t bytes);
+/* Copy the deliveries for a route to `out`, and return their size in bytes. */
 uint32_t dsm_tree_deliveries(const struct dsm_tree *tree, uint32_t route, void *out);
-/* Rounds begin with a release of these updates. */
+/* Make each round begin with a release of the update protocol. */
 void dsm_barriers_set_updates(struct dsm_barriers *barriers, struct dsm_updates *updates);
 struct dsm_barriers *dsm_barriers_new(int node_fd); /* NULL with errno on failure */
 void dsm_barriers_free(struct dsm_barriers *barriers);

@@ -27,7 +27,7 @@ struct dsm_barriers {
   struct dsm_node_control_block *node;
   struct dsm_tree *trees[DSM_LOCAL_BARRIERS]; /* those that the fast path serves */
   struct dsm_updates *updates;
-  bool has_tickets; /* a tree may be waiting for a release of these */
+  bool has_tickets; /* a tree may be waiting for a release of `updates` */
 };
 
 /* ---- deliveries ---- */

@@ -1,7 +1,7 @@
 /* A node's own copies: its workers' access to them, their twins, and whether they are still in use.
  *
- * Loads leave no trace, so a copy that keeps getting updates becomes DORMANT now and then.  A fault wakes it, and makes
- * the next such test much later.  If more updates come first, the node unsubscribes (competitive updating: Karlin,
+ * Loads leave no trace, so a copy that keeps getting updates becomes DORMANT now and then.  A fault wakes it, and
+ * postpones the next such test.  If more updates come first, the node unsubscribes (competitive updating: Karlin,
  * Manasse, Rudolph and Sleator, 1988).
  */
 #include "updates/state.h"

@@ -1,9 +1,9 @@
 /* The directory: the one node that decides who subscribes to a page, who may write to it, and who owns it.
  *
- * It tells each change to the page's writers, in MEMBERS.  Readers need not know each other.  The owner is always a
+ * It reports each change to the page's writers, in MEMBERS.  Readers need not know each other.  The owner is always a
  * writer, and always has the page's contents.
  *
- * Joins do not wait for each other, so many readers get a page in the same time as one.  Upgrades and departures wait
+ * Joins do not wait for each other, so many readers get a page as quickly as one does.  Upgrades and departures wait
  * for the joins of their pages (ordering rule 73).
  */
 #include "updates/state.h"

@@ -1,4 +1,4 @@
-/* What all roles need: memory, the node's regions, and sending. */
+/* Helpers for all roles: allocating memory, finding regions, and sending messages. */
 #include "updates/state.h"
 
 #include "system/os.h"
@@ -26,7 +26,6 @@ void dsm_list_remove(struct list *list, void *item, size_t size) {
 
 /* ---- regions ---- */
 
-/* The first region whose number is not lower. */
 region_t **dsm_region_position(const updates_t *updates, uint64_t number) {
   uint32_t low = 0, high = updates->regions.count;
   while (low < high) {

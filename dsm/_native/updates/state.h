@@ -148,10 +148,10 @@ struct dsm_updates {
   uint8_t buffer[PAYLOAD_BYTES];
 
   struct list leaving; /* runs that may have pages with DSM_IS_LEAVING */
-  struct run revoking; /* collects adjacent pages for one revocation ... */
+  struct run revoking; /* collects adjacent pages for one revocation */
   uint32_t revoking_level;
 
-  struct list joins, postponed; /* the directory's: messages that wait for these joins */
+  struct list joins, postponed; /* the directory's joins in flight, and the messages that wait for them */
   uint32_t serial;
   struct list transfers;
 
@@ -169,7 +169,7 @@ struct dsm_updates {
     uint32_t next, end, block; /* positions in `twins`, and within the current one */
     uint64_t settled_at;       /* a time after which all its unconfirmed changes were made */
     nodes_t receivers;         /* of the started release, so far */
-    nodes_t has_acknowledged;  /* ever */
+    nodes_t has_acknowledged;  /* the nodes that have acknowledged any release of this one */
     nodes_t unconfirmed;       /* receivers that rely on a round which has not ended */
     uint8_t slice[PAYLOAD_BYTES];
   } release;
@@ -227,8 +227,9 @@ static inline uint64_t settled_time(const updates_t *updates) {
 
 /* ---- state.c ---- */
 
-void *dsm_allocate(size_t bytes); /* or end the process: the cluster recovers from that, but not from a lost change */
-/* The place in `regions` of the first one whose number is not lower. */
+/* Ends the process if memory runs out.  The cluster recovers from that, but not from a lost change. */
+void *dsm_allocate(size_t bytes);
+/* The position in `regions` of the first region whose number is at least `number`. */
 region_t **dsm_region_position(const updates_t *updates, uint64_t number);
 region_t *dsm_update_region(const updates_t *updates, uint64_t number);
 bool dsm_prepare(updates_t *updates, struct run run);
@@ -269,7 +270,7 @@ bool dsm_find_later_changes(const updates_t *updates, const region_t *region, ui
 /* ---- subscriber.c ---- */
 
 handler_t dsm_on_members, dsm_on_decline, dsm_on_lost, dsm_on_data;
-/* Request the missing access, with these flags of JOIN.  A page that turns out unused rests sooner if `is_guess`. */
+/* Request the missing access, with these flags of JOIN.  With `is_guess`, unused pages become dormant sooner. */
 void dsm_request(updates_t *updates, struct run run, uint8_t flags, bool is_guess);
 enum dsm_progress dsm_advance_leaving(updates_t *updates);
 void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *living);
@@ -295,7 +296,7 @@ enum dsm_progress dsm_advance_release(updates_t *updates);
 
 handler_t dsm_on_update;
 bool dsm_is_valid_update(const updates_t *updates, const uint8_t *payload, uint32_t length);
-/* Store the early changes of pages whose contents have arrived in `data` from `owner`, or drop those of others. */
+/* Store the early changes of pages that have arrived in `data` from `owner`.  Without `data`, drop those of the run. */
 void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner, const header_t *data);
 
 /* ---- rounds.c ---- */

@@ -29,7 +29,7 @@ static void add_to_batch(updates_t *updates, struct batch *batch, uint64_t page)
   batch->run.end = page + 1;
 }
 
-/* Workers may write at once.  The next release waits until the directory has named the subscribers. */
+/* Workers may write immediately.  The next release waits until the directory has named the subscribers. */
 static void make_writable(updates_t *updates, struct batch *upgrades, uint64_t page) {
   region_t *region = upgrades->run.region;
   copy_t *copy = &region->copies[page];
@@ -194,7 +194,7 @@ static void keep_alone(updates_t *updates, struct run run, bool is_answer) {
   dsm_grant(updates, run);
 }
 
-/* Another node begins to write.  If this one has not used a page since it began to share it, the page is moving. */
+/* Another node begins to write.  Leave the pages that this node has not used since it began to share them. */
 static void give_way(updates_t *updates, struct run run) {
   for (uint64_t page = run.page; page < run.end; page++) {
     if (run.region->states[page] == DORMANT && !run.region->copies[page].uses)

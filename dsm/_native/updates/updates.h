@@ -3,7 +3,7 @@
  *
  * The files in this folder, except driver.c, do no I/O and read no clock.  They act through a struct dsm_update_host,
  * so the simulator runs them unchanged.  dsm/protocol/coherence/updates/ decides about waits, pins, evictions and
- * deaths.  It calls the same functions on the same state as the manager's wait, so nothing is handed over.
+ * deaths.  It calls the same functions on the same state as the manager's wait, so there is no hand-over.
  */
 #ifndef DSM_UPDATES_H
 #define DSM_UPDATES_H
@@ -30,7 +30,7 @@ enum dsm_copy_flag {
   DSM_IS_CLAIMED = 64  /* it got the page untouched, and has not shared it since */
 };
 
-/* What a node knows about its own copy of a page.  All zeros for a page that it has never used. */
+/* A node's record of its own copy of a page.  All zeros for a page that it has never used. */
 struct dsm_copy {
   struct dsm_twin *twin;
   uint32_t version, faults[2]; /* for the page table that users see; faults for reading and for writing */
@@ -59,7 +59,7 @@ struct dsm_page_sets {
   uint32_t count;
 };
 
-/* Python fills in the first part, and owns its memory. */
+/* Python allocates this, and fills in the fields up to `context`. */
 struct dsm_update_region {
   uint32_t number, page_shift;
   uint64_t pages;
@@ -115,8 +115,8 @@ struct dsm_update_status {
   struct dsm_update_counts counts;
   uint64_t released;        /* the latest ticket of dsm_release that is complete */
   struct dsm_nodes awaited; /* the nodes that have yet to acknowledge the current release */
-  _Bool has_news;           /* something has happened that a waiting call may need */
-  _Bool is_watched;         /* Python has such calls */
+  _Bool has_news;           /* a waiting call may be able to continue */
+  _Bool is_watched;         /* Python has waiting calls */
   _Bool has_dropped;        /* some region's `dropped` has grown */
   _Bool is_in_round;
   _Bool is_stale; /* a node has died before its updates for a completed round arrived, so this node must end */
@@ -138,7 +138,7 @@ enum dsm_progress dsm_updates_advance(struct dsm_updates *updates);
 
 /* ---- pages (subscriber.c, copies.c, predictor.c) ---- */
 
-/* Request the access to these pages that is missing.  Returns the first page that lacks it yet, or `end`. */
+/* Request any missing access to these pages.  Returns the first page that still lacks it, or `end`. */
 uint64_t dsm_obtain(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end,
                     _Bool write);
 /* The same for a new fault at this byte, with read-ahead. */

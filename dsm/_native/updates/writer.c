@@ -10,8 +10,8 @@
 
 #include <stdlib.h>
 
-/* The releases without a change that end a twin, by the page's `rewrites`.  A comparison costs a hundredth of a fault.
- */
+/* A twin ends after this many releases without a change, indexed by the page's `rewrites`.  The numbers can be high,
+ * because a comparison costs a hundredth of a fault. */
 static const uint16_t IDLE_RELEASES[] = {4, 16, 64, 256};
 #define MOST_REWRITES (sizeof IDLE_RELEASES / sizeof *IDLE_RELEASES - 1)
 
@@ -156,7 +156,7 @@ static bool is_congested(updates_t *updates) {
   return false;
 }
 
-/* Returns true if it can continue at once. */
+/* Returns true if it can continue immediately. */
 static bool release_slice(updates_t *updates) {
   __auto_type release = &updates->release;
   if (is_congested(updates)) return false;

@@ -1,5 +1,5 @@
-"""Carries out the effects of release consistency: makes twins, sends and applies diffs, and completes
-releases and acquires.
+"""Carries out the effects of the home-based protocol: makes twins, sends and applies diffs, and completes
+releases and acquires.  A release then also runs that of the update protocol.
 
 The C shim computes and applies the diffs, for many pages in each call.
 """

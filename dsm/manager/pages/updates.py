@@ -13,7 +13,7 @@ from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.messages import Fill
 from dsm.protocol.coherence.updates.node import Updates
 
-#: Why a node ends if its `is_stale` is set.
+#: Why a node shuts down if its `is_stale` is set.
 STALE = (
     "another node died while its changes were on their way, so this node's copies of release arrays are out "
     "of date. Use replicas to survive that"

@@ -2,10 +2,10 @@
 
 This module keeps the vector times of the objects whose home is this node, the times that other nodes are
 known to have acquired, and the order of each worker's calls.  A call with release semantics waits until its
-node's writes have reached the homes of their pages, and later calls from the same worker wait behind it.  A
-call carries the vector time of the calling node, and its reply carries the time of the object.  Both include
-any write notices that the receiver may lack.  As long as no region in the cluster uses
-the home-based protocol, messages carry no times, and calls wait only for backup batches.
+node's writes have reached their subscribers, homes and backups, and later calls from the same worker wait
+behind it.  A call carries the vector time of the calling node, and its reply carries the time of the object.
+Both include any write notices that the receiver may lack.  As long as no region in the cluster uses the
+home-based protocol, messages carry no times.
 
 A payload consists of a u16 count, that many u32 or u64 values (the time), and intervals (see
 `dsm.protocol.coherence.release.intervals`).

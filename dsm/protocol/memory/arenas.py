@@ -15,7 +15,7 @@ from dsm.base.types import RegionInfo, RegionOptions
 
 def is_packable(options: RegionOptions) -> bool:
     """Return whether a region is small, and an arena can keep all the promises of its options."""
-    # Otherwise, the program may rely on a released write to survive at its home.
+    # In an arena, a released write stays with its writer.  Other programs may expect it to reach a home.
     may_stay_with_writer = bool(options.replicas) or (
         options.has_subscribers and options.home == "first-touch"
     )

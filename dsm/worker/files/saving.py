@@ -76,7 +76,7 @@ def save(regions: RegionTable, path: str | os.PathLike[str], data: Any, release:
                 paging.prefetch(array, regions, True)  # only the owner's copy is never stale
             found = None
         if found and found[0].options.consistency == "release":
-            release()  # the homes need this node's writes
+            release()  # the nodes that save the pages need this node's writes
         try:
             try:
                 _write_file(path, array, found)

@@ -15,7 +15,7 @@ ILLEGAL: Final = 255
 
 
 class State(IntEnum):
-    """State of a page on this node; all but the first three are transient."""
+    """State of a page on this node; all but the first three and DORMANT are transient."""
 
     INVALID = 0
     SHARED = 1
@@ -30,7 +30,7 @@ class State(IntEnum):
     AHEAD = 6
     #: The workers are losing write access.  The next state is SHARED.
     DOWNGRADING = 7
-    #: The workers are losing all access.  The next state is INVALID.
+    #: The workers are losing all access.  The next state is INVALID.  The update protocol calls this LEAVING.
     INVALIDATING = 8
     #: Under the update protocol: a valid copy to which workers have no access, to see whether they need it.
     DORMANT = 9

@@ -1,4 +1,4 @@
-"""Release consistency of one region on one node: many writers, and a home for each page.
+"""The home-based protocol for one region on one node: many writers, and a home for each page.
 
 `ReleaseRegion` combines the roles of a node for a region: requester, writer, home and acquirer (home-based
 lazy release consistency: Zhou, Iftode and Li, 1996; intervals and write notices as in TreadMarks).

@@ -1,6 +1,6 @@
 """The part of the update protocol that all regions of a node share: releases, counted rounds and deaths.
 
-C reports no events.  It only sets ``has_news``, and `Updates.poll` then checks what each caller waits for.
+C reports no events.  It only sets ``has_news``, and `Updates.poll` then checks each caller's condition.
 """
 
 from __future__ import annotations

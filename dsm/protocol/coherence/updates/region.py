@@ -23,13 +23,13 @@ from dsm.protocol.coherence.updates.node import Updates, node_set, nodes_of
 from dsm.protocol.coherence.updates.table import UpdateTable
 from dsm.protocol.coherence.updates.waits import UpdateWaits
 
-#: A region's only member claims this much at once, and the rest as it is used.  Each page costs 60 bytes.
+#: A region's only member claims this much at creation, and the rest on use.  Each page costs 60 bytes.
 _CLAIMED_BYTES = 256 << 20
 _KINDS = frozenset(map(int, (Kind.EVICT, Kind.PROBE, Kind.ABSENT)))
 
 
 def _outer_strides(options: RegionOptions) -> list[int]:
-    """Return the two longest strides of an array in bytes, as far as it has further axes."""
+    """Return the two longest strides of an array in bytes, or fewer if it has fewer outer axes."""
     layout, stride, strides = options.layout, options.nbytes, []
     if layout and stride:
         for size in (layout.shape if layout.order == "C" else layout.shape[::-1])[:-1]:
@@ -74,11 +74,11 @@ class UpdateRegion(RegionBase):
             raise MemoryError("cannot allocate the directory")
         updates.regions[self.number] = self
         self.requester = UpdateWaits(self, self.native, updates, self._mark_pins)
-        #: The ranges that this node is leaving, and what follows each.
+        #: The ranges that this node is leaving, each with the callback to run afterwards.
         self._evictions: list[tuple[int, int, Callable[[], None]]] = []
         #: Number of a rehoming's request -> the nodes that have yet to answer it.
         self._asked: dict[int, set[int]] = {}
-        self.handlers = {Kind.EVICT: self._give_up, Kind.PROBE: self._answer, Kind.ABSENT: self._answered}
+        self.handlers = {Kind.EVICT: self._unsubscribe, Kind.PROBE: self._answer, Kind.ABSENT: self._answered}
         if info.members == (self.node,) and info.options.starts_as_zeros and len(engine.nodes) <= 1:
             pages = min(info.pages, _CLAIMED_BYTES // self.page_size)
             lib.dsm_obtain(updates.native, self.native, 0, pages, True)
@@ -115,7 +115,7 @@ class UpdateRegion(RegionBase):
         return self.has_flag(pages, lib.DSM_IS_OWNER)
 
     def private(self, pages: Pages | slice) -> npt.NDArray[np.bool_]:
-        """Return to which pages no other node subscribes."""
+        """Return which pages have no other subscriber."""
         return self.has_flag(pages, lib.DSM_IS_PRIVATE)
 
     def receivers(self, page: int) -> list[int]:
@@ -172,7 +172,7 @@ class UpdateRegion(RegionBase):
     # -- rehoming ----------------------------------------------------------------------------------------
 
     def rehome(self, page: int, count: int, waiter: int) -> None:
-        """Become the only subscriber of pages, as far as other nodes can give them up.
+        """Become the only subscriber of pages, except where another node cannot unsubscribe.
 
         Ends with a `Wake` whose result is the number of pages that this node then owns.
         """
@@ -186,7 +186,7 @@ class UpdateRegion(RegionBase):
         yield from self._ask(
             Kind.EVICT, {node for it in shared.tolist() for node in self.receivers(it)}, part
         )
-        # A directory's answer follows its news of the departures.
+        # A directory answers only after it has sent MEMBERS for these departures.
         yield from self._ask(Kind.PROBE, set(self.placement.directories(shared).tolist()), part)
         lib.dsm_updates_advance(self._updates.native)
         yield int(np.count_nonzero(self.owned(part)))
@@ -204,7 +204,7 @@ class UpdateRegion(RegionBase):
         finally:
             del self._asked[number]
 
-    def _give_up(self, message: Message) -> None:
+    def _unsubscribe(self, message: Message) -> None:
         self._leave(message.page, message.page + message.count, partial(self._answer, message))
 
     def _answer(self, asked: Message) -> None:
@@ -227,7 +227,7 @@ class UpdateRegion(RegionBase):
     # -- deaths ------------------------------------------------------------------------------------------
 
     def recover(self) -> None:
-        """Remove dead nodes from this node's directory, and do without their directories."""
+        """Remove dead nodes from this node's directory, and adapt the pages whose directory has died."""
         living = node_set(set(self.engine.nodes) - self.engine.dead)
         for part in sparse.parts(self.table.states, self.table.owners):
             lib.dsm_updates_recover(self._updates.native, self.native, part.start, part.stop, living)
@@ -236,7 +236,7 @@ class UpdateRegion(RegionBase):
         """Fail the waits for lost pages.  `Updates.node_lost` has done the rest."""
         self.requester.poll()
 
-    # -- what the engine expects of every region ---------------------------------------------------------
+    # -- the engine's interface to every region ----------------------------------------------------------
 
     @property
     def deadline(self) -> int | None:

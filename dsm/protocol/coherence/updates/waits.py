@@ -22,7 +22,7 @@ _IN_FLIGHT = PENDING | {State.INVALIDATING}
 
 
 class UpdateWaits:
-    """The waits of one region.  It offers the engine what a `Requester` and its `BulkRequests` do.
+    """The waits of one region.  The engine uses it in place of a `Requester` and its `BulkRequests`.
 
     Parameters
     ----------
