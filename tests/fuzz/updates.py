@@ -34,7 +34,7 @@ _PROGRAM = Program(
     {0: [_STEPS[::4], _STEPS], 1: [], 2: []},
     regions=2,
     pages=_PAGES,
-    block_pages=2,
+    chunk_pages=2,
     members=(0, 1),
     has_races=True,
 )

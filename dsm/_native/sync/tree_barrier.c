@@ -275,12 +275,17 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
   uint32_t value_bytes = header->request;
   uint64_t end = header->count * sizeof(uint64_t) + value_bytes;
   if (header->length < end || (header->length > end && header->flags != HAS_DELIVERIES)) return false;
+  uint32_t deliveries = tree->delivery_count;
   if (dsm_tree_add_deliveries(tree, payload + end, header->length - (uint32_t)end) < 0) return false;
-  if (header->kind == ARRIVE) {
-    if (dsm_tree_arrive(tree, sender, header->value, header->count, payload, value_bytes, dsm_now()) < 0) return false;
+  bool is_arrival = header->kind == ARRIVE;
+  if ((is_arrival ? dsm_tree_arrive(tree, sender, header->value, header->count, payload, value_bytes, dsm_now())
+                  : dsm_tree_proceed(tree, sender, header->value, header->count, payload, value_bytes)) < 0) {
+    tree->delivery_count = deliveries; /* Python gets the message, and adds them again */
+    return false;
+  }
+  if (is_arrival) {
     advance(path, tree);
   } else {
-    if (dsm_tree_proceed(tree, sender, header->value, header->count, payload, value_bytes) < 0) return false;
     let_proceed(path, tree);
   }
   return true;

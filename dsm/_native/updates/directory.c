@@ -138,7 +138,7 @@ static void change(updates_t *updates, struct run run, uint32_t node, enum kind 
   publish(updates, run, header, &entry);
 }
 
-void dsm_on_change(updates_t *updates, struct input in) {
+void dsm_on_upgrade_or_leave(updates_t *updates, struct input in) {
   struct run run = in.run;
   if (has_joins(updates, run)) {
     *ADD(updates->postponed, struct message) = (struct message){in.sender, *in.header, NULL};
@@ -160,7 +160,7 @@ static void resume_postponed(updates_t *updates) {
       continue;
     }
     REMOVE_ITEM(updates->postponed, waiting);
-    dsm_on_change(updates, (struct input){message.sender, header, NULL, run});
+    dsm_on_upgrade_or_leave(updates, (struct input){message.sender, header, NULL, run});
   }
 }
 

@@ -8,7 +8,7 @@
  *     row n + 2  . . . [         ] . . . . . .
  *
  * The array's shape gives the exact distance of its rows.  Faults that continue no stream count as random, and enough
- * of them fetch their whole block.
+ * of them fetch their whole chunk.
  */
 #include "updates/state.h"
 
@@ -17,7 +17,7 @@
 #define MOST_ROWS 64
 #define STRIDE_PAGES 3   /* at least; a shorter stride is a scan */
 #define SKIPPED_PAGES 16 /* that a scan may pass over without a fault */
-#define DENSE_FAULTS 16  /* in a block; its other pages then cost less together than the next few faults */
+#define DENSE_FAULTS 16  /* in a chunk; its other pages then cost less together than the next few faults */
 
 typedef struct dsm_stream stream_t;
 
@@ -42,7 +42,7 @@ static uint64_t window_of(const region_t *region, const stream_t *stream, uint64
 }
 
 static bool is_alike(const region_t *region, uint64_t page, uint64_t other) {
-  bool is_open = !region->is_limited || other / region->block_pages == page / region->block_pages;
+  bool is_open = !region->is_limited || other / region->chunk_pages == page / region->chunk_pages;
   return other < region->pages && is_open && region->states[other] == region->states[page];
 }
 
@@ -153,15 +153,15 @@ static stream_t guess_stream(region_t *region, uint64_t offset, bool write) {
 
 /* The faults that count are those for absent pages, or those that have woken pages more often than this one. */
 static void request_if_dense(updates_t *updates, region_t *region, uint64_t page, enum state state, bool write) {
-  struct run block = {region, page - page % region->block_pages, block_end(region, page, region->pages)};
+  struct run chunk = {region, page - page % region->chunk_pages, chunk_end(region, page, region->pages)};
   uint32_t faults = 0, uses = region->copies[page].uses;
-  for (const copy_t *copy = region->copies + block.page; copy < region->copies + block.end; copy++)
+  for (const copy_t *copy = region->copies + chunk.page; copy < region->copies + chunk.end; copy++)
     faults += state == INVALID ? copy->faults[write] != 0 : copy->uses >= uses;
   if (faults < DENSE_FAULTS) return;
-  if (state == INVALID) dsm_request(updates, block, write ? FOR_WRITING : 0, true);
-  for (uint64_t end; state == DORMANT && block.page < block.end; block.page = end + 1) {
-    for (end = block.page; end < block.end && region->states[end] == DORMANT;) end++;
-    dsm_request(updates, (struct run){region, block.page, end}, 0, true);
+  if (state == INVALID) dsm_request(updates, chunk, write ? FOR_WRITING : 0, true);
+  for (uint64_t end; state == DORMANT && chunk.page < chunk.end; chunk.page = end + 1) {
+    for (end = chunk.page; end < chunk.end && region->states[end] == DORMANT;) end++;
+    dsm_request(updates, (struct run){region, chunk.page, end}, 0, true);
   }
 }
 

@@ -203,9 +203,9 @@ static inline uint32_t directory_of(const region_t *region, uint64_t page) {
 static inline uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
 
 /* Placement.request_end, but at most `end`. */
-static inline uint64_t block_end(const region_t *region, uint64_t page, uint64_t end) {
+static inline uint64_t chunk_end(const region_t *region, uint64_t page, uint64_t end) {
   end = least(end, (page / region->run_pages + 1) * region->run_pages);
-  return least(end, (page / region->block_pages + 1) * region->block_pages);
+  return least(end, (page / region->chunk_pages + 1) * region->chunk_pages);
 }
 
 static inline bool overlaps(struct run a, struct run b) {
@@ -277,7 +277,7 @@ void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *livin
 
 /* ---- directory.c ---- */
 
-handler_t dsm_on_join, dsm_on_change, dsm_on_joined;
+handler_t dsm_on_join, dsm_on_upgrade_or_leave, dsm_on_joined;
 void dsm_remove_dead(updates_t *updates, struct run run);
 
 /* ---- owner.c ---- */

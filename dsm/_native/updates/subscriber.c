@@ -22,7 +22,7 @@ static void send_batch(updates_t *updates, struct batch *batch) {
 }
 
 static void add_to_batch(updates_t *updates, struct batch *batch, uint64_t page) {
-  if (batch->run.end != page || block_end(batch->run.region, batch->run.page, UINT64_MAX) == page) {
+  if (batch->run.end != page || chunk_end(batch->run.region, batch->run.page, UINT64_MAX) == page) {
     send_batch(updates, batch);
     batch->run.page = page;
   }

@@ -78,15 +78,15 @@ void dsm_updates_drop(updates_t *updates, region_t *region) {
 
 /* ---- receiving ---- */
 
-enum route { NO_PAGES, TO_DIRECTORY, FROM_DIRECTORY, AMONG_SUBSCRIBERS };
+enum direction { NO_PAGES, TO_DIRECTORY, FROM_DIRECTORY, AMONG_SUBSCRIBERS };
 
 static const struct {
-  enum route route;
+  enum direction direction;
   handler_t *handle;
 } KINDS[] = {
     [JOIN] = {TO_DIRECTORY, dsm_on_join},
-    [UPGRADE] = {TO_DIRECTORY, dsm_on_change},
-    [LEAVE] = {TO_DIRECTORY, dsm_on_change},
+    [UPGRADE] = {TO_DIRECTORY, dsm_on_upgrade_or_leave},
+    [LEAVE] = {TO_DIRECTORY, dsm_on_upgrade_or_leave},
     [JOINED] = {TO_DIRECTORY, dsm_on_joined},
     [MEMBERS] = {FROM_DIRECTORY, dsm_on_members},
     [DECLINE] = {FROM_DIRECTORY, dsm_on_decline},
@@ -118,13 +118,13 @@ static bool is_valid(const updates_t *updates, uint32_t sender, const header_t *
   if (sender >= DSM_NODES || header->node >= DSM_NODES || header->length > PAYLOAD_BYTES) return false;
   if (header->value > UINT64_MAX / DSM_NODES / 2) return false;
   if (header->kind == UPDATE) return dsm_is_valid_update(updates, payload, header->length);
-  enum route route = KINDS[header->kind].route;
-  const region_t *region = route == NO_PAGES ? NULL : dsm_update_region(updates, header->region);
+  enum direction direction = KINDS[header->kind].direction;
+  const region_t *region = direction == NO_PAGES ? NULL : dsm_update_region(updates, header->region);
   if (!region) return true;
   if (!header->count || header->page >= region->pages) return false;
-  if (header->count > block_end(region, header->page, region->pages) - header->page) return false;
+  if (header->count > chunk_end(region, header->page, region->pages) - header->page) return false;
   uint32_t directory = directory_of(region, header->page);
-  if ((route == TO_DIRECTORY && directory != updates->node) || (route == FROM_DIRECTORY && directory != sender))
+  if ((direction == TO_DIRECTORY && directory != updates->node) || (direction == FROM_DIRECTORY && directory != sender))
     return false;
   return has_valid_payload(region, header, payload);
 }
@@ -133,7 +133,7 @@ static void dispatch(updates_t *updates, uint32_t sender, const header_t *header
   if (has_node(&updates->dead, sender)) return;
   if (updates->time < header->value) updates->time = header->value;
   struct run run = {0};
-  if (KINDS[header->kind].route != NO_PAGES) {
+  if (KINDS[header->kind].direction != NO_PAGES) {
     run = (struct run){dsm_update_region(updates, header->region), header->page, header->page + header->count};
     if (!run.region) return; /* it was destroyed */
   }
@@ -200,7 +200,7 @@ void dsm_updates_mark_dead(updates_t *updates, uint32_t node) {
 
 void dsm_updates_recover(updates_t *updates, region_t *region, uint64_t page, uint64_t end, const nodes_t *living) {
   while (page < end) {
-    struct run run = {region, page, block_end(region, page, end)};
+    struct run run = {region, page, chunk_end(region, page, end)};
     uint32_t directory = directory_of(region, page);
     if (directory == updates->node) dsm_remove_dead(updates, run);
     if (has_node(&updates->dead, directory)) dsm_lose_directory(updates, run, living);

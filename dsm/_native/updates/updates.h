@@ -64,7 +64,7 @@ struct dsm_update_region {
   uint32_t number, page_shift;
   uint64_t pages;
   uint64_t run_pages;   /* consecutive ones with the same directory node */
-  uint32_t block_pages; /* a message crosses no multiple of this, or of `run_pages` */
+  uint32_t chunk_pages; /* a message crosses no multiple of this, or of `run_pages` */
   _Bool has_homes;      /* the members take turns as the directory, which also gets the first copy of each page */
   uint32_t member_count;
   const uint16_t *members;

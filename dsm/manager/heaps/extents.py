@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, KeysView
 from functools import partial
 
+from dsm.base.settings import settings
 from dsm.base.types import HeapOptions, RegionInfo, RegionOptions
 from dsm.errors import DSMError, InternalError, LimitError, Status, error_for
 from dsm.protocol.memory.pool import Pool
@@ -115,6 +116,7 @@ class HeapExtents:
             home=self._node,
             use="extent",
             heap=options.name,
+            has_subscribers=settings.single_writer,
         )
         try:
             self._check_room(nbytes)

@@ -251,7 +251,7 @@ class PageDriver:
         self.events.on_dropping(number)
         self._payloads.drop_region(number)
         self.loans.drop_region(frames)
-        self._past_invalidations += self.engine.regions[number].invalidations
+        self._past_invalidations += self.engine.regions[number].dropped_copies
         self.fast.drop_region(number)
         self.engine.drop_region(number)
         self.perform()
@@ -621,7 +621,7 @@ class PageDriver:
     def invalidations(self) -> int:
         """How many pages this node has invalidated because another node was writing to them."""
         past = self._past_invalidations + int(self.fast.native.invalidations)
-        return past + sum(r.invalidations for r in self.engine.regions.values())
+        return past + sum(r.dropped_copies for r in self.engine.regions.values())
 
     @property
     def backup_bytes(self) -> int:

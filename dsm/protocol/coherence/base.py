@@ -202,6 +202,11 @@ class RegionBase(abc.ABC):
         self.is_claiming = False
 
     @property
+    def dropped_copies(self) -> int:
+        """The copies that this node has lost because other nodes wrote to their pages."""
+        return self.invalidations
+
+    @property
     def withholds_requests(self) -> bool:
         """True while this node requests no pages.  Afterwards, a subclass must retry all waiting calls."""
         return False

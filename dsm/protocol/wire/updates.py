@@ -1,7 +1,7 @@
 """The messages of the update protocol (family UPDATES).  ``dsm/_native/updates/`` sends and checks them.
 
 S is a subscriber, D the directory node, O the owner and W a writer of the pages `page` to `page + count`,
-which lie in one block of the directory.  `value` is the sender's Lamport time.
+which lie in one chunk of the directory.  `value` is the sender's Lamport time.
 """
 
 from __future__ import annotations

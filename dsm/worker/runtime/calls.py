@@ -195,8 +195,8 @@ def check_unpinned(what: str) -> None:
     """Raise `UsageError` if the calling thread holds a pin with ``consistency="release"``."""
     if pins.held:
         raise UsageError(
-            f'{what}: this thread has pinned pages with consistency="release", which cannot be updated '
-            "while they are pinned. Leave the `with node.pin(...)` block first"
+            f'{what}: this thread has pinned pages with consistency="release", so it must not wait '
+            "for other workers' changes. Leave the `with node.pin(...)` block first"
         )
 
 

@@ -42,7 +42,7 @@ class Program(NamedTuple):
     pages: int = 1
     page_size: int = 4096
     #: The pages that have one directory node, and the nodes that can be one; by default, all.
-    block_pages: int = 1
+    chunk_pages: int = 1
     members: tuple[int, ...] = ()
     home: str = "first-touch"
     is_filled: bool = False
@@ -273,7 +273,7 @@ def random_program(random: Random, length: int, style: type[UpdateStyle]) -> Pro
         regions=random.choice(style.regions),
         pages=random.choice(style.pages),
         page_size=random.choice(style.page_sizes),
-        block_pages=random.choice((1, 2, 16)),
+        chunk_pages=random.choice((1, 2, 16)),
         members=tuple(sorted(random.sample(numbers, random.choice((1, 2, len(numbers)))))),
         is_filled=random.random() < 0.2,
         is_warm=random.random() < 0.3,

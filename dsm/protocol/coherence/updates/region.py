@@ -56,7 +56,7 @@ class UpdateRegion(RegionBase):
             "number": info.region,
             "page_shift": self.page_size.bit_length() - 1,
             "pages": info.pages,
-            "block_pages": self.placement.chunk_pages,
+            "chunk_pages": self.placement.chunk_pages,
             "run_pages": self.placement.run_pages,
             "has_homes": home != "first-touch",
             "member_count": len(members),
@@ -93,6 +93,11 @@ class UpdateRegion(RegionBase):
     def withholds_requests(self) -> bool:
         """True while this node's copies must not be used for other nodes (ordering rule 81)."""
         return self._updates.is_behind
+
+    @property
+    def dropped_copies(self) -> int:
+        """The copies that this node has left because only other nodes' updates used them."""
+        return int(self.native.invalidations)
 
     def poll(self) -> bool:
         """Continue the waits and evictions; return whether any are left."""
@@ -166,7 +171,6 @@ class UpdateRegion(RegionBase):
         """Let the driver free the frames of the pages that this node has left."""
         if self.native.dropped:
             self.effects.append(Discard(self.number, 0, self.native.dropped))
-        self.invalidations = self.native.invalidations
         self.native.dropped = 0
 
     # -- rehoming ----------------------------------------------------------------------------------------
