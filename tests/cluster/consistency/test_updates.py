@@ -216,6 +216,20 @@ def test_barriers_send_nothing_for_pages_that_no_other_node_needs(cluster, progr
     assert found.message_bytes_out < barriers.message_bytes_out + 4096
 
 
+def beside_a_heap_and_homes(node, name):
+    """A stencil, after every worker has written to a heap's block and to arrays with homes."""
+    node.heap(name, consistency="release").alloc(4096).array()[:] = 1
+    for home in 0, "block":
+        node.array(f"{name} at {home}", node.size, consistency="release", home=home)[node.rank] = 1
+    return stencil(node, name)
+
+
+@needs_fast_path
+def test_heaps_and_homes_use_the_update_protocol_too():
+    with Cluster(nodes=3) as cluster:
+        assert cost(cluster, beside_a_heap_and_homes).python_events <= STRAY_EVENTS
+
+
 def _add(node, index):
     array = node.array("late", (3, 1024), "i8", consistency="release")
     with node.lock("late"):
