@@ -13,7 +13,7 @@ from simulator.release.eviction import CRAMPED_PARTS
 @pytest.mark.parametrize("shape", [SmallPages, BackedShape])
 def test_no_read_misses_a_released_write(shape):
     parts = replace(CRAMPED_PARTS, shape=shape, faults=HomeCrashes)
-    outcomes = [run_seed(seed, model="release_eviction", parts=parts) for seed in range(10)]
+    outcomes = [run_seed(seed, model="release_eviction", parts=parts) for seed in range(20)]
     assert [report(outcome) for outcome in outcomes if not outcome.ok] == []
     for event in ("SHARED copies evicted", "EXCLUSIVE copies evicted", "twins evicted", "homes taken over"):
         assert any(outcome.faults.get(event) for outcome in outcomes), event

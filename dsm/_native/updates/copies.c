@@ -81,7 +81,9 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint3
   copy->updates += copy->updates < UINT16_MAX;
   if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE) || region->states[page] == LEAVING) return;
   if (region->states[page] != DORMANT) {
-    if (copy->updates >= PATIENCE[copy->uses]) dsm_lower_page(updates, region, page, DORMANT);
+    /* A node that writes in every step can get one more update before its own release resets the count. */
+    uint32_t patience = PATIENCE[copy->uses] + (copy->uses && copy->twin);
+    if (copy->updates >= patience) dsm_lower_page(updates, region, page, DORMANT);
   } else if (copy->updates >= DORMANT_UPDATES + PATIENCE[copy->uses] / 16) {
     region->invalidations += !(copy->flags & DSM_IS_LEAVING);
     dsm_unsubscribe(updates, region, page, page + 1);

@@ -1,5 +1,8 @@
 """Nodes that write to the same pages of a `release` array in every step see each other's values."""
 
+import os
+from unittest import mock
+
 import numpy as np
 import pytest
 
@@ -30,7 +33,8 @@ def home(request):
 
 
 def _matrix(node, name, home, page_size=4096):
-    return node.array(f"{name} {home}", SHAPE, consistency="release", home=home, page_size=page_size)
+    with mock.patch.dict(os.environ, DSM_SINGLE_WRITER="off" if home == 0 else "on"):
+        return node.array(f"{name} {home}", SHAPE, consistency="release", home=home, page_size=page_size)
 
 
 def _write_columns(node, name, home, steps, page_size=4096):

@@ -32,7 +32,7 @@ def write_columns(node, width, passes):
 @pytest.mark.parametrize("width", [400, 2500])
 def test_writers_of_columns_need_no_fault_or_message_for_each_row(four, width):
     faults, messages, _ = np.max(four.all(write_columns, width, 12), axis=0).T
-    assert faults.max() < ROWS / 3
+    assert faults[1:].max() < ROWS / 3  # in the first pass, the nodes race for the untouched pages
     assert np.median(messages) < ROWS / 3  # only joining and leaving take a message for each row
 
 

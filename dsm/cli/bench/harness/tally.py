@@ -105,7 +105,7 @@ def main() -> None:
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     options = parser.parse_args()
     if options.plain:
-        dsm.attach = PlainNode  # type: ignore[assignment]
+        dsm.attach = lambda **options: PlainNode()  # type: ignore[assignment]
     elif options.home is not None:
         _place_arrays(int(options.home) if options.home.isdecimal() else options.home)
     sys.argv = [options.program, *options.arguments]
