@@ -96,7 +96,7 @@ class UpdateCluster:
             self._crash(number)
 
     def _choose(self, may_step=True):
-        """Apply one input; return False if there is none."""
+        """Apply one input; return False if no input is left."""
         own = [(node, it) for node, inputs in self._inputs.items() for it in inputs]
         choices = [*self._queues, *(it for it in own if may_step or it[1][0] != "step")]
         if not choices:

@@ -64,7 +64,7 @@ class UpdateStyle:
     spots: tuple[int, ...] = (2, 3, 4, 5)
     #: The chance that a thread loads a recently stored byte after a wait.
     loads = 0.5
-    #: The chance that a thread releases a burst of stores at once.
+    #: The chance that a thread releases a burst of stores together.
     releases = 0.7
     #: Operation of `_Generator.add` -> its possible weights.
     weights: ClassVar[dict[str, tuple[int, ...]]] = {
