@@ -29,9 +29,11 @@ static void send_message(updates_t *updates, uint32_t node, const void *header, 
   dsm_path_send(&driver_of(updates)->path, node, header, payload, false);
 }
 
+/* Only a blocked link wakes the wait when it has room again.  Others are flushed after this pass. */
 static bool is_congested(updates_t *updates, uint32_t node) {
   const struct dsm_path *path = &driver_of(updates)->path;
-  return dsm_path_reaches(path, node) && path->paths->links->by_node[node]->unread > CONGESTED_BYTES;
+  const struct dsm_link *link = dsm_path_reaches(path, node) ? path->paths->links->by_node[node] : NULL;
+  return link && link->blocked && link->unread > CONGESTED_BYTES;
 }
 
 static void grant(region_t *region, uint64_t page, uint64_t count, uint32_t level) {
