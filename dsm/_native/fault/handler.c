@@ -178,7 +178,12 @@ SIGNAL_SAFE static uint64_t most_bytes_for(const struct dsm_region *region, uint
 SIGNAL_SAFE static void prepare_writes(const struct dsm_region *region, uint64_t page, uint64_t end, enum scan scan) {
   uint64_t bytes = (end - page) << region->page_shift, tail = RESIDENT_PAGES * dsm_worker.os_page;
   if (bytes <= tail) return;
-  dsm_populate((void *)(region->address + (page << region->page_shift)), bytes - tail, scan == SCAN_OF_HOLES);
+  void *start = (void *)(region->address + (page << region->page_shift));
+  if (scan == SCAN_OF_HOLES) {
+    dsm_fill_small(start, bytes - tail);
+  } else {
+    dsm_populate(start, bytes - tail, false);
+  }
 }
 
 /* Map a page if its wanted level includes `need`.  Sets `marked` if the first use of the page must be reported. */

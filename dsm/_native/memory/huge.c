@@ -21,7 +21,7 @@
 /* A huge page looks full even if it is hardly used.  So one slab in this many keeps small pages, which only a dense
  * scan fills. */
 #define SMALL_SLAB_EVERY 16
-/* Small pages are faster than a request that takes this long, as after compaction or a hypervisor's page faults. */
+/* Small pages may be faster than a request that takes this long, as after compaction or a hypervisor's page faults. */
 #define SLOW_NS 2500000
 #define PAUSE_NS 250000000
 
@@ -29,6 +29,7 @@
 static struct {
   _Atomic bool has_failed; /* the latest attempt has failed or was slow */
   _Atomic uint64_t paused_until;
+  _Atomic uint64_t huge_ns, small_ns; /* the latest times to fill a slab; UINT64_MAX after a failure */
 } attempts;
 
 bool dsm_can_collapse(void) { return madvise(NULL, 0, MADV_COLLAPSE) == 0; }
@@ -70,9 +71,18 @@ SIGNAL_SAFE bool dsm_fill_slab(_Atomic uint8_t *flags, uint64_t frames, uint64_t
   bool is_huge = collapse(frames + low);
   uint64_t end = dsm_now();
   /* A single slow attempt may just have been preempted. */
-  bool has_failed = !is_huge || end - start > SLOW_NS;
+  bool has_failed = !is_huge || (end - start > SLOW_NS && end - start > load_relaxed(&attempts.small_ns));
+  store_relaxed(&attempts.huge_ns, is_huge ? end - start : UINT64_MAX);
   if (atomic_exchange(&attempts.has_failed, has_failed) && has_failed) {
     store_relaxed(&attempts.paused_until, end + PAUSE_NS);
   }
   return is_huge;
+}
+
+SIGNAL_SAFE void dsm_fill_small(void *start, uint64_t bytes) {
+  uint64_t began = dsm_now();
+  dsm_populate(start, bytes, true);
+  uint64_t small_ns = (dsm_now() - began) * DSM_SLAB_BYTES / bytes;
+  store_relaxed(&attempts.small_ns, small_ns);
+  if (small_ns > load_relaxed(&attempts.huge_ns)) store_relaxed(&attempts.paused_until, 0);
 }
