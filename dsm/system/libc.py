@@ -3,6 +3,8 @@
 import os
 from ctypes import CDLL, c_int, c_int64, c_size_t, c_ssize_t, c_uint, c_void_p, get_errno
 
+MAP_FIXED = 0x10
+
 libc = CDLL(None, use_errno=True)
 libc.mmap.restype = c_ssize_t
 libc.mmap.argtypes = [c_void_p, c_size_t, c_int, c_int, c_int, c_int64]

@@ -9,6 +9,7 @@ With ``--spill``, the file is on a disk, and every access by the manager goes th
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import mmap
 import os
 import re
@@ -29,7 +30,7 @@ from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import runs_of
 from dsm.system.files.spill import create_file, punch, write_all
-from dsm.system.libc import libc
+from dsm.system.libc import MAP_FIXED, libc
 
 #: Memory of discarded frames is returned to the system in portions of this size.
 RECLAIM_BYTES = 64 * 1024 * 1024
@@ -42,6 +43,25 @@ FREE_BYTES = 16 * 1024 * 1024
 #: The holes of a destroyed region are skipped if it is this many times larger than its memory, even if they
 #: may contain memory that was allocated ahead.
 _SPARSE_RATIO = 16
+
+
+def _map_frames(fd: int, size: int, is_aligned: bool) -> tuple[mmap.mmap, int]:
+    """Give a file this size and map it; return the map and the offset of the file's start in it.
+
+    The kernel maps a huge page with one fault and one TLB entry only if it is aligned.
+    """
+    slack = SLAB_BYTES if is_aligned and size > SLAB_BYTES else 0
+    os.ftruncate(fd, size + slack)
+    whole = mmap.mmap(fd, size + slack)
+    if not slack:
+        return whole, 0
+    os.ftruncate(fd, size)
+    with memoryview(whole) as view:
+        address = diffs.address_of(view)
+    start, access = -address % SLAB_BYTES, mmap.PROT_READ | mmap.PROT_WRITE
+    if libc.mmap(address + start, size, access, mmap.MAP_SHARED | MAP_FIXED, fd, 0) == -1:
+        raise OSError(errno := ctypes.get_errno(), os.strerror(errno))
+    return whole, start
 
 
 class Frames:
@@ -58,14 +78,14 @@ class Frames:
         with contextlib.ExitStack() as undo:
             self.frames_fd = create_file(f"dsm-frames-{region.region}", self._directory)
             undo.callback(os.close, self.frames_fd)
-            os.ftruncate(self.frames_fd, region.size)
             self.wanted_fd = os.memfd_create(f"dsm-wanted-{region.region}", os.MFD_CLOEXEC)
             undo.callback(os.close, self.wanted_fd)
             os.ftruncate(self.wanted_fd, _native.wanted_bytes(region.pages, self.live))
-            self._map = mmap.mmap(self.frames_fd, region.size)
+            #: The frames are in `_map` from `_start` on.
+            self._map, self._start = _map_frames(self.frames_fd, region.size, is_aligned=disk is None)
             self._map.madvise(mmap.MADV_DONTDUMP)  # a core dump would allocate every page
             undo.pop_all()
-        self._view = memoryview(self._map)
+        self._view = memoryview(self._map)[self._start : self._start + region.size]
         #: Address of the frames in this process; valid until `close`.
         self.address = diffs.address_of(self._view)
         self._disk_map = DiskMap(disk, self.frames_fd, 0, self.address, region.size) if disk else None
@@ -402,7 +422,7 @@ class Frames:
         Closing the mapping would unmap them all at once, which is slow.
         """
         libc.munlock(self.address + low, high - low)
-        self._map.madvise(mmap.MADV_DONTNEED, low, high - low)
+        self._map.madvise(mmap.MADV_DONTNEED, self._start + low, high - low)
 
     def _punch(self, low: int, high: int) -> None:
         # The kernel would zero a part of a huge page, which a socket may still refer to (ordering rule 11).

@@ -16,14 +16,13 @@ import mmap
 
 from dsm._native import SLAB_BYTES
 from dsm.system.files import spill
-from dsm.system.libc import last_error, libc
+from dsm.system.libc import MAP_FIXED, last_error, libc
 from dsm.system.log import logger
 
 #: The manager unmaps the pages of spill files whenever it has accessed this many bytes.
 _MAPPED_BYTES = 4 * 1024 * 1024
 #: The kernel maps this much around a fault.  It may read ahead only for accesses that are longer.
 _SHORT_BYTES = 64 * 1024
-_MAP_FIXED = 0x10
 
 
 class SpillDisk:
@@ -188,7 +187,7 @@ class DiskMap:
 
     def _remap(self, start: int, flags: int, fd: int, offset: int) -> None:
         address, length = self._address + start, self._end(start) - start
-        flags |= mmap.MAP_SHARED | _MAP_FIXED  # MADV_DONTNEED would erase private memory
+        flags |= mmap.MAP_SHARED | MAP_FIXED  # MADV_DONTNEED would erase private memory
         if libc.mmap(address, length, mmap.PROT_READ | mmap.PROT_WRITE, flags, fd, offset) == -1:
             raise last_error()
         libc.madvise(address, length, mmap.MADV_DONTDUMP)
