@@ -209,8 +209,10 @@ _Bool dsm_can_collapse(void);
  * whole.  The shared address must be a multiple of eight.  An incomplete last word is not copied. */
 void dsm_words_load(void *to, const void *shared, uint64_t bytes);
 void dsm_words_store(void *shared, const void *from, uint64_t bytes);
-/* Copy between packed `rows` and shared ones.  Each aligned item of up to eight bytes is copied whole. */
-void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store);
+/* Copy between packed `rows` and shared ones, except the `skipped` ones if that is not NULL.  Each aligned item of up
+ * to eight bytes is copied whole. */
+void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store,
+                   const uint8_t *skipped);
 /* Set a flag for each row that can be accessed without allocating memory. */
 void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *out);
 /* memset and memmove on addresses. */
@@ -513,6 +515,10 @@ struct dsm_remote_area {
   uint64_t offsets[16384];   /* in the region */
   uint64_t positions[16384]; /* in the thread's own list of rows */
   uint8_t served[16384];     /* set by the manager */
+  _Bool may_be_stale;        /* set by the manager: loads need to see only the writes that this node has acquired */
+  struct dsm_remote_load {
+    uint64_t region, count, bytes, news;
+  } loaded; /* describes `rows` if they can serve one more load; otherwise zeros */
 };
 
 /* For the manager.  NULL if the worker has left. */

@@ -120,11 +120,23 @@ static uint32_t list_absent(const struct access *access, uint64_t *next) {
     if (access->is_store) {
       memcpy(area->rows + count * access->bytes, access->rows + *next * access->bytes, access->bytes);
     }
-    area->offsets[count] = access->starts[*next] - access->region->address;
-    area->positions[count] = *next;
-    area->served[count++] = false;
+    uint64_t offset = access->starts[*next] - access->region->address;
+    if (area->offsets[count] != offset) area->loaded.count = 0;
+    area->offsets[count] = offset;
+    area->positions[count++] = *next;
   }
   return count;
+}
+
+/* `w[rows] -= f(w[rows])` loads its rows twice.  In a `release` region, the first answer is still valid if the node has
+ * neither acquired nor written anything since it asked (ordering rule 84). */
+static bool is_repeated(const struct access *access, uint32_t count) {
+  struct dsm_remote_area *area = &dsm_worker.control_block->remote;
+  const struct dsm_remote_load load = {access->region->number, count, access->bytes,
+                                       load_ordered(&dsm_worker.node->news)};
+  bool is_same = !access->is_store && area->may_be_stale && !memcmp(&load, &area->loaded, sizeof load);
+  area->loaded = is_same || access->is_store ? (struct dsm_remote_load){0} : load;
+  return is_same;
 }
 
 static void take_served(const struct access *access, uint32_t count) {
@@ -139,8 +151,8 @@ static void take_served(const struct access *access, uint32_t count) {
   }
 }
 
-/* Post the next rows, and set their number.  Returns the slot, or -1.  The thread stays in the region meanwhile, so
- * that the worker cannot get another control block. */
+/* Post the next rows, and set their number.  Returns the slot, or -1 if it has posted nothing.  The thread stays in the
+ * region meanwhile, so that the worker cannot get another control block. */
 static int post_rows(const struct access *access, uint64_t *next, uint32_t *count) {
   struct dsm_region *region = access->region;
   sigset_t mask;
@@ -149,6 +161,11 @@ static int post_rows(const struct access *access, uint64_t *next, uint32_t *coun
   bool is_refused = load_ordered(&region->refusal) || !dsm_is_attached(access->generation);
   is_refused |= dsm_is_retired(region, (access->starts[0] - region->address) >> region->page_shift);
   *count = is_refused ? 0 : list_absent(access, next);
+  if (*count && is_repeated(access, *count)) {
+    take_served(access, *count);
+    *count = 0;
+  }
+  memset(dsm_worker.control_block->remote.served, false, *count);
   int slot = *count ? dsm_slot_take(&status) : -1;
   const uint64_t abc[3] = {dsm_worker.control_block->remote.offsets[0] >> region->page_shift, *count, access->bytes};
   uint32_t op = access->is_store ? DSM_OP_REMOTE_STORE : DSM_OP_REMOTE_LOAD;

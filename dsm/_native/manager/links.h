@@ -19,6 +19,7 @@
 struct dsm_links {
   uint32_t version, epoch;
   uint32_t round;                               /* the highest in any header so far */
+  _Atomic uint64_t *news;                       /* of the node's control block, or NULL */
   uint32_t nodes, fds;                          /* lengths of the two tables */
   struct dsm_link **by_node, **by_fd;           /* NULL where there is no link */
   struct dsm_link *unflushed;                   /* a list of the links that may have new output */

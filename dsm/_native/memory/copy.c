@@ -54,10 +54,18 @@ static uint64_t copy_front(uint64_t shared, uint8_t *own, uint64_t bytes, bool i
   return bytes / 8 * 8;
 }
 
-void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store) {
+/* Each row misses the cache and the TLB, so the first bytes of the following rows are loaded meanwhile. */
+#define PREFETCHED_ROWS 8
+#define PREFETCHED_BYTES 512
+
+void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store,
+                   const uint8_t *skipped) {
   fence_release(); /* local workers must see the remote accesses of a thread in its program order */
-  for (uint64_t i = 0; i < count; i++, rows += bytes) {
-    if (i + 1 < count) __builtin_prefetch((const void *)starts[i + 1]);
+  for (uint64_t i = 0, ahead = PREFETCHED_ROWS; i < count; i++, ahead++, rows += bytes) {
+    uint64_t prefetched = ahead >= count || (skipped && skipped[ahead]) ? 0 : bytes;
+    for (uint64_t at = 0; at < prefetched && at < PREFETCHED_BYTES; at += 64)
+      __builtin_prefetch((const void *)(starts[ahead] + at));
+    if (skipped && skipped[i]) continue;
     for (uint64_t at = 0; at < bytes;) at += copy_front(starts[i] + at, rows + at, bytes - at, is_store);
   }
 }

@@ -72,7 +72,7 @@ void dsm_pieces_load(const struct dsm_piece *pieces, uint64_t count, uint64_t fr
   for (uint64_t i = 0; i < count; i++) {
     uint64_t start = locate(pieces, count, i, frames, 1), bytes = pieces[i].count;
     if ((start | bytes) % sizeof(vector)) {
-      dsm_rows_copy(&start, 1, bytes, (uint8_t *)data + pieces[i].at, false);
+      dsm_rows_copy(&start, 1, bytes, (uint8_t *)data + pieces[i].at, false, NULL);
     } else {
       load_vectors(data + pieces[i].at, (const vector *)start, bytes / sizeof(vector));
     }

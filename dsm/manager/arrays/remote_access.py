@@ -17,6 +17,7 @@ from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.link import Link
 from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.protocol.coherence.remote_access import Numbers, RemoteAccess, RowCall
+from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.wire.membership import MetaKind
 
 _KINDS = {RemoteRequest: MetaKind.ASK_REMOTE, RemoteAnswer: MetaKind.REMOTE}
@@ -38,11 +39,11 @@ class _FrameRows(NamedTuple):
 
     def load(self, offsets: Numbers) -> npt.NDArray[np.void]:
         rows = np.empty(len(offsets), f"V{self.size}")
-        lib.dsm_rows_copy(*self._locate(offsets), ffi.from_buffer("uint8_t[]", rows), False)
+        lib.dsm_rows_copy(*self._locate(offsets), ffi.from_buffer("uint8_t[]", rows), False, ffi.NULL)
         return rows
 
     def store(self, offsets: Numbers, rows: npt.NDArray[np.void]) -> None:
-        lib.dsm_rows_copy(*self._locate(offsets), ffi.from_buffer("uint8_t[]", rows), True)
+        lib.dsm_rows_copy(*self._locate(offsets), ffi.from_buffer("uint8_t[]", rows), True, ffi.NULL)
 
     def _locate(self, offsets: Numbers) -> tuple[Any, int, int]:
         return ffi.from_buffer("uint64_t[]", self.address + offsets), len(offsets), self.size
@@ -75,6 +76,7 @@ class RemoteDriver:
         offsets = np.frombuffer(ffi.buffer(area.offsets), np.int64, count).copy()
         rows = np.frombuffer(ffi.buffer(area.rows), f"V{size}", count)
         served = np.frombuffer(ffi.buffer(area.served), np.bool_, count)
+        area.may_be_stale = isinstance(self._pages.engine.regions.get(region), UpdateRegion)
         call = RowCall(waiter, region, op == OP_REMOTE_STORE, offsets, rows, served)
         self.access.begin(call, time.monotonic_ns())
 
@@ -96,5 +98,4 @@ class RemoteDriver:
 
     def _send(self, node: int, message: RemoteRequest | RemoteAnswer) -> None:
         if link := self._members.reach(node):
-            self._members.send(link, _KINDS[type(message)], message)
-            link.flush()
+            self._members.send_data(link, _KINDS[type(message)], message)

@@ -19,7 +19,6 @@ from dsm.errors import LimitError, WireError
 from dsm.manager.events import Event
 from dsm.manager.peers import validation
 from dsm.manager.peers.link import Inbox, Link
-from dsm.protocol.coherence.messages import RowAnswer, RowRequest
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.header import Family, Fields, pack
@@ -156,7 +155,7 @@ class Messenger(ClusterView):
         header = pack(Family.METADATA, kind, 0, self.node, self.epoch, length, number, 0, request, 0, 0)
         link.send(header, payload)
 
-    def send_data(self, link: Link, kind: MetaKind, body: RowRequest | RowAnswer) -> None:
+    def send_data(self, link: Link, kind: MetaKind, body: meta.WithData) -> None:
         """Send a message immediately, usually without copying its data."""
         self.before_send(link)
         start = meta.encode_before_data(body)

@@ -157,10 +157,10 @@ class RemoteRequest(msgspec.Struct, array_like=True):
     size: int
     #: An int64 for each row.
     offsets: memoryview
-    #: The rows to store, or None for a load.
-    rows: memoryview | None = None
-    #: From this time on, by the receiver's clock, it must not store them.
+    #: From this time on, by the receiver's clock, it must not store the rows.
     deadline: int = 0
+    #: The rows to store; empty for a load.
+    data: memoryview = memoryview(b"")
 
 
 class RemoteAnswer(msgspec.Struct, array_like=True):
@@ -171,7 +171,7 @@ class RemoteAnswer(msgspec.Struct, array_like=True):
     #: An int16 for each row: `SERVED`, `NOWHERE`, or the node to ask next.
     nodes: memoryview
     #: The served rows of a load.
-    rows: memoryview
+    data: memoryview
 
 
 _VectorTime = Annotated[

@@ -132,6 +132,15 @@ def _is_within(region: AnyRegion, offsets: Numbers, size: int) -> bool:
     return is_small and int(offsets.min()) >= 0 and int(offsets.max()) + size <= end
 
 
+def _some(rows: npt.NDArray[np.void], chosen: Numbers) -> npt.NDArray[np.void]:
+    """Return ``rows[chosen]`` for ascending positions, without a copy if these are all rows."""
+    return rows if len(chosen) == len(rows) else rows[chosen]
+
+
+def _bytes_of(rows: npt.NDArray[np.void]) -> memoryview:
+    return rows.view(np.uint8).data
+
+
 def _permits(region: AnyRegion, pages: Numbers, is_store: bool) -> npt.NDArray[np.bool_]:
     states = region.table.states[pages]
     if isinstance(region, UpdateRegion):  # ordering rule 81
@@ -163,7 +172,8 @@ class RemoteAccess(msgspec.Struct, eq=False):
     room
         Returns how many bytes the node can fetch before it must evict pages.
     send, wake
-        ``send(node, message)`` and ``wake(waiter, status, node)``, where `node` has caused a failure.
+        ``send(node, message)`` and ``wake(waiter, status, node)``, where `node` has caused a failure.  `send`
+        must copy the data that it cannot send before it returns.
     """
 
     _engine: Engine
@@ -269,7 +279,7 @@ class RemoteAccess(msgspec.Struct, eq=False):
         self.asked[self._last_number] = asked
         request = RemoteRequest(self._last_number, call.region, call.rows.itemsize, call.offsets[chosen].data)
         if call.is_store:
-            request.rows, request.deadline = call.rows[chosen].data, deadline
+            request.data, request.deadline = _bytes_of(_some(call.rows, chosen)), deadline
             call.expires = now + REMOTE_EXPIRY_NS
         self._send(node, request)
 
@@ -285,14 +295,16 @@ class RemoteAccess(msgspec.Struct, eq=False):
             raise WireError(f"answer {answer.number} of node {node} matches no remote access")
         call, nodes = asked.call, np.frombuffer(answer.nodes, np.int16).astype(np.int64)
         served, is_left = asked.chosen[nodes == SERVED], nodes != SERVED
-        if answer.rows.nbytes != (0 if call.is_store else len(served) * call.rows.itemsize):
-            raise WireError(f"node {node} sent {answer.rows.nbytes} bytes for {len(served)} rows")
+        if answer.data.nbytes != (0 if call.is_store else len(served) * call.rows.itemsize):
+            raise WireError(f"node {node} sent {answer.data.nbytes} bytes for {len(served)} rows")
         del self.asked[answer.number]
         self._clocks[node] = answer.clock, now
         if call not in self.calls:
             return
         if not call.is_store:
-            call.rows[served] = np.frombuffer(answer.rows, call.rows.dtype)
+            call.rows[served if len(served) < len(call.rows) else ...] = np.frombuffer(
+                answer.data, call.rows.dtype
+            )
         self._note_served(call, served)
         self.rows_served += len(served)
         self._route(call, asked.chosen[is_left], nodes[is_left], asked.hops, now)
@@ -320,20 +332,20 @@ class RemoteAccess(msgspec.Struct, eq=False):
         """Load or store rows for another node.  Raises `WireError` for an invalid request."""
         count, size, region = request.offsets.nbytes // 8, request.size, self._usable(request.region)
         offsets = np.frombuffer(request.offsets, np.int64, count)
-        is_complete = request.rows is None or request.rows.nbytes == count * size
+        is_complete = request.data.nbytes in (0, count * size)
         if not is_complete or (region is not None and not _is_within(region, offsets, size)):
             raise WireError(f"node {node} asked for invalid rows of region {request.region}")
         nodes, loaded = np.full(count, NOWHERE, np.int16), memoryview(b"")
         if region is not None and (memory := self._memory(request.region, size)) is not None:
-            is_owned = self._owned(region, offsets, size, request.rows is not None)
+            is_owned = self._owned(region, offsets, size, bool(request.data))
             is_owned[is_owned] = memory.accessible(offsets[is_owned])
             nodes[:] = SERVED
             if not is_owned.all():
                 nodes[~is_owned] = self._next_nodes(region, offsets[~is_owned] // region.page_size)
-            if request.rows is None:
-                loaded = memory.load(offsets[is_owned]).data
+            if not request.data:
+                loaded = _bytes_of(memory.load(offsets[is_owned]))
             elif now < request.deadline:
-                rows = np.frombuffer(request.rows, f"V{size}")
+                rows = np.frombuffer(request.data, f"V{size}")
                 _store(region, memory, offsets[is_owned], rows if is_owned.all() else rows[is_owned])
             else:
                 nodes[is_owned] = self._engine.node  # the answer's clock allows another attempt

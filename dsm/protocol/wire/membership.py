@@ -6,7 +6,7 @@ Their payloads are encoded with MessagePack.
 import functools
 import sys
 from enum import IntEnum
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
@@ -456,7 +456,10 @@ def _decoder(kind: int) -> msgspec.msgpack.Decoder[object] | None:
     return None if payload is None else msgspec.msgpack.Decoder(payload)
 
 
-def encode_before_data(body: RowRequest | RowAnswer) -> bytes:
+WithData: TypeAlias = RemoteRequest | RemoteAnswer | RowRequest | RowAnswer
+
+
+def encode_before_data(body: WithData) -> bytes:
     """Return the start of a payload, up to the contents of its last field, `data`."""
     with_nil = encode(msgspec.structs.replace(body, data=None))
     return with_nil[:-1] + b"\xc6" + len(body.data).to_bytes(4)  # MessagePack's "bin 32"

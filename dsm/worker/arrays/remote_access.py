@@ -41,9 +41,7 @@ def load(array: Array, index: object, fetch: Fetch) -> Array | None:
     table, positions = found
     result = np.empty(positions.shape + table.shape[1:], table.dtype)
     with numpy_allocator.private():
-        positions, rows = positions.ravel(), result.reshape(-1, *table.shape[1:])
-        left = _access(table, positions, rows, False, fetch)
-        _store(rows, left, _load(table, positions[left]))
+        _access(table, positions.ravel(), result, False, fetch)
     return result
 
 
@@ -59,16 +57,22 @@ def prepare_store(array: Array, index: object, values: Any, fetch: Fetch) -> Cal
     table, positions = found
     with numpy_allocator.private():
         # numpy converts and broadcasts the values, and decides between those for the same row.
-        distinct, places = np.unique(positions, return_inverse=True)
+        distinct, places = _distinct(positions.ravel())
         rows = np.empty(distinct.shape + table.shape[1:], table.dtype)
         _store(rows, places.reshape(positions.shape), values)
 
     def store() -> None:
         with numpy_allocator.private():
-            left = _access(table, distinct, rows, True, fetch)
-            _store(table, distinct[left], rows[left])
+            _access(table, distinct, rows, True, fetch)
 
     return store
+
+
+def _distinct(positions: Array) -> tuple[Array, Array]:
+    """Return the distinct positions, and the place of each position among them."""
+    if (positions[1:] > positions[:-1]).all():
+        return positions, np.arange(len(positions))
+    return np.unique(positions, return_inverse=True)
 
 
 def _select(array: Array, index: object) -> tuple[Array, Array] | None:
@@ -88,23 +92,25 @@ def _select(array: Array, index: object) -> tuple[Array, Array] | None:
         return None
     with numpy_allocator.private():
         positions = first.astype(np.int64)  # another worker may be changing the index
-        if positions.min() < -len(table) or positions.max() >= len(table):
+        lowest = positions.min()
+        if lowest < -len(table) or positions.max() >= len(table):
             return None
-        return table, np.where(positions < 0, positions + len(table), positions)
+        return table, positions % len(table) if lowest < 0 else positions
 
 
-def _access(table: Array, positions: Array, rows: Array, is_store: bool, fetch: Fetch) -> Array:
-    """Let other nodes load or store `rows`.  Fetch the pages of the other rows, and return their numbers."""
+def _access(table: Array, positions: Array, rows: Array, is_store: bool, fetch: Fetch) -> None:
+    """Load or store `rows`: through other nodes if they agree, otherwise through their pages."""
     address, nbytes = table.__array_interface__["data"][0], table[:1].nbytes
     addresses, served = address + positions * table.strides[0], np.zeros(len(positions), np.bool_)
     starts, flags = ffi.from_buffer("uint64_t[]", addresses), ffi.from_buffer("uint8_t[]", served)
-    memory, node = ffi.cast("void *", rows.__array_interface__["data"][0]), ffi.new("uint64_t *")
-    status = lib.dsm_access_remote(starts, len(rows), nbytes, memory, flags, is_store, REMOTE_EXPIRY_NS, node)
+    memory, node = ffi.cast("uint8_t *", rows.__array_interface__["data"][0]), ffi.new("uint64_t *")
+    status = lib.dsm_access_remote(
+        starts, len(starts), nbytes, memory, flags, is_store, REMOTE_EXPIRY_NS, node
+    )
     if status not in (Status.OK, Status.CANCELLED):
         raise _failure(status, node[0], address, is_store)
-    left = np.flatnonzero(~served)
-    fetch(np.sort(addresses[left]), nbytes)
-    return left
+    fetch(np.sort(addresses[~served]), nbytes)
+    lib.dsm_rows_copy(starts, len(starts), nbytes, memory, is_store, flags)
 
 
 def _failure(status: Status, node: int, address: int, is_store: bool) -> Exception:

@@ -43,7 +43,7 @@ def access(driver):
     ],
 )
 def test_invalid_rows_are_refused(access, driver, offsets, size, nbytes):
-    request = RemoteRequest(1, 1, size, np.array(offsets, np.int64).data, memoryview(bytes(nbytes)))
+    request = RemoteRequest(1, 1, size, np.array(offsets, np.int64).data, 0, memoryview(bytes(nbytes)))
     with pytest.raises(WireError, match="invalid rows"):
         access.serve(1, request, 0)
     driver.memory.assert_not_called()
