@@ -26,11 +26,11 @@ uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const ui
     const uint64_t *run = runs + 2 * cursor[0];
     for (; cursor[1] < run[1] << shift; cursor[1]++) {
       if (found == room) return found;
-      uint64_t block = (run[0] << shift) + cursor[1], at = block << DSM_BLOCK_SHIFT;
+      uint64_t block = (run[0] << shift) + cursor[1];
       bool ends_run = cursor[1] + 1 == run[1] << shift && cursor[0] + 1 < count;
-      uint64_t ahead = ends_run ? (run[2] << region->page_shift) - at : DSM_BLOCK;
+      struct dsm_block next = dsm_block_at(region->frames, region->twins, ends_run ? run[2] << shift : block + 1);
       struct dsm_changes changes;
-      dsm_take_lines((const uint8_t *)(region->frames + at), (uint8_t *)(region->twins + at), keep, ahead, &changes);
+      dsm_take_lines(dsm_block_at(region->frames, region->twins, block), next, keep, &changes);
       if (!changes.present) continue;
       dsm_note_page(block >> shift, changed, &cursor[2]);
       out[found].block = (uint32_t)block;

@@ -44,9 +44,9 @@ struct run {
 _Static_assert(sizeof(struct run) == 4, "the format of a payload");
 
 #define MASK_BYTES (DSM_BLOCK / 8)
-#define MOST_RUNS 127  /* with more runs, the mask is shorter */
+#define MOST_RUNS 127    /* with more runs, the mask is shorter */
 #define DENSE_BYTES 3584 /* the mask then adds at most a seventh, and is faster than ... */
-#define FEW_RUNS 8 /* ... more runs than these */
+#define FEW_RUNS 8       /* ... more runs than these */
 #define MOST_ENTRY_BYTES (sizeof(struct entry) + MASK_BYTES + DSM_BLOCK)
 
 static uint64_t padded(uint64_t length) { return (length + 7) & ~UINT64_C(7); }
@@ -83,41 +83,35 @@ static void list_runs(const uint64_t *changed, struct run *runs) {
   }
 }
 
-/* Write the body of a RUNS entry and return its end. */
-static uint8_t *write_runs(const uint64_t *changed, const uint8_t *snapshot, uint32_t count, uint8_t *out) {
+/* Write the start of a RUNS entry's body and return its end. */
+static uint8_t *write_runs(const uint64_t *changed, uint32_t count, uint8_t *out) {
   struct run runs[MOST_RUNS];
   list_runs(changed, runs);
   uint16_t number = (uint16_t)count;
   memcpy(out, &number, sizeof number);
   memcpy(out + sizeof number, runs, count * sizeof *runs);
-  out += sizeof number + count * sizeof *runs;
-  for (uint32_t i = 0; i < count; i++) {
-    memcpy(out, snapshot + runs[i].offset, runs[i].length);
-    out += runs[i].length;
-  }
-  return out;
+  return out + sizeof number + count * sizeof *runs;
 }
 
-/* Write the entry of a block and return its size, 0 if nothing changed.  Prefetch the block `ahead` bytes further. */
-static uint64_t encode(const uint8_t *frame, uint8_t *twin, int keep, uint64_t block, uint64_t ahead, uint8_t *out) {
-  struct dsm_changes changes;
-  dsm_take_lines(frame, twin, keep, ahead, &changes);
-  if (!changes.present) return 0;
-  uint8_t *body = out + sizeof(struct entry), *end;
+/* Write the entry of a block and return its size, 0 if nothing changed.  All encodings end with the changed bytes. */
+static uint64_t encode(struct dsm_block at, struct dsm_block next, int keep, uint64_t block, uint8_t *out) {
+  uint64_t masks[DSM_WORDS];
+  uint8_t *body = out + sizeof(struct entry), *values = body, *packed = body + MASK_BYTES;
+  uint32_t bytes = dsm_pack(at, next, keep, masks, packed), count;
+  if (!bytes) return 0;
   enum encoding encoding;
-  uint32_t count;
-  if (changes.bytes == DSM_BLOCK) {
+  if (bytes == DSM_BLOCK) {
     encoding = FULL;
-    memcpy(body, changes.snapshot, DSM_BLOCK);
-    end = body + DSM_BLOCK;
-  } else if ((count = count_runs(changes.masks)) <= (changes.bytes < DENSE_BYTES ? MOST_RUNS : FEW_RUNS)) {
+  } else if ((count = count_runs(masks)) <= (bytes < DENSE_BYTES ? MOST_RUNS : FEW_RUNS)) {
     encoding = RUNS;
-    end = write_runs(changes.masks, changes.snapshot, count, body);
+    values = write_runs(masks, count, body);
   } else {
     encoding = MASK;
-    memcpy(body, changes.masks, MASK_BYTES);
-    end = dsm_gather(changes.masks, changes.snapshot, body + MASK_BYTES);
+    memcpy(body, masks, MASK_BYTES);
+    values = packed;
   }
+  if (values != packed) memmove(values, packed, bytes);
+  uint8_t *end = values + bytes;
   struct entry entry = {(uint32_t)block, (uint16_t)encoding, (uint16_t)(end - body)};
   memcpy(out, &entry, sizeof entry);
   uint64_t length = (uint64_t)(end - out);
@@ -125,13 +119,8 @@ static uint64_t encode(const uint8_t *frame, uint8_t *twin, int keep, uint64_t b
   return padded(length);
 }
 
-static uint64_t diff_block(uint64_t frames, uint64_t twins, int keep, uint64_t block, uint64_t next, uint8_t *out) {
-  uint64_t at = block << DSM_BLOCK_SHIFT, ahead = (next - block) << DSM_BLOCK_SHIFT;
-  return encode((const uint8_t *)(frames + at), (uint8_t *)(twins + at), keep, block, ahead, out);
-}
-
-uint64_t dsm_diff_block(const uint8_t *frame, uint8_t *twin, uint64_t block, uint8_t *out) {
-  return encode(frame, twin, true, block, DSM_BLOCK, out);
+uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, uint64_t block, uint8_t *out) {
+  return encode(at, next, true, block, out);
 }
 
 uint64_t dsm_entry_max(void) { return MOST_ENTRY_BYTES + DSM_GATHER_EXTRA; }
@@ -149,7 +138,8 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
       uint64_t block = first + cursor[1];
       bool ends_run = cursor[1] + 1 == blocks && cursor[0] + 1 < count;
       uint64_t next = ends_run ? runs[2 * cursor[0] + 2] << shift : block + 1;
-      uint64_t bytes = diff_block(frames, twins, keep, block, next, out + used);
+      uint64_t bytes =
+          encode(dsm_block_at(frames, twins, block), dsm_block_at(frames, twins, next), keep, block, out + used);
       if (bytes) dsm_note_page(block >> shift, changed, &cursor[2]);
       used += bytes;
     }

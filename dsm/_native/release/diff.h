@@ -10,6 +10,11 @@
 /* `frames` and `twins` are the addresses of two maps for a region with `pages` pages of 1 << page_shift bytes.  Runs
  * are `count` rows (page, pages), ascending, with gaps.  `states` has one byte for each page, initially zero. */
 
+struct dsm_block {
+  const uint8_t *frame;
+  uint8_t *twin;
+};
+
 enum { DSM_TWIN_LIVE = 1 }; /* the state of a page that has a twin */
 
 /* Copy `count` frames to their twins.  Returns how many of them reused the memory of an ended twin.  -EEXIST if a page
@@ -33,8 +38,8 @@ uint64_t dsm_entry_max(void);
  * `changed` needs room for (pages of the runs + count + 1) / 2 rows. */
 int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
                  uint64_t count, int keep, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed);
-/* Write the entry of one block, with `keep`, and return its size; 0 if nothing has changed. */
-uint64_t dsm_diff_block(const uint8_t *frame, uint8_t *twin, uint64_t block, uint8_t *out);
+/* Write the entry of one block, with `keep`, and return its size; 0 if nothing has changed.  Prefetch `next`. */
+uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, uint64_t block, uint8_t *out);
 /* Like dsm_diff, but only list the changed pages.  Returns the number of rows in `changed`. */
 int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
                     uint64_t count, int keep, uint64_t *changed);

@@ -277,15 +277,6 @@ static inline bool dsm_has_avx512(void) {
   return __builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512vbmi2");
 }
 
-DSM_AVX512 static uint8_t *dsm_gather_avx512(const uint64_t *changed, const uint8_t *snapshot, uint8_t *out) {
-  for (uint32_t i = 0; i < DSM_WORDS; i++) {
-    __m512i bytes = _mm512_load_si512((const void *)(snapshot + 64 * i));
-    _mm512_storeu_si512((void *)out, _mm512_maskz_compress_epi8(changed[i], bytes));
-    out += __builtin_popcountll(changed[i]);
-  }
-  return out;
-}
-
 DSM_AVX512 static void dsm_scatter_avx512(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
   for (uint32_t i = 0; i < DSM_WORDS; i++, frame += 64) {
     uint64_t word;
@@ -301,7 +292,6 @@ DSM_AVX512 static void dsm_scatter_avx512(const uint8_t *mask, uint8_t *frame, c
 
 static inline uint8_t *dsm_gather(const uint64_t *changed, const uint8_t *snapshot, uint8_t *out) {
 #ifdef DSM_X86
-  if (dsm_has_avx512()) return dsm_gather_avx512(changed, snapshot, out);
   if (__builtin_cpu_supports("ssse3")) return dsm_gather_ssse3(changed, snapshot, out);
 #endif
   return dsm_gather_plain(changed, snapshot, out);

@@ -29,6 +29,8 @@ static struct change *log_change(updates_t *updates, region_t *region, uint64_t 
   uint64_t highest = previous && previous->highest > stamp ? previous->highest : stamp;
   if (!++updates->logged) updates->logged++;
   struct logged_change *added = &updates->log[updates->logged % LOG_ENTRIES];
+  const char *following = (const char *)&updates->log[(updates->logged + 2) % LOG_ENTRIES];
+  for (size_t at = 0; at < sizeof *added; at += 64) __builtin_prefetch(following + at, 1);
   added->region = region->number;
   added->previous = previous ? copy->change : 0;
   added->highest = highest;

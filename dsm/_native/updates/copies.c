@@ -15,20 +15,31 @@ static const uint16_t PATIENCE[] = {1, 2, 32, 256, 2048, 16384};
 
 /* ---- access ---- */
 
+#define SPANNED_PAGES 64 /* checking more would cost as much as another command to the workers */
+
 void dsm_flush_revocation(updates_t *updates) {
   struct run run = updates->revoking;
   updates->revoking.region = NULL;
   if (run.region) updates->host.revoke(run.region, run.page, run.end - run.page, updates->revoking_level);
 }
 
+/* One revocation can span the pages between two runs if they have no access to lose, as between an array's columns. */
+static bool joins_revocation(const updates_t *updates, const region_t *region, uint64_t page, uint32_t level) {
+  uint64_t end = updates->revoking.end;
+  if (updates->revoking.region != region || updates->revoking_level != level || page - end > SPANNED_PAGES)
+    return false;
+  while (end < page && !has_access(region, end, level == DSM_READ)) end++;
+  return end == page;
+}
+
 void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum state state) {
   uint32_t level = state == SHARED ? DSM_READ : DSM_NONE;
-  if (updates->revoking.region != region || updates->revoking.end != page || updates->revoking_level != level) {
+  if (!joins_revocation(updates, region, page, level)) {
     dsm_flush_revocation(updates);
     updates->revoking = (struct run){region, page, page};
     updates->revoking_level = level;
   }
-  updates->revoking.end++;
+  updates->revoking.end = page + 1;
   region->states[page] = (uint8_t)state;
   region->copies[page].updates = 0;
 }
@@ -46,10 +57,15 @@ void dsm_grant(updates_t *updates, struct run run) {
 
 /* ---- twins ---- */
 
+#define POOLED_TWINS 128 /* a region with fewer would waste most of a slab */
+
 void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
   dsm_prepare(updates, (struct run){region, page, page + 1});
   struct dsm_twin *twin = region->copies[page].twin = dsm_allocate(sizeof *twin);
-  *twin = (struct dsm_twin){region, page, dsm_allocate(page_bytes(region)), 1, false};
+  bool may_pool = region->twin_count >= POOLED_TWINS && page_bytes(region) == DSM_BLOCK && !region->is_limited;
+  uint8_t *pooled = may_pool ? dsm_pool_take(&updates->release.pool) : NULL;
+  *twin = (struct dsm_twin){region, page, pooled ? pooled : dsm_allocate(page_bytes(region)), .idle = 1,
+                            .is_pooled = pooled};
   updates->host.load(region, page << region->page_shift, twin->bytes, page_bytes(region));
   *ADD(updates->release.twins, struct dsm_twin *) = twin;
   updates->release.is_unsorted = true;
@@ -59,7 +75,11 @@ void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
 
 void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
   struct dsm_twin *twin = region->copies[page].twin;
-  free(twin->bytes);
+  if (twin->is_pooled) {
+    dsm_pool_give(&updates->release.pool, twin->bytes);
+  } else {
+    free(twin->bytes);
+  }
   *twin = (struct dsm_twin){0};
   region->copies[page].twin = NULL;
   updates->status.counts.twin_bytes -= page_bytes(region);

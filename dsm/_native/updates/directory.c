@@ -86,7 +86,7 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
   add_node(&entry.subscribers, node);
   if (is_untouched) entry.owner = node;
   if (is_untouched || flags & FOR_WRITING) add_node(&entry.writers, node);
-  flags &= FOR_WRITING;
+  flags &= FOR_WRITING | MOVES;
   header_t header = dsm_about(MEMBERS, flags | (is_untouched ? IS_UNTOUCHED : IS_JOIN), run, node);
   header.request = ++updates->serial;
   if (!is_untouched) *ADD(updates->joins, struct join) = (struct join){run, node, entry.owner, flags};

@@ -26,8 +26,9 @@ void dsm_on_marker(updates_t *updates, struct input in) {
 
 static bool is_zero(const uint8_t *bytes, uint64_t count) { return !bytes[0] && !memcmp(bytes, bytes + 1, count - 1); }
 
-/* A private page becomes shared, so its further changes must be found.  It needs a twin, unless it becomes dormant.  If
- * it still has only zeros when another node wants to write to it, read-ahead has probably claimed it in vain. */
+/* A private page becomes shared, so its further changes must be found.  It needs a twin, unless workers lose write
+ * access.  If it still has only zeros when another node wants to write to it, read-ahead has probably claimed it in
+ * vain. */
 static void share(updates_t *updates, region_t *region, uint64_t page, bool is_long, bool for_writing) {
   copy_t *copy = &region->copies[page];
   bool may_rest = !(copy->flags & DSM_IS_PINNED);
@@ -38,7 +39,24 @@ static void share(updates_t *updates, region_t *region, uint64_t page, bool is_l
     if (!may_rest || !is_guess || !is_zero(copy->twin->bytes, page_bytes(region))) return;
     dsm_end_twin(updates, region, page);
   }
-  dsm_lower_page(updates, region, page, DORMANT);
+  dsm_lower_page(updates, region, page, for_writing ? DORMANT : SHARED);
+}
+
+/* A node that fills a new array may only be loading it for others.  So the pages that it has claimed move to the first
+ * node that scans them, until the owner finds that it still needs such pages. */
+static bool should_move(struct run run) {
+  const region_t *region = run.region;
+  bool should = !region->has_homes && !region->has_moved_in_vain;
+  for (uint64_t page = run.page; should && page < run.end; page++)
+    should = (region->copies[page].flags & (DSM_IS_CLAIMED | DSM_IS_PINNED)) == DSM_IS_CLAIMED;
+  return should;
+}
+
+static void hand_over(updates_t *updates, struct transfer *transfer) {
+  struct run run = transfer->run;
+  transfer->flags = MOVES;
+  for (uint64_t page = run.page; page < run.end; page++) run.region->copies[page].flags |= DSM_HAS_MOVED;
+  dsm_unsubscribe(updates, run.region, run.page, run.end);
 }
 
 void dsm_begin_transfer(updates_t *updates, const header_t *header, struct run run, const nodes_t *writers) {
@@ -50,10 +68,12 @@ void dsm_begin_transfer(updates_t *updates, const header_t *header, struct run r
   add_node(&transfer->marked, header->node);
   if (updates->time < transfer->time) transfer->time = updates->time;
   bool is_long = (run.end - run.page) << run.region->page_shift >= LONG_RUN_BYTES;
+  bool moves = header->flags & MOVES && should_move(run);
   for (uint64_t page = run.page; page < run.end; page++) {
     if (run.region->copies[page].flags & DSM_IS_PRIVATE)
       share(updates, run.region, page, is_long, header->flags & FOR_WRITING);
   }
+  if (moves) hand_over(updates, transfer);
 }
 
 static nodes_t missing_markers(const updates_t *updates, const struct transfer *transfer) {

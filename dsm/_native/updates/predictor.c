@@ -14,6 +14,8 @@
 
 #define WINDOW_BYTES (UINT64_C(4) << 20)
 #define TAKEN_BYTES (UINT64_C(1) << 20) /* a window for writing, unless it is untouched: it may take others' pages */
+#define SHARED_BYTES 131072             /* a window that other nodes also write to: each release compares all of it */
+#define MOVED_BYTES 131072              /* a shorter window may be reading only the border of another node's part */
 #define MOST_ROWS 64
 #define STRIDE_PAGES 3   /* at least; a shorter stride is a scan */
 #define SKIPPED_PAGES 16 /* that a scan may pass over without a fault */
@@ -34,6 +36,8 @@ static uint64_t window_of(const region_t *region, const stream_t *stream, uint64
   uint64_t window = 2 * progress, most = stream->write ? TAKEN_BYTES : WINDOW_BYTES;
   if (region->states[page] == DORMANT) {
     window = ((stream->high - stream->low) >> region->page_shift) / 4; /* waking a page counts as using it */
+  } else if (stream->is_shared) {
+    most = SHARED_BYTES;
   } else if (region->copies[behind].flags & DSM_IS_CLAIMED) {
     most = WINDOW_BYTES;
   }
@@ -46,23 +50,38 @@ static bool is_alike(const region_t *region, uint64_t page, uint64_t other) {
   return other < region->pages && is_open && region->states[other] == region->states[page];
 }
 
-/* A scan passes over the pages that the node already has. */
+/* A scan passes over the pages that the node already has.  One that writes can lose its latest page to another writer.
+ */
 static bool is_next(const region_t *region, const stream_t *stream, uint64_t page) {
-  if (page <= stream->high >> region->page_shift || page > stream->end + SKIPPED_PAGES) return false;
+  uint64_t first = stream->low >> region->page_shift, last = stream->high >> region->page_shift;
+  if (page <= first || page < last + !stream->write || page > stream->end + SKIPPED_PAGES) return false;
   uint64_t next = stream->end;
   while (next < page && has_access(region, next, stream->write)) next++;
   return next >= page;
 }
 
+/* The end of the pages from `page` on that have the same state, but at most `limit`. */
+static uint64_t alike_end(const region_t *region, uint64_t page, uint64_t limit) {
+  uint64_t end = page + 1;
+  while (end < limit && is_alike(region, page, end)) end++;
+  return end;
+}
+
 static void scan_up(updates_t *updates, region_t *region, stream_t *stream, uint64_t offset) {
   uint64_t page = offset >> region->page_shift, last = stream->high >> region->page_shift;
-  stream->high = offset;
-  uint64_t limit = page + window_of(region, stream, page, last);
-  for (stream->end = page + 1; stream->end < limit && is_alike(region, page, stream->end);) stream->end++;
+  if (stream->write && page < stream->end && region->copies[page].version) {
+    stream->is_shared = true;
+  } else {
+    stream->high = offset;
+    stream->end = alike_end(region, page, page + window_of(region, stream, page, last));
+  }
+  struct run window = {region, page, alike_end(region, page, stream->end)};
+  uint8_t flags = flags_of(stream) | WHILE_ALIKE | NEEDS_FIRST;
   /* A worker that fills its part of a new array must not run on into its neighbour's. */
-  uint8_t flags = region->copies[page - 1].flags & DSM_IS_CLAIMED ? IF_UNTOUCHED : 0;
-  dsm_request(updates, (struct run){region, page, stream->end}, flags_of(stream) | flags | WHILE_ALIKE | NEEDS_FIRST,
-              true);
+  if (region->copies[page - 1].flags & DSM_IS_CLAIMED) flags |= IF_UNTOUCHED;
+  /* A node that must evict pages could not drop the only copy. */
+  if (!stream->write && !region->is_limited && (window.end - page) << region->page_shift >= MOVED_BYTES) flags |= MOVES;
+  dsm_request(updates, window, flags, stream->is_shared ? NEEDED_AGAIN : GUESSED);
 }
 
 static void scan_down(updates_t *updates, region_t *region, stream_t *stream, uint64_t offset) {
@@ -72,8 +91,8 @@ static void scan_down(updates_t *updates, region_t *region, stream_t *stream, ui
   for (stream->start = page; page - stream->start + 1 < window && is_alike(region, page, stream->start - 1);)
     stream->start--;
   uint8_t flags = region->copies[page + 1].flags & DSM_IS_CLAIMED ? IF_UNTOUCHED : 0;
-  dsm_request(updates, (struct run){region, page, page + 1}, flags_of(stream), false);
-  dsm_request(updates, (struct run){region, stream->start, page}, flags_of(stream) | flags, true);
+  dsm_request(updates, (struct run){region, page, page + 1}, flags_of(stream), NEEDED);
+  dsm_request(updates, (struct run){region, stream->start, page}, flags_of(stream) | flags, GUESSED);
 }
 
 /* ---- rows ---- */
@@ -91,7 +110,7 @@ static void request_rows(updates_t *updates, region_t *region, const stream_t *s
     uint64_t page = (stream->low + row * stream->stride) >> region->page_shift;
     uint64_t end =
         least(((stream->high + stream->slack + row * stream->stride) >> region->page_shift) + 1, region->pages);
-    if (page < end) dsm_request(updates, (struct run){region, page, end}, flags_of(stream), false);
+    if (page < end) dsm_request(updates, (struct run){region, page, end}, flags_of(stream), NEEDED);
   }
 }
 
@@ -115,7 +134,7 @@ static void next_row(updates_t *updates, region_t *region, stream_t *stream, uin
     stream->rows -= (uint32_t)rows; /* it has returned to rows whose end it knows */
   }
   stream->rows = (uint32_t)least(stream->rows, WINDOW_BYTES / (stream->high - stream->low + 1) + 1);
-  dsm_request(updates, (struct run){region, stream->start, stream->end}, flags_of(stream), false);
+  dsm_request(updates, (struct run){region, stream->start, stream->end}, flags_of(stream), NEEDED);
 }
 
 /* If a fault is in the next columns of a row that the stream has passed, move the stream to the row before that. */
@@ -158,10 +177,10 @@ static void request_if_dense(updates_t *updates, region_t *region, uint64_t page
   for (const copy_t *copy = region->copies + chunk.page; copy < region->copies + chunk.end; copy++)
     faults += state == INVALID ? copy->faults[write] != 0 : copy->uses >= uses;
   if (faults < DENSE_FAULTS) return;
-  if (state == INVALID) dsm_request(updates, chunk, write ? FOR_WRITING : 0, true);
+  if (state == INVALID) dsm_request(updates, chunk, write ? FOR_WRITING : 0, GUESSED);
   for (uint64_t end; state == DORMANT && chunk.page < chunk.end; chunk.page = end + 1) {
     for (end = chunk.page; end < chunk.end && region->states[end] == DORMANT;) end++;
-    dsm_request(updates, (struct run){region, chunk.page, end}, 0, true);
+    dsm_request(updates, (struct run){region, chunk.page, end}, 0, GUESSED);
   }
 }
 
@@ -194,7 +213,7 @@ void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bo
       if (region->faults - it->used_at > region->faults - stream->used_at) stream = it;
     }
     *stream = guess;
-    dsm_request(updates, (struct run){region, page, page + 1}, flags_of(stream), false);
+    dsm_request(updates, (struct run){region, page, page + 1}, flags_of(stream), NEEDED);
     if (state != SHARED && !region->is_limited) request_if_dense(updates, region, page, state, write);
   }
   stream->used_at = region->faults;

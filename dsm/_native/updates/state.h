@@ -32,12 +32,16 @@ enum {
   NEEDS_FIRST = 8,
   IS_UNTOUCHED = 16,
   IS_JOIN = 32,
-  IS_KEPT = 64
+  IS_KEPT = 64,
+  MOVES = 128
 };
 enum { WANTS_ACK = 1, ENDS_ROUND = 2 };
 
 enum state { INVALID = 0, SHARED = 1, EXCLUSIVE = 2, READING = 3, LEAVING = 8, DORMANT = 9 }; /* states.py */
 #define LOST_OWNER (1u << 14)                                                                 /* table.py */
+
+/* The lowest values of a copy's `uses`.  A higher one delays the test for unused copies (copies.c). */
+enum uses { GUESSED, NEEDED, NEEDED_AGAIN };
 
 #define MASK_WORDS (DSM_BLOCK / 64)
 #define PAYLOAD_BYTES 61440u /* leaves room for the header in the largest packet */
@@ -105,7 +109,8 @@ struct dsm_twin {
   uint64_t page;
   uint8_t *bytes; /* NULL: the twin has ended, and the next release frees this record */
   uint32_t idle;  /* releases since it last differed from its frame */
-  bool is_final;  /* no worker could write to the page since its latest comparison began */
+  bool is_pooled;
+  bool is_final; /* no worker could write to the page since its latest comparison began */
 };
 
 /* An entry for a page that has yet to arrive. */
@@ -161,10 +166,13 @@ struct dsm_updates {
 
   struct {
     struct list twins; /* pointers */
+    struct list pool;  /* twin_pool.c */
     bool is_unsorted;
     uint64_t requested, started; /* tickets */
     bool needs_acks, is_counted; /* of the requested release, and of the started one */
     bool is_comparing;
+    uint64_t wasted;           /* comparisons of idle blocks, since a release last ended their twins */
+    bool ends_twins;           /* of the started release */
     uint32_t round;            /* in which it started */
     uint32_t next, end, block; /* positions in `twins`, and within the current one */
     uint64_t settled_at;       /* a time after which all its unconfirmed changes were made */
@@ -246,6 +254,14 @@ struct input {
 };
 typedef void handler_t(updates_t *updates, struct input in);
 
+/* ---- twin_pool.c ---- */
+
+/* Returns DSM_BLOCK bytes, or NULL. */
+uint8_t *dsm_pool_take(struct list *open);
+void dsm_pool_give(struct list *open, uint8_t *block);
+/* All blocks must have been given back. */
+void dsm_pool_free(struct list *open);
+
 /* ---- copies.c ---- */
 
 /* Give workers the access that the states of these pages allow. */
@@ -270,8 +286,8 @@ bool dsm_find_later_changes(const updates_t *updates, const region_t *region, ui
 /* ---- subscriber.c ---- */
 
 handler_t dsm_on_members, dsm_on_decline, dsm_on_lost, dsm_on_data;
-/* Request the missing access, with these flags of JOIN.  With `is_guess`, unused pages become dormant sooner. */
-void dsm_request(updates_t *updates, struct run run, uint8_t flags, bool is_guess);
+/* Request the missing access, with these flags of JOIN.  New copies start with at least these `uses`. */
+void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses uses);
 enum dsm_progress dsm_advance_leaving(updates_t *updates);
 void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *living);
 

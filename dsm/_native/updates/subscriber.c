@@ -41,7 +41,7 @@ static void make_writable(updates_t *updates, struct batch *upgrades, uint64_t p
   add_to_batch(updates, upgrades, page);
 }
 
-void dsm_request(updates_t *updates, struct run run, uint8_t flags, bool is_guess) {
+void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses uses) {
   region_t *region = run.region;
   struct batch joins = {JOIN, flags, {region, 0, 0}}, upgrades = {UPGRADE, 0, {region, 0, 0}};
   struct run granted = {region, run.end, run.page};
@@ -51,10 +51,12 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, bool is_gues
     if (state == INVALID && has_node(&updates->dead, directory_of(region, page)) && !is_lost(region, page))
       region->owners[page] = (uint16_t)(LOST_OWNER + directory_of(region, page));
     if (is_lost(region, page)) continue;
+    region->has_moved_in_vain |= copy->flags & DSM_HAS_MOVED;
     if (state == INVALID) {
       region->states[page] = READING;
       if (flags & FOR_WRITING) copy->flags |= DSM_WILL_WRITE;
-      if (!copy->uses && (!is_guess || (page == run.page && flags & NEEDS_FIRST))) copy->uses = 1;
+      if (copy->uses < uses) copy->uses = (uint8_t)uses;
+      if (!copy->uses && page == run.page && flags & NEEDS_FIRST) copy->uses = NEEDED;
       add_to_batch(updates, &joins, page);
     } else if (state == DORMANT || (state == SHARED && flags & FOR_WRITING)) {
       if (state == DORMANT) dsm_note_use(copy);
@@ -70,7 +72,7 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, bool is_gues
 }
 
 uint64_t dsm_obtain(updates_t *updates, region_t *region, uint64_t page, uint64_t end, bool write) {
-  dsm_request(updates, (struct run){region, page, end}, write ? FOR_WRITING : 0, false);
+  dsm_request(updates, (struct run){region, page, end}, write ? FOR_WRITING : 0, NEEDED);
   while (page < end && has_access(region, page, write)) page++;
   return page;
 }
@@ -106,6 +108,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
     dsm_make_twin(updates, region, page);
     region->states[page] = EXCLUSIVE;
   }
+  if (in.header->flags & MOVES) dsm_request(updates, run, FOR_WRITING, GUESSED);
   updates->status.counts.pages_in += run.end - run.page;
   updates->status.counts.bytes_in += (run.end - run.page) << region->page_shift;
   dsm_grant(updates, run);
@@ -113,7 +116,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
 
 static void forget_copy(updates_t *updates, region_t *region, uint64_t page) {
   if (region->copies[page].twin) dsm_end_twin(updates, region, page);
-  region->copies[page].flags &= DSM_IS_PINNED;
+  region->copies[page].flags &= DSM_IS_PINNED | DSM_HAS_MOVED;
   region->states[page] = INVALID;
   updates->status.has_news = true;
 }
@@ -160,7 +163,8 @@ static void claim(updates_t *updates, struct run run, bool for_writing) {
     copy_t *copy = &region->copies[page];
     make_private(updates, region, page);
     copy->flags |= DSM_IS_CLAIMED;
-    copy->uses = region->has_homes ? HOME_USES : for_writing ? 0 : copy->uses;
+    if (for_writing && copy->uses == NEEDED) copy->uses = GUESSED;
+    if (region->has_homes) copy->uses = HOME_USES;
     copy->version++;
   }
   dsm_grant(updates, run);

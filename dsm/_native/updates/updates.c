@@ -3,6 +3,8 @@
 
 #include <stdlib.h>
 
+#define TOLERATED_WASTE 512 /* comparisons of blocks; they cost about as much as one revocation */
+
 static void free_messages(struct list *messages) {
   EACH(struct message, it, *messages) free(it->payload);
   free(messages->items);
@@ -13,12 +15,18 @@ updates_t *dsm_updates_new(uint32_t node, const struct dsm_update_host *host, ui
   if (!updates) return NULL;
   updates->host = *host;
   updates->node = node;
+  updates->status.tolerated_waste = TOLERATED_WASTE;
   updates->round.latest = round;
   return updates;
 }
 
 void dsm_updates_free(updates_t *updates) {
-  EACH(struct dsm_twin *, twin, updates->release.twins) free((*twin)->bytes), free(*twin);
+  EACH(struct dsm_twin *, twin, updates->release.twins) {
+    if ((*twin)->is_pooled) dsm_pool_give(&updates->release.pool, (*twin)->bytes);
+    if (!(*twin)->is_pooled) free((*twin)->bytes);
+    free(*twin);
+  }
+  dsm_pool_free(&updates->release.pool);
   EACH(struct early_change, it, updates->early_changes) free(it->entry);
   free_messages(&updates->inbox);
   free_messages(&updates->postponed);

@@ -27,7 +27,8 @@ enum dsm_copy_flag {
   DSM_IS_PRIVATE = 8,  /* it is the only subscriber, so it needs no twin */
   DSM_IS_PINNED = 16,  /* its workers must keep their access */
   DSM_IS_LEAVING = 32, /* it will unsubscribe, unless a worker touches the page first */
-  DSM_IS_CLAIMED = 64  /* it got the page untouched, and has not shared it since */
+  DSM_IS_CLAIMED = 64, /* it got the page untouched, and has not shared it since */
+  DSM_HAS_MOVED = 128  /* it has handed the page over to its first reader */
 };
 
 /* A node's record of its own copy of a page.  All zeros for a page that it has never used. */
@@ -51,6 +52,7 @@ struct dsm_stream {
   uint32_t slack;      /* bytes beyond `high` that it requests as well */
   uint32_t used_at;    /* the region's `faults` at its latest one */
   _Bool write;
+  _Bool is_shared; /* it has lost access to a page of its window, so other nodes write along with it */
 };
 
 /* A set of nodes for each page.  Plane n has the bits of nodes 64 n to 64 n + 63, or is NULL if they are all 0. */
@@ -84,6 +86,7 @@ struct dsm_update_region {
   struct dsm_page_sets subscribers, writers; /* the directory */
   struct dsm_stream streams[8];
   uint32_t faults;
+  _Bool has_moved_in_vain; /* this node has needed a page that it had handed over */
   uint64_t twin_count;
   uint64_t dropped; /* pages whose frames have become obsolete, until Python resets it */
   uint64_t invalidations;
@@ -114,6 +117,7 @@ struct dsm_update_counts {
 struct dsm_update_status {
   struct dsm_update_counts counts;
   uint64_t released;        /* the latest ticket of dsm_release that is complete */
+  uint64_t tolerated_waste; /* idle twins end together, after so many comparisons; the simulator lowers it */
   struct dsm_nodes awaited; /* the nodes that have yet to acknowledge the current release */
   _Bool has_news;           /* a waiting call may be able to continue */
   _Bool is_watched;         /* Python has waiting calls */

@@ -1,7 +1,8 @@
 /* Releases: they compare the twins, and send the differences to the subscribers.
  *
  * A page stays writable and keeps its twin across releases, so a loop has no faults.  The twin ends when the page has
- * not changed for some releases: the node revokes write access, and compares the page one last time.
+ * not changed for some releases: the node revokes write access, and compares the page one last time.  Revocations are
+ * expensive, so it waits until enough twins are idle, or a few have been for long.
  *
  * Releases cover the whole node, and never overlap.  One is complete when each receiver has acknowledged its last
  * UPDATE, or is left to the barrier's round (rounds.c).
@@ -65,6 +66,8 @@ static void review_twin(updates_t *updates, struct dsm_twin *twin) {
   if (region->states[twin->page] != EXCLUSIVE) {
     if (twin->is_final) dsm_end_twin(updates, region, twin->page);
   } else if (twin->idle > IDLE_RELEASES[copy->rewrites] && !(copy->flags & DSM_IS_PINNED)) {
+    updates->release.wasted += page_bytes(region) / DSM_BLOCK;
+    if (!updates->release.ends_twins) return;
     copy->rewrites += copy->rewrites < MOST_REWRITES;
     dsm_lower_page(updates, region, twin->page, SHARED);
   }
@@ -77,12 +80,25 @@ static bool is_final(updates_t *updates, const struct dsm_twin *twin) {
   return updates->host.is_revoked(twin->region, twin->page, 1, DSM_READ);
 }
 
+static struct dsm_block block_of(const struct dsm_twin *twin, uint32_t index) {
+  uint64_t at = (uint64_t)index * DSM_BLOCK;
+  return (struct dsm_block){twin->region->frames + (twin->page << twin->region->page_shift) + at, twin->bytes + at};
+}
+
+/* The block that will be compared after this one, for prefetching. */
+static struct dsm_block next_block(const updates_t *updates, const struct dsm_twin *twin, uint32_t index) {
+  if (index + 1 < page_bytes(twin->region) / DSM_BLOCK) return block_of(twin, index + 1);
+  struct dsm_twin *const *at = ITEM(updates->release.twins, struct dsm_twin *, updates->release.next);
+  uint32_t left = updates->release.end - updates->release.next - 1;
+  if (left >= 2) __builtin_prefetch(at[2]);
+  return left && at[1]->bytes ? block_of(at[1], 0) : block_of(twin, index);
+}
+
 static void compare_block(updates_t *updates, struct slice *slice, struct dsm_twin *twin, uint32_t index) {
   region_t *region = twin->region;
   uint64_t block = (twin->page << (region->page_shift - DSM_BLOCK_SHIFT)) + index;
   uint8_t *out = updates->release.slice + slice->starts[slice->count], *entry = out + sizeof(struct entry_prefix);
-  uint64_t bytes =
-      dsm_diff_block(region->frames + block * DSM_BLOCK, twin->bytes + (size_t)index * DSM_BLOCK, block, entry);
+  uint64_t bytes = dsm_diff_block(block_of(twin, index), next_block(updates, twin, index), block, entry);
   if (!bytes) return;
   memcpy(out, &(struct entry_prefix){region->number}, sizeof(struct entry_prefix));
   dsm_log_entry(updates, region, entry, stamp_of(updates->time, updates->node));
@@ -184,6 +200,8 @@ static void begin_release(updates_t *updates) {
   release->round = updates->round.number;
   release->needs_acks = false;
   release->is_comparing = true;
+  if (release->ends_twins) release->wasted = 0;
+  release->ends_twins = release->wasted >= updates->status.tolerated_waste;
   release->next = release->block = 0;
   release->end = release->twins.count;
   release->receivers = (nodes_t){0};

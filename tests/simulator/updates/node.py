@@ -137,6 +137,7 @@ class Node:
         self.engine = Engine(number)
         self.engine.nodes = tuple(program.threads)
         self.updates = self.engine.updates = updates_module.Updates(native, self._round, self._bind)
+        self.updates.status.tolerated_waste = 0
         self.barrier = Barrier(number, program.parties, self.updates, self.send, partial(self._answer, 0))
         _running.append(self)
         for region in self.memory:

@@ -1,0 +1,142 @@
+"""What the update protocol costs before a program's steps repeat: loading, task queues and sparse updates."""
+
+import numpy as np
+import pytest
+
+from dsm.base.settings import settings
+from dsm.testing import Cluster
+
+PAGE_ITEMS = 512
+#: One row in each of 300 pages of a table with short rows.
+TABLE, ROWS = (40_000, 64), np.arange(300) * 128
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(nodes=4) as cluster:
+        yield cluster
+
+
+def _loaded(node, name, pages):
+    array = node.array(name, pages * PAGE_ITEMS, consistency="release")
+    if node.rank == 0:
+        array[:] = 1
+    node.barrier()
+    return array
+
+
+def _scan_in_turns(node):
+    """Return the pages that this node must fetch after the others have scanned their parts."""
+    array = _loaded(node, "input", 16384)
+    for rank in range(node.size):
+        assert node.rank != rank or array[node.part(len(array))].all()
+        node.barrier()
+    before = node.statistics().pages_in
+    assert node.rank or array.all()
+    return node.statistics().pages_in - before
+
+
+def test_a_loaded_array_moves_to_the_nodes_that_scan_it(cluster):
+    assert cluster.all(_scan_in_turns)[0] >= 0.9 * 16384 * 3 / 4
+
+
+def _read_table_in_turns(node):
+    table = _loaded(node, "constants", 8192)
+    before = node.statistics().pages_in
+    for part in np.split(table, 8):
+        for rank in 1, 0:
+            assert node.rank != rank or part.all()
+            node.barrier()
+    return node.statistics().pages_in - before
+
+
+def test_a_loader_that_reads_its_table_again_keeps_the_rest_of_it(cluster):
+    assert cluster.all(_read_table_in_turns)[0] <= 8192 // 3
+
+
+def _fill_rows_as_tasks(node, tasks):
+    results, counter = node.array("results", (tasks, 100), consistency="release"), node.atomic("next")
+    before = node.statistics().faults
+    while (task := counter.fetch_add(1)) < tasks:
+        results[task] = task
+    faults = node.statistics().faults - before
+    node.barrier()
+    assert (results[:, -1] == np.arange(tasks)).all()
+    return faults
+
+
+def test_workers_that_fill_an_array_together_do_not_fault_on_each_page(cluster):
+    tasks = 5000
+    assert max(cluster.all(_fill_rows_as_tasks, tasks)) <= 0.75 * tasks * 100 / PAGE_ITEMS
+
+
+# -- a load that repeats a remote one ------------------------------------------------------------------------
+
+needs_fast_path = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
+
+
+def _table(node, name):
+    return node.array(name, TABLE, consistency="release")
+
+
+def _fill_table(node, name):
+    _table(node, name)[:] = 1
+    node.release()
+
+
+def _double_rows(node, name):
+    table, before = _table(node, name), node.statistics().rows_remote
+    table[ROWS] += table[ROWS]
+    return node.statistics().rows_remote - before
+
+
+def _least(node, name):
+    return _table(node, name)[ROWS].min()
+
+
+@needs_fast_path
+def test_an_update_that_reads_its_rows_twice_loads_them_once(cluster):
+    owner, user = cluster.workers[1], cluster.workers[2]
+    owner.call(_fill_table, "twice")
+    counts = [user.call(_double_rows, "twice") for _ in range(2)]  # a stray message prevents the reuse
+    assert min(counts) == 2 * len(ROWS) and owner.call(_least, "twice") == 4
+
+
+def _change_between_loads(node, name, change):
+    """Rank 2 loads rows twice in one update.  Returns its second result."""
+    table, seen = _table(node, name), []
+
+    def change_and_load():
+        change(node, table)
+        seen.append(table[ROWS].min())
+        return 0
+
+    node.barrier()
+    if node.rank == 2:
+        table[ROWS] += change_and_load()
+    else:
+        change(node, table)
+    return seen
+
+
+def _owner_stores(node, table):
+    node.barrier()
+    if node.rank == 1:
+        table[ROWS] = 5
+    node.barrier()
+
+
+def _user_stores(node, table):
+    if node.rank == 2:
+        table[ROWS] = 5
+
+
+def _user_adds(node, table):
+    if node.rank == 2:
+        node.add_at(table, ROWS, 4)
+
+
+@pytest.mark.parametrize("change", [_owner_stores, _user_stores, _user_adds])
+def test_a_repeated_load_sees_the_writes_in_between(cluster, change):
+    cluster.workers[1].call(_fill_table, change.__name__)
+    assert cluster.all(_change_between_loads, change.__name__, change)[2] == [5]
