@@ -52,7 +52,7 @@ def _messages(data: bytes) -> Iterator[tuple[int, bytes, bytes]]:
         sender, kind, flags, node, region, count, request, page, time, length = _MESSAGE.unpack_from(data)
         payload, data = data[_MESSAGE.size :][:length], data[_MESSAGE.size + length :]
         header = headers.pack(
-            Family.UPDATES, kind % 16, flags, _widen(node, 16), 0, len(payload), region % 4,
+            Family.UPDATES, kind % 20, flags, _widen(node, 16), 0, len(payload), region % 4,
             _widen(count, 32), _widen(request, 32), _widen(page, 64), _widen(time, 64),
         )  # fmt: skip
         yield 1 + sender % 2, header, payload
@@ -73,7 +73,7 @@ def count_rejected(data: bytes) -> int:
                 node.apply(what)
             before = _state(node)
             try:
-                node.apply(("receive", sender, 0, "on_update", header, payload))
+                node.apply(("receive", sender, (0, 0), "on_update", header, payload))
             except WireError as error:
                 assert str(error) and _state(node) == before and not node.apply(("advance",))
                 rejected += 1
@@ -119,4 +119,8 @@ def valid_messages() -> list[bytes]:
         message(UpdateKind.LOST, remote, node=2),
         message(UpdateKind.PING),
         message(UpdateKind.PONG),
+        message(UpdateKind.RESET, remote, node=2),
+        message(UpdateKind.RETRY, remote, node=2),
+        message(UpdateKind.RECOVER),
+        message(UpdateKind.RECOVERED),
     ]

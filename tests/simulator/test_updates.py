@@ -7,15 +7,21 @@ from dataclasses import replace
 
 import pytest
 
+from dsm._native import lib
 from dsm.base.limits import BARRIER_FANOUT
+from dsm.protocol.coherence.updates.node import node_set
+from dsm.protocol.wire.header import Family, pack
+from dsm.protocol.wire.updates import UpdateKind
 from helpers.matrix import repeats
 from simulator import report, run_seed
 from simulator.runner import MODELS
 from simulator.updates.cluster import UpdateCluster
+from simulator.updates.node import Node
 from simulator.updates.program import STYLES, Program, Step
 
 PARTS = MODELS["updates"].parts
 PAGE_BYTES = 4096
+WANTS_ACK, ENDS_ROUND = 1, 2
 #: The steps in which the nodes of a stencil subscribe, acknowledge updates and wake their dormant copies.
 WARM_UP = 8
 
@@ -45,6 +51,30 @@ def test_many_seeds_pass():
 
 def test_a_seed_determines_the_run():
     assert run_seed(3, model="updates").digest == run_seed(3, model="updates").digest
+
+
+def test_the_answer_for_an_earlier_cancelled_round_does_not_end_a_later_one():
+    program = Program({0: [[]], 1: [[]]}, (0, 1))
+    with closing(Node(0, program, is_eager=True)) as node:
+
+        def receive(kind, flags=0, request=0):
+            header = pack(Family.UPDATES, kind, flags, 0, 0, 0, 0, 0, request, 0, 0)
+            node.apply(("receive", 1, (0, 0), "on_update", header, b""))
+
+        def cancel(round):
+            node.updates.latest_round[0] = round
+            lib.dsm_round_begin(node.updates.native, node_set((0, 1)))
+            node.apply(("end_counting",))
+
+        node.end_counting = lambda: node.updates.end_counting(lambda: None)
+        receive(UpdateKind.UPDATE, WANTS_ACK)
+        cancel(1)
+        receive(UpdateKind.UPDATE, ENDS_ROUND, 1)
+        cancel(2)
+        receive(UpdateKind.PONG, request=1)
+        assert node.updates.status.is_in_round
+        receive(UpdateKind.PONG, request=2)
+        assert not node.updates.status.is_in_round
 
 
 def stencil_step(node, nodes, number):

@@ -18,6 +18,7 @@
 /* All links of a node.  All zeros is a valid state without links. */
 struct dsm_links {
   uint32_t version, epoch;
+  uint32_t heard_epoch;                         /* the highest in any member's header so far */
   uint32_t round;                               /* the highest in any header so far */
   _Atomic uint64_t *news;                       /* of the node's control block, or NULL */
   uint32_t nodes, fds;                          /* lengths of the two tables */

@@ -110,17 +110,18 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint3
   }
 }
 
+void dsm_begin_leaving(updates_t *updates, region_t *region, uint64_t page) {
+  if (has_access(region, page, false)) dsm_lower_page(updates, region, page, DORMANT);
+  region->copies[page].flags |= DSM_IS_LEAVING;
+  dsm_extend_runs(&updates->leaving, region, page);
+}
+
 void dsm_unsubscribe(updates_t *updates, region_t *region, uint64_t page, uint64_t end) {
   for (; page < end; page++) {
     copy_t *copy = &region->copies[page];
     if (!has_copy(region, page) || region->states[page] == LEAVING || is_lost(region, page)) continue;
     if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE | DSM_IS_LEAVING)) continue;
     if (has_node(&updates->dead, directory_of(region, page))) continue;
-    if (region->states[page] != DORMANT) dsm_lower_page(updates, region, page, DORMANT);
-    copy->flags |= DSM_IS_LEAVING;
-    struct run *last = updates->leaving.count ? ITEM(updates->leaving, struct run, updates->leaving.count - 1) : NULL;
-    if (!last || last->region != region || last->end != page)
-      *(last = ADD(updates->leaving, struct run)) = (struct run){region, page, page};
-    last->end++;
+    dsm_begin_leaving(updates, region, page);
   }
 }

@@ -35,6 +35,28 @@ static void store_entry(struct run run, const struct entry *entry) {
   for (uint64_t page = run.page; page < run.end; page++) region->owners[page] = (uint16_t)(entry->owner + 1);
 }
 
+static bool has_several(const nodes_t *nodes) { return next_node(nodes, next_node(nodes, 0) + 1) < DSM_NODES; }
+
+static void postpone(updates_t *updates, struct input in) {
+  *ADD(updates->postponed, struct message) = (struct message){in.sender, *in.header, NULL};
+}
+
+/* True if this node may have yet to reset pages for a death that other nodes know of. */
+static bool awaits_news(updates_t *updates) {
+  return updates->recovery.awaits_news |= updates->host.is_uninformed(updates);
+}
+
+/* A reset is over when only one subscriber is left. */
+static bool has_resets(const updates_t *updates, struct run run) {
+  for (uint64_t page = run.page; page < run.end && !is_empty(&updates->dead); page++) {
+    if (!run.region->copies[page].is_resetting) continue;
+    nodes_t subscribers = set_at(&run.region->subscribers, page);
+    if (has_several(&subscribers)) return true;
+    run.region->copies[page].is_resetting = false;
+  }
+  return false;
+}
+
 static void send_members(updates_t *updates, uint32_t node, header_t header, const struct entry *entry) {
   struct members payload = {.owner = entry->owner};
   uint32_t words = 0;
@@ -95,6 +117,12 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
 
 void dsm_on_join(updates_t *updates, struct input in) {
   struct run run = in.run;
+  /* A node that only waited would not acknowledge the changes to its earlier copy, which the reset may need. */
+  if (awaits_news(updates) || has_resets(updates, run)) {
+    dsm_send(updates, in.sender, dsm_about(DECLINE, AWAITS_RETRY, run, in.sender), NULL, 0);
+    postpone(updates, in);
+    return;
+  }
   while (run.page < run.end) {
     struct run part = leading_part(run);
     if (in.header->flags & IF_UNTOUCHED && run.region->owners[run.page]) {
@@ -138,29 +166,48 @@ static void change(updates_t *updates, struct run run, uint32_t node, enum kind 
   publish(updates, run, header, &entry);
 }
 
-void dsm_on_upgrade_or_leave(updates_t *updates, struct input in) {
-  struct run run = in.run;
-  if (has_joins(updates, run)) {
-    *ADD(updates->postponed, struct message) = (struct message){in.sender, *in.header, NULL};
-    return;
-  }
+static void change_all(updates_t *updates, struct run run, uint32_t node, enum kind kind) {
   for (struct run part; run.page < run.end; run.page = part.end) {
     part = leading_part(run);
-    change(updates, part, in.sender, in.header->kind);
+    change(updates, part, node, kind);
   }
 }
 
-static void resume_postponed(updates_t *updates) {
-  for (uint32_t i = 0; i < updates->postponed.count;) {
-    struct message *waiting = ITEM(updates->postponed, struct message, i), message = *waiting;
-    const header_t *header = &message.header;
-    struct run run = {dsm_update_region(updates, header->region), header->page, header->page + header->count};
-    if (has_joins(updates, run)) {
-      i++;
-      continue;
+/* ---- postponed messages ---- */
+
+/* Handle a message if it need not wait any longer. */
+static bool resume(updates_t *updates, uint32_t sender, const header_t *header) {
+  struct run run = {dsm_update_region(updates, header->region), header->page, header->page + header->count};
+  if (header->kind == RECOVER) {
+    if (awaits_news(updates)) return false;
+    dsm_send(updates, sender, (header_t){.kind = RECOVERED}, NULL, 0);
+  } else if (header->kind == JOIN) {
+    if (awaits_news(updates) || has_resets(updates, run)) return false;
+    dsm_send(updates, sender, dsm_about(RETRY, 0, run, sender), NULL, 0);
+  } else {
+    if (has_joins(updates, run)) return false;
+    change_all(updates, run, sender, header->kind);
+  }
+  return true;
+}
+
+void dsm_resume_postponed(updates_t *updates) {
+  updates->recovery.awaits_news = false;
+  for (uint32_t before = 0; before != updates->postponed.count;) { /* a departure can end a reset */
+    before = updates->postponed.count;
+    updates->postponed.count = 0;
+    for (struct message *it = updates->postponed.items; it < ITEM(updates->postponed, struct message, before); it++) {
+      if (!resume(updates, it->sender, &it->header))
+        *ITEM(updates->postponed, struct message, updates->postponed.count++) = *it;
     }
-    REMOVE_ITEM(updates->postponed, waiting);
-    dsm_on_upgrade_or_leave(updates, (struct input){message.sender, header, NULL, run});
+  }
+}
+
+void dsm_on_request(updates_t *updates, struct input in) {
+  if (!resume(updates, in.sender, in.header)) {
+    postpone(updates, in);
+  } else if (!is_empty(&updates->dead)) {
+    dsm_resume_postponed(updates);
   }
 }
 
@@ -168,7 +215,7 @@ void dsm_on_joined(updates_t *updates, struct input in) {
   EACH(struct join, join, updates->joins) {
     if (join->node != in.sender || join->owner != in.header->node || !overlaps(join->run, in.run)) continue;
     REMOVE_ITEM(updates->joins, join);
-    resume_postponed(updates);
+    dsm_resume_postponed(updates);
     return;
   }
 }
@@ -185,6 +232,11 @@ static void exclude_joining(const updates_t *updates, struct run *run, nodes_t *
   }
 }
 
+static void reset(updates_t *updates, struct run run, const nodes_t *subscribers) {
+  for (uint64_t page = run.page; page < run.end; page++) run.region->copies[page].is_resetting = true;
+  EACH_NODE(node, subscribers) dsm_send(updates, node, dsm_about(RESET, 0, run, node), NULL, 0);
+}
+
 void dsm_remove_dead(updates_t *updates, struct run run) {
   for (struct run part; run.page < run.end; run.page = part.end) {
     part = leading_part(run);
@@ -192,7 +244,9 @@ void dsm_remove_dead(updates_t *updates, struct run run) {
     nodes_t before = entry.subscribers;
     remove_nodes(&entry.subscribers, &updates->dead);
     if (same_nodes(&before, &entry.subscribers)) continue;
+    nodes_t writers = entry.writers;
     remove_nodes(&entry.writers, &updates->dead);
+    bool may_differ = !same_nodes(&writers, &entry.writers) && has_several(&entry.subscribers);
     nodes_t holders = entry.subscribers;
     exclude_joining(updates, &part, &holders);
     if (is_empty(&holders)) {
@@ -202,10 +256,11 @@ void dsm_remove_dead(updates_t *updates, struct run run) {
     }
     if (has_node(&updates->dead, entry.owner)) replace_owner(&entry, &holders);
     publish(updates, part, dsm_about(MEMBERS, 0, part, updates->node), &entry);
+    if (may_differ) reset(updates, part, &entry.subscribers);
   }
 }
 
-void dsm_updates_restart_joins(updates_t *updates) {
+void dsm_restart_joins(updates_t *updates) {
   for (uint32_t i = updates->joins.count; i--;) {
     struct join join = *ITEM(updates->joins, struct join, i);
     bool is_alive = !has_node(&updates->dead, join.node);
@@ -216,7 +271,6 @@ void dsm_updates_restart_joins(updates_t *updates) {
       admit(updates, part, join.node, join.flags);
     }
   }
-  resume_postponed(updates);
 }
 
 /* ---- reports ---- */

@@ -36,6 +36,11 @@ static bool is_congested(updates_t *updates, uint32_t node) {
   return link && link->blocked && link->unread > CONGESTED_BYTES;
 }
 
+static bool is_uninformed(updates_t *updates) {
+  const struct dsm_links *links = driver_of(updates)->path.paths->links;
+  return links->heard_epoch > links->epoch;
+}
+
 static void grant(region_t *region, uint64_t page, uint64_t count, uint32_t level) {
   dsm_raise(region->tables, page, count, level, UINT64_MAX);
 }
@@ -72,7 +77,8 @@ static region_t *region_of(const updates_t *updates, const struct dsm_event *eve
   bool is_fault = event->op == DSM_OP_FAULT_READ || event->op == DSM_OP_FAULT_WRITE;
   region_t *region = is_fault || event->op == DSM_OP_ANNOUNCE ? dsm_update_region(updates, event->object) : NULL;
   if (!region || region->is_limited) return NULL;
-  bool is_valid = is_fault ? event->a < region->pages && !is_lost(region, event->a)
+  bool is_valid = is_fault ? event->a < region->pages &&
+                                 dsm_lost_with(updates, region, event->a, event->op == DSM_OP_FAULT_WRITE) < 0
                            : event->a < event->b && event->b <= DSM_ANNOUNCED_RUNS;
   return is_valid ? region : NULL;
 }
@@ -95,7 +101,7 @@ static bool awaits_runs(struct dsm_update_driver *driver, region_t *region, stru
     if (page >= end || end > region->pages) continue;
     if (is_new) driver->updates->status.counts.pages_announced += end - page;
     page = dsm_obtain(driver->updates, region, page, end, event->c);
-    waits |= page < end && !is_lost(region, page);
+    waits |= page < end && dsm_lost_with(driver->updates, region, page, event->c) < 0;
     if (!waits) event->ip = index + 1;
   }
   return waits;
@@ -137,7 +143,7 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const header_t *h
 
 static bool on_answer(struct dsm_path *path, uint32_t worker, uint32_t slot) {
   struct dsm_update_driver *driver = (struct dsm_update_driver *)path;
-  if (!dsm_is_behind(driver->updates)) return false;
+  if (dsm_may_acquire(driver->updates)) return false;
   *ADD(driver->withheld, uint32_t) = worker * DSM_SLOTS + slot;
   return true;
 }
@@ -153,7 +159,7 @@ static uint64_t on_pass(struct dsm_path *path) {
   struct dsm_update_driver *driver = (struct dsm_update_driver *)path;
   updates_t *updates = driver->updates;
   enum dsm_progress progress = dsm_updates_advance(updates);
-  if (driver->withheld.count && !dsm_is_behind(updates)) {
+  if (driver->withheld.count && dsm_may_acquire(updates)) {
     EACH(uint32_t, it, driver->withheld) dsm_answer_again(path->control_block, *it / DSM_SLOTS, *it % DSM_SLOTS);
     driver->withheld.count = 0;
   }
@@ -172,8 +178,8 @@ static bool on_idle(struct dsm_path *path, bool was_idle) {
 struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links *links, bool is_fast,
                                                 bool (*prepare)(region_t *, uint64_t, uint64_t, bool)) {
   struct dsm_update_driver *driver = calloc(1, sizeof *driver);
-  const struct dsm_update_host host = {send_message, is_congested, grant,   revoke_access, is_revoked,
-                                       load,         store,        prepare, driver};
+  const struct dsm_update_host host = {send_message, is_congested, is_uninformed, grant,   revoke_access,
+                                       is_revoked,   load,         store,         prepare, driver};
   if (driver) driver->updates = dsm_updates_new(node, &host, &links->round);
   if (!driver || !driver->updates) {
     free(driver);

@@ -42,17 +42,19 @@ void dsm_round_end(updates_t *updates, const nodes_t *senders) {
 void dsm_round_cancel(updates_t *updates) {
   if (updates->round.stage != AWAITS_ROOT) return;
   updates->round.awaited = updates->round.acknowledged;
-  EACH_NODE(node, &updates->round.awaited) dsm_send(updates, node, (header_t){.kind = PING}, NULL, 0);
+  EACH_NODE(node, &updates->round.awaited)
+  dsm_send(updates, node, (header_t){.kind = PING, .request = updates->round.number}, NULL, 0);
   set_stage(updates, AWAITS_PONGS);
   dsm_check_round(updates);
 }
 
 void dsm_on_ping(updates_t *updates, struct input in) {
-  dsm_send(updates, in.sender, (header_t){.kind = PONG}, NULL, 0);
+  dsm_send(updates, in.sender, (header_t){.kind = PONG, .request = in.header->request}, NULL, 0);
 }
 
 void dsm_on_pong(updates_t *updates, struct input in) {
-  if (updates->round.stage == AWAITS_PONGS) remove_node(&updates->round.awaited, in.sender);
+  bool is_current = in.header->request == updates->round.number; /* a round can end before its PONG arrives */
+  if (updates->round.stage == AWAITS_PONGS && is_current) remove_node(&updates->round.awaited, in.sender);
   dsm_check_round(updates);
 }
 

@@ -44,6 +44,13 @@ region_t *dsm_update_region(const updates_t *updates, uint64_t number) {
   return at != ITEM(updates->regions, region_t *, updates->regions.count) && (*at)->number == number ? *at : NULL;
 }
 
+void dsm_extend_runs(struct list *runs, region_t *region, uint64_t page) {
+  struct run *last = runs->count ? ITEM(*runs, struct run, runs->count - 1) : NULL;
+  if (!last || last->region != region || last->end != page)
+    *(last = ADD(*runs, struct run)) = (struct run){region, page, page};
+  last->end++;
+}
+
 bool dsm_prepare(updates_t *updates, struct run run) {
   return !run.region->needs_preparing || updates->host.prepare(run.region, run.page, run.end - run.page, false);
 }

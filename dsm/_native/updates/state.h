@@ -8,6 +8,8 @@
  *   writer.c       compares twins, and releases       UPDATE to the other subscribers
  *   receiver.c     stores other nodes' changes        ACK, unless the barrier's round replaces it (rounds.c)
  *
+ * recovery.c adds the steps after a death.
+ *
  * A copy passes through these states.  Only DORMANT hides a valid copy from workers, to find out whether they use it.
  *
  *   INVALID --JOIN--> READING --DATA--> SHARED <--twin--> EXCLUSIVE
@@ -24,7 +26,26 @@
 #include "updates/nodes.h"
 
 /* dsm/protocol/wire/updates.py describes each kind and flag. */
-enum kind { JOIN = 1, UPGRADE, LEAVE, JOINED, MEMBERS, DECLINE, LOST, MARKER, CHANGES, DATA, UPDATE, ACK, PING, PONG };
+enum kind {
+  JOIN = 1,
+  UPGRADE,
+  LEAVE,
+  JOINED,
+  MEMBERS,
+  DECLINE,
+  LOST,
+  MARKER,
+  CHANGES,
+  DATA,
+  UPDATE,
+  ACK,
+  PING,
+  PONG,
+  RESET,
+  RETRY,
+  RECOVER,
+  RECOVERED
+};
 enum {
   FOR_WRITING = 1,
   WHILE_ALIKE = 2,
@@ -35,6 +56,7 @@ enum {
   IS_KEPT = 64,
   MOVES = 128
 };
+enum { AWAITS_RETRY = 1 };
 enum { WANTS_ACK = 1, ENDS_ROUND = 2 };
 
 enum state { INVALID = 0, SHARED = 1, EXCLUSIVE = 2, READING = 3, LEAVING = 8, DORMANT = 9 }; /* states.py */
@@ -136,6 +158,7 @@ struct logged_change {
 struct peer {
   uint32_t early;       /* its entries in `early_changes` */
   uint32_t ended_round; /* the latest round whose last UPDATE has arrived from it */
+  uint32_t unanswered;  /* RECOVER messages to it */
   bool is_owed_ack;
 };
 
@@ -188,6 +211,12 @@ struct dsm_updates {
     nodes_t parties, receivers, awaited;
     nodes_t acknowledged; /* only these nodes may leave their updates to a round */
   } round;
+
+  struct {
+    nodes_t unasked, awaited; /* directories */
+    struct list revoking;     /* runs with suspect pages that workers may still have mapped */
+    bool awaits_news;         /* the directory has postponed a message from a node that knows of a later death */
+  } recovery;
 };
 
 static inline uint64_t page_bytes(const region_t *region) { return UINT64_C(1) << region->page_shift; }
@@ -206,6 +235,11 @@ static inline bool has_access(const region_t *region, uint64_t page, bool write)
 static inline uint32_t directory_of(const region_t *region, uint64_t page) {
   uint64_t run = page / region->run_pages;
   return region->members[(region->has_homes ? run : run * 0x9E3779B1 >> 7) % region->member_count];
+}
+
+/* True if a death has made a page read-only for good (recovery.c). */
+static inline bool is_frozen(const updates_t *updates, const region_t *region, uint64_t page) {
+  return region->copies[page].flags & DSM_IS_SUSPECT && has_node(&updates->dead, directory_of(region, page));
 }
 
 static inline uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
@@ -240,6 +274,8 @@ void *dsm_allocate(size_t bytes);
 /* The position in `regions` of the first region whose number is at least `number`. */
 region_t **dsm_region_position(const updates_t *updates, uint64_t number);
 region_t *dsm_update_region(const updates_t *updates, uint64_t number);
+/* Add a page to a list of runs. */
+void dsm_extend_runs(struct list *runs, region_t *region, uint64_t page);
 bool dsm_prepare(updates_t *updates, struct run run);
 header_t dsm_about(enum kind kind, uint8_t flags, struct run run, uint32_t node);
 void dsm_enqueue(updates_t *updates, uint32_t sender, const header_t *header, const void *payload);
@@ -271,6 +307,8 @@ void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum st
 void dsm_flush_revocation(updates_t *updates);
 void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page);
 void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page);
+/* Revoke access to a page, and unsubscribe from it as soon as possible. */
+void dsm_begin_leaving(updates_t *updates, region_t *region, uint64_t page);
 void dsm_note_use(copy_t *copy);
 void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint32_t round);
 
@@ -285,16 +323,29 @@ bool dsm_find_later_changes(const updates_t *updates, const region_t *region, ui
 
 /* ---- subscriber.c ---- */
 
-handler_t dsm_on_members, dsm_on_decline, dsm_on_lost, dsm_on_data;
+handler_t dsm_on_members, dsm_on_decline, dsm_on_retry, dsm_on_lost, dsm_on_data;
 /* Request the missing access, with these flags of JOIN.  New copies start with at least these `uses`. */
 void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses uses);
 enum dsm_progress dsm_advance_leaving(updates_t *updates);
-void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *living);
+void dsm_lose(updates_t *updates, region_t *region, uint64_t page, uint32_t node);
 
 /* ---- directory.c ---- */
 
-handler_t dsm_on_join, dsm_on_upgrade_or_leave, dsm_on_joined;
+handler_t dsm_on_join, dsm_on_joined;
+handler_t dsm_on_request; /* UPGRADE, LEAVE or RECOVER, which may be postponed */
+void dsm_resume_postponed(updates_t *updates);
 void dsm_remove_dead(updates_t *updates, struct run run);
+void dsm_restart_joins(updates_t *updates);
+
+/* ---- recovery.c ---- */
+
+handler_t dsm_on_reset, dsm_on_recovered;
+/* After a death: the next dsm_ask_directories must include the run's directory if this node shares a page of it. */
+void dsm_note_directory(updates_t *updates, struct run run);
+void dsm_ask_directories(updates_t *updates);
+void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *living);
+enum dsm_progress dsm_advance_recovery(updates_t *updates);
+bool dsm_is_recovering(updates_t *updates);
 
 /* ---- owner.c ---- */
 

@@ -41,6 +41,11 @@ static void make_writable(updates_t *updates, struct batch *upgrades, uint64_t p
   add_to_batch(updates, upgrades, page);
 }
 
+int dsm_lost_with(const updates_t *updates, const region_t *region, uint64_t page, bool write) {
+  if (is_lost(region, page)) return region->owners[page] - LOST_OWNER;
+  return write && is_frozen(updates, region, page) ? (int)directory_of(region, page) : -1;
+}
+
 void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses uses) {
   region_t *region = run.region;
   struct batch joins = {JOIN, flags, {region, 0, 0}}, upgrades = {UPGRADE, 0, {region, 0, 0}};
@@ -50,7 +55,9 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses us
     enum state state = region->states[page];
     if (state == INVALID && has_node(&updates->dead, directory_of(region, page)) && !is_lost(region, page))
       region->owners[page] = (uint16_t)(LOST_OWNER + directory_of(region, page));
-    if (is_lost(region, page)) continue;
+    if (dsm_lost_with(updates, region, page, flags & FOR_WRITING) >= 0) continue;
+    bool is_suspect = copy->flags & DSM_IS_SUSPECT;
+    if (is_suspect && !is_frozen(updates, region, page)) continue;
     region->has_moved_in_vain |= copy->flags & DSM_HAS_MOVED;
     if (state == INVALID) {
       region->states[page] = READING;
@@ -61,7 +68,7 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses us
     } else if (state == DORMANT || (state == SHARED && flags & FOR_WRITING)) {
       if (state == DORMANT) dsm_note_use(copy);
       region->states[page] = SHARED;
-      if (flags & FOR_WRITING || copy->twin) make_writable(updates, &upgrades, page);
+      if (flags & FOR_WRITING || (copy->twin && !is_suspect)) make_writable(updates, &upgrades, page);
       if (page < granted.page) granted.page = page;
       granted.end = page + 1;
     }
@@ -104,9 +111,13 @@ void dsm_on_data(updates_t *updates, struct input in) {
     region->copies[page].version++;
   }
   dsm_settle_early_changes(updates, run, in.sender, in.header);
-  for (uint64_t page = run.page; in.header->flags & FOR_WRITING && page < run.end; page++) {
-    dsm_make_twin(updates, region, page);
-    region->states[page] = EXCLUSIVE;
+  for (uint64_t page = run.page; page < run.end; page++) {
+    if (region->copies[page].flags & DSM_IS_SUSPECT) {
+      region->states[page] = DORMANT;
+    } else if (in.header->flags & FOR_WRITING) {
+      dsm_make_twin(updates, region, page);
+      region->states[page] = EXCLUSIVE;
+    }
   }
   if (in.header->flags & MOVES) dsm_request(updates, run, FOR_WRITING, GUESSED);
   updates->status.counts.pages_in += run.end - run.page;
@@ -124,13 +135,21 @@ static void forget_copy(updates_t *updates, region_t *region, uint64_t page) {
 void dsm_on_decline(updates_t *updates, struct input in) {
   struct run run = in.run;
   for (uint64_t page = run.page; page < run.end; page++) {
-    if (run.region->states[page] == READING) forget_copy(updates, run.region, page);
+    if (run.region->states[page] != READING) continue;
+    forget_copy(updates, run.region, page);
+    if (in.header->flags & AWAITS_RETRY) run.region->copies[page].flags |= DSM_IS_SUSPECT;
   }
   dsm_settle_early_changes(updates, run, 0, NULL);
 }
 
+void dsm_on_retry(updates_t *updates, struct input in) {
+  for (uint64_t page = in.run.page; page < in.run.end; page++) {
+    if (in.run.region->states[page] == INVALID) forget_copy(updates, in.run.region, page);
+  }
+}
+
 /* A copy that no writer knows of would become stale.  Its frame stays, because workers may still have it mapped. */
-static void lose(updates_t *updates, region_t *region, uint64_t page, uint32_t node) {
+void dsm_lose(updates_t *updates, region_t *region, uint64_t page, uint32_t node) {
   bool had_copy = has_copy(region, page);
   forget_copy(updates, region, page);
   if (had_copy) dsm_lower_page(updates, region, page, DORMANT);
@@ -139,7 +158,7 @@ static void lose(updates_t *updates, region_t *region, uint64_t page, uint32_t n
 
 void dsm_on_lost(updates_t *updates, struct input in) {
   struct run run = in.run;
-  for (uint64_t page = run.page; page < run.end; page++) lose(updates, run.region, page, in.header->node);
+  for (uint64_t page = run.page; page < run.end; page++) dsm_lose(updates, run.region, page, in.header->node);
   dsm_settle_early_changes(updates, run, 0, NULL);
 }
 
@@ -147,7 +166,7 @@ void dsm_on_lost(updates_t *updates, struct input in) {
 
 static void make_private(updates_t *updates, region_t *region, uint64_t page) {
   if (region->copies[page].twin) dsm_end_twin(updates, region, page);
-  region->copies[page].flags = (region->copies[page].flags & ~DSM_IS_LEAVING) | DSM_IS_PRIVATE;
+  region->copies[page].flags = (region->copies[page].flags & ~(DSM_IS_LEAVING | DSM_IS_SUSPECT)) | DSM_IS_PRIVATE;
   region->states[page] = EXCLUSIVE;
 }
 
@@ -250,7 +269,9 @@ static bool leave(updates_t *updates, struct run run, enum dsm_progress *progres
   for (uint64_t page = run.page; page < run.end; page++) {
     copy_t *copy = &run.region->copies[page];
     if (!(copy->flags & DSM_IS_LEAVING)) continue;
-    if (!updates->host.is_revoked(run.region, page, 1, DSM_NONE)) {
+    if (run.region->states[page] == READING) {
+      is_done = false;
+    } else if (!updates->host.is_revoked(run.region, page, 1, DSM_NONE)) {
       *progress = DSM_AWAITS_WORKERS;
       is_done = false;
     } else if (copy->twin || (copy->flags & DSM_IS_WRITER && !is_released(updates))) {
@@ -275,27 +296,6 @@ enum dsm_progress dsm_advance_leaving(updates_t *updates) {
   }
   updates->leaving.count = kept;
   return progress;
-}
-
-/* ---- deaths ---- */
-
-/* The subscribers can no longer change.  A node that does not know them sends its changes to all nodes. */
-void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *living) {
-  region_t *region = run.region;
-  nodes_t others = *living;
-  remove_node(&others, updates->node);
-  for (uint64_t page = run.page; page < run.end; page++) {
-    copy_t *copy = &region->copies[page];
-    if (region->states[page] == INVALID || is_lost(region, page)) continue;
-    if (region->states[page] == READING || region->states[page] == LEAVING) {
-      lose(updates, region, page, directory_of(region, page));
-      continue;
-    }
-    if (!(copy->flags & DSM_IS_WRITER)) dsm_sets_assign(&region->receivers, region->pages, page, page + 1, &others);
-    copy->flags = (copy->flags & ~(DSM_WILL_WRITE | DSM_IS_LEAVING)) | DSM_IS_WRITER;
-  }
-  dsm_settle_early_changes(updates, run, 0, NULL);
-  dsm_flush_revocation(updates);
 }
 
 nodes_t dsm_receivers_of(const region_t *region, uint64_t page) { return set_at(&region->receivers, page); }

@@ -30,8 +30,9 @@ void dsm_updates_free(updates_t *updates) {
   EACH(struct early_change, it, updates->early_changes) free(it->entry);
   free_messages(&updates->inbox);
   free_messages(&updates->postponed);
-  struct list *lists[] = {&updates->regions,   &updates->leaving,       &updates->joins,
-                          &updates->transfers, &updates->early_changes, &updates->release.twins};
+  struct list *lists[] = {&updates->regions,          &updates->leaving,       &updates->joins,
+                          &updates->transfers,        &updates->early_changes, &updates->release.twins,
+                          &updates->recovery.revoking};
   for (size_t i = 0; i < sizeof lists / sizeof *lists; i++) free(lists[i]->items);
   free(updates->log);
   free(updates);
@@ -74,11 +75,13 @@ void dsm_updates_drop(updates_t *updates, region_t *region) {
   dsm_flush_revocation(updates);
   dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0, NULL);
   remove_runs(&updates->leaving, sizeof(struct run), region);
+  remove_runs(&updates->recovery.revoking, sizeof(struct run), region);
   remove_runs(&updates->joins, sizeof(struct join), region);
   remove_runs(&updates->transfers, sizeof(struct transfer), region);
   for (uint32_t i = updates->postponed.count; i--;) {
     struct message *message = ITEM(updates->postponed, struct message, i);
-    if (message->header.region == region->number) REMOVE_ITEM(updates->postponed, message);
+    if (message->header.kind != RECOVER && message->header.region == region->number)
+      REMOVE_ITEM(updates->postponed, message);
   }
   REMOVE_ITEM(updates->regions, dsm_region_position(updates, region->number));
   free_sets(region);
@@ -93,8 +96,8 @@ static const struct {
   handler_t *handle;
 } KINDS[] = {
     [JOIN] = {TO_DIRECTORY, dsm_on_join},
-    [UPGRADE] = {TO_DIRECTORY, dsm_on_upgrade_or_leave},
-    [LEAVE] = {TO_DIRECTORY, dsm_on_upgrade_or_leave},
+    [UPGRADE] = {TO_DIRECTORY, dsm_on_request},
+    [LEAVE] = {TO_DIRECTORY, dsm_on_request},
     [JOINED] = {TO_DIRECTORY, dsm_on_joined},
     [MEMBERS] = {FROM_DIRECTORY, dsm_on_members},
     [DECLINE] = {FROM_DIRECTORY, dsm_on_decline},
@@ -106,6 +109,10 @@ static const struct {
     [ACK] = {NO_PAGES, dsm_on_ack},
     [PING] = {NO_PAGES, dsm_on_ping},
     [PONG] = {NO_PAGES, dsm_on_pong},
+    [RESET] = {FROM_DIRECTORY, dsm_on_reset},
+    [RETRY] = {FROM_DIRECTORY, dsm_on_retry},
+    [RECOVER] = {NO_PAGES, dsm_on_request},
+    [RECOVERED] = {NO_PAGES, dsm_on_recovered},
 };
 
 static bool has_valid_payload(const region_t *region, const header_t *header, const uint8_t *payload) {
@@ -188,8 +195,9 @@ static enum dsm_progress most(enum dsm_progress a, enum dsm_progress b) { return
 
 enum dsm_progress dsm_updates_advance(updates_t *updates) {
   drain_inbox(updates);
+  if (updates->recovery.awaits_news && !updates->host.is_uninformed(updates)) dsm_resume_postponed(updates);
   dsm_flush_revocation(updates);
-  enum dsm_progress progress = dsm_advance_transfers(updates);
+  enum dsm_progress progress = most(dsm_advance_recovery(updates), dsm_advance_transfers(updates));
   progress = most(progress, dsm_advance_leaving(updates));
   progress = most(progress, dsm_advance_release(updates));
   dsm_flush_revocation(updates);
@@ -211,7 +219,19 @@ void dsm_updates_recover(updates_t *updates, region_t *region, uint64_t page, ui
     struct run run = {region, page, chunk_end(region, page, end)};
     uint32_t directory = directory_of(region, page);
     if (directory == updates->node) dsm_remove_dead(updates, run);
-    if (has_node(&updates->dead, directory)) dsm_lose_directory(updates, run, living);
+    if (has_node(&updates->dead, directory)) {
+      dsm_lose_directory(updates, run, living);
+    } else {
+      dsm_note_directory(updates, run);
+    }
     page = run.end;
   }
 }
+
+void dsm_updates_resume(updates_t *updates) {
+  dsm_restart_joins(updates);
+  dsm_resume_postponed(updates);
+  dsm_ask_directories(updates);
+}
+
+bool dsm_may_acquire(updates_t *updates) { return !dsm_is_behind(updates) && !dsm_is_recovering(updates); }

@@ -28,7 +28,8 @@ enum dsm_copy_flag {
   DSM_IS_PINNED = 16,  /* its workers must keep their access */
   DSM_IS_LEAVING = 32, /* it will unsubscribe, unless a worker touches the page first */
   DSM_IS_CLAIMED = 64, /* it got the page untouched, and has not shared it since */
-  DSM_HAS_MOVED = 128  /* it has handed the page over to its first reader */
+  DSM_HAS_MOVED = 128, /* it has handed the page over to its first reader */
+  DSM_IS_SUSPECT = 256 /* copies may differ since a death, so its workers must wait for the reset (recovery.c) */
 };
 
 /* A node's record of its own copy of a page.  All zeros for a page that it has never used. */
@@ -36,10 +37,11 @@ struct dsm_copy {
   struct dsm_twin *twin;
   uint32_t version, faults[2]; /* for the page table that users see; faults for reading and for writing */
   uint32_t change;             /* the number of its latest entry in the log of changes */
-  uint16_t updates;            /* since it was last used */
-  uint8_t round;               /* the low bits of the last round that counted as an update */
-  uint8_t uses, rewrites;      /* how often it was needed after becoming dormant, and after losing its twin */
-  uint8_t flags;
+  uint16_t flags;
+  uint16_t updates;       /* since it was last used */
+  uint8_t round;          /* the low bits of the last round that counted as an update */
+  uint8_t uses, rewrites; /* how often it was needed after becoming dormant, and after losing its twin */
+  _Bool is_resetting;     /* in the directory: no node may join (recovery.c) */
 };
 
 /* Faults that belong together (predictor.c). */
@@ -97,6 +99,8 @@ struct dsm_update_host {
   /* `header` is a struct dsm_header.  Messages to one node arrive in order. */
   void (*send)(struct dsm_updates *updates, uint32_t node, const void *header, const uint8_t *payload);
   _Bool (*is_congested)(struct dsm_updates *updates, uint32_t node);
+  /* True if a message has shown that other nodes know of a death or a new member, and this one does not. */
+  _Bool (*is_uninformed)(struct dsm_updates *updates);
   void (*grant)(struct dsm_update_region *region, uint64_t page, uint64_t count, uint32_t level);
   /* Begin to revoke all access above `level`, and tell whether no worker has any left. */
   void (*revoke)(struct dsm_update_region *region, uint64_t page, uint64_t count, uint32_t level);
@@ -176,16 +180,21 @@ void dsm_round_end(struct dsm_updates *updates, const struct dsm_nodes *senders)
 void dsm_round_cancel(struct dsm_updates *updates);
 /* Count a round, or a new series of rounds, at the root. */
 void dsm_round_count(uint32_t *round);
-/* True while other nodes have passed a round whose changes this node lacks.  No acquire may end meanwhile. */
+/* True while other nodes have passed a round whose changes this node lacks. */
 _Bool dsm_is_behind(const struct dsm_updates *updates);
 
 /* ---- deaths ---- */
 
-/* Call these in order: the second for each touched range of each region. */
+/* Call the first three in order: the second for each touched range of each region. */
 void dsm_updates_mark_dead(struct dsm_updates *updates, uint32_t node);
 void dsm_updates_recover(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end,
                          const struct dsm_nodes *living);
-void dsm_updates_restart_joins(struct dsm_updates *updates);
+void dsm_updates_resume(struct dsm_updates *updates);
+/* False while the node is behind, or while a death could make it lose a worker's store. */
+_Bool dsm_may_acquire(struct dsm_updates *updates);
+/* The dead node that keeps this one from ever getting this access to a page; otherwise -1. */
+int dsm_lost_with(const struct dsm_updates *updates, const struct dsm_update_region *region, uint64_t page,
+                  _Bool write);
 
 /* ---- in a manager (driver.c) ---- */
 

@@ -192,7 +192,7 @@ class Delegation:
         elif (
             not self._lent.is_plain(number)
             or self._calls.for_object(number)
-            or (self._ordering.updates and self._ordering.updates.is_behind)
+            or (self._ordering.updates and not self._ordering.updates.may_acquire)
             or (owner is not None and owner[1] > _MAX_CELL_TOKEN)
         ):
             self._evict(number)

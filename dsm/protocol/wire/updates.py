@@ -43,6 +43,13 @@ class UpdateKind(IntEnum):
     #: To a node that may have sent an UPDATE for a cancelled round.  Answered by PONG.
     PING = 13
     PONG = 14
+    #: D to each S: a writer of these pages has died, so unsubscribe from them.
+    RESET = 15
+    #: D to S: you may repeat the JOIN that I declined because of a death.
+    RETRY = 16
+    #: S to D, after a death: answer with RECOVERED after your RESET messages for it.
+    RECOVER = 17
+    RECOVERED = 18
 
 
 LENGTH_LIMITS: Final = {

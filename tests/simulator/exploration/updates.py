@@ -140,8 +140,7 @@ class UpdateWorld(NamedTuple):
         for number, node in enumerate(self.nodes):
             if node and node.unfinished:
                 raise Violation(f"node {number} is stuck: {', '.join(node.unfinished)}")
-        if all(self.nodes):  # a dead node may have sent its last changes to only some
-            check_agreement({number: node.copies for number, node in enumerate(self.nodes)})
+        check_agreement({number: node.copies for number, node in enumerate(self.nodes) if node})
 
     def is_idle(self):
         return not self._certain()

@@ -19,7 +19,14 @@ from dsm.protocol.coherence.updates import node, region, waits
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutant, Mutants
 from simulator.updates import barrier
-from simulator.updates.program import Churn, ChurningRounds, PrivatePages, RacingChurn, Relay, Rounds
+from simulator.updates.program import (
+    Churn,
+    ChurningRounds,
+    PrivatePages,
+    RacingChurn,
+    Relay,
+    Rounds,
+)
 
 _NATIVE = Path(_native.__file__).parent
 _FILES = [it for it in sorted(_NATIVE.glob("updates/*.c")) if it.name != "driver.c"]
@@ -93,6 +100,16 @@ _add(73, "departure-overtakes-join", "The directory lets an owner leave before a
      "if (overlaps(join->run, run)) return true;", "")
 _add(73, "joining-node-becomes-owner", "After a death, a node that has no copy yet becomes the owner",
      "exclude_joining(updates, &part, &holders);", "", faults=AlwaysFaults, style=Churn)
+_add(73, "page-not-reset", "Copies keep the different parts of a dead writer's release",
+     "if (may_differ) reset(", "if (false) reset(", faults=AlwaysFaults, style=Churn)
+_add(73, "joined-during-reset", "A node gets one version of a page, and another one survives the reset",
+     "if (has_several(&subscribers)) return true;", "", faults=AlwaysFaults, style=Churn)
+_add(73, "reset-not-awaited", "A thread acquires before its node has heard which pages are reset",
+     "!is_empty(&updates->recovery.awaited) ||", "", faults=AlwaysFaults, style=Churn)
+_add(73, "recovered-before-the-news", "A directory answers before it has heard of the death",
+     "if (awaits_news(updates)) return false;", "", faults=AlwaysFaults, style=Churn)
+_add(73, "orphan-stays-writable", "Copies that may differ stay writable after their directory has died",
+     "(!may_differ && same_nodes(&receivers, &survivors))", "true", faults=AlwaysFaults, style=Churn)
 _add(74, "left-with-twin", "A node unsubscribes before it has sent its changes",
      "if (copy->twin || (copy->flags", "if ((copy->flags")
 _add(74, "left-before-acknowledgement", "A writer unsubscribes while its changes are in flight",

@@ -26,7 +26,7 @@ def shown(what):
     """Return an input as text."""
     if what[0] != "receive":
         return " ".join(map(str, what))
-    _, sender, round, method, *arguments = what
+    _, sender, (round, _), method, *arguments = what
     if method == "on_update":
         _, _, _, kind, flags, node, _, length, region, count, request, page, time = unpack(arguments[0])
         method = UpdateKind(kind).name
@@ -41,12 +41,17 @@ def warm_up(program):
 
 
 def check_agreement(copies):
-    """Check that all nodes have the same contents, given `Node.copies` by node."""
-    first = {}
+    """Check that all nodes have the contents that a writable copy has, given `Node.copies` by node."""
+    writable = {
+        key: (node, contents)
+        for node, pages in copies.items()
+        for key, (contents, is_frozen) in pages.items()
+        if not is_frozen
+    }
     for node, pages in copies.items():
-        for key, contents in pages.items():
-            if first.setdefault(key, (node, contents))[1] != contents:
-                raise Violation(f"nodes {first[key][0]} and {node} disagree about page {key}")
+        for key, (contents, _) in pages.items():
+            if key in writable and writable[key][1] != contents:
+                raise Violation(f"nodes {writable[key][0]} and {node} disagree about page {key}")
 
 
 class UpdateCluster:
@@ -161,8 +166,7 @@ class UpdateCluster:
                 self._queues[number, None].append(("release",))
             while self._choose():
                 pass
-            if not self.tally:  # a dead node may have sent its last changes to only some
-                check_agreement({number: node.copies() for number, node in self.nodes.items()})
+            check_agreement({number: node.copies() for number, node in self.nodes.items()})
         finally:
             self.close()
 

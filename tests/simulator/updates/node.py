@@ -92,6 +92,7 @@ def _host():
     functions = {
         "send": _send,
         "is_congested": lambda _, node: node in _running[-1].congested,
+        "is_uninformed": lambda _: _running[-1].is_uninformed,
         "grant": _grant,
         "revoke": _revoke,
         "is_revoked": _is_revoked,
@@ -129,6 +130,8 @@ class Node:
         self._withheld = []
         #: The nodes with which threads have lost pages.
         self._blamed = set()
+        #: The most deaths that the sender of any message has known of.
+        self._heard_deaths = 0
         self._has_work = False
         self._keeps_log = program.has_races
         self._round = ffi.new("uint32_t *")
@@ -171,6 +174,10 @@ class Node:
     def must_end(self):
         """True if the manager would shut down.  The node must then crash."""
         return self.updates.status.is_stale
+
+    @property
+    def is_uninformed(self):
+        return self._heard_deaths > len(self.engine.dead)
 
     def inputs(self):
         """Return the inputs that this node's threads, workers and manager could make next."""
@@ -215,12 +222,14 @@ class Node:
         if node == self.number:
             self._own.append((method, *arguments))
         elif node not in self.engine.dead:
-            self._sent.append((node, ("receive", self.number, self._round[0], method, *arguments)))
+            self._sent.append(
+                (node, ("receive", self.number, (self._round[0], len(self.engine.dead)), method, *arguments))
+            )
 
-    def receive(self, sender, round, method, *arguments):
+    def receive(self, sender, news, method, *arguments):
         if sender in self.engine.dead:
             return
-        self._round[0] = max(self._round[0], round)
+        self._round[0], self._heard_deaths = map(max, news, (self._round[0], self._heard_deaths))
         if method == "on_update":
             self.updates.receive(sender, arguments[0], memoryview(arguments[1]))
             if self._truth and arguments[1]:
@@ -243,7 +252,9 @@ class Node:
             self.engine.run(lambda: due.extend(self.updates.poll()), 0)
             for then in due:
                 then()
-        while self._withheld and not self.updates.is_behind:
+        if self._truth and self.engine.dead and self.updates.may_acquire:
+            self._truth.check_recovered(self)
+        while self._withheld and self.updates.may_acquire:
             thread = self.threads[self._withheld.pop(0)]
             if self._truth and thread.awaits[0] == "barrier":
                 self._truth.passed(self, thread.awaits[1])
@@ -256,14 +267,12 @@ class Node:
                 self._call(*self._own.popleft())
             for effect in self.engine.take():
                 self._EFFECTS[type(effect)](self, effect)
+        has_news_of_death = self.engine.dead or self._heard_deaths
         for thread in self.threads:
             for pin in thread.pins:
                 levels = self.memory[pin.region].wanted[pin.offset : pin.offset + pin.count]
-                if min(levels) < (Level.WRITE if pin.value else Level.READ) and not self._has_lost(pin):
+                if min(levels) < (Level.WRITE if pin.value else Level.READ) and not has_news_of_death:
                     raise Violation(f"node {self.number} has revoked a page of {pin}")
-
-    def _has_lost(self, pin):
-        return self.engine.regions[pin.region].table.owners[pin.offset : pin.offset + pin.count].max() >= LOST
 
     def _woken(self, effect):
         thread = self.threads[effect.waiter]
@@ -401,7 +410,9 @@ class Node:
         ]
         found += ["a release or a loan has not ended"] * bool(self.updates._callbacks)
         found += [f"it blames node {node} for a loss" for node in self._blamed - self.engine.dead]
-        found += ["it is behind"] * self.updates.is_behind
+        _running.append(self)
+        found += ["it is behind, or still recovering"] * (not self.updates.may_acquire)
+        _running.pop()
         states = (state for it in self.engine.regions.values() for state in it.table.states.tolist())
         found += [f"a page is {State(it).name}" for it in set(states) & {State.READING, State.INVALIDATING}]
         return tuple(found)
@@ -410,10 +421,13 @@ class Node:
         native = self.engine.regions[region].native
         return native.states[page] in _VALID and native.owners[page] < LOST
 
+    def is_suspect(self, region, page):
+        return bool(self.engine.regions[region].native.copies[page].flags & lib.DSM_IS_SUSPECT)
+
     def copies(self):
-        """Return the contents of this node's copies, by region and page."""
+        """Return the contents of this node's copies, and whether a death has made them read-only."""
         return {
-            (region, page): memory.page(page).tobytes()
+            (region, page): (memory.page(page).tobytes(), self.is_suspect(region, page))
             for region, memory in self.memory.items()
             for page in range(len(memory.wanted))
             if self.has_copy(region, page)

@@ -69,6 +69,20 @@ class Truth:
         if not self._may_lag(node):
             self._check_copies(node)
 
+    def check_recovered(self, node):
+        """Check that a node may write only to pages whose copies agree about the stores of its dead peers."""
+        for (region, page), known in self._pages.items():
+            if not node.has_copy(region, page) or node.is_suspect(region, page):
+                continue
+            others = [
+                it for it in self._nodes.values() if it.has_copy(region, page) and not self._may_lag(it)
+            ]
+            for offset, byte in known.items():
+                values = {it.number: it.memory[region].frames[offset] for it in others}
+                is_orphan = byte.unreleased and node.engine.dead.issuperset(byte.unreleased)
+                if is_orphan and len(set(values.values())) > 1:
+                    raise Violation(f"node {node.number} has recovered, but {region, offset} is {values}")
+
     def _check_copies(self, node):
         arrivals = self._arrivals[self._passed.get(node.number)]
         for (region, page), known in self._pages.items():

@@ -69,6 +69,11 @@ class Updates:
         """True while other nodes have passed a barrier whose updates this node still lacks."""
         return bool(lib.dsm_is_behind(self.native))
 
+    @property
+    def may_acquire(self) -> bool:
+        """False while this node is behind, or is recovering from a death."""
+        return bool(lib.dsm_may_acquire(self.native))
+
     def receive(self, sender: int, header: bytes, payload: memoryview) -> None:
         """Handle a message of the family UPDATES; raise `WireError` if it is invalid."""
         if lib.dsm_updates_receive(self.native, sender, header, ffi.from_buffer("uint8_t[]", payload)):
@@ -140,4 +145,4 @@ class Updates:
             lib.dsm_round_cancel(self.native)
         for region in self.regions.values():
             region.recover()
-        lib.dsm_updates_restart_joins(self.native)
+        lib.dsm_updates_resume(self.native)

@@ -133,10 +133,10 @@ class UpdateRegion(RegionBase):
 
     def _mark_pins(self, page: int, end: int) -> None:
         flags = self.table.flags
-        flags[page:end] &= ~np.uint8(lib.DSM_IS_PINNED)
+        flags[page:end] &= ~np.uint16(lib.DSM_IS_PINNED)
         waiting = ((it.page, it.end) for it in self.requester.active if it.pin)
         for low, high in itertools.chain((pin[:2] for pin in self.pins), waiting):
-            flags[max(low, page) : min(high, end)] |= np.uint8(lib.DSM_IS_PINNED)
+            flags[max(low, page) : min(high, end)] |= np.uint16(lib.DSM_IS_PINNED)
 
     def unpin(self, page: int, count: int, write: bool) -> None:
         """Release a pin."""

@@ -17,7 +17,7 @@ _FAULTS = ffi.offsetof("struct dsm_copy", "faults")
 _COPY: Final = np.dtype(
     {
         "names": ["twin", "version", "faults_read", "faults_write", "flags"],
-        "formats": [np.uintp, np.uint32, np.uint32, np.uint32, np.uint8],
+        "formats": [np.uintp, np.uint32, np.uint32, np.uint32, np.uint16],
         "offsets": [
             ffi.offsetof("struct dsm_copy", "twin"),
             ffi.offsetof("struct dsm_copy", "version"),
@@ -57,7 +57,7 @@ class UpdateTable(PageTable):
         super().__init__(pages)
         self.copies: npt.NDArray[Any] = sparse.zeros(pages * _COPY.itemsize // 8, np.uint64).view(_COPY)
         #: `enum dsm_copy_flag`.
-        self.flags: npt.NDArray[np.uint8] = self.copies["flags"]
+        self.flags: npt.NDArray[np.uint16] = self.copies["flags"]
         self.versions = _WideCounts(self.copies["version"])
         self.faults_read = _WideCounts(self.copies["faults_read"])
         self.faults_write = _WideCounts(self.copies["faults_write"])

@@ -14,7 +14,6 @@ from dsm.errors import Status
 from dsm.protocol.coherence.base import RegionBase
 from dsm.protocol.coherence.messages import Runs, Wake
 from dsm.protocol.coherence.page_table.states import PENDING, State
-from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.sequential.bulk import BulkRequest
 from dsm.protocol.coherence.updates.node import Updates
 
@@ -111,8 +110,8 @@ class UpdateWaits:
             if cursor > wait.cursor:
                 wait.cursor, wait.age = cursor, region.engine.ages
             if cursor < limit:
-                if region.table.owner[cursor] >= LOST:
-                    self._end([wait], Status.PAGE_LOST, region.table.owner[cursor] - LOST)
+                if (dead := lib.dsm_lost_with(self._updates.native, self._native, cursor, wait.write)) >= 0:
+                    self._end([wait], Status.PAGE_LOST, dead)
                 return
         result = next(self._sequels[wait]) if wait in self._sequels else 0
         if result is not None:
