@@ -53,11 +53,11 @@ static uint64_t padded(uint64_t length) { return (length + 7) & ~UINT64_C(7); }
 
 /* ---- making a diff ---- */
 
-/* Count the runs of changed bytes, but stop above MOST_RUNS. */
-static uint32_t count_runs(const uint64_t *changed) {
+/* Count the runs of changed bytes, but stop above `most`. */
+static uint32_t count_runs(const uint64_t *changed, uint32_t most) {
   uint32_t count = 0;
   uint64_t before = 0;
-  for (uint32_t i = 0; i < DSM_WORDS && count <= MOST_RUNS; i++) {
+  for (uint32_t i = 0; i < DSM_WORDS && count <= most; i++) {
     uint64_t word = changed[i];
     if (word) count += dsm_bits(word & ~(word << 1 | before));
     before = word >> 63;
@@ -99,10 +99,11 @@ static uint64_t encode(struct dsm_block at, struct dsm_block next, int keep, uin
   uint8_t *body = out + sizeof(struct entry), *values = body, *packed = body + MASK_BYTES;
   uint32_t bytes = dsm_pack(at, next, keep, masks, packed), count;
   if (!bytes) return 0;
+  uint32_t most_runs = bytes < DENSE_BYTES ? MOST_RUNS : FEW_RUNS;
   enum encoding encoding;
   if (bytes == DSM_BLOCK) {
     encoding = FULL;
-  } else if ((count = count_runs(masks)) <= (bytes < DENSE_BYTES ? MOST_RUNS : FEW_RUNS)) {
+  } else if ((count = count_runs(masks, most_runs)) <= most_runs) {
     encoding = RUNS;
     values = write_runs(masks, count, body);
   } else {

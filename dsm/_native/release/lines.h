@@ -75,8 +75,8 @@ DSM_AVX512 static inline uint32_t dsm_pack_avx512(struct dsm_block at, struct ds
                                                   uint64_t *masks, uint8_t *out) {
   uint32_t bytes = 0;
   for (uint32_t i = 0; i < DSM_WORDS; i++) {
-    __builtin_prefetch(next.frame + 64 * i, 0, 2);
-    __builtin_prefetch(next.twin + 64 * i, 0, 2);
+    __builtin_prefetch(next.frame + 64 * i);
+    __builtin_prefetch(next.twin + 64 * i);
     __m512i now = ((const volatile __m512i *)(const void *)at.frame)[i], *old = (__m512i *)(void *)at.twin + i;
     uint64_t mask = masks[i] = _mm512_cmpneq_epi8_mask(now, *old);
     if (!mask) continue;

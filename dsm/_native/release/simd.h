@@ -281,6 +281,8 @@ DSM_AVX512 static void dsm_scatter_avx512(const uint8_t *mask, uint8_t *frame, c
   for (uint32_t i = 0; i < DSM_WORDS; i++, frame += 64) {
     uint64_t word;
     memcpy(&word, mask + 8 * i, sizeof word);
+    if (!word) continue;
+    dsm_prefetch_next_block(frame);
     uint32_t count = (uint32_t)__builtin_popcountll(word);
     /* Bytes outside the mask are neither read nor written, even if they are inaccessible. */
     __m512i bytes = _mm512_maskz_loadu_epi8(count == 64 ? UINT64_MAX : (UINT64_C(1) << count) - 1, from);
