@@ -58,6 +58,7 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses us
     if (dsm_lost_with(updates, region, page, flags & FOR_WRITING) >= 0) continue;
     bool is_suspect = copy->flags & DSM_IS_SUSPECT;
     if (is_suspect && !is_frozen(updates, region, page)) continue;
+    if (state == DORMANT && copy->flags & DSM_WILL_WRITE) continue; /* see await_move */
     region->has_moved_in_vain |= copy->flags & DSM_HAS_MOVED;
     if (state == INVALID) {
       region->states[page] = READING;
@@ -85,6 +86,15 @@ uint64_t dsm_obtain(updates_t *updates, region_t *region, uint64_t page, uint64_
 }
 
 /* ---- answers ---- */
+
+/* The owner is leaving these pages.  If workers wait for the directory's answer, they can write without twins. */
+static void await_move(updates_t *updates, struct run run) {
+  for (uint64_t page = run.page; page < run.end; page++) {
+    run.region->states[page] = DORMANT;
+    run.region->copies[page].flags |= DSM_WILL_WRITE;
+  }
+  dsm_send(updates, directory_of(run.region, run.page), dsm_about(UPGRADE, 0, run, updates->node), NULL, 0);
+}
 
 void dsm_on_data(updates_t *updates, struct input in) {
   struct run run = in.run;
@@ -119,7 +129,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
       region->states[page] = EXCLUSIVE;
     }
   }
-  if (in.header->flags & MOVES) dsm_request(updates, run, FOR_WRITING, GUESSED);
+  if (in.header->flags & MOVES) await_move(updates, run);
   updates->status.counts.pages_in += run.end - run.page;
   updates->status.counts.bytes_in += (run.end - run.page) << region->page_shift;
   dsm_grant(updates, run);
