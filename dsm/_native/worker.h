@@ -138,6 +138,7 @@ struct dsm_region {
   _Atomic uint64_t walk_end;        /* the end of the planned pages that a fault has mapped last (hints.c) */
   _Atomic uint32_t walk_runs;       /* how many short runs in a row were close together */
 
+  bool has_tail;           /* a spare page follows it, see region.c; under dsm_lock */
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
   struct dsm_region *next; /* in its bucket of the index by number, or in a list of unused records */
 };

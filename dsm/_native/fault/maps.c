@@ -113,7 +113,7 @@ SIGNAL_SAFE static void recount(void) {
   int64_t maps = 0;
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
     if (!dsm_region_enter(region, DSM_OPEN)) continue;
-    maps += DSM_MAPS_OF_A_REGION + dsm_borders(region, 0, region->pages);
+    maps += DSM_MAPS_OF_A_REGION + region->has_tail + dsm_borders(region, 0, region->pages);
     dsm_region_leave(region);
   }
   store_relaxed(&dsm_worker.maps, maps);

@@ -22,6 +22,8 @@
 
 #define BRIDGE_BYTES (UINT64_C(4) << 20) /* the widest gap between two regions that were created in succession */
 
+#define TAILED_BYTES (UINT64_C(1) << 20) /* smaller regions can be too many to spend another map on each */
+
 /* See dsm_region_enter. */
 static void set_state(struct dsm_region *region, uint32_t state) {
   store_ordered(&region->state, state);
@@ -63,7 +65,30 @@ static void clear_file(int fd, uint64_t bytes) {
   }
 }
 
+/* A masked vector store is very slow if its unused lanes cross into a page that is not writable.  numpy's sort makes
+ * millions of those at the end of an array, and then takes half as long again.  So a spare page follows the region. */
+static void map_tail(struct dsm_region *region) {
+  if (region->end - region->address < TAILED_BYTES) return;
+  uint8_t *tail = mmap((void *)region->end, dsm_worker.os_page, PROT_READ | PROT_WRITE,
+                       MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE | MAP_FIXED_NOREPLACE, -1, 0);
+  region->has_tail = (uint64_t)tail == region->end;
+  if (region->has_tail) {
+    dsm_exclude(tail, dsm_worker.os_page);
+    atomic_fetch_add(&dsm_worker.maps, 1);
+  } else if (tail != MAP_FAILED) {
+    munmap(tail, dsm_worker.os_page);
+  }
+}
+
+static void unmap_tail(struct dsm_region *region) {
+  if (!region->has_tail) return;
+  munmap((void *)region->end, dsm_worker.os_page);
+  atomic_fetch_sub(&dsm_worker.maps, 1);
+  region->has_tail = false;
+}
+
 static void unmap_helpers(struct dsm_region *region) {
+  unmap_tail(region);
   if (region->wanted) munmap((void *)region->wanted, DSM_WANTED_BYTES(region->pages, region->expiry_guard_ns));
   if (region->applied) munmap((void *)region->applied, region->pages);
   if (region->shadow) munmap((void *)region->shadow, region->end - region->address);
@@ -151,6 +176,8 @@ static int keep_rest(struct replacement *change, const struct dsm_region *old, u
 static int take_addresses(struct dsm_region *region, int frames_fd, struct replacement *change) {
   int result = 0;
   break_bridges(region->address, region->end);
+  struct dsm_region *before = dsm_registry_before(region->address);
+  if (before && before->end == region->address) unmap_tail(before);
   for (uint32_t i = 0; i < change->removed_count && result == 0; i++) {
     const struct dsm_region *old = change->removed[i];
     result = keep_rest(change, old, old->address, region->address);
@@ -197,6 +224,7 @@ static int map_locked(struct dsm_region *region, int frames_fd, int wanted_fd, i
     free(change.removed);
     return result;
   }
+  map_tail(region);
   dsm_guards_open(region);
   dsm_registry_change(change.removed, change.removed_count, change.added, change.added_count);
   free(change.removed);
