@@ -263,7 +263,7 @@ struct dsm_node_control_block {
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
   /* Counts the answers and messages through which this node could learn of a write (remote.c). */
-  _Alignas(64) _Atomic uint64_t news;
+  _Alignas(64) _Atomic uint64_t write_events;
   _Alignas(64) struct dsm_cell cells[DSM_CELLS];
   struct dsm_local_barriers local_barriers;
   struct dsm_forecasts forecasts;

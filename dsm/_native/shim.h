@@ -517,7 +517,7 @@ struct dsm_remote_area {
   uint8_t served[16384];     /* set by the manager */
   _Bool may_be_stale;        /* set by the manager: loads need to see only the writes that this node has acquired */
   struct dsm_remote_load {
-    uint64_t region, count, bytes, news;
+    uint64_t region, count, bytes, write_events;
   } loaded; /* describes `rows` if they can serve one more load; otherwise zeros */
 };
 

@@ -59,6 +59,7 @@ static void close_in_child(struct dsm_region *region) {
   region->expiries = NULL;
   region->wanted = region->applied = region->guards = NULL; /* not inherited, so there is nothing to unmap */
   region->shadow = 0;
+  region->has_tail = false;
   dsm_reserve(region->address, region->end - region->address, true);
 }
 

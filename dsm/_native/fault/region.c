@@ -2,7 +2,7 @@
  *
  * A region has four maps: its pages at their fixed address, the wanted and applied tables, and a shadow of its frames.
  * The shadow is always inaccessible.  Poisoned pages are restored from it, so the descriptor of the frames can be
- * closed.
+ * closed.  A large region has a fifth map, the spare page after its end.
  *
  * The addresses of a closed region stay reserved until Python has no view of it, and *forgets* it.  Only a later region
  * of ours may use them meanwhile.  There are gaps between regions.  When the regions on both sides of a gap are closed,

@@ -133,7 +133,7 @@ static uint32_t list_absent(const struct access *access, uint64_t *next) {
 static bool is_repeated(const struct access *access, uint32_t count) {
   struct dsm_remote_area *area = &dsm_worker.control_block->remote;
   const struct dsm_remote_load load = {access->region->number, count, access->bytes,
-                                       load_ordered(&dsm_worker.node->news)};
+                                       load_ordered(&dsm_worker.node->write_events)};
   bool is_same = !access->is_store && area->may_be_stale && !memcmp(&load, &area->loaded, sizeof load);
   area->loaded = is_same || access->is_store ? (struct dsm_remote_load){0} : load;
   return is_same;

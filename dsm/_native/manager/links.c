@@ -422,7 +422,7 @@ static bool peek_header(const struct dsm_link *link, struct dsm_header *header) 
   if (link->length || link->end - link->start < HEADER_BYTES) return false;
   memcpy(header, link->buffer + link->start, HEADER_BYTES);
   if (!is_valid(link->links, header)) return false;
-  if (header->family != DSM_FAMILY_METADATA && link->links->news) add_relaxed(link->links->news, 1);
+  if (header->family != DSM_FAMILY_METADATA && link->links->write_events) add_relaxed(link->links->write_events, 1);
   if (link->node >= 0 && header->epoch > link->links->heard_epoch) link->links->heard_epoch = header->epoch;
   uint32_t *round = &link->links->round; /* it wraps around, and 0 stands for none */
   if (header->round && (!*round || (int32_t)(header->round - *round) > 0)) *round = header->round;

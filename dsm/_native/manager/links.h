@@ -20,7 +20,7 @@ struct dsm_links {
   uint32_t version, epoch;
   uint32_t heard_epoch;                         /* the highest in any member's header so far */
   uint32_t round;                               /* the highest in any header so far */
-  _Atomic uint64_t *news;                       /* of the node's control block, or NULL */
+  _Atomic uint64_t *write_events;               /* of the node's control block, or NULL */
   uint32_t nodes, fds;                          /* lengths of the two tables */
   struct dsm_link **by_node, **by_fd;           /* NULL where there is no link */
   struct dsm_link *unflushed;                   /* a list of the links that may have new output */

@@ -77,7 +77,7 @@ struct dsm_control_block *dsm_control_block_new(int node_fd, int doorbell_fd) {
   control_block->node->magic = DSM_MAGIC;
   control_block->doorbell_fd = doorbell_fd;
   control_block->epoll_fd = -1;
-  control_block->links.news = &control_block->node->news;
+  control_block->links.write_events = &control_block->node->write_events;
   control_block->paths.links = &control_block->links;
   return control_block;
 }
@@ -515,7 +515,7 @@ void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint
                   uint64_t result) {
   struct dsm_slot *to = slot_of(control_block, worker, slot);
   if (!to || load_acquire(&to->state) != DSM_SLOT_POSTED || to->is_withheld) return;
-  if (to->op != DSM_OP_REMOTE_LOAD) add_relaxed(&control_block->node->news, 1);
+  if (to->op != DSM_OP_REMOTE_LOAD) add_relaxed(&control_block->node->write_events, 1);
   to->status = status;
   to->result = result;
   bool may_acquire = to->op >= DSM_OP_SYNC && to->op != DSM_OP_CANCEL && status != DSM_STATUS_CANCELLED;

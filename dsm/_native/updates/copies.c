@@ -89,7 +89,7 @@ void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
 /* ---- unused copies ---- */
 
 void dsm_note_use(copy_t *copy) {
-  copy->uses = copy->uses < 1 ? 2 : copy->uses + (copy->uses < MOST_USES);
+  copy->uses = copy->uses == GUESSED ? NEEDED_AGAIN : copy->uses + (copy->uses < MOST_USES);
   copy->updates = 0;
   copy->flags &= ~DSM_IS_LEAVING;
 }

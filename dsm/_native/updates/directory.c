@@ -39,22 +39,24 @@ static bool has_several(const nodes_t *nodes) { return next_node(nodes, next_nod
 
 static void postpone(updates_t *updates, struct input in) {
   *ADD(updates->postponed, struct message) = (struct message){in.sender, *in.header, NULL};
-}
-
-/* True if this node may have yet to reset pages for a death that other nodes know of. */
-static bool awaits_news(updates_t *updates) {
-  return updates->recovery.awaits_news |= updates->host.is_uninformed(updates);
+  updates->recovery.awaits_epoch |= updates->host.is_uninformed(updates);
 }
 
 /* A reset is over when only one subscriber is left. */
-static bool has_resets(const updates_t *updates, struct run run) {
-  for (uint64_t page = run.page; page < run.end && !is_empty(&updates->dead); page++) {
+static void review_resets(struct run run) {
+  for (uint64_t page = run.page; page < run.end; page++) {
     if (!run.region->copies[page].is_resetting) continue;
     nodes_t subscribers = set_at(&run.region->subscribers, page);
-    if (has_several(&subscribers)) return true;
-    run.region->copies[page].is_resetting = false;
+    run.region->copies[page].is_resetting = has_several(&subscribers);
   }
-  return false;
+}
+
+/* True if pages are being reset, or may have to be for a death that this node has yet to hear of. */
+static bool may_reset(updates_t *updates, struct run run) {
+  for (uint64_t page = run.page; page < run.end && !is_empty(&updates->dead); page++) {
+    if (run.region->copies[page].is_resetting) return true;
+  }
+  return updates->host.is_uninformed(updates);
 }
 
 static void send_members(updates_t *updates, uint32_t node, header_t header, const struct entry *entry) {
@@ -118,7 +120,7 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
 void dsm_on_join(updates_t *updates, struct input in) {
   struct run run = in.run;
   /* A node that only waited would not acknowledge the changes to its earlier copy, which the reset may need. */
-  if (awaits_news(updates) || has_resets(updates, run)) {
+  if (may_reset(updates, run)) {
     dsm_send(updates, in.sender, dsm_about(DECLINE, AWAITS_RETRY, run, in.sender), NULL, 0);
     postpone(updates, in);
     return;
@@ -170,6 +172,7 @@ static void change_all(updates_t *updates, struct run run, uint32_t node, enum k
   for (struct run part; run.page < run.end; run.page = part.end) {
     part = leading_part(run);
     change(updates, part, node, kind);
+    if (!is_empty(&updates->dead)) review_resets(part);
   }
 }
 
@@ -179,10 +182,10 @@ static void change_all(updates_t *updates, struct run run, uint32_t node, enum k
 static bool resume(updates_t *updates, uint32_t sender, const header_t *header) {
   struct run run = {dsm_update_region(updates, header->region), header->page, header->page + header->count};
   if (header->kind == RECOVER) {
-    if (awaits_news(updates)) return false;
+    if (updates->host.is_uninformed(updates)) return false;
     dsm_send(updates, sender, (header_t){.kind = RECOVERED}, NULL, 0);
   } else if (header->kind == JOIN) {
-    if (awaits_news(updates) || has_resets(updates, run)) return false;
+    if (may_reset(updates, run)) return false;
     dsm_send(updates, sender, dsm_about(RETRY, 0, run, sender), NULL, 0);
   } else {
     if (has_joins(updates, run)) return false;
@@ -192,7 +195,7 @@ static bool resume(updates_t *updates, uint32_t sender, const header_t *header) 
 }
 
 void dsm_resume_postponed(updates_t *updates) {
-  updates->recovery.awaits_news = false;
+  updates->recovery.awaits_epoch = updates->host.is_uninformed(updates);
   for (uint32_t before = 0; before != updates->postponed.count;) { /* a departure can end a reset */
     before = updates->postponed.count;
     updates->postponed.count = 0;
@@ -206,6 +209,9 @@ void dsm_resume_postponed(updates_t *updates) {
 void dsm_on_request(updates_t *updates, struct input in) {
   if (!resume(updates, in.sender, in.header)) {
     postpone(updates, in);
+    /* The reader of a moving page must not wait for other nodes' joins. */
+    if (in.run.region && in.header->flags & MOVES)
+      dsm_send(updates, in.sender, dsm_about(RETRY, 0, in.run, in.sender), NULL, 0);
   } else if (!is_empty(&updates->dead)) {
     dsm_resume_postponed(updates);
   }
@@ -251,11 +257,13 @@ void dsm_remove_dead(updates_t *updates, struct run run) {
     exclude_joining(updates, &part, &holders);
     if (is_empty(&holders)) {
       store_entry(part, &(struct entry){.owner = LOST_OWNER + entry.owner - 1});
+      review_resets(part);
       EACH_NODE(node, &entry.subscribers) report_loss(updates, node, part);
       continue;
     }
     if (has_node(&updates->dead, entry.owner)) replace_owner(&entry, &holders);
     publish(updates, part, dsm_about(MEMBERS, 0, part, updates->node), &entry);
+    review_resets(part);
     if (may_differ) reset(updates, part, &entry.subscribers);
   }
 }

@@ -18,6 +18,7 @@ struct dsm_update_driver {
   struct dsm_path path;
   updates_t *updates;
   bool has_more;
+  uint32_t epoch;       /* as of the latest pass; before that, Python may be between two deaths of one epoch */
   struct list withheld; /* worker * DSM_SLOTS + slot */
 };
 
@@ -37,8 +38,9 @@ static bool is_congested(updates_t *updates, uint32_t node) {
 }
 
 static bool is_uninformed(updates_t *updates) {
-  const struct dsm_links *links = driver_of(updates)->path.paths->links;
-  return links->heard_epoch > links->epoch;
+  const struct dsm_update_driver *driver = driver_of(updates);
+  const struct dsm_links *links = driver->path.paths->links;
+  return links->heard_epoch > driver->epoch || links->epoch > driver->epoch;
 }
 
 static void grant(region_t *region, uint64_t page, uint64_t count, uint32_t level) {
@@ -77,9 +79,9 @@ static region_t *region_of(const updates_t *updates, const struct dsm_event *eve
   bool is_fault = event->op == DSM_OP_FAULT_READ || event->op == DSM_OP_FAULT_WRITE;
   region_t *region = is_fault || event->op == DSM_OP_ANNOUNCE ? dsm_update_region(updates, event->object) : NULL;
   if (!region || region->is_limited) return NULL;
-  bool is_valid = is_fault ? event->a < region->pages &&
-                                 dsm_lost_with(updates, region, event->a, event->op == DSM_OP_FAULT_WRITE) < 0
-                           : event->a < event->b && event->b <= DSM_ANNOUNCED_RUNS;
+  bool is_valid = is_fault
+                      ? event->a < region->pages && dsm_lost_with(region, event->a, event->op == DSM_OP_FAULT_WRITE) < 0
+                      : event->a < event->b && event->b <= DSM_ANNOUNCED_RUNS;
   return is_valid ? region : NULL;
 }
 
@@ -101,7 +103,7 @@ static bool awaits_runs(struct dsm_update_driver *driver, region_t *region, stru
     if (page >= end || end > region->pages) continue;
     if (is_new) driver->updates->status.counts.pages_announced += end - page;
     page = dsm_obtain(driver->updates, region, page, end, event->c);
-    waits |= page < end && dsm_lost_with(driver->updates, region, page, event->c) < 0;
+    waits |= page < end && dsm_lost_with(region, page, event->c) < 0;
     if (!waits) event->ip = index + 1;
   }
   return waits;
@@ -158,6 +160,7 @@ static bool has_dropped_much(const updates_t *updates) {
 static uint64_t on_pass(struct dsm_path *path) {
   struct dsm_update_driver *driver = (struct dsm_update_driver *)path;
   updates_t *updates = driver->updates;
+  driver->epoch = path->paths->links->epoch;
   enum dsm_progress progress = dsm_updates_advance(updates);
   if (driver->withheld.count && dsm_may_acquire(updates)) {
     EACH(uint32_t, it, driver->withheld) dsm_answer_again(path->control_block, *it / DSM_SLOTS, *it % DSM_SLOTS);

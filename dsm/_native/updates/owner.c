@@ -52,7 +52,7 @@ static bool should_move(struct run run) {
   return should;
 }
 
-static void hand_over(updates_t *updates, struct transfer *transfer) {
+static void begin_move(updates_t *updates, struct transfer *transfer) {
   struct run run = transfer->run;
   transfer->flags = MOVES;
   for (uint64_t page = run.page; page < run.end; page++) run.region->copies[page].flags |= DSM_HAS_MOVED;
@@ -73,7 +73,7 @@ void dsm_begin_transfer(updates_t *updates, const header_t *header, struct run r
     if (run.region->copies[page].flags & DSM_IS_PRIVATE)
       share(updates, run.region, page, is_long, header->flags & FOR_WRITING);
   }
-  if (moves) hand_over(updates, transfer);
+  if (moves) begin_move(updates, transfer);
 }
 
 static nodes_t missing_markers(const updates_t *updates, const struct transfer *transfer) {

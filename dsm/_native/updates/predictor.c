@@ -50,8 +50,7 @@ static bool is_alike(const region_t *region, uint64_t page, uint64_t other) {
   return other < region->pages && is_open && region->states[other] == region->states[page];
 }
 
-/* A scan passes over the pages that the node already has.  One that writes can lose its latest page to another writer.
- */
+/* A scan passes over the pages that the node has.  One that writes can lose its latest page to another writer. */
 static bool is_next(const region_t *region, const stream_t *stream, uint64_t page) {
   uint64_t first = stream->low >> region->page_shift, last = stream->high >> region->page_shift;
   if (page <= first || page < last + !stream->write || page > stream->end + SKIPPED_PAGES) return false;

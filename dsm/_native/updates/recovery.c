@@ -15,9 +15,10 @@
  */
 #include "updates/state.h"
 
-static void suspect(updates_t *updates, region_t *region, uint64_t page) {
-  region->copies[page].flags |= DSM_IS_SUSPECT;
-  dsm_extend_runs(&updates->recovery.revoking, region, page);
+static void restrict_page(updates_t *updates, region_t *region, uint64_t page, enum dsm_copy_flag flag) {
+  region->copies[page].flags |= flag;
+  dsm_extend_runs(&updates->recovery.runs, region, page);
+  updates->recovery.is_revoking = true;
 }
 
 /* ---- pages whose directory lives ---- */
@@ -27,8 +28,7 @@ void dsm_on_reset(updates_t *updates, struct input in) {
   for (uint64_t page = in.run.page; page < in.run.end; page++) {
     enum state state = region->states[page];
     if (state == INVALID || is_lost(region, page) || region->copies[page].flags & DSM_IS_PRIVATE) continue;
-    suspect(updates, region, page);
-    if (state != LEAVING) dsm_begin_leaving(updates, region, page);
+    restrict_page(updates, region, page, DSM_MUST_LEAVE);
   }
 }
 
@@ -70,39 +70,71 @@ void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *livin
       dsm_lose(updates, region, page, directory);
       continue;
     }
-    bool may_differ = (copy->flags & (DSM_IS_WRITER | DSM_IS_SUSPECT)) != DSM_IS_WRITER ||
+    bool may_differ = (copy->flags & (DSM_IS_WRITER | DSM_MUST_LEAVE | DSM_IS_FROZEN)) != DSM_IS_WRITER ||
                       has_node(&updates->recovery.awaited, directory);
     if (!(copy->flags & DSM_IS_WRITER)) dsm_sets_assign(&region->receivers, region->pages, page, page + 1, &others);
-    copy->flags = (copy->flags & ~(DSM_WILL_WRITE | DSM_IS_LEAVING | DSM_IS_SUSPECT)) | DSM_IS_WRITER;
+    copy->flags &= ~(DSM_WILL_WRITE | DSM_IS_LEAVING | DSM_AWAITS_DIRECTORY | DSM_MUST_LEAVE | DSM_IS_FROZEN);
+    copy->flags |= DSM_IS_WRITER;
     nodes_t receivers = set_at(&region->receivers, page), survivors = receivers;
     remove_nodes(&survivors, &updates->dead);
     if (is_empty(&survivors) || (!may_differ && same_nodes(&receivers, &survivors))) continue;
-    suspect(updates, region, page);
-    if (region->states[page] == EXCLUSIVE) dsm_lower_page(updates, region, page, SHARED);
+    restrict_page(updates, region, page, DSM_IS_FROZEN);
   }
   dsm_settle_early_changes(updates, run, 0, NULL);
   dsm_flush_revocation(updates);
 }
 
-/* ---- the end ---- */
+/* ---- revoking access ---- */
 
-static bool is_revoked(updates_t *updates, struct run run) {
+static bool is_restricted(const copy_t *copy) { return copy->flags & (DSM_MUST_LEAVE | DSM_IS_FROZEN); }
+
+/* A pinned page keeps its access until the pin ends. */
+static bool awaits_unpin(const region_t *region, uint64_t page) {
+  uint32_t flags = region->copies[page].flags;
+  return flags & DSM_IS_PINNED && has_access(region, page, flags & DSM_IS_FROZEN);
+}
+
+static void begin_revoking(updates_t *updates, struct run run) {
   for (uint64_t page = run.page; page < run.end; page++) {
-    uint32_t level = run.region->states[page] == SHARED ? DSM_READ : DSM_NONE;
-    if (run.region->copies[page].flags & DSM_IS_SUSPECT && !updates->host.is_revoked(run.region, page, 1, level))
-      return false;
+    const copy_t *copy = &run.region->copies[page];
+    if (!is_restricted(copy) || awaits_unpin(run.region, page)) continue;
+    if (copy->flags & DSM_IS_FROZEN) {
+      if (run.region->states[page] == EXCLUSIVE) dsm_lower_page(updates, run.region, page, SHARED);
+    } else if (!(copy->flags & DSM_IS_LEAVING) && run.region->states[page] != LEAVING) {
+      dsm_begin_leaving(updates, run.region, page);
+    }
   }
-  return true;
+  dsm_flush_revocation(updates);
+}
+
+/* Returns true if the run needs no further attention. */
+static bool check_revoked(updates_t *updates, struct run run) {
+  bool is_done = true;
+  for (uint64_t page = run.page; page < run.end; page++) {
+    const copy_t *copy = &run.region->copies[page];
+    if (!is_restricted(copy)) continue;
+    if (awaits_unpin(run.region, page)) {
+      is_done = false;
+    } else if (!updates->host.is_revoked(run.region, page, 1, copy->flags & DSM_IS_FROZEN ? DSM_READ : DSM_NONE)) {
+      is_done = false;
+      updates->recovery.is_revoking = true;
+    }
+  }
+  return is_done;
 }
 
 enum dsm_progress dsm_advance_recovery(updates_t *updates) {
-  struct list *runs = &updates->recovery.revoking;
-  while (runs->count && is_revoked(updates, *ITEM(*runs, struct run, runs->count - 1))) runs->count--;
-  return runs->count ? DSM_AWAITS_WORKERS : DSM_IDLE;
+  uint32_t kept = 0;
+  updates->recovery.is_revoking = false;
+  EACH(struct run, run, updates->recovery.runs) {
+    begin_revoking(updates, *run);
+    if (!check_revoked(updates, *run)) *ITEM(updates->recovery.runs, struct run, kept++) = *run;
+  }
+  updates->recovery.runs.count = kept;
+  return updates->recovery.is_revoking ? DSM_AWAITS_WORKERS : DSM_IDLE;
 }
 
 bool dsm_is_recovering(updates_t *updates) {
   if (!updates->regions.count) return false;
-  return updates->recovery.revoking.count || !is_empty(&updates->recovery.awaited) ||
-         updates->host.is_uninformed(updates);
+  return updates->recovery.is_revoking || !is_empty(&updates->recovery.awaited) || updates->host.is_uninformed(updates);
 }

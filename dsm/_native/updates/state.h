@@ -10,7 +10,7 @@
  *
  * recovery.c adds the steps after a death.
  *
- * A copy passes through these states.  Only DORMANT hides a valid copy from workers, to find out whether they use it.
+ * A copy passes through these states.  Only DORMANT hides a valid copy from workers, mainly to find out if they use it.
  *
  *   INVALID --JOIN--> READING --DATA--> SHARED <--twin--> EXCLUSIVE
  *      ^                                  ^ |                 |
@@ -214,8 +214,9 @@ struct dsm_updates {
 
   struct {
     nodes_t unasked, awaited; /* directories */
-    struct list revoking;     /* runs with suspect pages that workers may still have mapped */
-    bool awaits_news;         /* the directory has postponed a message from a node that knows of a later death */
+    struct list runs;         /* with pages to which workers must still lose some access */
+    bool is_revoking;         /* they have yet to lose it, also to pages without pins */
+    bool awaits_epoch;        /* the directory has postponed a message until it is informed */
   } recovery;
 };
 
@@ -235,11 +236,6 @@ static inline bool has_access(const region_t *region, uint64_t page, bool write)
 static inline uint32_t directory_of(const region_t *region, uint64_t page) {
   uint64_t run = page / region->run_pages;
   return region->members[(region->has_homes ? run : run * 0x9E3779B1 >> 7) % region->member_count];
-}
-
-/* True if a death has made a page read-only for good (recovery.c). */
-static inline bool is_frozen(const updates_t *updates, const region_t *region, uint64_t page) {
-  return region->copies[page].flags & DSM_IS_SUSPECT && has_node(&updates->dead, directory_of(region, page));
 }
 
 static inline uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }

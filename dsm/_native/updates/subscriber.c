@@ -41,9 +41,9 @@ static void make_writable(updates_t *updates, struct batch *upgrades, uint64_t p
   add_to_batch(updates, upgrades, page);
 }
 
-int dsm_lost_with(const updates_t *updates, const region_t *region, uint64_t page, bool write) {
+int dsm_lost_with(const region_t *region, uint64_t page, bool write) {
   if (is_lost(region, page)) return region->owners[page] - LOST_OWNER;
-  return write && is_frozen(updates, region, page) ? (int)directory_of(region, page) : -1;
+  return write && region->copies[page].flags & DSM_IS_FROZEN ? (int)directory_of(region, page) : -1;
 }
 
 void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses uses) {
@@ -55,10 +55,9 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses us
     enum state state = region->states[page];
     if (state == INVALID && has_node(&updates->dead, directory_of(region, page)) && !is_lost(region, page))
       region->owners[page] = (uint16_t)(LOST_OWNER + directory_of(region, page));
-    if (dsm_lost_with(updates, region, page, flags & FOR_WRITING) >= 0) continue;
-    bool is_suspect = copy->flags & DSM_IS_SUSPECT;
-    if (is_suspect && !is_frozen(updates, region, page)) continue;
-    if (state == DORMANT && copy->flags & DSM_WILL_WRITE) continue; /* see await_move */
+    if (dsm_lost_with(region, page, flags & FOR_WRITING) >= 0) continue;
+    if (copy->flags & DSM_AWAITS_DIRECTORY || (copy->flags & DSM_MUST_LEAVE && !has_access(region, page, false)))
+      continue;
     region->has_moved_in_vain |= copy->flags & DSM_HAS_MOVED;
     if (state == INVALID) {
       region->states[page] = READING;
@@ -69,7 +68,8 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses us
     } else if (state == DORMANT || (state == SHARED && flags & FOR_WRITING)) {
       if (state == DORMANT) dsm_note_use(copy);
       region->states[page] = SHARED;
-      if (flags & FOR_WRITING || (copy->twin && !is_suspect)) make_writable(updates, &upgrades, page);
+      if (flags & FOR_WRITING || (copy->twin && !(copy->flags & DSM_IS_FROZEN)))
+        make_writable(updates, &upgrades, page);
       if (page < granted.page) granted.page = page;
       granted.end = page + 1;
     }
@@ -91,9 +91,9 @@ uint64_t dsm_obtain(updates_t *updates, region_t *region, uint64_t page, uint64_
 static void await_move(updates_t *updates, struct run run) {
   for (uint64_t page = run.page; page < run.end; page++) {
     run.region->states[page] = DORMANT;
-    run.region->copies[page].flags |= DSM_WILL_WRITE;
+    run.region->copies[page].flags |= DSM_WILL_WRITE | DSM_AWAITS_DIRECTORY;
   }
-  dsm_send(updates, directory_of(run.region, run.page), dsm_about(UPGRADE, 0, run, updates->node), NULL, 0);
+  dsm_send(updates, directory_of(run.region, run.page), dsm_about(UPGRADE, MOVES, run, updates->node), NULL, 0);
 }
 
 void dsm_on_data(updates_t *updates, struct input in) {
@@ -122,7 +122,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
   }
   dsm_settle_early_changes(updates, run, in.sender, in.header);
   for (uint64_t page = run.page; page < run.end; page++) {
-    if (region->copies[page].flags & DSM_IS_SUSPECT) {
+    if (region->copies[page].flags & DSM_MUST_LEAVE) {
       region->states[page] = DORMANT;
     } else if (in.header->flags & FOR_WRITING) {
       dsm_make_twin(updates, region, page);
@@ -147,15 +147,15 @@ void dsm_on_decline(updates_t *updates, struct input in) {
   for (uint64_t page = run.page; page < run.end; page++) {
     if (run.region->states[page] != READING) continue;
     forget_copy(updates, run.region, page);
-    if (in.header->flags & AWAITS_RETRY) run.region->copies[page].flags |= DSM_IS_SUSPECT;
+    if (in.header->flags & AWAITS_RETRY) run.region->copies[page].flags |= DSM_AWAITS_DIRECTORY;
   }
   dsm_settle_early_changes(updates, run, 0, NULL);
 }
 
 void dsm_on_retry(updates_t *updates, struct input in) {
-  for (uint64_t page = in.run.page; page < in.run.end; page++) {
-    if (in.run.region->states[page] == INVALID) forget_copy(updates, in.run.region, page);
-  }
+  for (uint64_t page = in.run.page; page < in.run.end; page++)
+    in.run.region->copies[page].flags &= ~DSM_AWAITS_DIRECTORY;
+  updates->status.has_news = true;
 }
 
 /* A copy that no writer knows of would become stale.  Its frame stays, because workers may still have it mapped. */
@@ -176,7 +176,7 @@ void dsm_on_lost(updates_t *updates, struct input in) {
 
 static void make_private(updates_t *updates, region_t *region, uint64_t page) {
   if (region->copies[page].twin) dsm_end_twin(updates, region, page);
-  region->copies[page].flags = (region->copies[page].flags & ~(DSM_IS_LEAVING | DSM_IS_SUSPECT)) | DSM_IS_PRIVATE;
+  region->copies[page].flags = (region->copies[page].flags & ~(DSM_IS_LEAVING | DSM_MUST_LEAVE)) | DSM_IS_PRIVATE;
   region->states[page] = EXCLUSIVE;
 }
 
@@ -212,7 +212,7 @@ static void complete_leaving(updates_t *updates, struct run run) {
   for (uint64_t page = run.page; page < run.end; page++) {
     if (run.region->states[page] != LEAVING) continue;
     forget_copy(updates, run.region, page);
-    if (!run.region->copies[page].uses) run.region->copies[page].uses = 1;
+    if (!run.region->copies[page].uses) run.region->copies[page].uses = NEEDED;
     run.region->dropped++;
     updates->status.has_dropped = true;
   }
@@ -252,7 +252,8 @@ void dsm_on_members(updates_t *updates, struct input in) {
   bool is_owner = members.owner == updates->node;
   dsm_sets_assign(&run.region->receivers, run.region->pages, run.page, run.end, &receivers);
   for (copy_t *copy = run.region->copies + run.page; copy < run.region->copies + run.end; copy++) {
-    copy->flags = (copy->flags & ~DSM_WILL_WRITE) | DSM_IS_WRITER | (is_owner ? DSM_IS_OWNER : 0);
+    copy->flags =
+        (copy->flags & ~(DSM_WILL_WRITE | DSM_AWAITS_DIRECTORY)) | DSM_IS_WRITER | (is_owner ? DSM_IS_OWNER : 0);
   }
   updates->status.has_news = true;
   if (in.header->flags & IS_UNTOUCHED && in.header->flags & IS_KEPT) {

@@ -30,9 +30,8 @@ void dsm_updates_free(updates_t *updates) {
   EACH(struct early_change, it, updates->early_changes) free(it->entry);
   free_messages(&updates->inbox);
   free_messages(&updates->postponed);
-  struct list *lists[] = {&updates->regions,          &updates->leaving,       &updates->joins,
-                          &updates->transfers,        &updates->early_changes, &updates->release.twins,
-                          &updates->recovery.revoking};
+  struct list *lists[] = {&updates->regions,       &updates->leaving,       &updates->joins,        &updates->transfers,
+                          &updates->early_changes, &updates->release.twins, &updates->recovery.runs};
   for (size_t i = 0; i < sizeof lists / sizeof *lists; i++) free(lists[i]->items);
   free(updates->log);
   free(updates);
@@ -75,7 +74,7 @@ void dsm_updates_drop(updates_t *updates, region_t *region) {
   dsm_flush_revocation(updates);
   dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0, NULL);
   remove_runs(&updates->leaving, sizeof(struct run), region);
-  remove_runs(&updates->recovery.revoking, sizeof(struct run), region);
+  remove_runs(&updates->recovery.runs, sizeof(struct run), region);
   remove_runs(&updates->joins, sizeof(struct join), region);
   remove_runs(&updates->transfers, sizeof(struct transfer), region);
   for (uint32_t i = updates->postponed.count; i--;) {
@@ -195,9 +194,10 @@ static enum dsm_progress most(enum dsm_progress a, enum dsm_progress b) { return
 
 enum dsm_progress dsm_updates_advance(updates_t *updates) {
   drain_inbox(updates);
-  if (updates->recovery.awaits_news && !updates->host.is_uninformed(updates)) dsm_resume_postponed(updates);
+  if (updates->recovery.awaits_epoch && !updates->host.is_uninformed(updates)) dsm_resume_postponed(updates);
   dsm_flush_revocation(updates);
-  enum dsm_progress progress = most(dsm_advance_recovery(updates), dsm_advance_transfers(updates));
+  enum dsm_progress progress = dsm_advance_recovery(updates);
+  progress = most(progress, dsm_advance_transfers(updates));
   progress = most(progress, dsm_advance_leaving(updates));
   progress = most(progress, dsm_advance_release(updates));
   dsm_flush_revocation(updates);

@@ -21,15 +21,17 @@ struct dsm_nodes {
 };
 
 enum dsm_copy_flag {
-  DSM_IS_WRITER = 1,   /* this node knows the subscribers, and may send them changes */
-  DSM_WILL_WRITE = 2,  /* it has asked the directory for that */
-  DSM_IS_OWNER = 4,    /* it serves new subscribers, and adds to the page */
-  DSM_IS_PRIVATE = 8,  /* it is the only subscriber, so it needs no twin */
-  DSM_IS_PINNED = 16,  /* its workers must keep their access */
-  DSM_IS_LEAVING = 32, /* it will unsubscribe, unless a worker touches the page first */
-  DSM_IS_CLAIMED = 64, /* it got the page untouched, and has not shared it since */
-  DSM_HAS_MOVED = 128, /* it has handed the page over to its first reader */
-  DSM_IS_SUSPECT = 256 /* copies may differ since a death, so its workers must wait for the reset (recovery.c) */
+  DSM_IS_WRITER = 1,          /* this node knows the subscribers, and may send them changes */
+  DSM_WILL_WRITE = 2,         /* it has asked the directory for that */
+  DSM_IS_OWNER = 4,           /* it serves new subscribers, and adds to the page */
+  DSM_IS_PRIVATE = 8,         /* it is the only subscriber, so it needs no twin */
+  DSM_IS_PINNED = 16,         /* its workers must keep their access */
+  DSM_IS_LEAVING = 32,        /* it will unsubscribe, unless a worker touches the page first */
+  DSM_IS_CLAIMED = 64,        /* it got the page untouched, and has not shared it since */
+  DSM_HAS_MOVED = 128,        /* the page has moved from here to its first reader */
+  DSM_AWAITS_DIRECTORY = 256, /* requests wait for RETRY or MEMBERS */
+  DSM_MUST_LEAVE = 512,       /* the page is being reset, so a fault does not keep it here (recovery.c) */
+  DSM_IS_FROZEN = 1024 /* copies may differ and no directory can reset them, so workers may only read (recovery.c) */
 };
 
 /* A node's record of its own copy of a page.  All zeros for a page that it has never used. */
@@ -41,7 +43,7 @@ struct dsm_copy {
   uint16_t updates;       /* since it was last used */
   uint8_t round;          /* the low bits of the last round that counted as an update */
   uint8_t uses, rewrites; /* how often it was needed after becoming dormant, and after losing its twin */
-  _Bool is_resetting;     /* in the directory: no node may join (recovery.c) */
+  _Bool is_resetting;     /* in the directory: no node may join yet */
 };
 
 /* Faults that belong together (predictor.c). */
@@ -88,7 +90,7 @@ struct dsm_update_region {
   struct dsm_page_sets subscribers, writers; /* the directory */
   struct dsm_stream streams[8];
   uint32_t faults;
-  _Bool has_moved_in_vain; /* this node has needed a page that it had handed over */
+  _Bool has_moved_in_vain; /* this node has needed a page that it had let move */
   uint64_t twin_count;
   uint64_t dropped; /* pages whose frames have become obsolete, until Python resets it */
   uint64_t invalidations;
@@ -193,8 +195,7 @@ void dsm_updates_resume(struct dsm_updates *updates);
 /* False while the node is behind, or while a death could make it lose a worker's store. */
 _Bool dsm_may_acquire(struct dsm_updates *updates);
 /* The dead node that keeps this one from ever getting this access to a page; otherwise -1. */
-int dsm_lost_with(const struct dsm_updates *updates, const struct dsm_update_region *region, uint64_t page,
-                  _Bool write);
+int dsm_lost_with(const struct dsm_update_region *region, uint64_t page, _Bool write);
 
 /* ---- in a manager (driver.c) ---- */
 

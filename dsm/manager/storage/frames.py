@@ -9,7 +9,6 @@ With ``--spill``, the file is on a disk, and every access by the manager goes th
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import mmap
 import os
 import re
@@ -30,7 +29,7 @@ from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import runs_of
 from dsm.system.files.spill import create_file, punch, write_all
-from dsm.system.libc import MAP_FIXED, libc
+from dsm.system.libc import MAP_FIXED, last_error, libc
 
 #: Memory of discarded frames is returned to the system in portions of this size.
 RECLAIM_BYTES = 64 * 1024 * 1024
@@ -60,7 +59,7 @@ def _map_frames(fd: int, size: int, is_aligned: bool) -> tuple[mmap.mmap, int]:
         address = diffs.address_of(view)
     start, access = -address % SLAB_BYTES, mmap.PROT_READ | mmap.PROT_WRITE
     if libc.mmap(address + start, size, access, mmap.MAP_SHARED | MAP_FIXED, fd, 0) == -1:
-        raise OSError(errno := ctypes.get_errno(), os.strerror(errno))
+        raise last_error()
     return whole, start
 
 

@@ -127,8 +127,8 @@ class Engine(EngineBase):
     def node_lost(self, node: int, now: int) -> None:
         """Recover from the death of a node.  The cluster has declared it dead, so it sends no more messages.
 
-        Pages that are present on this node stay usable.  A wait ends with `PAGE_LOST` if the page's directory
-        node died, or if its only copy was lost.
+        Pages that are present on this node stay readable.  A wait ends with `PAGE_LOST` if the page's
+        directory node died, or if its only copy was lost.
         """
         if node in self.dead:
             return

@@ -45,7 +45,7 @@ class UpdateKind(IntEnum):
     PONG = 14
     #: D to each S: a writer of these pages has died, so unsubscribe from them.
     RESET = 15
-    #: D to S: you may repeat the JOIN that I declined because of a death.
+    #: D to S: repeat the JOIN that I declined because of a death, or stop waiting for a move.
     RETRY = 16
     #: S to D, after a death: answer with RECOVERED after your RESET messages for it.
     RECOVER = 17

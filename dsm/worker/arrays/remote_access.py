@@ -1,6 +1,7 @@
 """Carries out ``table[rows]`` for short, scattered rows without fetching their pages.
 
-The owners of the pages load or store most rows, and numpy does the others (docs/internals/remote-access.md).
+The owners of the pages load or store most rows, and the thread does the others
+(docs/internals/remote-access.md).
 This module accepts only simple, valid subscripts, whose result it can reproduce exactly.
 """
 

@@ -103,11 +103,11 @@ _add(73, "joining-node-becomes-owner", "After a death, a node that has no copy y
 _add(73, "page-not-reset", "Copies keep the different parts of a dead writer's release",
      "if (may_differ) reset(", "if (false) reset(", faults=AlwaysFaults, style=Churn)
 _add(73, "joined-during-reset", "A node gets one version of a page, and another one survives the reset",
-     "if (has_several(&subscribers)) return true;", "", faults=AlwaysFaults, style=Churn)
+     "if (run.region->copies[page].is_resetting) return true;", "", faults=AlwaysFaults, style=Churn)
 _add(73, "reset-not-awaited", "A thread acquires before its node has heard which pages are reset",
      "!is_empty(&updates->recovery.awaited) ||", "", faults=AlwaysFaults, style=Churn)
 _add(73, "recovered-before-the-news", "A directory answers before it has heard of the death",
-     "if (awaits_news(updates)) return false;", "", faults=AlwaysFaults, style=Churn)
+     "if (updates->host.is_uninformed(updates)) return false;", "", faults=AlwaysFaults, style=Churn)
 _add(73, "orphan-stays-writable", "Copies that may differ stay writable after their directory has died",
      "(!may_differ && same_nodes(&receivers, &survivors))", "true", faults=AlwaysFaults, style=Churn)
 _add(74, "left-with-twin", "A node unsubscribes before it has sent its changes",

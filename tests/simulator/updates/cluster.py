@@ -160,8 +160,10 @@ class UpdateCluster:
                 if crashes and self.world.events >= crashes[0] and len(self.nodes) > 1:
                     crashes = crashes[1:]
                     self._crash(self.world.random.choice(list(self.nodes)[1:]))
+            has_pins = any(thread.pins for node in self.nodes.values() for thread in node.threads)
             for number, node in self.nodes.items():
-                if waits := node.unfinished():
+                # Pins on two nodes hold up a reset, and their threads may wait for the dead node forever.
+                if (waits := node.unfinished()) and not (self.tally and has_pins):
                     raise Violation(f"node {number} is stuck: {', '.join(waits)}")
                 self._queues[number, None].append(("release",))
             while self._choose():

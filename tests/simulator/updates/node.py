@@ -267,12 +267,14 @@ class Node:
                 self._call(*self._own.popleft())
             for effect in self.engine.take():
                 self._EFFECTS[type(effect)](self, effect)
-        has_news_of_death = self.engine.dead or self._heard_deaths
         for thread in self.threads:
             for pin in thread.pins:
                 levels = self.memory[pin.region].wanted[pin.offset : pin.offset + pin.count]
-                if min(levels) < (Level.WRITE if pin.value else Level.READ) and not has_news_of_death:
+                if min(levels) < (Level.WRITE if pin.value else Level.READ) and not self._has_lost(pin):
                     raise Violation(f"node {self.number} has revoked a page of {pin}")
+
+    def _has_lost(self, pin):
+        return self.engine.regions[pin.region].table.owners[pin.offset : pin.offset + pin.count].max() >= LOST
 
     def _woken(self, effect):
         thread = self.threads[effect.waiter]
@@ -421,13 +423,14 @@ class Node:
         native = self.engine.regions[region].native
         return native.states[page] in _VALID and native.owners[page] < LOST
 
-    def is_suspect(self, region, page):
-        return bool(self.engine.regions[region].native.copies[page].flags & lib.DSM_IS_SUSPECT)
+    def may_differ(self, region, page):
+        flags = self.engine.regions[region].native.copies[page].flags
+        return bool(flags & (lib.DSM_MUST_LEAVE | lib.DSM_IS_FROZEN))
 
     def copies(self):
         """Return the contents of this node's copies, and whether a death has made them read-only."""
         return {
-            (region, page): (memory.page(page).tobytes(), self.is_suspect(region, page))
+            (region, page): (memory.page(page).tobytes(), self.may_differ(region, page))
             for region, memory in self.memory.items()
             for page in range(len(memory.wanted))
             if self.has_copy(region, page)

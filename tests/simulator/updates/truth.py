@@ -72,7 +72,7 @@ class Truth:
     def check_recovered(self, node):
         """Check that a node may write only to pages whose copies agree about the stores of its dead peers."""
         for (region, page), known in self._pages.items():
-            if not node.has_copy(region, page) or node.is_suspect(region, page):
+            if not node.has_copy(region, page) or node.may_differ(region, page):
                 continue
             others = [
                 it for it in self._nodes.values() if it.has_copy(region, page) and not self._may_lag(it)

@@ -110,7 +110,7 @@ class UpdateWaits:
             if cursor > wait.cursor:
                 wait.cursor, wait.age = cursor, region.engine.ages
             if cursor < limit:
-                if (dead := lib.dsm_lost_with(self._updates.native, self._native, cursor, wait.write)) >= 0:
+                if (dead := lib.dsm_lost_with(self._native, cursor, wait.write)) >= 0:
                     self._end([wait], Status.PAGE_LOST, dead)
                 return
         result = next(self._sequels[wait]) if wait in self._sequels else 0
