@@ -201,7 +201,8 @@ static stream_t *continue_stream(updates_t *updates, region_t *region, uint64_t 
 void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bool write) {
   uint64_t page = offset >> region->page_shift;
   enum state state = region->states[page];
-  if (state == READING || state == LEAVING || has_access(region, page, write)) return;
+  bool is_in_flight = state == READING || state == LEAVING || region->copies[page].flags & DSM_AWAITS_DIRECTORY;
+  if (is_in_flight || has_access(region, page, write)) return;
   region->copies[page].faults[write]++;
   region->faults++;
   stream_t *stream = continue_stream(updates, region, offset, write);

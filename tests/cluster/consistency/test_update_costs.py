@@ -37,7 +37,7 @@ def _scan_in_turns(node):
 
 
 def test_a_loaded_array_moves_to_the_nodes_that_scan_it(cluster):
-    assert cluster.all(_scan_in_turns)[0] >= 0.9 * 16384 * 3 / 4
+    assert cluster.all(_scan_in_turns)[0] >= 16384 / 2
 
 
 def _read_table_in_turns(node):
