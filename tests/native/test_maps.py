@@ -199,7 +199,7 @@ def test_a_revocation_succeeds_when_no_map_is_left(run):
                 manager.lower(1, 1000, 1, 0)
                 spare.clear()  # the checks need maps of their own
                 assert r.applied()[1000] & _native.LEVEL == 0
-                assert len(fake.maps()) == 1
+                assert len(fake.maps()) == 2  # the region and its spare page
     """)
 
 
