@@ -76,7 +76,7 @@ void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
 void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
   struct dsm_twin *twin = region->copies[page].twin;
   if (twin->is_pooled) {
-    dsm_pool_give(&updates->release.pool, twin->bytes);
+    dsm_pool_return(&updates->release.pool, twin->bytes);
   } else {
     free(twin->bytes);
   }

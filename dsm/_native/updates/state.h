@@ -290,8 +290,8 @@ typedef void handler_t(updates_t *updates, struct input in);
 
 /* Returns DSM_BLOCK bytes, or NULL. */
 uint8_t *dsm_pool_take(struct list *open);
-void dsm_pool_give(struct list *open, uint8_t *block);
-/* All blocks must have been given back. */
+void dsm_pool_return(struct list *open, uint8_t *block);
+/* All blocks must have been returned. */
 void dsm_pool_free(struct list *open);
 
 /* ---- copies.c ---- */

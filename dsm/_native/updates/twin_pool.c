@@ -42,7 +42,7 @@ uint8_t *dsm_pool_take(struct list *open) {
   return block;
 }
 
-void dsm_pool_give(struct list *open, uint8_t *block) {
+void dsm_pool_return(struct list *open, uint8_t *block) {
   struct twin_slab *slab = (void *)(block - (uintptr_t)block % DSM_SLAB_BYTES);
   if (is_full(slab)) *ADD(*open, struct twin_slab *) = slab;
   memcpy(block, &slab->free, sizeof slab->free);
