@@ -141,6 +141,7 @@ class ControlBlock:
 
     __slots__ = (
         "_advise",
+        "_after_wait",
         "_c_complete",
         "_c_unapplied",
         "_c_wait",
@@ -162,6 +163,7 @@ class ControlBlock:
         self._c_wait = lib.dsm_control_block_wait
         self._c_complete = lib.dsm_complete
         self._c_unapplied = lib.dsm_unapplied
+        self._after_wait: Callable[[], None] | None = None
 
     def close(self) -> None:
         """Unmap the control blocks.  Do not use the `Tables` of this control block afterwards."""
@@ -176,6 +178,10 @@ class ControlBlock:
         a fast path asks for advice, and continues if the result is True.
         """
         self._take_back, self._advise = take_back, advise
+
+    def call_after_wait(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once, when the next `wait` ends and before it takes any work back."""
+        self._after_wait = callback
 
     def set_replicated(self) -> None:
         """Tell all workers that the cluster has replicas."""
@@ -218,6 +224,9 @@ class ControlBlock:
         found = self._c_wait(self._control_block, wait, epoll_fd, spin_ns, timeout_ns)
         while wait.wants_advice and self._advise():
             found = lib.dsm_control_block_continue(self._control_block, wait)
+        if after_wait := self._after_wait:
+            self._after_wait = None
+            after_wait()
         if found < 0:
             check(found, "wait for workers")
         events: list[int] = _unpack(self._events, EVENT_WORDS * found) if found else _NOTHING
@@ -396,8 +405,26 @@ class Tables:
         lib.dsm_set_gate(self._tables, section_pages.bit_length())
 
     def allow_huge_pages(self) -> None:
-        """Let scans ask for huge pages while the gate is off."""
+        """Let scans ask for huge pages."""
         lib.dsm_allow_huge(self._tables)
+
+    def set_paths_off(self, paths: int) -> None:
+        """Tell the workers and the manager's C code which fast paths they must not take."""
+        lib.dsm_set_paths_off(self._tables, paths)
+
+    def set_allowance(self, allowance: Any, page_size: int, spill_fd: int) -> None:
+        """Let C open sections within a `struct dsm_allowance`.  `spill_fd` is -1 without a spill file."""
+        lib.dsm_set_allowance(self._tables, allowance, page_size, spill_fd)
+
+    def set_on_disk(self, slab: int, is_on_disk: bool) -> None:
+        """Tell the workers which file has a slab, before opening its section."""
+        lib.dsm_set_on_disk(self._tables, slab, is_on_disk)
+
+    def flag_open(self, pages: npt.NDArray[np.int64], flags: npt.NDArray[np.bool_]) -> None:
+        """Set each flag to whether its page's section is open."""
+        lib.dsm_flag_open(
+            self._tables, ffi.from_buffer("int64_t[]", pages), len(pages), ffi.from_buffer("_Bool[]", flags)
+        )
 
     def set_section(self, section: int, is_open: bool) -> None:
         """Open or close a section.  Its pages stay mapped until `unmap`."""
@@ -481,6 +508,7 @@ def region_map(
     wanted_fd: int,
     applied_fd: int,
     expiry_guard_ns: int = 0,
+    spill_fd: int = -1,
 ) -> None:
     """Map a region at `address`, with all pages inaccessible.  The descriptors may be closed afterwards.
 
@@ -488,7 +516,7 @@ def region_map(
     than this after its expiry, the delay is counted in the statistics.
     """
     code = lib.dsm_region_map(
-        region, address, pages, page_shift, frames_fd, wanted_fd, applied_fd, expiry_guard_ns
+        region, address, pages, page_shift, frames_fd, wanted_fd, applied_fd, spill_fd, expiry_guard_ns
     )
     if code < 0:
         check(code, f"map region {region} ({pages << page_shift} bytes at {address:#x})")

@@ -27,6 +27,7 @@ HEADERS = (
     "release/diff.h",
     "manager/fast_path/fast.h",
     "prefetch/plans.h",
+    "manager/allowance.h",
     "manager/tls.h",
     "manager/watchdog.h",
     "system/process.h",

@@ -102,19 +102,23 @@ struct dsm_gate {
   _Atomic uint8_t order;       /* a section has 1 << (order - 1) pages; 0: all sections are open */
   _Atomic uint8_t allows_huge; /* scans may ask for huge pages (huge.c) */
   _Atomic uint8_t has_retired; /* true once a page has been retired */
+  _Atomic uint8_t paths_off;   /* enum dsm_fast_path */
   _Atomic uint8_t open[];
 };
 #define DSM_GATE_AT(pages, expires) (DSM_ZONES_AT(pages, expires) + DSM_ZONES(pages))
-/* The last `pages` bytes of the file hold a flag for each slab, which is set if it may have a huge page (huge.c). */
-#define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + 3 * (pages))
+/* `open` has four tables of `pages` bytes each: sections, retired pages, slabs on disk, and slabs with huge pages. */
+#define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + 4 * (pages))
+
+SIGNAL_SAFE static inline bool dsm_is_off(const struct dsm_gate *gate, enum dsm_fast_path path) {
+  return load_ordered(&gate->paths_off) & path;
+}
 
 SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t page) {
   uint8_t order = load_ordered(&gate->order);
   return !order || load_ordered(&gate->open[page >> (order - 1) % 64]);
 }
 
-/* After the sections, each page has a flag.  In an arena, the pages of a destroyed region are *retired*: they count as
- * DSM_NONE, and a fault on one fails. */
+/* In an arena, the pages of a destroyed region are *retired*: they count as DSM_NONE, and a fault on one fails. */
 SIGNAL_SAFE static inline _Atomic uint8_t *dsm_retired_flags(struct dsm_gate *gate, uint64_t pages) {
   return &gate->open[pages];
 }
@@ -122,9 +126,14 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_retired_flags(struct dsm_gate *ga
 /* A *slab* is an aligned range of frames with the size of a huge page. */
 #define DSM_SLAB_BYTES (UINT64_C(2) << 20)
 
-/* The flags of the slabs, or NULL if scans may not ask for huge pages.  A gated node counts its frames in advance. */
+/* For each slab that workers may map: whether it is in the spill file (spill.c). */
+SIGNAL_SAFE static inline _Atomic uint8_t *dsm_disk_flags(struct dsm_gate *gate, uint64_t pages) {
+  return &gate->open[2 * pages];
+}
+
+/* For each slab: whether it may have a huge page (huge.c).  NULL if scans may not ask for huge pages. */
 SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate, uint64_t pages) {
-  return load_relaxed(&gate->allows_huge) && !load_relaxed(&gate->order) ? &gate->open[2 * pages] : NULL;
+  return load_relaxed(&gate->allows_huge) && !dsm_is_off(gate, DSM_PATH_HUGE_PAGES) ? &gate->open[3 * pages] : NULL;
 }
 
 /* ---- slots: questions of threads ---- */
@@ -260,6 +269,7 @@ struct dsm_node_control_block {
   _Atomic uint32_t has_vector_times;      /* some region uses the home-based protocol */
   _Atomic uint32_t has_peers;             /* this node has had a link to another one */
   _Atomic uint32_t preempts;              /* the manager has raised its priority, because workers may compute */
+  _Atomic uint64_t room;                  /* bytes that a gated node has recently had free (allowance.c) */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
   /* Counts the answers and messages through which this node could learn of a write (remote.c). */

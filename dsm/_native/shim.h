@@ -195,8 +195,32 @@ _Bool dsm_end_probe(struct dsm_tables *tables, uint64_t page);
 void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);
 void dsm_set_retired(struct dsm_tables *tables, uint64_t page, uint64_t count, _Bool is_retired);
+void dsm_set_on_disk(struct dsm_tables *tables, uint64_t slab, _Bool is_on_disk);
 _Bool dsm_is_open(struct dsm_tables *tables, uint64_t page);
+/* Set the flags of those pages whose sections are open. */
+void dsm_flag_open(struct dsm_tables *tables, const int64_t *pages, uint64_t count, _Bool *flags);
 void dsm_allow_huge(struct dsm_tables *tables);
+
+/* dsm.base.fast_paths.FastPath, as far as C must know. */
+enum dsm_fast_path {
+  DSM_PATH_PLANS = 2,
+  DSM_PATH_ANNOUNCEMENTS = 4,
+  DSM_PATH_READ_AHEAD = 8,
+  DSM_PATH_HUGE_PAGES = 16,
+  DSM_PATH_REMOTE_ACCESS = 32,
+  DSM_PATH_CLOSED_SECTIONS = 64
+};
+void dsm_set_paths_off(struct dsm_tables *tables, uint8_t paths);
+
+struct dsm_allowance;
+/* Let dsm_admit open sections.  It first reserves their space in `spill_fd`, unless that is -1. */
+void dsm_set_allowance(struct dsm_tables *tables, struct dsm_allowance *allowance, uint32_t page_size, int spill_fd);
+/* Return whether the sections of these pages are open, after opening those that the allowance covers. */
+_Bool dsm_admit(struct dsm_tables *tables, uint64_t page, uint64_t count);
+/* The same for a fault.  A scan also gets the next sections in which the node has pages. */
+_Bool dsm_admit_fault(struct dsm_tables *tables, uint64_t page);
+/* Return whether the allowance has room for twins of this size, and take it.  Call this only for a gated region. */
+_Bool dsm_admit_twins(struct dsm_tables *tables, uint64_t bytes);
 
 /* ---- huge pages (huge.c) ---------------------------------------------------------------------------- */
 
@@ -310,9 +334,9 @@ int dsm_syscalls_state(void);
 
 /* Map a region without access.  The descriptors may be closed afterwards.  -EEXIST if other memory is mapped at the
  * address, -EALREADY if the region is mapped.  If copies expire, `expiry_guard_ns` is above 0: access that outlasts its
- * expiry by more is counted as late. */
+ * expiry by more is counted as late.  `spill_fd` is -1 without a spill file. */
 int dsm_region_map(uint32_t region, uint64_t address, uint64_t pages, uint32_t page_shift, int frames_fd, int wanted_fd,
-                   int applied_fd, uint64_t expiry_guard_ns);
+                   int applied_fd, int spill_fd, uint64_t expiry_guard_ns);
 /* Close a region: any access to it is an error from now on.  Its addresses stay reserved. */
 int dsm_region_close(uint32_t region);
 /* Free the addresses of a closed region, which began at `address`.  No thread may access it again. */

@@ -58,7 +58,7 @@ static void close_in_child(struct dsm_region *region) {
   store_ordered(&region->state, DSM_CLOSED);
   region->expiries = NULL;
   region->wanted = region->applied = region->guards = NULL; /* not inherited, so there is nothing to unmap */
-  region->shadow = 0;
+  region->shadow = region->spill_shadow = 0;
   region->has_tail = false;
   dsm_reserve(region->address, region->end - region->address, true);
 }

@@ -7,6 +7,7 @@
  *   fault/registry.c          the regions of this process, by address and by number
  *   fault/expiry.c            when the service thread must look for expired pages
  *   fault/guards.c            making pages inaccessible without splitting memory maps
+ *   fault/spill.c             mapping pages from a spill file
  *   fault/samples.c           the source lines of faults and other waits
  *   races/write_log.c         the source lines of writes, for the race check
  *   fault/pages.c             page locks, and changing the access to locked pages
@@ -103,8 +104,11 @@ struct dsm_region {
   _Atomic uint64_t *expiries; /* NULL: copies do not expire */
   uint64_t expiry_guard_ns;   /* how long access may outlast its expiry; 0: copies do not expire */
   uint64_t shadow;            /* another map of the frames, always inaccessible, to restore poisoned pages from */
-  bool on_disk;               /* the frames are in a spill file */
   _Atomic uint32_t refusal;   /* not 0: no page is writable, whatever its level, and a store fails with this status */
+
+  /* spill.c */
+  uint64_t spill_shadow; /* like `shadow`, of the spill file; 0: none */
+  _Atomic bool has_strays;
 
   /* guards.c */
   _Atomic uint8_t *guards; /* NULL: the region cannot have guards */
@@ -299,6 +303,19 @@ SIGNAL_SAFE static inline uint8_t dsm_map_level(struct dsm_region *region, uint6
   return dsm_guard_of(region, page) | (load_relaxed(&region->applied[page]) & DSM_LEVEL);
 }
 
+/* ---- spill.c ---- */
+
+int dsm_spill_open(struct dsm_region *region, int spill_fd);
+void dsm_spill_close(struct dsm_region *region);
+/* Valid for a page that is accessible, or that is locked and whose section was open since then. */
+SIGNAL_SAFE bool dsm_is_on_disk(const struct dsm_region *region, uint64_t page);
+/* False if all pages map the memory file. */
+SIGNAL_SAFE bool dsm_may_map_disk(const struct dsm_region *region);
+/* Before locked pages become accessible, let them map the file that has their frames.  False without memory maps. */
+SIGNAL_SAFE bool dsm_spill_attach(struct dsm_region *region, uint64_t page, uint64_t end);
+/* After they have become inaccessible, let them map the memory file. */
+SIGNAL_SAFE void dsm_spill_detach(struct dsm_region *region, uint64_t page, uint64_t end);
+
 /* ---- pages.c: call these only in a region that was entered ---- */
 
 #define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
@@ -333,9 +350,8 @@ SIGNAL_SAFE void dsm_lock_neighbours(struct dsm_region *region, uint64_t *first,
 /* Give the locked pages [page, end) this level and unlock them.  `pin` as in dsm_region_apply.  -ENOMEM if there are no
  * memory maps left; some of the pages may have changed then. */
 SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, int pin);
+/* Change only the maps of locked pages, before their applied levels.  After -EAGAIN, no page has gained access. */
 SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level);
-/* Give a map of a spill file its default advice: no read-ahead. */
-SIGNAL_SAFE void dsm_advise_random(void *start, uint64_t bytes);
 SIGNAL_SAFE int dsm_unpoison(struct dsm_region *region, uint64_t page); /* map a locked page's frame, without access */
 SIGNAL_SAFE bool dsm_take_mark(struct dsm_region *region,
                                uint64_t page); /* clear DSM_MARK; returns whether it was set */

@@ -11,7 +11,7 @@ from dsm.protocol.wire.monitoring.profile import Activity
 Cause = Literal[
     "false sharing", "true sharing", "scattered reads", "scattered writes", "one holder", "eviction",
     "late rank", "contended lock", "latency", "start", "first use", "transfer", "signal",
-    "checkpoint", "file",
+    "checkpoint", "file", "slow path",
 ]  # fmt: skip
 ACTIVITY_LABELS: dict[Activity, str] = {
     "computing": "computing",

@@ -7,6 +7,7 @@ import json
 from collections import defaultdict
 from collections.abc import Callable
 
+from dsm.base import fast_paths
 from dsm.profiling.costs import JobCosts, SiteCost
 from dsm.profiling.model import Diagnosis
 from dsm.protocol.wire.monitoring.profile import KEY_BITS, USAGE_CELLS, ArrayRecording, SampledPage, Site
@@ -40,6 +41,8 @@ _SCATTERED_WRITES = Diagnosis(
     "scattered writes wait for the nodes that have their pages",
     "collect the changes, and send them with one node.add_at(array, indices, values)",
 )
+#: Plans and announcements hide most of these waits, unless they are off.
+_PREFETCHABLE = _PRODUCED, _SCATTERED_READS, _SCATTERED_WRITES
 _BY_ROWS = 'give each rank whole rows or, to divide by columns, create the array with order="F"'
 
 
@@ -59,6 +62,15 @@ class PageAnalysis:
     def explain(self, cost: SiteCost) -> Diagnosis:
         """Return the main cause of a site's waits."""
         arrays = self._job.arrays.get(cost.site.target, {})
+        pattern = self._explain_pattern(cost, arrays)
+        obstacles = fast_paths.by_cost(it for array in arrays.values() for it in array.obstacles)
+        obstacle = next(filter(fast_paths.prevents_prefetching, obstacles), None)
+        if obstacle is None or pattern not in _PREFETCHABLE:
+            return pattern
+        remedy = f"{fast_paths.remedy_for(obstacle)}; or else {pattern.remedy}"
+        return Diagnosis("slow path", f"the array has {fast_paths.explain(obstacle)}", remedy)
+
+    def _explain_pattern(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> Diagnosis:
         if len(self._job.recordings) == 1 and self._job.recordings[0].is_alone:
             return Diagnosis("first use", "the first access to a page allocates or maps it")
         if not arrays and not cost.count:  # only pages that move in every step arrive before their faults

@@ -93,6 +93,7 @@ class FastNode(SimulatedNode):
             lib.DSM_DO_LOWER: self._lower_for_c,
             lib.DSM_DO_WAKE: lambda _, waiter: self._do(Wake(waiter, 0)),
             lib.DSM_DO_DISCARD: lambda pages, _: self._do(Discard(pages.region, pages.page, pages.count)),
+            lib.DSM_DO_ADMIT: lambda *_: self.random.random() < 0.7,
             lib.DSM_DO_WATCH: lambda *_: None,
             lib.DSM_DO_ASK_ADVICE: lambda *_: self._interrupt(self._advise),
             lib.DSM_DO_CALL_ENGINE: lambda *_: self._interrupt(self.enter_python),
@@ -175,7 +176,10 @@ class FastNode(SimulatedNode):
         if self.is_in_c or self.is_parked or self.dead:
             return
         self.is_in_c = True
-        self.native.is_gated = self.random.random() < self._gate_chance
+        for it in self.handover.regions.values():
+            it.native.is_gated = self.random.random() < self._gate_chance
+            it.region.set_obstacle("evicting", it.native.is_gated and self.random.random() < 0.5)
+            it.native.paths_off = it.region.paths_off
         self.native.borrowers = _NO_MARK if self.world.lends else 0
         self.call_c(self.handover.hand_over, self.world.now)
         self.finish_pass()

@@ -9,7 +9,7 @@
 SIGNAL_SAFE static bool is_suitable(const struct dsm_batch *batch, uint64_t page, uint8_t applied) {
   struct dsm_region *region = batch->region;
   uint8_t level = dsm_wanted_level(region, page, 0), guard = dsm_guard_of(region, page);
-  if (level != batch->level || load_ordered(&region->refusal)) return false;
+  if (level != batch->level || load_ordered(&region->refusal) || dsm_may_map_disk(region)) return false;
   if (level == DSM_NONE) return applied && !guard;
   if (level == DSM_WRITE && region->logs_writes) return false;
   return !applied && guard == level && !(load_relaxed(&region->wanted[page]) & DSM_MARK);

@@ -59,7 +59,7 @@ SIGNAL_SAFE static void record(struct dsm_region *region, uint64_t page, uint64_
 
 void dsm_guards_open(struct dsm_region *region) {
   bool is_suitable = region->pages >= FEWEST_PAGES && region->page_shift <= LARGEST_SHIFT;
-  if (!is_suitable || region->on_disk || region->expiries || !guards_work()) return;
+  if (!is_suitable || region->expiries || !guards_work()) return;
   int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
   void *guards = mmap(NULL, region->pages, PROT_READ | PROT_WRITE, flags, -1, 0);
   if (guards == MAP_FAILED) return;

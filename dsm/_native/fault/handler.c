@@ -149,7 +149,7 @@ enum scan { NO_SCAN, SCAN_OF_FRAMES, SCAN_OF_HOLES }; /* a hole has no frame yet
 SIGNAL_SAFE static enum scan scan_at(const struct dsm_region *region, uint64_t page) {
   uint64_t offset = page << region->page_shift, behind = RESIDENT_PAGES * dsm_worker.os_page;
   uint64_t ahead = page + (behind >> region->page_shift);
-  if (region->on_disk || offset < behind || ahead >= region->pages) return NO_SCAN;
+  if (dsm_is_on_disk(region, page) || offset < behind || ahead >= region->pages) return NO_SCAN;
   if ((load_relaxed(&region->wanted[ahead]) & DSM_LEVEL) != DSM_WRITE) return NO_SCAN;
   unsigned char is_resident[RESIDENT_PAGES + 1];
   if (mincore((void *)(region->address + offset - behind), behind + dsm_worker.os_page, is_resident)) return NO_SCAN;

@@ -89,7 +89,7 @@ SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page,
   uint8_t next = page + 1 < region->pages ? load_relaxed(&region->applied[page + 1]) & DSM_LEVEL : DSM_NONE;
   bool is_scan = next && next >= (wanted & DSM_LEVEL);
   if (!is_scan && !(wanted & DSM_RELEASE_HINTS)) return 0;
-  if (region->on_disk) return (page << region->page_shift) % DSM_SLAB_BYTES >> region->page_shift;
+  if (dsm_is_on_disk(region, page)) return (page << region->page_shift) % DSM_SLAB_BYTES >> region->page_shift;
   return page < most ? page : most - 1;
 }
 
@@ -134,31 +134,6 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
   return borders;
 }
 
-#define SCAN_BYTES (UINT64_C(128) << 10) /* the shortest run that counts as a part of a scan */
-
-SIGNAL_SAFE void dsm_advise_random(void *start, uint64_t bytes) {
-  madvise(start, bytes, MADV_RANDOM);
-  madvise(start, bytes, MADV_NOHUGEPAGE);
-}
-
-/* Tell the kernel how pages in a spill file will be used, now that they have this level.  By default it reads only the
- * page that is accessed, because reading more makes random updates thrash.  A failure does no harm. */
-SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
-  uint64_t offset = page << region->page_shift, bytes = count << region->page_shift;
-  uint8_t *start = (uint8_t *)(region->address + offset);
-  bool is_next_mapped = page + count < region->pages && dsm_map_level(region, page + count);
-  if (level == DSM_NONE) {
-    madvise(start, bytes, MADV_DONTNEED); /* inaccessible pages would still count as this process's memory */
-    dsm_advise_random(start, bytes);
-  } else if (bytes >= SCAN_BYTES && (!page || dsm_map_level(region, page - 1))) {
-    madvise(start, bytes, MADV_SEQUENTIAL);
-    madvise(start, bytes, MADV_HUGEPAGE);                  /* the kernel then reads and maps 2 MiB at a time */
-  } else if (is_next_mapped && offset % SCAN_BYTES == 0) { /* a backward scan, which the kernel does not detect */
-    if (bytes == DSM_SLAB_BYTES && madvise(start, bytes, MADV_HUGEPAGE) == 0) return;
-    madvise(start, bytes, MADV_WILLNEED);
-  }
-}
-
 SIGNAL_SAFE static int protect_map(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
   int protection = level == DSM_WRITE ? PROT_READ | PROT_WRITE : level == DSM_READ ? PROT_READ : PROT_NONE;
   if (load_ordered(&region->refusal)) protection &= ~PROT_WRITE;
@@ -166,12 +141,14 @@ SIGNAL_SAFE static int protect_map(struct dsm_region *region, uint64_t page, uin
   void *start = (void *)(region->address + (page << region->page_shift));
   int result = mprotect(start, count << region->page_shift, protection) ? -errno : 0;
   if (result < 0) dsm_guards_distrust(region, page, page + count);
-  if (result == 0 && region->on_disk) advise_disk(region, page, count, level);
   return result;
 }
 
 SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
+  if (level != DSM_NONE && !dsm_spill_attach(region, page, page + count)) return -EAGAIN;
   int result = protect_map(region, page, count, level);
+  if (result < 0 && dsm_may_map_disk(region)) store_ordered(&region->has_strays, true);
+  if (result == 0 && level == DSM_NONE) dsm_spill_detach(region, page, page + count);
   return result < 0 ? result : dsm_guards_remove(region, page, page + count);
 }
 
@@ -182,6 +159,7 @@ SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t c
 
 SIGNAL_SAFE static bool wants_guards(struct dsm_region *region, uint64_t count) {
   if (!region->guards || count > DSM_GUARDED_RUN || load_ordered(&region->refusal)) return false;
+  if (dsm_may_map_disk(region)) return false;
   return load_relaxed(&region->has_guards) || load_relaxed(&dsm_worker.maps) > UNGUARDED_MAPS;
 }
 
@@ -220,7 +198,8 @@ SIGNAL_SAFE static void guard_block(struct dsm_region *region, uint64_t page, ui
 
 /* Like dsm_protect, but only install or remove guards if that is enough. */
 SIGNAL_SAFE static int set_level(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level) {
-  if (level != DSM_NONE && !load_ordered(&region->refusal) && all_have(region, page, end, DSM_NONE, level)) {
+  bool is_guarded = level != DSM_NONE && all_have(region, page, end, DSM_NONE, level);
+  if (is_guarded && !load_ordered(&region->refusal) && !dsm_may_map_disk(region)) {
     return dsm_guards_remove(region, page, end);
   }
   if (level == DSM_NONE && wants_guards(region, end - page)) {
@@ -264,6 +243,7 @@ SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint
   bool expires = level == DSM_READ && region->expiries;
   if (expires) dsm_expiry_note(region, page, end);
   int result = level != DSM_NONE && load_relaxed(&region->poisoned_pages) ? unpoison_run(region, page, end) : 0;
+  if (result < 0) result = -EAGAIN;
   /* A pin needs an mprotect, because after a failure, the map below a guard may allow less than its record says. */
   if (result == 0)
     result = pin > 0 ? dsm_protect(region, page, end - page, level) : set_level(region, page, end, level);
@@ -273,7 +253,7 @@ SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint
   }
   for (uint64_t p = page; p < end; p++) {
     uint8_t old = load_relaxed(&region->applied[p]);
-    uint8_t now = result < 0 && (old & DSM_LEVEL) > level ? old & DSM_LEVEL : level;
+    uint8_t now = result == -EAGAIN || (result < 0 && (old & DSM_LEVEL) > level) ? old & DSM_LEVEL : level;
     uint8_t kept = old & DSM_POISONED;
     kept |= pin < 0 ? old & DSM_PINNED : pin ? DSM_PINNED : 0;
     /* Store all levels before unlocking any page, so that no thread changes one while dsm_borders counts. */

@@ -89,6 +89,7 @@ static void unmap_tail(struct dsm_region *region) {
 
 static void unmap_helpers(struct dsm_region *region) {
   unmap_tail(region);
+  dsm_spill_close(region);
   if (region->wanted) munmap((void *)region->wanted, DSM_WANTED_BYTES(region->pages, region->expiry_guard_ns));
   if (region->applied) munmap((void *)region->applied, region->pages);
   if (region->shadow) munmap((void *)region->shadow, region->end - region->address);
@@ -99,12 +100,11 @@ static void unmap_helpers(struct dsm_region *region) {
 }
 
 /* Map the tables and the shadow. */
-static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, int applied_fd) {
+static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, int applied_fd, int spill_fd) {
   uint64_t bytes = region->end - region->address;
   struct stat frames;
   if (fstat(frames_fd, &frames) != 0) return -errno;
   if ((uint64_t)frames.st_size < bytes) return -EINVAL;
-  region->on_disk = fcntl(frames_fd, F_GET_SEALS) < 0; /* only memory files have seals */
   clear_file(applied_fd, region->pages);
   region->wanted = dsm_map_file(wanted_fd, DSM_WANTED_BYTES(region->pages, region->expiry_guard_ns), true);
   if (!region->wanted) return -errno;
@@ -115,9 +115,8 @@ static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, 
   void *shadow = mmap(NULL, bytes, PROT_NONE, MAP_SHARED | MAP_NORESERVE, frames_fd, 0);
   if (shadow == MAP_FAILED) return -errno;
   dsm_exclude(shadow, bytes);
-  if (region->on_disk) dsm_advise_random(shadow, bytes);
   region->shadow = (uint64_t)shadow;
-  return 0;
+  return spill_fd < 0 ? 0 : dsm_spill_open(region, spill_fd);
 }
 
 static int map_frames(const struct dsm_region *region, int frames_fd) {
@@ -130,7 +129,6 @@ static int map_frames(const struct dsm_region *region, int frames_fd) {
     return -EEXIST;
   }
   dsm_exclude(map, bytes);
-  if (region->on_disk) dsm_advise_random(map, bytes);
   return 0;
 }
 
@@ -208,7 +206,7 @@ static int take_addresses(struct dsm_region *region, int frames_fd, struct repla
 
 static void close_locked(struct dsm_region *region, uint32_t status);
 
-static int map_locked(struct dsm_region *region, int frames_fd, int wanted_fd, int applied_fd) {
+static int map_locked(struct dsm_region *region, int frames_fd, int wanted_fd, int applied_fd, int spill_fd) {
   if (!dsm_worker_runs()) return -ESRCH; /* checked again under the lock: the worker may have stopped meanwhile */
   const struct dsm_region *same = dsm_registry_number(region->number);
   if (same && load_ordered(&same->state) == DSM_OPEN) return -EALREADY;
@@ -216,7 +214,7 @@ static int map_locked(struct dsm_region *region, int frames_fd, int wanted_fd, i
   change.added[0] = region;
   int result = find_replaced(region, &change);
   if (result == 0) result = dsm_registry_reserve(3);
-  if (result == 0) result = map_helpers(region, frames_fd, wanted_fd, applied_fd);
+  if (result == 0) result = map_helpers(region, frames_fd, wanted_fd, applied_fd, spill_fd);
   if (result == 0) result = take_addresses(region, frames_fd, &change);
   if (result < 0) {
     unmap_helpers(region);
@@ -234,7 +232,7 @@ static int map_locked(struct dsm_region *region, int frames_fd, int wanted_fd, i
 }
 
 int dsm_region_map(uint32_t number, uint64_t address, uint64_t pages, uint32_t page_shift, int frames_fd, int wanted_fd,
-                   int applied_fd, uint64_t expiry_guard_ns) {
+                   int applied_fd, int spill_fd, uint64_t expiry_guard_ns) {
   if (!dsm_worker_runs()) return -ESRCH;
   if (page_shift < 12 || page_shift > 21 || UINT64_C(1) << page_shift < dsm_worker.os_page) return -EINVAL;
   uint64_t page_bytes = UINT64_C(1) << page_shift;
@@ -245,7 +243,7 @@ int dsm_region_map(uint32_t number, uint64_t address, uint64_t pages, uint32_t p
   int result = -ENOMEM;
   if (region) {
     region->expiry_guard_ns = expiry_guard_ns;
-    result = map_locked(region, frames_fd, wanted_fd, applied_fd);
+    result = map_locked(region, frames_fd, wanted_fd, applied_fd, spill_fd);
     if (result < 0) dsm_region_recycle(region);
   }
   if (result == 0 && expiry_guard_ns) dsm_expiry_raise_priority();
@@ -385,7 +383,7 @@ int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int
       dsm_maps_free(attempt);
       continue;
     }
-    if (opens && !region->on_disk) populate(region, page, after);
+    if (opens && !dsm_is_on_disk(region, page)) populate(region, page, after);
     for (; page < after; page++) {
       if (dsm_take_mark(region, page)) dsm_report_touched(region->number, page);
     }

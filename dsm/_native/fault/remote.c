@@ -13,8 +13,8 @@
 #define SPARSENESS 3     /* the rows may fill at most this part of their pages ... */
 #define SHORTEST_ROW 128 /* ... if each counts as at least this many bytes */
 #define MOST_ACCESSES 8  /* between two releases; workers that never synchronize are faster if they take turns */
-/* A gated node has no announcements or turns, and must evict a page for each one that it fetches. */
-#define FEWEST_GATED_PAGES 16
+/* A full node must evict a page for each one that it fetches. */
+#define FEWEST_PAGES_IF_FULL 16
 #define PAUSED_ACCESSES 64   /* after the program has needed the pages anyway */
 #define RECHECK_NS 100000000 /* how often a waiting thread checks whether the worker has stopped */
 
@@ -80,9 +80,9 @@ static bool count_access(struct dsm_region *region) {
   return atomic_fetch_add(&history->accesses, 1) < MOST_ACCESSES && !pause;
 }
 
-/* True if the absent rows are on enough pages, and fill few of their bytes.  On a gated node, they may fill scattered
+/* True if the absent rows are on enough pages, and fill few of their bytes.  On a full node, they may fill scattered
  * pages. */
-static bool are_sparse(const struct access *access, bool is_gated) {
+static bool are_sparse(const struct access *access, bool is_full) {
   struct dsm_region *region = access->region;
   uint64_t rows = 0, pages = 0, runs = 0, last = UINT64_MAX;
   for (const uint64_t *start = access->starts; start < access->starts + access->count; start++) {
@@ -94,18 +94,37 @@ static bool are_sparse(const struct access *access, bool is_gated) {
     last = page;
   }
   uint64_t row_cost = access->bytes > SHORTEST_ROW ? access->bytes : SHORTEST_ROW;
-  uint64_t sparseness = is_gated && 2 * runs > pages ? 1 : SPARSENESS;
-  return pages >= (is_gated ? FEWEST_GATED_PAGES : FEWEST_PAGES) &&
+  uint64_t sparseness = is_full && 2 * runs > pages ? 1 : SPARSENESS;
+  return pages >= (is_full ? FEWEST_PAGES_IF_FULL : FEWEST_PAGES) &&
          rows * row_cost * sparseness <= pages << region->page_shift;
 }
 
+/* True if the node is evicting pages of the region, or probably has no room for the sections of the absent rows. */
+static bool lacks_room(const struct access *access) {
+  struct dsm_region *region = access->region;
+  uint8_t order = load_relaxed(&region->gate->order);
+  if (!order) return false;
+  if (dsm_is_off(region->gate, DSM_PATH_READ_AHEAD)) return true;
+  uint64_t closed = 0, low = UINT64_MAX, high = 0;
+  for (const uint64_t *start = access->starts; start < access->starts + access->count; start++) {
+    uint64_t page = (*start - region->address) >> region->page_shift;
+    if (page >= region->pages || dsm_gate_is_open(region->gate, page)) continue;
+    closed++;
+    if (page < low) low = page;
+    if (page > high) high = page;
+  }
+  uint64_t room = load_relaxed(&dsm_worker.node->room) >> region->page_shift;
+  return closed > room >> (order - 1) % 64 && high - low > room;
+}
+
 int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, int is_update) {
-  struct dsm_region *region = count >= FEWEST_GATED_PAGES && bytes ? dsm_registry_find(starts[0]) : NULL;
+  struct dsm_region *region = count >= FEWEST_PAGES_IF_FULL && bytes ? dsm_registry_find(starts[0]) : NULL;
   sigset_t mask;
-  if (!region || region->on_disk || region->expiries || !dsm_block_and_enter(region, &mask)) return false;
+  if (!region || !dsm_block_and_enter(region, &mask)) return false;
   const struct access access = {.region = region, .starts = starts, .count = count, .bytes = bytes};
-  bool is_faster = load_relaxed(&region->gate->order) ? are_sparse(&access, true)
-                                                      : is_update && are_sparse(&access, false) && count_access(region);
+  bool is_faster = !dsm_is_off(region->gate, DSM_PATH_REMOTE_ACCESS) &&
+                   (lacks_room(&access) ? are_sparse(&access, true)
+                                        : is_update && are_sparse(&access, false) && count_access(region));
   dsm_leave_and_unblock(region, &mask);
   return is_faster;
 }

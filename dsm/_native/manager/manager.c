@@ -104,6 +104,10 @@ void dsm_control_block_set_vector_times(struct dsm_control_block *control_block,
   store_relaxed(&control_block->node->has_vector_times, exist);
 }
 
+void dsm_control_block_set_room(struct dsm_control_block *control_block, uint64_t bytes) {
+  store_relaxed(&control_block->node->room, bytes);
+}
+
 int dsm_control_block_add(struct dsm_control_block *control_block, uint32_t worker, int worker_fd, int nudge_fd) {
   if (worker >= DSM_WORKERS) return -EINVAL;
   struct dsm_member *member = &control_block->members[worker];

@@ -3,9 +3,11 @@
  * Workers change the tables at the same time as the manager.  Every access to a table is atomic, in the order that
  * shared.h explains.
  */
+#include "manager/allowance.h"
 #include "manager/member.h"
 #include "memory/huge.h"
 
+#include <fcntl.h>
 #include <stddef.h>
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -25,6 +27,9 @@ struct dsm_tables {
   _Atomic uint64_t *expiries; /* NULL: none */
   _Atomic uint8_t *zones;
   struct dsm_gate *gate;
+  struct dsm_allowance *allowance; /* NULL: only Python opens sections */
+  uint32_t page_size;
+  int spill_fd;
   struct sharer *sharers;
   struct {
     bool is_downgraded : 1; /* its latest revocation took only the write access */
@@ -155,6 +160,13 @@ bool dsm_end_probe(struct dsm_tables *tables, uint64_t page) {
   return atomic_fetch_and(&tables->wanted[page], (uint8_t)~DSM_PROBE) & DSM_PROBE;
 }
 
+void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, uint64_t time) {
+  if (!tables->expiries || page >= tables->pages || count > tables->pages - page) return;
+  for (uint64_t p = page; p < page + count; p++) store_ordered(&tables->expiries[p], time);
+}
+
+/* ---- the gate ---- */
+
 void dsm_set_gate(struct dsm_tables *tables, uint8_t order) { store_ordered(&tables->gate->order, order); }
 
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, bool open) {
@@ -167,7 +179,17 @@ void dsm_set_retired(struct dsm_tables *tables, uint64_t page, uint64_t count, b
   for (; count && page < tables->pages; count--) store_ordered(&flags[page++], is_retired);
 }
 
+void dsm_set_on_disk(struct dsm_tables *tables, uint64_t slab, bool is_on_disk) {
+  if (slab < tables->pages) store_ordered(&dsm_disk_flags(tables->gate, tables->pages)[slab], is_on_disk);
+}
+
 bool dsm_is_open(struct dsm_tables *tables, uint64_t page) { return dsm_gate_is_open(tables->gate, page); }
+
+void dsm_flag_open(struct dsm_tables *tables, const int64_t *pages, uint64_t count, bool *flags) {
+  for (uint64_t i = 0; i < count; i++) flags[i] = (uint64_t)pages[i] < tables->pages && dsm_is_open(tables, pages[i]);
+}
+
+void dsm_set_paths_off(struct dsm_tables *tables, uint8_t paths) { store_ordered(&tables->gate->paths_off, paths); }
 
 void dsm_allow_huge(struct dsm_tables *tables) { store_relaxed(&tables->gate->allows_huge, true); }
 
@@ -176,14 +198,63 @@ bool dsm_fill_slabs(struct dsm_tables *tables, uint64_t frames, uint32_t page_si
   if (!flags) return false;
   bool has_all = true;
   for (uint64_t slab = low / DSM_SLAB_BYTES; slab * DSM_SLAB_BYTES < high; slab++) {
-    has_all &= dsm_fill_slab(flags, frames, tables->pages * page_size, slab);
+    bool is_charged = dsm_is_open(tables, slab * DSM_SLAB_BYTES / page_size);
+    has_all &= is_charged && dsm_fill_slab(flags, frames, tables->pages * page_size, slab);
   }
   return has_all;
 }
 
-void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, uint64_t time) {
-  if (!tables->expiries || page >= tables->pages || count > tables->pages - page) return;
-  for (uint64_t p = page; p < page + count; p++) store_ordered(&tables->expiries[p], time);
+/* ---- opening sections ---- */
+
+#define AHEAD_BYTES (UINT64_C(8) << 20) /* a fault then takes about 1 % of the time for reading them */
+
+void dsm_set_allowance(struct dsm_tables *tables, struct dsm_allowance *allowance, uint32_t page_size, int spill_fd) {
+  tables->allowance = allowance;
+  tables->page_size = page_size;
+  tables->spill_fd = spill_fd;
+}
+
+static uint64_t section_pages(const struct dsm_tables *tables) {
+  return UINT64_C(1) << (load_relaxed(&tables->gate->order) - 1) % 64;
+}
+
+static bool open_section(struct dsm_tables *tables, uint64_t page) {
+  if (dsm_is_open(tables, page)) return true;
+  if (!tables->allowance || dsm_is_off(tables->gate, DSM_PATH_READ_AHEAD | DSM_PATH_CLOSED_SECTIONS)) return false;
+  uint64_t count = section_pages(tables), section = page / count, first = section * count;
+  uint64_t bytes = (count < tables->pages - first ? count : tables->pages - first) * tables->page_size;
+  if (dsm_allowance_left(tables->allowance) < (int64_t)bytes) return false;
+  off_t offset = (off_t)(first * tables->page_size);
+  if (tables->spill_fd >= 0 && fallocate(tables->spill_fd, FALLOC_FL_KEEP_SIZE, offset, (off_t)bytes)) return false;
+  if (!dsm_allowance_take(tables->allowance, tables->region, section, bytes)) return false;
+  if (tables->spill_fd >= 0) dsm_set_on_disk(tables, section, false);
+  dsm_set_section(tables, section, true);
+  return true;
+}
+
+bool dsm_admit(struct dsm_tables *tables, uint64_t page, uint64_t count) {
+  if (!load_relaxed(&tables->gate->order)) return true;
+  for (uint64_t end = page + count, step = section_pages(tables); page < end; page += step - page % step) {
+    if (page >= tables->pages || !open_section(tables, page)) return false;
+  }
+  return true;
+}
+
+bool dsm_admit_fault(struct dsm_tables *tables, uint64_t page) {
+  if (dsm_is_open(tables, page)) return true;
+  if (!open_section(tables, page)) return false;
+  uint64_t step = section_pages(tables), end = page + AHEAD_BYTES / tables->page_size;
+  if (!page || page % step || !dsm_is_open(tables, page - 1)) return true;
+  for (page += step; page < end && page < tables->pages && load_relaxed(&tables->wanted[page]); page += step) {
+    if (dsm_allowance_left(tables->allowance) <= tables->allowance->low || !open_section(tables, page)) break;
+  }
+  return true;
+}
+
+bool dsm_admit_twins(struct dsm_tables *tables, uint64_t bytes) {
+  if (dsm_allowance_left(tables->allowance) < (int64_t)bytes) return false;
+  tables->allowance->bytes -= (int64_t)bytes;
+  return true;
 }
 
 /* ---- revoking access ---- */

@@ -107,8 +107,8 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
   sigset_t mask;
   for (uint32_t runs = 0; dsm_block_and_enter(region, &mask);) {
     map_runs(region, runs, write);
-    /* A gated node or a checked region would refuse, and the penalty would also prevent remote access. */
-    runs = load_relaxed(&region->gate->order) || region->logs_writes ? 0 : list_missing(region, &at, write, &pages);
+    /* The manager would refuse, and the penalty would also prevent remote access. */
+    runs = dsm_is_off(region->gate, DSM_PATH_ANNOUNCEMENTS) ? 0 : list_missing(region, &at, write, &pages);
     dsm_leave_and_unblock(region, &mask);
     if (pages < DSM_FEWEST_ANNOUNCED || !runs || !(runs = await_runs(region, runs, write, generation))) break;
   }

@@ -86,7 +86,7 @@ static bool count_outcome(run_t *run) {
 
 static void request_run(struct dsm_plans *plans, region_t *region, run_t *run) {
   struct dsm_fast *path = plans->path;
-  if (region->closed || !allows_bulk(path, region) || run->count > LONGEST_RUN) return;
+  if (region->closed || !allows_bulk(region) || run->count > LONGEST_RUN) return;
   uint64_t first = run->page, end = first + run->count;
   while (first < end && !is_wanted(plans, region, run, first)) first++;
   for (uint64_t page = first; page < end; page++) {
@@ -126,7 +126,7 @@ static void request_next_step(struct dsm_plans *plans) {
 
 /* If the child is waiting to upgrade this page, let the thread that reads it report that (marks.c). */
 static void watch_read(struct dsm_fast *path, region_t *region, uint64_t page) {
-  if (region->closed || !allows_bulk(path, region)) return;
+  if (region->closed || !allows_bulk(region)) return;
   if (region->states[page] != SHARED || !dsm_deferred_upgrade(path, region, page)) return;
   const message_t copy = {.region = region->number, .page = page, .count = 1, .flags = PLANNED};
   perform(path, DSM_DO_RAISE, page, region, &copy);
@@ -215,7 +215,7 @@ void dsm_early_will_write(struct dsm_plans *plans, uint64_t number, uint64_t pag
   region_t *region = find_region(path, number);
   run_t *run = region ? dsm_find_run(plans, DSM_RUN_SHARED, region, page) : NULL;
   if (!run || !has_last_turn(plans, run) || stage_of(run) == NEVER_EARLY) return;
-  if (region->closed || region->is_paused || !allows_bulk(path, region) || path->is_stuck || !has_room(path)) return;
+  if (region->closed || region->is_paused || !allows_bulk(region) || path->is_stuck || !has_room(path)) return;
   if (region->states[page] != SHARED || count_outcome(run)) return;
   dsm_ask_ahead(path, region, &(message_t){.page = page, .flags = WRITE, .value = path->next_round}, page + 1);
   dsm_drain(path);

@@ -20,7 +20,8 @@ static void answer(struct dsm_plans *plans, announcement_t *announcement) {
 /* The region of an announcement, if C may request pages that no thread has faulted on. */
 static region_t *open_region(const struct dsm_fast *path, uint64_t number) {
   region_t *region = find_region(path, number);
-  return region && !region->closed && !region->is_paused && allows_bulk(path, region) ? region : NULL;
+  bool is_off = !region || region->paths_off & DSM_PATH_ANNOUNCEMENTS;
+  return is_off || region->closed || region->is_paused ? NULL : region;
 }
 
 bool dsm_gather_add(struct dsm_plans *plans, announcement_t announcement, uint64_t worker, uint64_t now) {

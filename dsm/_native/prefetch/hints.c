@@ -106,7 +106,8 @@ void dsm_follow_hint(struct dsm_region *region, uint64_t page) { apply_guess(reg
 /* Races between threads can only spoil a guess. */
 SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, uint64_t end) {
   uint64_t previous = load_relaxed(&region->walk_end);
-  bool is_walk = end - page <= DSM_FAST_RUN && page - previous <= WALK_STEP && !region->expiries && !region->on_disk;
+  bool is_walk = end - page <= DSM_FAST_RUN && page - previous <= WALK_STEP && !region->expiries;
+  is_walk = is_walk && !dsm_is_on_disk(region, page);
   uint32_t runs = is_walk ? load_relaxed(&region->walk_runs) + 1 : 0;
   if (runs >= WALK_RUNS) {
     uint64_t reach = end + WALK_REACH < region->pages ? end + WALK_REACH : region->pages;
@@ -125,7 +126,7 @@ SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, ui
 
 static void advise(const struct dsm_region *region, uint64_t page, uint64_t end, int advice) {
   if (end > region->pages) end = region->pages;
-  if (page >= end || region->on_disk) return; /* on a disk, advice controls the kernel's read-ahead (pages.c) */
+  if (page >= end || dsm_may_map_disk(region)) return; /* on a disk, advice controls the kernel's read-ahead */
   madvise((void *)(region->address + (page << region->page_shift)), (end - page) << region->page_shift, advice);
 }
 
@@ -195,7 +196,7 @@ bool dsm_prune_passing(void) {
 /* ---- widened downgrades ---- */
 
 SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count) {
-  if (page >= region->pages || region->on_disk || region->expiries) return;
+  if (page >= region->pages || dsm_is_on_disk(region, page) || region->expiries) return;
   if (dsm_wanted_level(region, page, 0) != DSM_READ) return;
   int32_t earlier = load_relaxed(&region->downgrades);
   if (earlier < EXACT_DOWNGRADES + MOST_DOUBLINGS) store_relaxed(&region->downgrades, earlier + 1);

@@ -77,7 +77,7 @@ void dsm_migration_advance(struct dsm_plans *plans, uint64_t now) {
   if (now - migration->called_at > plans->timeout_ns) migration->may_request = false;
   if (!migration->may_request || path->revocation_count) return;
   region_t *region = find_region(path, migration->region);
-  if (!region || region->closed || !allows_bulk(path, region) || migration->page >= region->pages) return;
+  if (!region || region->closed || !allows_bulk(region) || migration->page >= region->pages) return;
   if (region->states[migration->page] != INVALID) return;
   migration->may_request = false;
   if (migration->advances) populate_ahead(plans, region);

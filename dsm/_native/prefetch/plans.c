@@ -170,7 +170,7 @@ static bool take_lead(struct dsm_plans *plans) {
 /* ---- findings ---- */
 
 static bool is_learning(const struct dsm_plans *plans, const region_t *region) {
-  return plans->current && plans->current->grant >= plans->current->quiet_until && allows_bulk(plans->path, region);
+  return plans->current && plans->current->grant >= plans->current->quiet_until && allows_bulk(region);
 }
 
 /* Return log2 of the largest size that divides these pages into at least this many pieces. */
@@ -405,7 +405,7 @@ static bool request_runs(struct dsm_plans *plans) {
     struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
     region_t *region = due_region(plans, run);
     if (region) dsm_begin_run(plans, region, run);
-    bool is_open = region && !region->closed && allows_bulk(path, region);
+    bool is_open = region && !region->closed && allows_bulk(region);
     if (!is_open || !is_fetched(plans, run) || plans->next_page == run->count) {
       plans->next_run++;
       plans->next_page = 0;

@@ -180,7 +180,7 @@ void dsm_gather_end(struct dsm_plans *plans);
 
 /* ---- the hooks for the manager's wait (fast_io.c) ---- */
 
-/* Obsolete frames.  Unless the node is gated, each region has only one entry, in which `page` means nothing. */
+/* Obsolete frames.  Each region has only one entry, in which `page` means nothing. */
 struct dsm_discards {
   uint64_t reclaim_bytes; /* Python must see an entry of this size */
   uint32_t count;

@@ -62,7 +62,8 @@ void dsm_grant(updates_t *updates, struct run run) {
 void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
   dsm_prepare(updates, (struct run){region, page, page + 1});
   struct dsm_twin *twin = region->copies[page].twin = dsm_allocate(sizeof *twin);
-  bool may_pool = region->twin_count >= POOLED_TWINS && page_bytes(region) == DSM_BLOCK && !region->is_limited;
+  bool may_pool = region->twin_count >= POOLED_TWINS && page_bytes(region) == DSM_BLOCK;
+  may_pool &= !(region->is_gated && region->paths_off & DSM_PATH_HUGE_PAGES); /* a slab's free blocks have no charge */
   uint8_t *pooled = may_pool ? dsm_pool_take(&updates->release.pool) : NULL;
   *twin = (struct dsm_twin){region, page, pooled ? pooled : dsm_allocate(page_bytes(region)), .idle = 1,
                             .is_pooled = pooled};

@@ -72,17 +72,26 @@ static void store(region_t *region, uint64_t offset, const uint8_t *from, uint64
     memcpy(region->frames + offset, from, bytes);
 }
 
+static bool admit(region_t *region, uint64_t page, uint64_t count) { return dsm_admit(region->tables, page, count); }
+
 /* ---- events ---- */
 
 /* The region of a fault or an announcement, if C may serve it. */
 static region_t *region_of(const updates_t *updates, const struct dsm_event *event) {
   bool is_fault = event->op == DSM_OP_FAULT_READ || event->op == DSM_OP_FAULT_WRITE;
   region_t *region = is_fault || event->op == DSM_OP_ANNOUNCE ? dsm_update_region(updates, event->object) : NULL;
-  if (!region || region->is_limited) return NULL;
+  if (!region) return NULL;
   bool is_valid = is_fault
                       ? event->a < region->pages && dsm_lost_with(region, event->a, event->op == DSM_OP_FAULT_WRITE) < 0
                       : event->a < event->b && event->b <= DSM_ANNOUNCED_RUNS;
-  return is_valid ? region : NULL;
+  if (!is_valid || !region->is_gated) return is_valid ? region : NULL;
+  /* Even a fault in an open section can need twins. */
+  return dsm_admit_twins(region->tables, 0) && (!is_fault || dsm_admit_fault(region->tables, event->a)) ? region : NULL;
+}
+
+static bool has_memory(region_t *region, uint64_t page, uint64_t count, bool write) {
+  if (!region->is_gated) return true;
+  return admit(region, page, count) && (!write || dsm_admit_twins(region->tables, count << region->page_shift));
 }
 
 static bool awaits_page(updates_t *updates, region_t *region, const struct dsm_event *fault, bool is_new) {
@@ -100,7 +109,7 @@ static bool awaits_runs(struct dsm_update_driver *driver, region_t *region, stru
   for (uint64_t index = event->ip; index < event->b && (is_new || !waits); index++) {
     const volatile struct dsm_page_run *shared = &member->control_block->announced[index];
     uint64_t page = shared->page, end = shared->end; /* the worker could be changing them */
-    if (page >= end || end > region->pages) continue;
+    if (page >= end || end > region->pages || !has_memory(region, page, end - page, is_new && event->c)) continue;
     if (is_new) driver->updates->status.counts.pages_announced += end - page;
     page = dsm_obtain(driver->updates, region, page, end, event->c);
     waits |= page < end && dsm_lost_with(region, page, event->c) < 0;
@@ -181,8 +190,8 @@ static bool on_idle(struct dsm_path *path, bool was_idle) {
 struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links *links, bool is_fast,
                                                 bool (*prepare)(region_t *, uint64_t, uint64_t, bool)) {
   struct dsm_update_driver *driver = calloc(1, sizeof *driver);
-  const struct dsm_update_host host = {send_message, is_congested, is_uninformed, grant,   revoke_access,
-                                       is_revoked,   load,         store,         prepare, driver};
+  const struct dsm_update_host host = {send_message, is_congested, is_uninformed, grant,   revoke_access, is_revoked,
+                                       load,         store,        admit,         prepare, driver};
   if (driver) driver->updates = dsm_updates_new(node, &host, &links->round);
   if (!driver || !driver->updates) {
     free(driver);

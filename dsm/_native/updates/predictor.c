@@ -29,6 +29,9 @@ typedef struct dsm_stream stream_t;
 
 static uint8_t flags_of(const stream_t *stream) { return stream->write ? FOR_WRITING : 0; }
 
+/* True if a wrong guess could cost memory that the node needs. */
+static bool is_frugal(const region_t *region) { return region->paths_off & DSM_PATH_READ_AHEAD; }
+
 /* ---- scans ---- */
 
 static uint64_t window_of(const region_t *region, const stream_t *stream, uint64_t page, uint64_t last) {
@@ -45,9 +48,11 @@ static uint64_t window_of(const region_t *region, const stream_t *stream, uint64
   return window ? window : 1;
 }
 
-static bool is_alike(const region_t *region, uint64_t page, uint64_t other) {
-  bool is_open = !region->is_limited || other / region->chunk_pages == page / region->chunk_pages;
-  return other < region->pages && is_open && region->states[other] == region->states[page];
+/* True if a window around `page` may grow to `other`. */
+static bool is_alike(updates_t *updates, region_t *region, uint64_t page, uint64_t other) {
+  if (other >= region->pages || region->states[other] != region->states[page]) return false;
+  bool enters_chunk = (other + (other < page)) % region->chunk_pages == 0;
+  return !enters_chunk || (!is_frugal(region) && dsm_has_memory(updates, (struct run){region, other, other + 1}));
 }
 
 /* A scan passes over the pages that the node has.  One that writes can lose its latest page to another writer. */
@@ -60,9 +65,9 @@ static bool is_next(const region_t *region, const stream_t *stream, uint64_t pag
 }
 
 /* The end of the pages from `page` on that have the same state, but at most `limit`. */
-static uint64_t alike_end(const region_t *region, uint64_t page, uint64_t limit) {
+static uint64_t alike_end(updates_t *updates, region_t *region, uint64_t page, uint64_t limit) {
   uint64_t end = page + 1;
-  while (end < limit && is_alike(region, page, end)) end++;
+  while (end < limit && is_alike(updates, region, page, end)) end++;
   return end;
 }
 
@@ -72,14 +77,14 @@ static void scan_up(updates_t *updates, region_t *region, stream_t *stream, uint
     stream->is_shared = true;
   } else {
     stream->high = offset;
-    stream->end = alike_end(region, page, page + window_of(region, stream, page, last));
+    stream->end = alike_end(updates, region, page, page + window_of(region, stream, page, last));
   }
-  struct run window = {region, page, alike_end(region, page, stream->end)};
+  struct run window = {region, page, alike_end(updates, region, page, stream->end)};
   uint8_t flags = flags_of(stream) | WHILE_ALIKE | NEEDS_FIRST;
   /* A worker that fills its part of a new array must not run on into its neighbour's. */
   if (region->copies[page - 1].flags & DSM_IS_CLAIMED) flags |= IF_UNTOUCHED;
   /* A node that must evict pages could not drop the only copy. */
-  if (!stream->write && !region->is_limited && (window.end - page) << region->page_shift >= MOVED_BYTES) flags |= MOVES;
+  if (!stream->write && !is_frugal(region) && (window.end - page) << region->page_shift >= MOVED_BYTES) flags |= MOVES;
   dsm_request(updates, window, flags, stream->is_shared ? NEEDED_AGAIN : GUESSED);
 }
 
@@ -87,7 +92,7 @@ static void scan_down(updates_t *updates, region_t *region, stream_t *stream, ui
   uint64_t page = offset >> region->page_shift, last = stream->low >> region->page_shift;
   stream->low = offset;
   uint64_t window = window_of(region, stream, page, last);
-  for (stream->start = page; page - stream->start + 1 < window && is_alike(region, page, stream->start - 1);)
+  for (stream->start = page; page - stream->start + 1 < window && is_alike(updates, region, page, stream->start - 1);)
     stream->start--;
   uint8_t flags = region->copies[page + 1].flags & DSM_IS_CLAIMED ? IF_UNTOUCHED : 0;
   dsm_request(updates, (struct run){region, page, page + 1}, flags_of(stream), NEEDED);
@@ -109,7 +114,8 @@ static void request_rows(updates_t *updates, region_t *region, const stream_t *s
     uint64_t page = (stream->low + row * stream->stride) >> region->page_shift;
     uint64_t end =
         least(((stream->high + stream->slack + row * stream->stride) >> region->page_shift) + 1, region->pages);
-    if (page < end) dsm_request(updates, (struct run){region, page, end}, flags_of(stream), NEEDED);
+    struct run run = {region, page, end};
+    if (page < end && dsm_has_memory(updates, run)) dsm_request(updates, run, flags_of(stream), NEEDED);
   }
 }
 
@@ -133,7 +139,8 @@ static void next_row(updates_t *updates, region_t *region, stream_t *stream, uin
     stream->rows -= (uint32_t)rows; /* it has returned to rows whose end it knows */
   }
   stream->rows = (uint32_t)least(stream->rows, WINDOW_BYTES / (stream->high - stream->low + 1) + 1);
-  dsm_request(updates, (struct run){region, stream->start, stream->end}, flags_of(stream), NEEDED);
+  struct run row = {region, stream->start, stream->end};
+  if (dsm_has_memory(updates, row)) dsm_request(updates, row, flags_of(stream), NEEDED);
 }
 
 /* If a fault is in the next columns of a row that the stream has passed, move the stream to the row before that. */
@@ -192,7 +199,7 @@ static stream_t *continue_stream(updates_t *updates, region_t *region, uint64_t 
   }
   EACH_STREAM(it, region, write) {
     return_to_row(region, it, offset);
-    uint64_t rows = region->is_limited ? 0 : rows_after(region, it, it->stride, offset);
+    uint64_t rows = is_frugal(region) ? 0 : rows_after(region, it, it->stride, offset);
     if (rows && rows <= it->rows + 1) return next_row(updates, region, it, rows, offset), it;
   }
   return NULL;
@@ -214,7 +221,7 @@ void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bo
     }
     *stream = guess;
     dsm_request(updates, (struct run){region, page, page + 1}, flags_of(stream), NEEDED);
-    if (state != SHARED && !region->is_limited) request_if_dense(updates, region, page, state, write);
+    if (state != SHARED && !is_frugal(region)) request_if_dense(updates, region, page, state, write);
   }
   stream->used_at = region->faults;
   if (stream->high - stream->low + page_bytes(region) < stream->stride) request_rows(updates, region, stream);

@@ -23,6 +23,7 @@
 #include "manager/paths.h"
 #include "release/diff.h"
 #include "shared.h"
+#include "shim.h"
 #include "updates/nodes.h"
 
 /* dsm/protocol/wire/updates.py describes each kind and flag. */
@@ -273,6 +274,8 @@ region_t *dsm_update_region(const updates_t *updates, uint64_t number);
 /* Add a page to a list of runs. */
 void dsm_extend_runs(struct list *runs, region_t *region, uint64_t page);
 bool dsm_prepare(updates_t *updates, struct run run);
+/* Return whether the node has charged memory for a run, after trying to. */
+bool dsm_has_memory(updates_t *updates, struct run run);
 header_t dsm_about(enum kind kind, uint8_t flags, struct run run, uint32_t node);
 void dsm_enqueue(updates_t *updates, uint32_t sender, const header_t *header, const void *payload);
 void dsm_send(updates_t *updates, uint32_t node, header_t header, const void *payload, uint32_t length);

@@ -58,6 +58,8 @@ class RegionView(msgspec.Struct):
     replicas: int
     memory_bytes: int
     writer: int | None = None
+    #: Which fast paths are off, and why.
+    slow_paths: list[str] = []
 
 
 class PartyView(msgspec.Struct):

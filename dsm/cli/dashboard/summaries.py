@@ -11,7 +11,7 @@ from dsm.cli.dashboard.model import CompanyView, HeapView, LockView, PartyView, 
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, UNKNOWN
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.wire.monitoring.observation import MapPart, NodeActivity, Observation
-from dsm.protocol.wire.monitoring.status import ClusterStatus, PartyStatus, company_state
+from dsm.protocol.wire.monitoring.status import ClusterStatus, PartyStatus, company_state, slow_paths
 
 
 def companies(cluster: ClusterStatus) -> list[CompanyView]:
@@ -32,6 +32,7 @@ def companies(cluster: ClusterStatus) -> list[CompanyView]:
 
 def regions(known: Iterable[RegionInfo], parts: Sequence[NodeActivity]) -> list[RegionView]:
     """Describe the regions."""
+    slow = slow_paths([part.status for part in parts])
     return [
         RegionView(
             it.region,
@@ -46,6 +47,7 @@ def regions(known: Iterable[RegionInfo], parts: Sequence[NodeActivity]) -> list[
             it.options.replicas or 0,
             sum(part.resident.get(it.region, 0) for part in parts),
             it.options.writer,
+            slow.get(it.region, []),
         )
         for it in known
     ]

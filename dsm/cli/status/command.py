@@ -41,6 +41,7 @@ from dsm.protocol.wire.monitoring.status import (
     WaitStatus,
     WorkerStatus,
     company_state,
+    slow_paths,
 )
 
 _NO_CLUSTER = (
@@ -237,7 +238,7 @@ class _Tables:
             for region in node.regions:
                 if region.region not in leased:
                     by_region.setdefault(region.region, {})[node.node] = region
-        rows = []
+        rows, slow = [], slow_paths(self._cluster.nodes)
         for number, parts in sorted(by_region.items()):
             first = next(iter(parts.values()))
             here = " ".join(
@@ -256,7 +257,7 @@ class _Tables:
                     str(first.pages),
                     show_bytes(first.page_size),
                     here,
-                    "; ".join(notes),
+                    "; ".join([*notes, *slow.get(number, ())]),
                 )
             )
         return table(("region", "name", "size", "pages", "page", "node:here/exclusive", ""), rows)

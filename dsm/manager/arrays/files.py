@@ -37,7 +37,6 @@ from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.wire import control, files
 from dsm.protocol.wire.files import FileAnswer, Stripe
 from dsm.protocol.wire.membership import MetaKind
-from dsm.system.files.spill import is_hole
 from dsm.system.libc import libc
 from dsm.system.log import logger
 from dsm.system.processes import proc
@@ -174,7 +173,7 @@ class FileRequests:
         stripes[np.logical_and.reduceat(self._current(frames, page, end), starts)] = Stripe.HERE
         size = step * frames.page_size
         for index in np.flatnonzero(stripes).tolist():  # a lone node owns even its untouched pages
-            if is_hole(frames.frames_fd, (question.first + index) * size, size):
+            if frames.is_hole((question.first + index) * size, (question.first + index + 1) * size):
                 stripes[index] = Stripe.ZEROS
         options = frames.region.options
         # A directory that is being rebuilt also has pages without an owner.
@@ -192,14 +191,15 @@ class FileRequests:
         if not page < end <= frames.region.pages or not self._current(frames, page, end).all():
             return None
         versions = self._pages.engine.regions[question.region].table.versions
-        return versions.read(page, end - page).tobytes(), frames.sheddings, frames.splits
+        return versions.read(page, end - page).tobytes(), frames.sheddings, frames.relocations
 
     def _read(self, question: files.ReadEdge, reply: Reply) -> None:
         frames, length = self._pages.frames.get(question.region), question.stop - question.start
         answer = FileAnswer(False)
         if frames and 0 < length <= files.FILE_BLOCK_BYTES and (before := self._versions(frames, question)):
             with contextlib.suppress(OSError):  # the worker's own attempt reports the error
-                data = os.pread(frames.frames_fd, length, question.start)
+                parts = frames.files(question.start, question.stop)
+                data = b"".join(os.pread(fd, high - low, low) for fd, low, high in parts)
                 if len(data) == length and self._versions(frames, question) == before:
                     answer = FileAnswer(True, data=data)
         reply(answer)
@@ -211,11 +211,13 @@ class FileRequests:
             return
         written = threading.Event()
         descriptors = contextlib.ExitStack()
+        parts = frames.files(question.start, question.stop)
+        copies: dict[int, int] = {}
 
         def write() -> None:
             try:
                 with contextlib.suppress(OSError, ValueError):  # the worker's own attempt reports the error
-                    _write_stripes(question, frames_fd)
+                    _write_stripes(question, [(copies[fd], low, high) for fd, low, high in parts])
                     written.set()
             finally:
                 os.eventfd_write(done_fd, 1)
@@ -225,7 +227,9 @@ class FileRequests:
             reply(FileAnswer(written.is_set() and self._versions(frames, question) == before))
 
         try:
-            descriptors.callback(os.close, frames_fd := os.dup(frames.frames_fd))
+            for fd in {part[0] for part in parts}:
+                copies[fd] = os.dup(fd)
+                descriptors.callback(os.close, copies[fd])
             descriptors.callback(os.close, done_fd := os.eventfd(0, os.EFD_CLOEXEC))
             self._loop.watch(done_fd, finish)
             descriptors.callback(self._loop.unwatch, done_fd)
@@ -252,7 +256,7 @@ def _touched(region: AnyRegion, first: int, end: int) -> FileAnswer:
     return FileAnswer(True, touched=tuple(runs), end=end)
 
 
-def _write_stripes(question: files.WriteStripes, frames_fd: int) -> None:
+def _write_stripes(question: files.WriteStripes, parts: list[tuple[int, int, int]]) -> None:
     length, mark = question.stop - question.start, files.TEMPORARY_PREFIX + question.token
     with contextlib.ExitStack() as stack:
         found = open_regular(question.path, lambda status: status.st_size >= question.offset + length)
@@ -262,7 +266,8 @@ def _write_stripes(question: files.WriteStripes, frames_fd: int) -> None:
         if os.pread(found, len(mark), 0) != mark:
             raise FileNotFoundError(question.path)
         stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_WRONLY))
-        copy_bytes(frames_fd, question.start, fd, question.offset, length)
+        for source, low, high in parts:
+            copy_bytes(source, low, fd, question.offset + low - question.start, high - low)
         if question.host == proc.host_identity():
             libc.sync_file_range(fd, question.offset, length, _SYNC_FILE_RANGE_WRITE)
         else:

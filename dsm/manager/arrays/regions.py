@@ -105,7 +105,8 @@ class RegionRequests:
             try:
                 os.ftruncate(applied_fd, region.pages)
                 access.map_region(region.region, session.worker, applied_fd)
-                session.answer(number, body, (frames.frames_fd, frames.wanted_fd, applied_fd))
+                spill = (frames.spill_fd,) if frames.can_spill else ()
+                session.answer(number, body, (frames.memory_fd, frames.wanted_fd, applied_fd, *spill))
             finally:
                 os.close(applied_fd)
         except (OSError, MemoryError) as error:

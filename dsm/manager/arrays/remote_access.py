@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -28,13 +30,16 @@ class _FrameRows(NamedTuple):
 
     address: int
     size: int
-    #: True if the node must account for each new frame (ordering rule 68).
-    is_gated: bool
+    #: Set if the node must account for each new frame (ordering rule 68): which offsets are in open sections.
+    are_open: Callable[[Numbers], npt.NDArray[np.bool_]] | None
 
     def accessible(self, offsets: Numbers) -> npt.NDArray[np.bool_]:
-        flags = np.ones(len(offsets), np.bool_)
-        if self.is_gated:
-            lib.dsm_rows_resident(*self._locate(offsets), ffi.from_buffer("uint8_t[]", flags))
+        if self.are_open is None:
+            return np.ones(len(offsets), np.bool_)
+        flags = self.are_open(offsets) & self.are_open(offsets + self.size - 1)
+        resident = np.empty(len(closed := np.flatnonzero(~flags)), np.bool_)
+        lib.dsm_rows_resident(*self._locate(offsets[closed]), ffi.from_buffer("uint8_t[]", resident))
+        flags[closed] = resident
         return flags
 
     def load(self, offsets: Numbers) -> npt.NDArray[np.void]:
@@ -90,7 +95,8 @@ class RemoteDriver:
         frames = self._pages.frames[region]
         if frames.on_disk or frames.sheddings or frames.failed:
             return None
-        return _FrameRows(frames.address, size, self._pages.gate is not None)
+        are_open = partial(self._pages.are_open, region) if self._pages.gate else None
+        return _FrameRows(frames.address, size, are_open)
 
     def _room(self) -> int:
         """Return the bytes that fit without eviction, which keeps up to a quarter of the target free."""

@@ -141,7 +141,7 @@ class RowDriver:
         if frames.failed or not self._pages.gate:
             return not frames.failed
         pages = pieces["offset"] // frames.page_size
-        flags = self._residency.are_open(region, pages)
+        flags = self._pages.are_open(region, pieces["offset"])
         if not frames.on_disk:
             starts = frames.address + pieces["offset"][~flags]
             resident = np.empty(len(starts), np.bool_)

@@ -12,6 +12,7 @@ import numpy as np
 from dsm.errors import LimitError
 from dsm.manager.events import countdown
 from dsm.manager.eviction.offers import PageOffers
+from dsm.manager.eviction.pressure import Pressure
 from dsm.manager.eviction.sections import RegionSections
 from dsm.manager.pages.driver import PageDriver
 from dsm.protocol.coherence.messages import Evicted
@@ -41,6 +42,7 @@ class Evictor:
         self.locking: set[int] = set()
         self.budget = Budget(self, 0, timeout_ticks)
         self.offers = PageOffers(pages, self.budget, self.keys, changed)
+        self.pressure = Pressure(pages, self._leave_disk)
         #: The error from the last failed attempt to open a section.
         self.disk_error = ""
         self._tickets = itertools.count()
@@ -58,6 +60,7 @@ class Evictor:
         """Stop controlling a region."""
         if self.gated.pop(region, None):
             self.budget.forget(region)
+            self.pressure.forget(region)
             for ticket in [ticket for ticket, (number, _) in self._evicting.items() if number == region]:
                 self._evicted(ticket)
             self._changed()
@@ -71,13 +74,21 @@ class Evictor:
 
     def measure(self, key: SectionKey, was_evicted: bool) -> tuple[int, EvictionCost]:
         """Return the charge for a closed section, and the cost of evicting it."""
-        nbytes, cost = self.gated[key[0]].measure(key[1], was_evicted)
+        sections = self.gated[key[0]]
+        nbytes, cost = sections.measure(key[1], was_evicted)
         freed = max(0, self.budget.charges.get(key, 0) - nbytes)
         if was_evicted:
             self.evicted_bytes += freed
-        elif self._pages.spill:
+            self.pressure.count(key[0], freed)
+        elif sections.frames.is_on_disk(key[1] * sections.pages):
             self.spilled_bytes += freed
+            if key[0] in self.pressure and self.is_large(key[0]):  # a smaller region should return to memory
+                self.pressure.count(key[0], freed)
         return nbytes, cost
+
+    def is_large(self, region: int) -> bool:
+        """Return whether a region would not fit into this node even alone."""
+        return self.gated[region].frames.region.size > self.budget.limit
 
     def pinned(self) -> set[SectionKey]:
         """Return the sections with pages that are pinned, or for which a thread is waiting."""
@@ -93,15 +104,18 @@ class Evictor:
 
     def open(self, key: SectionKey) -> bool:
         """Let workers use a section; return False if the disk has no space for it."""
-        sections = self.gated[key[0]]
         try:
-            sections.frames.reserve(*sections.run(key[1]))
+            self.gated[key[0]].open(key[1], is_calm=key[0] not in self.pressure)
         except LimitError as error:
             self.disk_error = str(error)
             return False
-        sections.frames.restore(*sections.run(key[1]))
-        sections.tables.set_section(key[1], not sections.frames.failed)
         return True
+
+    def _leave_disk(self, region: int) -> None:
+        """Close a region's sections on the disk.  Those that are still in use then reopen in memory."""
+        sections = self.gated[region]
+        keys = [key for key in self.budget.opened if key[0] == region]
+        self.budget.close([key for key in keys if sections.frames.may_leave_disk(key[1] * sections.pages)])
 
     def close(self, batch: SectionBatch) -> None:
         """Unmap sections from all workers (ordering rule 68)."""
@@ -158,6 +172,8 @@ class Evictor:
                 for region, rows in self._runs(batch.keys).items():
                     for run in rows:
                         self.gated[region].free(*run)
+                for region, index in sorted(batch.keys) if self._pages.spill else ():
+                    self.spilled_bytes += self.gated[region].spill(index, self.is_large(region))
             self.budget.finished(batch)
 
     def _runs(self, keys: Iterable[SectionKey]) -> dict[int, list[tuple[int, int]]]:

@@ -13,8 +13,10 @@ from dsm.protocol.wire.header import Family
 def install_eviction(core: Core, pages: PageDriver) -> tuple[ResidencyDriver, MemoryWatch]:
     """Keep the node within its share of the memory."""
     sessions, call_later = core.sessions, core.loop.call_later
-    residency = ResidencyDriver(pages, core.settings, call_later)
+    residency = ResidencyDriver(pages, core.settings, core.paths, call_later)
+    core.loop.before_wait.insert(0, residency.grant_allowance)  # the hand-over of pages may use it
     memory = MemoryWatch(residency.memory_limit, core.members, sessions.workers, call_later)
+    memory.on_sample.subscribe(residency.evictor.pressure.sample)
     offers = residency.evictor.offers
     core.inbox.families[Family.ROOM] = offers.receive
     core.peering.on_connected.subscribe(offers.link_opened)

@@ -1,7 +1,8 @@
 """Keeps this node within its memory limit: reports to the budget what needs memory, and makes it wait.
 
 While all regions together fit into the limit, no fault or effect passes through this file.  Otherwise the
-regions are *gated*: a fault, prefetch or pin reaches the engine only after its sections have been opened.
+regions are *gated*: a fault, prefetch or pin is served only after its sections have been opened.  C opens
+them itself while the budget has room, so this file sees a fault only when the node must evict.
 """
 
 from __future__ import annotations
@@ -11,11 +12,13 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
+from dsm._native import SLAB_BYTES
+from dsm._native.paths import FastPaths
 from dsm.base.limits import READ_AHEAD_MIN_BYTES
 from dsm.base.settings import Settings
 from dsm.base.units import show_bytes
+from dsm.manager.eviction.allowance import Allowance
 from dsm.manager.eviction.evictor import Evictor
 from dsm.manager.eviction.memory_limit import MemoryLimit
 from dsm.manager.eviction.sections import RegionSections
@@ -51,16 +54,24 @@ class ResidencyDriver:
         This node's pages, before any region is added.
     settings
         The limit, and the time for which a thread waits for evictions in flight.
+    paths
+        The fast paths, which get an allowance.
     call_later
         Schedules a callback on the event loop.
     """
 
-    def __init__(self, pages: PageDriver, settings: Settings, call_later: CallLater) -> None:
+    def __init__(
+        self, pages: PageDriver, settings: Settings, paths: FastPaths, call_later: CallLater
+    ) -> None:
         self._pages = pages
         self.memory_limit = MemoryLimit(settings.memory_limit, find_capacity(), self._used)
         self._call_later = call_later
         self.evictor = Evictor(pages, int(-(-settings.page_timeout // TICK_S)), self._schedule)
         self._budget, self._gated = self.evictor.budget, self.evictor.gated
+        self._counts = pages.updates.status.counts
+        self._allowance = Allowance(paths, self._counts, self._charge_opened)
+        #: The size of the update protocol's twins when the budget last heard of it.
+        self._twin_bytes = 0
         self._regions: dict[int, RegionSections] = {}
         #: Sums over all regions: `RegionSections.potential`, locked bytes, and the number with replicas.
         self._potential = self._locked = self._replicated = 0
@@ -74,9 +85,8 @@ class ResidencyDriver:
         self._observers: dict[type, Callable[[Any], None]] = {
             **dict.fromkeys((Raise, Fill, Discard, Twin), self._saw_range),
             **dict.fromkeys((Apply, SendDiff, ReadFrames), self._saw_runs),
+            SendPages: lambda effect: self._saw_range(effect.message),  # reading a hole allocates it
         }
-        if not pages.spill:  # reading an untouched frame allocates it
-            self._observers[SendPages] = lambda effect: self._saw_range(effect.message)
         pages.events.on_added.subscribe(partial(self._region_changed, exists=True))
         pages.events.on_dropping.subscribe(partial(self._region_changed, exists=False))
         pages.engine.limit_memory(self._has_room, self._gated)
@@ -106,12 +116,13 @@ class ResidencyDriver:
         self._review()
         if exists:
             self._regions[number] = sections
+            sections.tables.set_allowance(
+                self._allowance.native, info.options.page_size, sections.frames.spill_fd
+            )
+            if self._wants_huge:
+                sections.allow_huge_pages(self.memory_limit.limit < _MIN_LIMIT_FOR_HUGE_PAGES)
             if self._pages.gate:
-                budget = self._budget
-                fits = budget.used + info.size + budget.batch_bytes <= budget.target
-                self._gate(sections, is_open=fits and not self._pages.spill)
-            elif self._wants_huge and self.memory_limit.limit >= _MIN_LIMIT_FOR_HUGE_PAGES:
-                sections.allow_huge_pages()
+                self._gate(sections, is_new=True)
 
     def _review(self) -> None:
         """Gate all regions or none.  The margin avoids repeated changes near the limit."""
@@ -119,12 +130,13 @@ class ResidencyDriver:
         if not pages.gate and (pages.spill or self._potential > target):
             pages.set_gate(self)
             for sections in self._regions.values():
-                self._gate(sections, is_open=True)
+                self._gate(sections, is_new=False)
         elif pages.gate and self._potential <= target * 3 // 4 and not self._needs_gate():
             pages.set_gate(None)
             for number, sections in self._regions.items():
-                sections.set_gate(False)
                 self.evictor.forget(number)
+                sections.set_gate(False)
+                pages.set_obstacle(number, "large fill", False)
         if pages.gate:
             self._schedule()
 
@@ -132,11 +144,43 @@ class ResidencyDriver:
         """Return whether opening a section involves work: reserving disk space, or restoring shed frames."""
         return bool(self._pages.spill) or any(frames.sheddings for frames in self._pages.frames.values())
 
-    def _gate(self, sections: RegionSections, is_open: bool) -> None:
+    def _gate(self, sections: RegionSections, is_new: bool) -> None:
         self._gated[sections.number] = sections
-        if is_open:
-            self._budget.open(sections.keys(0, sections.frames.region.pages))
+        if not is_new:
+            self._charge_existing(sections)
         sections.set_gate(True)
+        is_wasteful = bool(sections.frames.region.options.fill) and self.evictor.is_large(sections.number)
+        self._pages.set_obstacle(sections.number, "large fill", is_wasteful)
+
+    def _charge_existing(self, sections: RegionSections) -> None:
+        """Open the sections of a newly gated region that workers may have mapped, and measure the others."""
+        has_frames = bool(sections.frames.resident_bytes)
+        for key in sections.keys(0, sections.frames.region.pages):
+            if sections.is_used(key[1]):
+                self._budget.open([key])
+            else:
+                sections.tables.set_section(key[1], False)
+                if has_frames:
+                    self._stale.add(key)
+
+    # -- the fast paths ----------------------------------------------------------------------------------
+
+    def grant_allowance(self) -> None:
+        """Lend C the free memory for the next wait (ordering rule 68)."""
+        if not self._gated:
+            return
+        budget, new_twins = self._budget, self._counts.twin_bytes - self._twin_bytes
+        if new_twins > 0:
+            self._schedule()
+        room = budget.target - budget.used - new_twins - len(self._stale) * SLAB_BYTES
+        self._allowance.grant(-1 if budget.demands or budget.overfull else room, budget.batch_bytes)
+
+    def _charge_opened(self, keys: list[SectionKey]) -> None:
+        for region, index in keys:
+            sections = self._gated[region]
+            sections.frames.note_reserved(index * sections.pages)
+        self._budget.open(keys)
+        self._schedule()
 
     # -- what needs memory -------------------------------------------------------------------------------
 
@@ -242,11 +286,6 @@ class ResidencyDriver:
         budget.request(Demand(keys, then, self._refuse, waiter, extra=extra, receivers=receivers))
         self._schedule()
 
-    def are_open(self, region: int, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
-        """Return whether the section of each page of a gated region is open."""
-        indices, opened = pages // self._gated[region].pages, self._budget.opened
-        return np.array([(region, index) in opened for index in indices.tolist()], np.bool_)
-
     def open_section(
         self, region: int, page: int, write: bool, then: Callable[[], None], refused: Callable[[str], None]
     ) -> None:
@@ -293,7 +332,7 @@ class ResidencyDriver:
 
     def _overhead(self) -> int:
         pages = self._pages
-        twins: int = pages.twin_memory.resident_bytes + pages.updates.status.counts.twin_bytes
+        twins: int = pages.twin_memory.resident_bytes + self._counts.twin_bytes
         return twins + pages.backup_bytes + sum(link.unread for link in pages.links.values())
 
     # -- running the budget ------------------------------------------------------------------------------
@@ -311,6 +350,7 @@ class ResidencyDriver:
                 budget.changed(key)
         self._stale.clear()
         self.evictor.collect()
+        self._twin_bytes = self._counts.twin_bytes
         budget.set_overhead(self._overhead() if is_gated else 0)
         budget.step()
         self._pace_releases()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import time
 
@@ -11,6 +12,7 @@ from dsm._native import SLAB_BYTES
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.storage.huge_pages import can_collapse
 from dsm.protocol.coherence.engine import AnyRegion
+from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import PENDING, State
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.runs import runs_of
@@ -37,7 +39,7 @@ class RegionSections:
         self.frames = frames = driver.frames[number]
         self.tables = driver.access.tables[number]
         #: Number of pages in a section.
-        self.pages = max(1, max(SECTION_BYTES, SLAB_BYTES * frames.on_disk) // frames.page_size)
+        self.pages = max(1, max(SECTION_BYTES, SLAB_BYTES * frames.can_spill) // frames.page_size)
         options = frames.region.options
         #: Upper bound for the memory of frames, twins, and backups with their pending changes.
         self.potential = frames.region.size * (
@@ -45,7 +47,7 @@ class RegionSections:
         )
         #: Number of pages at the start that an eager heap keeps in memory.
         self.locked = 0
-        self._can_shed = frames.source is not None and not frames.on_disk
+        self._can_shed = frames.source is not None and not frames.can_spill
 
     def count_locked(self, pages: int) -> None:
         """Count pages that an eager heap locks in memory."""
@@ -56,14 +58,17 @@ class RegionSections:
         """The engine's region."""
         return self._driver.engine.regions[self.number]
 
-    def allow_huge_pages(self) -> None:
+    def allow_huge_pages(self, is_limit_small: bool) -> None:
         """Let scans ask for huge pages if the region is suitable.  It must not have been gated yet."""
         frames = self.frames
-        is_plain = not (frames.on_disk or frames.source or frames.live)
-        if is_plain and frames.region.size >= _MIN_HUGE_REGION_BYTES and can_collapse():
-            self.pages = SLAB_BYTES // frames.page_size  # only a closed slab can be split
-            frames.allow_huge_pages()
-            self.tables.allow_huge_pages()
+        if frames.live or frames.on_disk or frames.region.size < _MIN_HUGE_REGION_BYTES or not can_collapse():
+            return
+        if frames.source or is_limit_small:
+            self._driver.set_obstacle(self.number, "loaded" if frames.source else "small limit", True)
+            return
+        self.pages = SLAB_BYTES // frames.page_size  # only a closed slab can be split
+        frames.allow_huge_pages()
+        self.tables.allow_huge_pages()
 
     def keys(self, page: int, count: int) -> list[SectionKey]:
         """Return the sections that contain these pages."""
@@ -120,9 +125,29 @@ class RegionSections:
     def set_gate(self, is_on: bool) -> None:
         """Make faults in closed sections wait for the budget, or let all pass."""
         self.tables.set_gate(self.pages if is_on else 0)
-        if isinstance(region := self.region, UpdateRegion):
-            region.native.is_limited = is_on
-            region.native.needs_preparing = is_on or self.frames.failed
+        self._driver.describe_to_c(self.number)
+
+    def is_used(self, index: int) -> bool:
+        """Return whether a worker may have access to any page of a section, or is about to get it."""
+        return bool(self.region.table.unreachable(*self.run(index)).any())
+
+    def open(self, index: int, is_calm: bool) -> None:
+        """Let workers use a section.  If the region `is_calm`, bring the section back from the disk.
+
+        Raises
+        ------
+        LimitError
+            The disk is full.
+        """
+        frames, (page, count) = self.frames, self.run(index)
+        if is_calm and frames.on_disk:
+            frames.move_to_memory(page)
+            self._driver.set_obstacle(self.number, "spilled", frames.on_disk)
+        frames.reserve(page, count)
+        frames.restore(page, count)
+        if frames.can_spill:
+            self.tables.set_on_disk(index, frames.is_on_disk(page))
+        self.tables.set_section(index, not frames.failed)
 
     def measure(self, index: int, was_evicted: bool) -> tuple[int, EvictionCost]:
         """Return the charge for a section that no worker has mapped, and the cost of evicting it."""
@@ -135,20 +160,21 @@ class RegionSections:
             valid -= int(np.count_nonzero(self.region.table.states[page : page + count][is_shed])) * size
         is_dirty = self._has_twins(page, count)
         frames.page_out(page, count)
-        if not (is_dirty or frames.on_disk or self._can_shed):  # a scan need not ask the kernel
+        on_disk = frames.is_on_disk(page)
+        if not (is_dirty or on_disk or self._can_shed):  # a scan need not ask the kernel
             if not was_evicted and states.count(_SHARED) == count:
                 return valid, EvictionCost.CLEAN
             if was_evicted and not valid and not frames.live:
                 return 0, EvictionCost.CLEAN
         held = frames.resident(page, count)
-        if not frames.on_disk:
+        if not on_disk:
             held += (count - len(states.translate(None, _PENDING))) * size
         elif not was_evicted:  # dropping copies saves writing them to the disk
             held = max(held, states.count(_SHARED) * size)
-        if is_dirty or (frames.allocates_ahead and not frames.on_disk):
+        if is_dirty or (frames.allocates_ahead and not on_disk):
             held = max(held, valid)
         held = min(held, count * size)
-        if is_dirty:
+        if is_dirty or (frames.can_spill and not on_disk):
             return held, EvictionCost.DIRTY
         if self._can_shed:
             return held, EvictionCost.CLEAN
@@ -170,21 +196,49 @@ class RegionSections:
 
     def free(self, page: int, count: int) -> None:
         """Free the obsolete frames of whole sections, and those that a loaded file can provide again."""
-        frames, size = self.frames, self.frames.page_size
+        frames = self.frames
         runs = [run.span() for run in _INVALID_RUN.finditer(self.region.table.unreachable(page, count).data)]
         if not runs and not self._can_shed:
             return
-        self._driver.loans.recall(frames, page, count)
-        for link in self._driver.links.values():
-            if link.sending:  # ordering rule 11
-                link.copy_queued(memoryview(frames.view(0, 0).obj)[page * size : (page + count) * size])
+        self._recall(page, count)
         for low, high in runs:
             frames.free(page + low, high - low)
         for _, index in self.keys(page, count):
             if self._can_shed:
                 self._shed(*self.run(index))
-            elif frames.may_be_huge(index * self.pages):
+            elif frames.may_be_huge(index * self.pages) and not frames.can_spill:
                 self._split(*self.run(index))
+
+    def _recall(self, page: int, count: int) -> None:
+        """End all loans and sends that refer to some frames (ordering rule 11)."""
+        frames = self.frames
+        self._driver.loans.recall(frames, page, count)
+        for link in self._driver.links.values():
+            if link.sending:
+                link.copy_queued(frames.mapped(page, count))
+
+    def spill(self, index: int, is_large: bool) -> int:
+        """Move a closed section to the disk if possible, and return the memory that this frees.
+
+        If the region `is_large`, its new sections go to the disk even if this one is empty.
+        """
+        frames, (page, count), table = self.frames, self.run(index), self.region.table
+        held = 0 if frames.is_on_disk(page) else frames.resident(page, count)
+        with contextlib.suppress(OSError):  # the section stays in memory
+            if (held or is_large) and not frames.on_disk:
+                # Their payloads may be arriving in the memory file (ordering rule 91).
+                parts = sparse.parts(table.states)
+                pending = (
+                    it.start + np.flatnonzero(np.isin(table.states[it], list(PENDING))) for it in parts
+                )
+                frames.start_spilling(page for pages in pending for page in pages.tolist())
+                self._driver.set_obstacle(self.number, "spilled", True)
+            is_idle = len(bytes(table.state[page : page + count]).translate(None, _PENDING)) == count
+            if frames.on_disk and not frames.is_on_disk(page) and is_idle:
+                self._recall(page, count)
+                frames.move_to_disk(page)
+                return held
+        return 0
 
     def _split(self, page: int, count: int) -> None:
         is_kept = self.region.table.unreachable(page, count) != _INVALID
@@ -199,4 +253,4 @@ class RegionSections:
         for run in runs_of(page + np.flatnonzero(held)).tolist():
             self.frames.shed(*run)
         if self.frames.sheddings:
-            self._driver.fast.drop_region(self.number)  # C would send shed frames as zeros
+            self._driver.set_obstacle(self.number, "shed", True)  # C would send shed frames as zeros

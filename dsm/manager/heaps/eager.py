@@ -120,7 +120,8 @@ class Backing:
         if not self._may_lock(region.region, low // size, nbytes // size):
             return False
         try:
-            os.posix_fallocate(frames.frames_fd, low, nbytes)
+            for fd, start, end in frames.files(low, low + nbytes):
+                os.posix_fallocate(fd, start, end - start)
         except OSError as error:  # the rest is allocated page by page, when it is used
             logger.warning(
                 "region %d of heap %r: allocated only %d bytes in advance: %s",

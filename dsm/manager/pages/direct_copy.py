@@ -220,7 +220,7 @@ class FrameLoans:
             return
         region = frames.region.region
         lender.accepted[region] = False
-        offer = msgspec.msgpack.encode(FrameOffer(os.getpid(), lender.fd, lender.token, frames.frames_fd))
+        offer = msgspec.msgpack.encode(FrameOffer(os.getpid(), lender.fd, lender.token, frames.memory_fd))
         link.send(pack(_LOANS, LoanKind.OFFER, 0, 0, epoch, len(offer), region, 0, 0, 0, 0), offer)
 
     def _accepted(self, link: Link, fields: Fields, _payload: memoryview) -> None:

@@ -19,6 +19,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
+import numpy as np
+import numpy.typing as npt
+
 from dsm._native import (
     EVENT_WORDS,
     OP_ANNOUNCE,
@@ -28,6 +31,7 @@ from dsm._native import (
     OP_NO_REPLY,
     OP_TOUCHED,
 )
+from dsm.base.fast_paths import Obstacle
 from dsm.base.types import RegionInfo
 from dsm.errors import LimitError, Status, WireError
 from dsm.manager.core import Core
@@ -65,6 +69,7 @@ from dsm.protocol.coherence.messages import (
     Wake,
     WhenSafe,
 )
+from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.replication.pages.service import BackupBatchService
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire.header import Fields, pack, pack_coherence, unpack_coherence
@@ -161,9 +166,8 @@ class PageDriver:
         self._control_block = control_block
         self._payloads = Payloads(self.engine, self.frames)
         self.loans = FrameLoans(self.frames, core.settings.direct_copy, self._borrow)
-        self.fast = FastPages(
-            self.engine, self.access, links, self.loans, lambda: self.gate is not None, self.perform
-        )
+        self.fast = FastPages(self.engine, self.access, links, self.loans, self.perform)
+        self._has_fast_paths = core.paths.enabled
         self.updates = self.engine.updates = start_updates(
             self.engine.node, core.paths, self.frames, self.access, self._observe_frames
         )
@@ -207,6 +211,27 @@ class PageDriver:
         """Start or stop passing the work that needs memory through a gate."""
         self.gate = gate
 
+    def set_obstacle(self, number: int, obstacle: Obstacle, is_present: bool) -> None:
+        """Turn fast paths of a region off or on again."""
+        region = self.engine.regions[number]
+        if is_present != (obstacle in region.obstacles):
+            region.set_obstacle(obstacle, is_present)
+            self.describe_to_c(number)
+
+    def describe_to_c(self, number: int) -> None:
+        """Tell C which paths of a region are off, whether it is gated, and where its frames are."""
+        region, frames = self.engine.regions[number], self.frames[number]
+        self.access.tables[number].set_paths_off(region.paths_off)
+        if isinstance(region, UpdateRegion):
+            native = region.native
+        elif number in self.fast.regions:
+            native = self.fast.regions[number].native
+            native.send_fd = frames.send_fd
+        else:
+            return
+        native.paths_off, native.is_gated = region.paths_off, self.engine.is_gated(number)
+        native.frames_fd = frames.direct_fd
+
     # -- regions -----------------------------------------------------------------------------------------
 
     def add_region(self, region: RegionInfo) -> None:
@@ -220,7 +245,9 @@ class PageDriver:
         if region.region not in self.frames:
             try:
                 resources.check_region(region, self.engine.node)
-                frames = self.frames[region.region] = Frames(region, self._disk)
+                # The twins of the home-based protocol cannot follow their frames to another file.
+                may_use_memory = region.options.consistency != "release" or region.options.has_subscribers
+                frames = self.frames[region.region] = Frames(region, self._disk, may_use_memory)
                 try:
                     self.access.add_region(frames)
                     self.engine.add_region(region)
@@ -235,6 +262,9 @@ class PageDriver:
                     region, self.engine.node, len(self.frames), error, self.spill
                 )
                 raise LimitError(reason) from None
+            self.set_obstacle(region.region, "disabled", not self._has_fast_paths)
+            self.set_obstacle(region.region, "spilled", frames.on_disk)
+            self.describe_to_c(region.region)
             if frames.source:
                 self.events.on_loaded(region.region, frames.source)
             self.perform()
@@ -485,7 +515,7 @@ class PageDriver:
         if self._reclaimer.has_work or self.backups.deleted:
             self.backups.free_part()
             if not any(link.sending for link in self.links.values()):  # ordering rule 11
-                self._reclaimer.free(self.gate is not None)
+                self._reclaimer.free()
             if self.backups.deleted or self._reclaimer.has_steps:
                 soon = now + _FREE_PAUSE_NS
                 return soon if deadline is None else min(deadline, soon)
@@ -616,6 +646,12 @@ class PageDriver:
         self.run(lambda: self.backup_batches.batcher.save(lambda: self._due.append(then)))
 
     # -- memory ------------------------------------------------------------------------------------------
+
+    def are_open(self, number: int, offsets: npt.NDArray[np.integer[Any]]) -> npt.NDArray[np.bool_]:
+        """Return which bytes of a region are in open sections."""
+        flags, pages = np.empty(len(offsets), np.bool_), offsets // self.frames[number].page_size
+        self.access.tables[number].flag_open(pages.astype(np.int64, copy=False), flags)
+        return flags
 
     @property
     def invalidations(self) -> int:

@@ -25,8 +25,6 @@ class FastPages(Handover):
     ----------
     engine, access, links, loans
         The node's engine, access tables, open links and frame loans.
-    is_gated
-        Returns whether the node's regions may exceed its memory limit.
     perform
         Carries out the engine's effects.
     """
@@ -37,19 +35,17 @@ class FastPages(Handover):
         access: WorkerAccess,
         links: Mapping[int, Link],
         loans: FrameLoans,
-        is_gated: Callable[[], bool],
         perform: Callable[[], None],
     ) -> None:
         super().__init__(engine)
         self._access = access
         self._links = links
         self._loans = loans
-        self._is_gated = is_gated
         self._perform = perform
         self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
         self._hooks: Any = None
         #: What C was last told.  Most rounds of the loop change none of it, and writing to C is slow.
-        self._conditions = False, False, 0
+        self._conditions = False, 0
 
     def start(self, paths: FastPaths, loop: Loop) -> None:
         """Let C serve pages while the loop waits, unless fast paths are turned off."""
@@ -72,8 +68,6 @@ class FastPages(Handover):
         if added := self.add_region(frames.region):
             added.native.tables = self._access.tables[frames.region.region].native
             added.native.frames = frames.address
-            added.native.frames_fd = frames.direct_fd
-            added.native.send_fd = frames.send_fd
 
     def watch(self, data: Message) -> None:
         """Let plans learn from pages that the engine is about to receive, such as those of a frame loan."""
@@ -100,10 +94,10 @@ class FastPages(Handover):
         return int(lib.dsm_count_rewritable(self.regions[region].native.tables, page, last))
 
     def _before_wait(self) -> None:
-        conditions = self._access.is_revoking, self._is_gated(), self._loans.borrowers
+        conditions = self._access.is_revoking, self._loans.borrowers
         if conditions != self._conditions:
             native = self.native
-            native.engine_lowers, native.is_gated, native.borrowers = self._conditions = conditions
+            native.engine_lowers, native.borrowers = self._conditions = conditions
         if self.has_news:
             self.hand_over(time.monotonic_ns())
 

@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from dsm._native import ffi, lib
+from dsm.base.fast_paths import FastPath
 from dsm.base.limits import HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
 from dsm.base.types import RegionInfo
 from dsm.manager.pages.plans import PlanTable
@@ -47,6 +48,7 @@ _SHORT_SPAN = 4096
 #: Maximum number of runs of read-ahead that wait for room in C.
 _MAX_POSTPONED = 64
 _HELD = lib.DSM_NOTE_HELD
+_READ_AHEAD_IN_C = int(FastPath.PLANS | FastPath.READ_AHEAD)
 _WRITE, _FRESH = int(Flag.WRITE), int(Flag.FRESH)
 _NO_MARK = _NO_WORKER = (1 << 64) - 1
 #: C gets copies of at most this many of the engine's holds.
@@ -97,6 +99,7 @@ class Reservations:
             "chunk_pages": region.placement.chunk_pages,
             "member_count": len(members),
             "has_two_nodes": len(info.members) == 2,
+            "paths_off": region.paths_off,
         }
         #: The region's `struct dsm_fast_region`, which points into the arrays of `region`.
         self.native = ffi.new("struct dsm_fast_region *", fields)
@@ -173,9 +176,12 @@ class Handover:
 
     def add_region(self, info: RegionInfo) -> Reservations | None:
         """Let C serve a region of the engine; return None if C cannot handle such a region."""
-        if info.options.replicas or info.options.consistency == "bounded" or self.engine.node >= INLINE_NODES:
+        region = self.engine.regions[info.region]
+        if isinstance(region, UpdateRegion):  # it has its own path
             return None
-        if isinstance(region := self.engine.regions[info.region], UpdateRegion):  # it has its own path
+        if self.engine.node >= INLINE_NODES:
+            region.set_obstacle("node number", True)
+        if FastPath.FAULTS in region.paths_off:
             return None
         added = self.regions[info.region] = Reservations(region, info)
         lib.dsm_fast_add(self.native, added.native)
@@ -258,7 +264,7 @@ class Handover:
         """Read the log and revise plans while C keeps its pages; return False if that needs the engine."""
         self.python_events += 1
         records = self._records[: self.native.record_count * _RECORD.size].cast("Q")
-        if not all(map(self._allows_bulk, set(records[1 :: _RECORD.size // 8]))):
+        if not all(map(self._reads_ahead_in_c, set(records[1 :: _RECORD.size // 8]))):
             return False
         phase = self.engine.turns.phase
         self.read_log(now)
@@ -268,8 +274,8 @@ class Handover:
         self._request_proposals(now)
         return True
 
-    def _allows_bulk(self, number: int) -> bool:
-        return not self.native.is_gated and number not in self.engine.fence.regions
+    def _reads_ahead_in_c(self, number: int) -> bool:
+        return not self.regions[number].native.paths_off & _READ_AHEAD_IN_C
 
     def read_log(self, now: int) -> None:
         """Let read-ahead see the faults that C has served, and complete their bookkeeping."""
@@ -306,7 +312,7 @@ class Handover:
         was_requested: int,
     ) -> None:
         number = region.number
-        if not self._allows_bulk(number):
+        if not self._reads_ahead_in_c(number):
             region.requester.look_ahead(page, worker, write)
             return
         is_current = calls == self.native.trails[worker].calls

@@ -49,14 +49,14 @@ class Reclaimer:
         self.closing.append(frames)
         self.has_work = True
 
-    def free(self, frees_all: bool) -> None:
+    def free(self) -> None:
         """Free the next part; see `Frames.reclaim`.  No socket may be sending from frames."""
         for number in self._due - self._parts.keys():
             self._due.remove(number)
             if number in self._frames:
                 self._parts[number] = sparse.parts(self._engine.regions[number].table.states)
         for number, parts in list(self._parts.items()):
-            if number not in self._frames or not self._reclaim(number, parts, frees_all):
+            if number not in self._frames or not self._reclaim(number, parts):
                 del self._parts[number]
         self.closing = [frames for frames in self.closing if not frames.close()]
         if self._garbage_pages >= _GARBAGE_PAGES and time.monotonic_ns() >= self._next_collection:
@@ -71,13 +71,13 @@ class Reclaimer:
         self._garbage_pages = 0
         self._next_collection = time.monotonic_ns() + _COLLECTION_PAUSE * (time.thread_time_ns() - began)
 
-    def _reclaim(self, number: int, parts: list[slice], frees_all: bool) -> bool:
+    def _reclaim(self, number: int, parts: list[slice]) -> bool:
         """Search and remove some of a region's parts; return whether any are left."""
-        frames, table, pages = self._frames[number], self._engine.regions[number].table, 0
+        frames, region, pages = self._frames[number], self._engine.regions[number], 0
         while parts and pages < sparse.PART_PAGES:
             part = parts.pop()
             page, count = part.start, part.stop - part.start
             self._loans.recall(frames, page, count)
-            frames.reclaim(table.unreachable(page, count), frees_all, page)
+            frames.reclaim(region.table.unreachable(page, count), region.is_frugal, page)
             pages += count
         return bool(parts)

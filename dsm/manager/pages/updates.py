@@ -36,7 +36,7 @@ def dsm_prepare_frames(region: Any, page: int, count: int, is_untouched: bool) -
     else:
         frames.view(page, count)  # restores shed frames, and reserves space on disk
     observe(Fill(region.number, page, count))
-    region.needs_preparing |= frames.failed
+    region.has_failed = frames.failed
     return not frames.failed
 
 
@@ -53,7 +53,7 @@ def start_updates(
     def bind(info: RegionInfo, native: Any) -> None:
         bound = frames[info.region]
         native.context = bound.handle = ffi.new_handle(_Context(bound, observe))
-        native.frames, native.frames_fd = ffi.cast("uint8_t *", bound.address), bound.direct_fd
+        native.frames = ffi.cast("uint8_t *", bound.address)
         native.tables = access.tables[info.region].native
 
     return Updates(lib.dsm_update_driver_state(driver), lib.dsm_links_round(links), bind)

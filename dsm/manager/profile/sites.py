@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dsm._native import ffi, lib
+from dsm.base.fast_paths import by_cost
 from dsm.manager.profile.source import program_line
 from dsm.manager.profile.targets import Targets
 from dsm.protocol.wire.monitoring.profile import (
@@ -95,6 +96,7 @@ class SiteTable:
         known = self.arrays.setdefault(array.name, array)
         if known.pages != array.pages:  # the program has reused the name
             known = self.arrays[array.name] = array
+        known.obstacles = by_cost(known.obstacles + array.obstacles)
         written = ffi.buffer(logged.written)[:]
         known.read = _union(known.read, ffi.buffer(logged.read)[:])
         known.written = _union(known.written, written)

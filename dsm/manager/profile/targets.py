@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TypeVar
 
+from dsm.base.fast_paths import by_cost
 from dsm.base.types import FENCE, JOB_BARRIER, RegionInfo, SyncObject
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.sync.router import Sync
@@ -56,6 +57,7 @@ class Targets:
             order=layout.order if layout else "C",
             page_size=options.page_size,
             has_aligned_rows=bool(layout and layout.align),
+            obstacles=by_cost(self._pages.engine.regions[number].obstacles),
         )
 
 

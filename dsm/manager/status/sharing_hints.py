@@ -89,7 +89,7 @@ class SharingHints:
     def _counts(self, number: int, page: int) -> tuple[int, ...]:
         """Return a page's write faults and arrivals; nothing if they can have other causes than sharing."""
         engine, frames = self._engine, self._frames.get(number)
-        if frames is None or page >= frames.region.pages or engine.is_limited(number):
+        if frames is None or page >= frames.region.pages or "evicting" in engine.regions[number].obstacles:
             return ()
         if frames.region.options.consistency == "release" or frames.region.options.replicas:
             return ()

@@ -22,6 +22,7 @@ from dsm._native import (
     OP_TAKE_ROWS,
     SlotWait,
 )
+from dsm.base.fast_paths import by_cost
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.rpc import Fanout
 from dsm.manager.status.parts import Parts
@@ -310,6 +311,7 @@ class _Lists:
                 region.options.consistency,
                 region.options.replicas or 0,
                 region.options.writer,
+                by_cost(kept.obstacles),
             )
 
     def transactions(self) -> Iterable[TransactionStatus]:

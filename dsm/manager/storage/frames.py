@@ -3,7 +3,8 @@
 The frame of each page is at the page's offset in a memory file, which the workers also map.  The manager
 finishes writing a frame before it lets any worker access the page.
 
-With ``--spill``, the file is on a disk, and every access by the manager goes through a `DiskMap` first.
+With ``--spill``, slabs can move to a second file on a disk.  While any is there, every access by the manager
+goes through the `SpillFile` first.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import contextlib
 import mmap
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import numpy as np
 import numpy.typing as npt
@@ -24,11 +25,12 @@ from dsm.base.types import RegionInfo
 from dsm.errors import LimitError
 from dsm.manager.storage.huge_pages import gets_huge_pages_unasked
 from dsm.manager.storage.source_file import SourceReader
-from dsm.manager.storage.spill_maps import DiskMap, SpillDisk
+from dsm.manager.storage.spill_file import SpillFile
+from dsm.manager.storage.spill_maps import SpillDisk, covering
 from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import runs_of
-from dsm.system.files.spill import create_file, punch, write_all
+from dsm.system.files.spill import create_file, is_hole, punch, write_all
 from dsm.system.libc import MAP_FIXED, last_error, libc
 
 #: Memory of discarded frames is returned to the system in portions of this size.
@@ -44,12 +46,12 @@ FREE_BYTES = 16 * 1024 * 1024
 _SPARSE_RATIO = 16
 
 
-def _map_frames(fd: int, size: int, is_aligned: bool) -> tuple[mmap.mmap, int]:
+def _map_frames(fd: int, size: int) -> tuple[mmap.mmap, int]:
     """Give a file this size and map it; return the map and the offset of the file's start in it.
 
     The kernel maps a huge page with one fault and one TLB entry only if it is aligned.
     """
-    slack = SLAB_BYTES if is_aligned and size > SLAB_BYTES else 0
+    slack = SLAB_BYTES if size > SLAB_BYTES else 0
     os.ftruncate(fd, size + slack)
     whole = mmap.mmap(fd, size + slack)
     if not slack:
@@ -64,40 +66,51 @@ def _map_frames(fd: int, size: int, is_aligned: bool) -> tuple[mmap.mmap, int]:
 
 
 class Frames:
-    """The frames of one region, and the file that holds its wanted table."""
+    """The frames of one region, and the file that holds its wanted table.
 
-    def __init__(self, region: RegionInfo, disk: SpillDisk | None = None) -> None:
+    With a `disk`, the frames are always in a spill file there, unless they `may_use_memory`.
+    """
+
+    def __init__(
+        self, region: RegionInfo, disk: SpillDisk | None = None, may_use_memory: bool = False
+    ) -> None:
         self.region = region
         self.page_size = region.options.page_size
         #: True if workers may access pages while the manager writes or sends them, so that it must copy whole
         #: words.
         self.live = region.options.consistency == "bounded"
         self._directory = disk.directory if disk else None
-        self.on_disk = disk is not None
+        self.can_spill = disk is not None
+        self._may_use_memory = may_use_memory
+        self.spill_fd = -1
         with contextlib.ExitStack() as undo:
-            self.frames_fd = create_file(f"dsm-frames-{region.region}", self._directory)
-            undo.callback(os.close, self.frames_fd)
+            self.memory_fd = create_file(f"dsm-frames-{region.region}", None)
+            undo.callback(os.close, self.memory_fd)
             self.wanted_fd = os.memfd_create(f"dsm-wanted-{region.region}", os.MFD_CLOEXEC)
             undo.callback(os.close, self.wanted_fd)
             os.ftruncate(self.wanted_fd, _native.wanted_bytes(region.pages, self.live))
+            if disk:
+                self.spill_fd = create_file("", disk.directory)
+                undo.callback(os.close, self.spill_fd)
+                os.ftruncate(self.spill_fd, region.size)
             #: The frames are in `_map` from `_start` on.
-            self._map, self._start = _map_frames(self.frames_fd, region.size, is_aligned=disk is None)
+            self._map, self._start = _map_frames(self.memory_fd, region.size)
             self._map.madvise(mmap.MADV_DONTDUMP)  # a core dump would allocate every page
+            self._view = memoryview(self._map)[self._start : self._start + region.size]
+            #: Address of the frames in this process; valid until `close`.
+            self.address = diffs.address_of(self._view)
+            self._spill = (
+                SpillFile(disk, self.spill_fd, self.memory_fd, self.address, region.size) if disk else None
+            )
+            if self._spill and not may_use_memory:
+                self._spill.activate(())
             undo.pop_all()
-        self._view = memoryview(self._map)[self._start : self._start + region.size]
-        #: Address of the frames in this process; valid until `close`.
-        self.address = diffs.address_of(self._view)
-        self._disk_map = DiskMap(disk, self.frames_fd, 0, self.address, region.size) if disk else None
-        #: The descriptor with which C code may bypass the map; -1 on a disk, where slabs can overflow.
-        self.direct_fd = -1 if disk else self.frames_fd
-        #: The descriptor for `sendfile`; -1 if freeing could zero frames in a socket (ordering rule 11).
-        self.send_fd = -1 if gets_huge_pages_unasked() else self.direct_fd
         #: True if scans may ask for huge pages (`RegionSections.allow_huge_pages`).
         self.allows_huge = False
         #: Lets C refer to this object.
         self.handle: object = None
-        #: Number of calls of `split`.
-        self.splits = 0
+        #: How often the frames of a slab were copied to other memory or to the disk.
+        self.relocations = 0
         self._target: diffs.PatchTarget | None = None
         #: True if memory may have been allocated before its first use.  The system still reports such memory
         #: as a hole.
@@ -117,6 +130,47 @@ class Frames:
         self.is_shed = sparse.zeros(region.pages if file else 0, np.bool_)
         self.sheddings = 0
 
+    @property
+    def _disk_map(self) -> SpillFile | None:
+        return self._spill if self._spill and self._spill.is_active else None
+
+    @property
+    def on_disk(self) -> bool:
+        """True if any frames may be in the spill file."""
+        return self._disk_map is not None
+
+    def is_on_disk(self, page: int) -> bool:
+        """Return whether a page's frame is in the spill file."""
+        return self._spill is not None and self._spill.has(page * self.page_size)
+
+    @property
+    def frames_fd(self) -> int:
+        """The file that has the frames of new slabs."""
+        return self.spill_fd if self.on_disk else self.memory_fd
+
+    @property
+    def direct_fd(self) -> int:
+        """The descriptor with which C code may bypass the map; -1 if no one file has all frames."""
+        return -1 if self.on_disk else self.memory_fd
+
+    @property
+    def send_fd(self) -> int:
+        """The descriptor for `sendfile`; -1 if freeing could zero frames in a socket (ordering rule 11)."""
+        return -1 if gets_huge_pages_unasked() else self.direct_fd
+
+    def files(self, low: int, high: int) -> list[tuple[int, int, int]]:
+        """Return where a range of bytes is, as (descriptor, low, high).  This ignores overflowing slabs."""
+        if not (disk := self._disk_map):
+            return [(self.memory_fd, low, high)]
+        return [
+            (self.spill_fd if disk.has(at) else self.memory_fd, max(low, at), min(high, at + SLAB_BYTES))
+            for at in covering(low, high)
+        ]
+
+    def is_hole(self, low: int, high: int) -> bool:
+        """Return True if a range of bytes is known to have no data."""
+        return all(is_hole(fd, start, end - start) for fd, start, end in self.files(low, high))
+
     def allow_huge_pages(self) -> None:
         """Let scans ask for huge pages."""
         self.allows_huge = True
@@ -133,7 +187,7 @@ class Frames:
     @property
     def resident_bytes(self) -> int:
         """The memory in use, without the kernel's cache of frames that were paged out."""
-        return self._disk_map.resident_bytes if self._disk_map else os.fstat(self.frames_fd).st_blocks * 512
+        return os.fstat(self.memory_fd).st_blocks * 512 + (self._spill.resident_bytes if self._spill else 0)
 
     @property
     def overflow_bytes(self) -> int:
@@ -143,8 +197,8 @@ class Frames:
     def resident(self, page: int, count: int) -> int:
         """Like `resident_bytes`, for some frames.  Omits memory that was allocated ahead and never used."""
         low, high = self._bytes(page, count)
-        if self._disk_map:
-            return self._disk_map.resident(low, high)
+        if self._spill and self._spill.has(low):
+            return self._spill.resident(low, high)
         flags = np.empty(-((low - high) // mmap.PAGESIZE), np.uint8)
         if libc.mincore(self.address + low, high - low, flags.ctypes.data):
             return high - low
@@ -167,36 +221,66 @@ class Frames:
             The disk is full.
         """
         try:
-            if self._disk_map:
-                self._disk_map.open(*self._bytes(page, count))
+            if self._spill:
+                self._spill.open(*self._bytes(page, count))
         except OSError as error:
             raise LimitError(
                 f"cannot spill to {self._directory!r}: {error.strerror}. Free some space there, destroy "
                 "arrays, or use --spill with a larger disk."
             ) from None
 
+    def note_reserved(self, page: int) -> None:
+        """Record that C has reserved disk space for the slab that starts at `page`."""
+        if self._spill:
+            self._spill.note_reserved(page * self.page_size)
+
     def page_out(self, page: int, count: int) -> None:
-        """Page frames out to disk after workers have unmapped them.  This does not wait for the disk."""
-        if self._disk_map:
-            self._disk_map.page_out(*self._bytes(page, count))
+        """Record that workers have unmapped frames.  Those on a disk then stop counting as memory."""
+        if self._spill:
+            self._spill.page_out(*self._bytes(page, count))
+
+    def start_spilling(self, busy: Iterable[int]) -> None:
+        """Use the spill file for all new slabs, except those of the `busy` pages.  May raise `OSError`."""
+        assert self._spill
+        self._spill.activate({page * self.page_size // SLAB_BYTES * SLAB_BYTES for page in busy})
+
+    def move_to_disk(self, page: int) -> None:
+        """Move a closed slab that no other node is reading or sending.  May raise `OSError`."""
+        assert self._spill
+        self.relocations += 1
+        self._spill.take(page * self.page_size)
+        os.pwrite(self.wanted_fd, b"\0", self._flag_offset(page))
+
+    def may_leave_disk(self, page: int) -> bool:
+        """Return whether a page's frame is on the disk, but need not stay there."""
+        return self._may_use_memory and self.is_on_disk(page)
+
+    def move_to_memory(self, page: int) -> None:
+        """Move the slab that starts at `page` back from the disk, if that is possible."""
+        if self._spill and self.may_leave_disk(page):
+            self.relocations += 1
+            self._spill.give_back(page * self.page_size)
 
     def free(self, page: int, count: int) -> None:
         """Free obsolete frames, except parts of slabs that may have a huge page.
 
         On a disk, this frees only whole slabs that were paged out.
         """
-        (self._disk_map.free if self._disk_map else self._punch)(*self._bytes(page, count))
+        self._punch(*self._bytes(page, count))
+        if self._spill:
+            self._spill.free(*self._bytes(page, count))
 
     def split(self, page: int, is_kept: npt.NDArray[np.bool_]) -> None:
         """Free the slab that starts at `page`, and write the kept frames back, into small pages.
 
-        No worker or other node may access the slab meanwhile.  A thread that reads it must check `splits`.
+        No worker or other node may access the slab meanwhile.  A thread that reads it must check
+        `relocations`.
         """
         contents = np.frombuffer(self.view(page, len(is_kept)), np.uint64).reshape(len(is_kept), -1)
         kept = np.flatnonzero(is_kept)
         runs = runs_of(page + kept[contents[kept].any(axis=1)]).tolist()  # holes read as zeros
         copies = [(first, bytes(self.view(first, count))) for first, count in runs]
-        self.splits += 1
+        self.relocations += 1
         self.free(page, len(is_kept))
         os.pwrite(self.wanted_fd, b"\0", self._flag_offset(page))
         for first, data in copies:
@@ -233,13 +317,17 @@ class Frames:
             self._disk_map.prepare(*self._bytes(page, count))
         return self._view[page * size : (page + count) * size]
 
+    def mapped(self, page: int, count: int) -> memoryview:
+        """Like `view`, but only for comparing addresses."""
+        return self._view[slice(*self._bytes(page, count))]
+
     def write(self, page: int, data: memoryview) -> None:
         """Write frames.  For unallocated frames, `pwrite` is 1 µs per page faster than a faulting store."""
         self.restore(page, len(data) // self.page_size)
         if self._disk_map:
             self._disk_map.write(page * self.page_size, data)
         else:
-            write_all(self.frames_fd, data, page * self.page_size)
+            write_all(self.memory_fd, data, page * self.page_size)
 
     def read_file(self, page: int, count: int, fd: int, offset: int) -> bool:
         """Fill frames from another memory file, starting at `offset`; return False if it is too short."""
@@ -248,19 +336,13 @@ class Frames:
         # The kernel's copy avoids a page fault for each new frame, but is slower for allocated ones.
         if self.is_unallocated(page) and hasattr(os, "copy_file_range"):
             with contextlib.suppress(OSError):
-                if os.copy_file_range(fd, self.frames_fd, length, offset, at) == length:
+                if os.copy_file_range(fd, self.memory_fd, length, offset, at) == length:
                     return True
         return os.preadv(fd, [self.view(page, count)], offset) == length
 
     def is_unallocated(self, page: int) -> bool:
         """Return whether a page's frame is a hole in a memory file."""
-        return not self.on_disk and self._is_hole(page * self.page_size)
-
-    def _is_hole(self, at: int) -> bool:
-        try:
-            return os.lseek(self.frames_fd, at, os.SEEK_DATA) != at
-        except OSError:  # no data follows
-            return True
+        return not self.on_disk and is_hole(self.memory_fd, page * self.page_size, 1)
 
     def copy(self, page: int, count: int) -> memoryview:
         """Return a copy of frames that workers may be writing."""
@@ -330,19 +412,18 @@ class Frames:
         hole = self.region.size if self.allocates_ahead else 0
         shortest = 1 if frees_all else self._shortest_worth_freeing(states)
         for low, high in self._obsolete(states, shortest, page):
-            if self._disk_map:
-                self._disk_map.free(low, high)
-                continue
+            if self._spill:
+                self._spill.free(low, high)
             while low < high:
                 if low >= hole:
                     # Skip holes: finding the next data is cheaper than punching an empty range.
                     try:
-                        low = os.lseek(self.frames_fd, low, os.SEEK_DATA)
+                        low = os.lseek(self.memory_fd, low, os.SEEK_DATA)
                     except OSError:
-                        return
+                        break
                     if low >= high:
                         break
-                    hole = os.lseek(self.frames_fd, low, os.SEEK_HOLE)
+                    hole = os.lseek(self.memory_fd, low, os.SEEK_HOLE)
                 stop = min(high, hole)
                 self._punch(low, stop)
                 low = stop
@@ -370,24 +451,25 @@ class Frames:
         if self.source:
             self.source.close()
         if not self._map.closed:
-            if not self.on_disk and self._free_part(self._forget):
+            if self._free_part(self._forget):
                 return False
             try:
                 self._view.release()
                 self._map.close()
             except BufferError:
                 return False
-            if self._disk_map:
-                self._disk_map.close()
-                self._cuts = sorted(self._disk_map.reserved)[:: FREE_BYTES // SLAB_BYTES]
+            if self._spill:
+                self._spill.close()
+                self._cuts = sorted(self._spill.reserved)[:: FREE_BYTES // SLAB_BYTES]
             # Truncating tells workers that the region is gone.  Cut a whole page, because the kernel zeroes
             # the tail of a partial one, which a socket may still refer to.
-            os.ftruncate(self.frames_fd, self.region.size - mmap.PAGESIZE)
+            os.ftruncate(self.memory_fd, self.region.size - mmap.PAGESIZE)
             self._freed = 0
-        if self._shorten() if self.on_disk else self._free_part(self._punch):
+        if self._free_part(self._punch) or self._shorten():
             return False
-        os.ftruncate(self.frames_fd, 0)
-        os.close(self.frames_fd)
+        for fd in (self.memory_fd, self.spill_fd)[: 1 + self.can_spill]:
+            os.ftruncate(fd, 0)
+            os.close(fd)
         os.close(self.wanted_fd)
         return True
 
@@ -395,7 +477,7 @@ class Frames:
         """Like `_free_part`, for a spill file.  Punching a hole could write the dirty pages first."""
         self.freeing = len(self._cuts) > 1
         if self.freeing:
-            os.ftruncate(self.frames_fd, self._cuts.pop())
+            os.ftruncate(self.spill_fd, self._cuts.pop())
         return self.freeing
 
     def _free_part(self, free: Callable[[int, int], None]) -> bool:
@@ -404,7 +486,7 @@ class Frames:
         skips_holes = not self.allocates_ahead or end - low > _SPARSE_RATIO * self.resident_bytes
         if end - low > FREE_BYTES and skips_holes:
             try:
-                low = os.lseek(self.frames_fd, low, os.SEEK_DATA)
+                low = os.lseek(self.memory_fd, low, os.SEEK_DATA)
             except OSError:  # no data follows
                 low = end
         if self.allows_huge:
@@ -431,7 +513,7 @@ class Frames:
             high -= high % SLAB_BYTES
         if low >= high:
             return
-        punch(self.frames_fd, low, high)
+        punch(self.memory_fd, low, high)
         self.is_shed[low // self.page_size : high // self.page_size] = False
         if self._target is not None:
             self._target.punched(low, high)

@@ -54,8 +54,9 @@ def region_shortage(
     what = f"node {node} cannot add a region of {region.size} bytes (regions so far: {kept})"
     if isinstance(error, OSError) and error.errno in _NO_DESCRIPTORS:
         return (
-            f"{what}: {error.strerror}. Each region needs three descriptors in the manager, whose limit is "
-            f"{_descriptors()}. Destroy regions, or start the manager under a higher `ulimit -n`."
+            f"{what}: {error.strerror}. Each region needs {'four' if spill else 'three'} descriptors in the "
+            f"manager, whose limit is {_descriptors()}. Destroy regions, or start the manager under a "
+            "higher `ulimit -n`."
         )
     if _exceeds_file_limit(error):
         return f"{what}: {_explain_file_limit('its file')}"

@@ -89,14 +89,14 @@ class DiskMap:
 
     def resident(self, low: int, high: int) -> int:
         """Like `resident_bytes`, for a range."""
-        held = sum(start in self._open or start in self._overflowing for start in _covering(low, high))
+        held = sum(start in self._open or start in self._overflowing for start in covering(low, high))
         return min(held * SLAB_BYTES, high - low)
 
     def open(self, low: int, high: int) -> None:
         """Prepare a range for workers; raise `OSError` if the disk has no room for it."""
-        for start in _covering(low, high):
+        for start in covering(low, high):
             self._reserve(start)
-        self._open.update(_covering(low, high))
+        self._open.update(covering(low, high))
 
     def page_out(self, low: int, high: int) -> None:
         """Unmap a range that workers can no longer access.  The kernel writes it back and drops it."""
@@ -105,7 +105,7 @@ class DiskMap:
 
     def prepare(self, low: int, high: int) -> None:
         """Make a range safe for the manager to read and write through the map."""
-        for start in _covering(low, high):
+        for start in covering(low, high):
             try:
                 self._reserve(start)
             except OSError as error:
@@ -142,7 +142,7 @@ class DiskMap:
     def clear(self, low: int, high: int) -> None:
         """Make a range read as zeros, and free as much of it as possible."""
         self.free(low, high)
-        for start in _covering(low, high):
+        for start in covering(low, high):
             if start in self.reserved or start in self._overflowing:
                 first = max(low, start)
                 self.write(first, memoryview(bytes(min(high, self._end(start)) - first)))
@@ -175,18 +175,18 @@ class DiskMap:
                 self._disk.directory,
                 error.strerror,
             )
-        self._remap(start, mmap.MAP_ANONYMOUS, -1, 0)
+        self._remap(start, self._end(start), mmap.MAP_ANONYMOUS, -1, 0)
         self._overflowing.add(start)
         self.has_overflowed = True
         self._disk.count_overflow(SLAB_BYTES)
 
     def _end_overflow(self, start: int) -> None:
-        self._remap(start, 0, self._fd, self._offset + start)
+        self._remap(start, self._end(start), 0, self._fd, self._offset + start)
         self._overflowing.remove(start)
         self._disk.count_overflow(-SLAB_BYTES)
 
-    def _remap(self, start: int, flags: int, fd: int, offset: int) -> None:
-        address, length = self._address + start, self._end(start) - start
+    def _remap(self, low: int, high: int, flags: int, fd: int, offset: int) -> None:
+        address, length = self._address + low, high - low
         flags |= mmap.MAP_SHARED | MAP_FIXED  # MADV_DONTNEED would erase private memory
         if libc.mmap(address, length, mmap.PROT_READ | mmap.PROT_WRITE, flags, fd, offset) == -1:
             raise last_error()
@@ -201,5 +201,6 @@ class DiskMap:
         return range(low + -low % SLAB_BYTES, end, SLAB_BYTES)
 
 
-def _covering(low: int, high: int) -> range:
+def covering(low: int, high: int) -> range:
+    """Return the first bytes of the slabs that a range overlaps."""
     return range(low - low % SLAB_BYTES, high, SLAB_BYTES)

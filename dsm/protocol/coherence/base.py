@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from dsm.base.fast_paths import FastPath, Obstacle, obstacles_of, paths_off
 from dsm.base.limits import BULK_WINDOW_BYTES
 from dsm.base.types import RegionInfo
 from dsm.errors import InternalError
@@ -73,8 +74,8 @@ class EngineBase(abc.ABC):
         self.leader, self.is_lost, self.fault_ns = queries
         #: ``has_room(region, page, count, write)`` reserves memory for read-ahead, or returns False.
         self.has_room: Callable[[int, int, int, bool], bool] = lambda region, page, count, write: True
-        #: Returns whether a region may exceed this node's memory limit.
-        self.is_limited: Callable[[int], bool] = lambda region: False
+        #: Returns whether a region's frames count toward this node's memory limit.
+        self.is_gated: Callable[[int], bool] = lambda region: False
         #: Effects that the driver must perform, oldest first.  Regions refer to the same list.
         self.effects: list[Effect] = []
         #: Messages from one role of this node to another.
@@ -156,7 +157,9 @@ class RegionBase(abc.ABC):
         "marks",
         "node",
         "number",
+        "obstacles",
         "page_size",
+        "paths_off",
         "pins",
         "placement",
         "read_ahead",
@@ -186,8 +189,11 @@ class RegionBase(abc.ABC):
         #: Position of page 0 in the order of all pages (see `hold`).
         self.base = key_of(info.region, 0)
         size = self.page_size = info.options.page_size
+        #: Why fast paths are off on this node, and which ones.
+        self.obstacles = obstacles_of(info.options)
+        self.paths_off = paths_off(self.obstacles)
         self.read_ahead = ReadAhead(
-            size, self.has_one_writer, lambda: engine.is_limited(info.region), bool(info.options.replicas)
+            size, self.has_one_writer, lambda: self.is_frugal, bool(info.options.replicas)
         )
         #: First pages of read-ahead windows.  A worker's first access to such a page opens the next window.
         self.marks: set[int] = set()
@@ -200,6 +206,16 @@ class RegionBase(abc.ABC):
         self.handlers: Handlers = {}
         #: True if `claim_around` must precede requests for pages.
         self.is_claiming = False
+
+    def set_obstacle(self, obstacle: Obstacle, is_present: bool) -> None:
+        """Add or remove a reason for which fast paths are off."""
+        self.obstacles = self.obstacles | {obstacle} if is_present else self.obstacles - {obstacle}
+        self.paths_off = paths_off(self.obstacles)
+
+    @property
+    def is_frugal(self) -> bool:
+        """True if a wrong guess of read-ahead could cost memory that the node needs."""
+        return FastPath.READ_AHEAD in self.paths_off
 
     @property
     def dropped_copies(self) -> int:

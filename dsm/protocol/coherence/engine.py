@@ -261,8 +261,8 @@ class Engine(EngineBase):
     # -- eviction ----------------------------------------------------------------------------------------
 
     def limit_memory(self, has_room: Callable[[int, int, int, bool], bool], regions: Container[int]) -> None:
-        """Ask `has_room` before reading ahead.  The caller keeps the limited `regions` up to date."""
-        self.has_room, self.is_limited = has_room, regions.__contains__
+        """Ask `has_room` before reading ahead.  The caller keeps the gated `regions` up to date."""
+        self.has_room, self.is_gated = has_room, regions.__contains__
 
     def evict(self, region: int, page: int, count: int, flush: bool, ticket: int, now: int) -> None:
         """Drop the copies in a range that other nodes also have, except pinned, held and in-flight ones.

@@ -36,9 +36,9 @@ SERVED, NOWHERE = -1, -2
 _MAX_HOPS = 8
 #: So many remote accesses to a page cost about as much as moving it.
 _USES_BEFORE_MOVE = 18
-#: A move costs more on a gated node, which must also evict a page.
-_GATED_USES_BEFORE_MOVE = 32
-#: A gated node checks its working set whenever the average page has had this many more uses.
+#: A move costs more on a full node, which must also evict a page.
+_USES_BEFORE_MOVE_IF_FULL = 32
+#: A full node checks its working set whenever the average page has had this many more uses.
 _USES_BETWEEN_CHECKS = 4
 #: A call costs as much as this many rows, so the rows of a small call count several times.
 _CALL_ROWS = 200
@@ -106,12 +106,12 @@ class _History:
         self.uses = sparse.zeros(pages, np.uint8)
         self._uses_since_check = 0
 
-    def count_uses(self, pages: Numbers, is_gated: bool) -> npt.NDArray[np.bool_]:
+    def count_uses(self, pages: Numbers, is_full: bool) -> npt.NDArray[np.bool_]:
         """Record a call, and return which of its pages should stay where they are."""
-        most = _GATED_USES_BEFORE_MOVE if is_gated else _USES_BEFORE_MOVE
+        most = _USES_BEFORE_MOVE_IF_FULL if is_full else _USES_BEFORE_MOVE
         uses, weight = self.uses[pages], min(1 + _CALL_ROWS // len(pages), most)
         self.uses[pages] = np.where(uses < most, uses + weight, 0)
-        if is_gated:
+        if is_full:
             self._check_working_set(weight * len(set(pages.tolist())))
         return uses < most
 
@@ -204,7 +204,7 @@ class RemoteAccess(msgspec.Struct, eq=False):
     def _usable(self, number: int) -> AnyRegion | None:
         """Return a region if its rows can be accessed remotely."""
         if checked := self._checked(number):
-            return None if checked.replica or self._engine.is_limited(number) else checked
+            return None if checked.replica or checked.is_frugal else checked
         region = self._engine.regions.get(number)
         return region if type(region) in (SequentialRegion, UpdateRegion) else None
 
@@ -229,7 +229,9 @@ class RemoteAccess(msgspec.Struct, eq=False):
             self._histories[call.region] = _History(region.table.pages, region.page_size, self._room)
         history, pages = self._histories[call.region], call.offsets // region.page_size
         if not isinstance(region, ReleaseRegion):
-            chosen = np.flatnonzero(history.count_uses(pages, self._engine.is_limited(call.region)))
+            size = region.table.pages * region.page_size
+            is_full = self._engine.is_gated(call.region) and size > self._room()
+            chosen = np.flatnonzero(history.count_uses(pages, is_full))
         else:  # no page should move, because it would need a twin and a diff
             chosen = np.flatnonzero(~self._store_here(region, call))
         guesses = history.owners[pages[chosen]].astype(np.int64) - 1

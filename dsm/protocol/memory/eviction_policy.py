@@ -365,6 +365,11 @@ class Budget:
             self._is_exhausted = is_urgent
             self._overtake()
 
+    def close(self, keys: Collection[SectionKey]) -> None:
+        """Close these open sections, except those that must stay open."""
+        if batch := self._gather(None, keys, self._open_bytes):
+            self._store.close(batch)
+
     def _is_worthwhile(self, cost: EvictionCost) -> bool:
         """Return whether the closed sections with this cost add up to `WORTHWHILE_BYTES`.
 

@@ -44,12 +44,12 @@ def _occupant(info: types.RegionInfo) -> str:
 
 def map_region(info: types.RegionInfo, received: Descriptors) -> None:
     """Map a region at its address, and close the descriptors that were received for it."""
-    frames, wanted, applied = descriptors = received.take(3)
+    frames, wanted, applied, *spill = descriptors = received.take(max(3, len(received) + received.cut))
     shift = info.options.page_size.bit_length() - 1
     try:
         _native.region_map(
             info.region, info.address, info.pages, shift,
-            frames_fd=frames, wanted_fd=wanted, applied_fd=applied,
+            frames_fd=frames, wanted_fd=wanted, applied_fd=applied, spill_fd=spill[0] if spill else -1,
             expiry_guard_ns=info.options.max_staleness_ns // EXPIRY_GUARD_PART,
         )  # fmt: skip
         if info.options.consistency == "release" and _native.lib.dsm_worker_checks_races():

@@ -77,7 +77,8 @@ def test_a_node_takes_turns_only_if_one_node_at_a_time_is_faster(nodes, share, e
 
 def test_limited_regions_and_release_regions_take_no_turns():
     limited = make_engine()
-    limited.is_limited = lambda region: True
+    for region in limited.regions.values():
+        region.set_obstacle("evicting", True)
     assert not observe(limited, [*range(200)] * 2)
     assert not observe(make_engine(consistency="release"), [*range(200)] * 2)
 

@@ -166,6 +166,7 @@ SIGNAL_SAFE static int restore_page(struct dsm_region *region, uint64_t page) {
   if (result < 0) hide(region->address + (page << region->page_shift), UINT64_C(1) << region->page_shift);
   if (result == 0 && applied & DSM_POISONED) {
     applied &= DSM_PINNED | DSM_LEVEL;
+    store_relaxed(&region->applied[page], (applied & DSM_PINNED) | DSM_LOCKED); /* the new map has no access */
     bool stays = applied & DSM_PINNED && dsm_protect(region, page, 1, applied & DSM_LEVEL) == 0;
     if (!stays) applied &= DSM_PINNED;
   }

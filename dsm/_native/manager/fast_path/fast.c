@@ -41,7 +41,7 @@ static region_t *available(const struct dsm_fast *path, uint64_t number, uint64_
   region_t *region = find_region(path, number);
   if (!region || region->closed || path->is_stuck || !has_room(path)) return NULL;
   if (!count || page >= region->pages || count > request_end(region, page) - page) return NULL;
-  return allows_bulk(path, region) || (count == 1 && region->page_size < path->loan_bytes) ? region : NULL;
+  return allows_bulk(region) || (count == 1 && region->page_size < path->loan_bytes) ? region : NULL;
 }
 
 /* ---- the inbox ---- */
@@ -117,7 +117,7 @@ static bool is_near_window(const struct dsm_fast *path, uint64_t key) {
 
 /* Count a random read.  Calls of Python are batched, because each evicts the fast path from the caches. */
 static bool completes_batch(struct dsm_fast *path, const region_t *region) {
-  uint32_t batch = FAULT_BATCH << (allows_bulk(path, region) ? path->doublings : 0);
+  uint32_t batch = FAULT_BATCH << (reads_ahead(region) ? path->doublings : 0);
   if (++path->unseen_faults < batch) return false;
   path->doublings += path->doublings < MOST_DOUBLINGS;
   return true;
@@ -144,7 +144,7 @@ bool dsm_fast_fault(struct dsm_fast *path, uint64_t number, uint64_t page, bool 
   if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
   if (!is_foreseen && !permits(state, write) && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
   if (lead == WEAK_LEAD && is_near_window(path, key)) lead = STRONG_LEAD;
-  if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
+  if (lead == STRONG_LEAD && !reads_ahead(region)) return false;
   if (lead != NO_LEAD || region->homes) {
     uint32_t detail = trail->calls * 2u + is_requested;
     dsm_log(path, (struct dsm_fast_record){DSM_DID_FAULT, number, page, worker, write, detail});
@@ -159,13 +159,14 @@ bool dsm_fast_fault(struct dsm_fast *path, uint64_t number, uint64_t page, bool 
 
 bool dsm_fast_touched(struct dsm_fast *path, uint64_t number, uint64_t page, uint64_t worker, uint64_t now) {
   region_t *region = available(path, number, page, 1);
-  if (!region || !allows_bulk(path, region)) return false;
+  if (!region || !allows_bulk(region)) return false;
   message_t *upgrade = dsm_deferred_upgrade(path, region, page);
   if (upgrade) { /* early.c has marked the page */
     upgrade->value = 0;
     dsm_fast_tick(path, now);
     return true;
   }
+  if (!reads_ahead(region)) return false;
   dsm_log(path, (struct dsm_fast_record){.kind = DSM_DID_TOUCH, .region = number, .page = page, .a = worker});
   perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
   return true;
@@ -180,7 +181,7 @@ uint64_t dsm_fast_ahead(struct dsm_fast *path, uint64_t number, uint64_t page, u
   region_t *region;
   uint64_t end = page + count;
   while (page < end && (region = available(path, number, page, 1))) {
-    if (!allows_bulk(path, region)) break;
+    if (!reads_ahead(region)) break;
     if (is_window_full(path, region)) return flags ? 0 : end - page; /* a late write could do harm */
     const message_t pages = {.page = page, .flags = flags};
     struct dsm_request *request = dsm_ask_ahead(path, region, &pages, MIN(end, region->pages));

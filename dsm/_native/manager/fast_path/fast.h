@@ -27,9 +27,11 @@ struct dsm_fast_region {
   struct dsm_fast_region *next; /* in the same bucket */
   uint32_t number, page_size;
   uint64_t pages;
-  bool has_fill;  /* untouched pages are not zeros */
-  bool closed;    /* the engine has reserved all pages */
-  bool is_paused; /* faults must wait in the engine for this node's turn */
+  bool has_fill;     /* untouched pages are not zeros */
+  bool closed;       /* the engine has reserved all pages */
+  bool is_paused;    /* faults must wait in the engine for this node's turn */
+  bool is_gated;     /* pages may be requested only after DSM_DO_ADMIT */
+  uint8_t paths_off; /* enum dsm_fast_path */
   uint8_t *notes;
   uint8_t *taken; /* the `timestamp` at which C last dropped each page for another node's write */
   /* The engine's own arrays.  `homes` and `twinned` are NULL with a single writer. */
@@ -64,6 +66,7 @@ enum {
   DSM_DO_LOWER,      /* to level `argument`, with the token `last_token`; returns true if no worker has more access */
   DSM_DO_WAKE,       /* the waiter `argument` */
   DSM_DO_DISCARD,    /* the frames are obsolete */
+  DSM_DO_ADMIT,      /* returns true if the node has charged memory for these pages */
   DSM_DO_POPULATE,   /* the frames will soon be needed */
   DSM_DO_WATCH,      /* pass pages of a window of `argument` pages to dsm_plans_watch */
   DSM_DO_PROBE,      /* find out which pieces of 1 << `argument` pages the workers use */
@@ -172,7 +175,6 @@ struct dsm_fast {
   uint64_t dead;       /* a bit for each node below 63 */
   uint64_t borrowers;  /* the nodes to which the engine may lend long runs ... */
   uint64_t loan_bytes; /* ... of at least this size */
-  bool is_gated;       /* the node is short of memory, so the engine must see all bulk transfers */
   bool engine_lowers;  /* the engine is waiting for an acknowledgement from a worker */
   /* Both sides continue these numbers: */
   uint32_t last_request;

@@ -45,7 +45,7 @@ static uint8_t *frame_of(const region_t *region, uint64_t page) {
 
 /* The first access through the map costs a page fault, so the file is faster unless the page keeps moving. */
 static bool prefers_map(const region_t *region, uint64_t page) {
-  if (region->frames_fd < 0 || !(region->notes[page] & (DSM_NOTE_PLANNED | DSM_NOTE_CONTESTED_WRITE))) return false;
+  if (!(region->notes[page] & (DSM_NOTE_PLANNED | DSM_NOTE_CONTESTED_WRITE))) return false;
   return region->counters[DSM_COUNT_VERSIONS][page] || region->notes[page] & DSM_NOTE_MIGRATORY;
 }
 
@@ -130,8 +130,8 @@ static bool lower_level(struct dsm_fast_io *io, const region_t *region, const me
 /* A plan will fetch its pages again soon, so their frames are worth keeping. */
 static void discard(struct dsm_fast_io *io, const region_t *region, const message_t *pages) {
   struct dsm_discards *all = io->discards;
-  if (region->notes[pages->page] & DSM_NOTE_PLANNED && !io->path->is_gated) return;
-  uint32_t at = io->path->is_gated ? all->count : 0;
+  if (region->notes[pages->page] & DSM_NOTE_PLANNED) return;
+  uint32_t at = 0;
   while (at < all->count && all->entries[at][0] != region->number) at++;
   if (at == LENGTH(all->entries)) return;
   uint64_t *entry = all->entries[at];
@@ -139,7 +139,7 @@ static void discard(struct dsm_fast_io *io, const region_t *region, const messag
   if (at == all->count) memcpy(all->entries[all->count++], empty, sizeof empty);
   entry[2] += pages->count;
   /* The engine would have to adopt hundreds of requests during an announcement, so try to wait for its end. */
-  bool is_busy = !io->path->is_gated && (io->plans->announcement_count || io->path->revocation_count);
+  bool is_busy = io->plans->announcement_count || io->path->revocation_count;
   bool is_due = entry[2] * region->page_size >= all->reclaim_bytes << is_busy || all->count == LENGTH(all->entries) / 2;
   if (is_due) dsm_path_alert(&io->hooks);
 }
@@ -168,7 +168,9 @@ static bool perform_effect(struct dsm_fast *path, const struct dsm_fast_effect *
     case DSM_DO_LOWER: return lower_level(io, region, message, (uint32_t)argument);
     case DSM_DO_WAKE: dsm_complete(io->hooks.control_block, WORKER_OF(argument), SLOT_OF(argument), 0, 0); break;
     case DSM_DO_DISCARD: discard(io, region, message); break;
+    case DSM_DO_ADMIT: return dsm_admit(region->tables, message->page, message->count);
     case DSM_DO_POPULATE:
+      if (!dsm_admit(region->tables, message->page, message->count)) break;
       dsm_populate(frame_of(region, message->page), message->count * region->page_size, true);
       break;
     case DSM_DO_WATCH: dsm_plans_watch(io->plans, region, message, argument); break;
@@ -220,10 +222,9 @@ static bool acknowledged(struct dsm_fast_io *io, uint64_t worker, uint64_t seque
   return true;
 }
 
-/* Only the manager's budget opens sections.  Requests from other nodes need no check, because they fill no frames. */
-static bool is_closed(struct dsm_fast_io *io, uint64_t number, uint64_t page) {
+static bool lacks_memory(struct dsm_fast_io *io, uint64_t number, uint64_t page) {
   const region_t *region = find_region(io->path, number);
-  return region && page < region->pages && !dsm_is_open(region->tables, page);
+  return region && page < region->pages && !dsm_admit_fault(region->tables, page);
 }
 
 /* The runs stay in the worker's control block.  Only Python can unmap it, and takes the pages back first. */
@@ -252,7 +253,7 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   }
   if (event->op == DSM_OP_ANNOUNCE) return gather(io, event);
   bool write = event->op == DSM_OP_FAULT_WRITE;
-  if ((!write && event->op != DSM_OP_FAULT_READ) || is_closed(io, event->object, event->a)) return false;
+  if ((!write && event->op != DSM_OP_FAULT_READ) || lacks_memory(io, event->object, event->a)) return false;
   uint64_t waiter = event->worker << SLOT_BITS | event->slot;
   dsm_path_recorded(hooks);
   if (write) dsm_early_will_write(io->plans, event->object, event->a);
@@ -331,7 +332,7 @@ static struct dsm_request *unallocated_request(struct dsm_fast *path, const regi
 static bool on_idle(struct dsm_path *hooks, bool was_idle) {
   struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
   const region_t *region = io->filled_region && io->path->wait_count ? find_region(io->path, io->filled_region) : NULL;
-  struct dsm_request *request = region && allows_bulk(io->path, region) ? unallocated_request(io->path, region) : NULL;
+  struct dsm_request *request = region && allows_bulk(region) ? unallocated_request(io->path, region) : NULL;
   if (!request || !was_idle) return request != NULL;
   uint64_t page = MAX(request->asked.page, request->first_hole), size = region->page_size;
   uint64_t end = request->asked.page + request->asked.count;
@@ -406,10 +407,23 @@ static void hint_release(struct dsm_fast_io *io, const message_t *request) {
     dsm_raise(region->tables, request->page, request->count, hint, NO_MARK);
 }
 
+/* True if a message may make this node send frames of a closed section, which only the engine can restore and charge.
+ * A single page is read from the memory file, which allocates nothing. */
+static bool needs_closed_frames(struct dsm_fast_io *io, const struct dsm_header *header) {
+  const region_t *region = header->kind <= FETCH ? find_region(io->path, header->region) : NULL;
+  if (!region || !region->is_gated || header->page >= region->pages || dsm_is_open(region->tables, header->page))
+    return false;
+  if (region->paths_off & DSM_PATH_CLOSED_SECTIONS) return true;
+  if (header->count == 1 && region->page_size <= sizeof io->copy) return false;
+  uint64_t page = header->page, end = MIN(page + header->count, request_end(region, page));
+  while (page < end && region->states[page] == INVALID) page++;
+  return page < end;
+}
+
 static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header,
                        const uint8_t *payload) {
   struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
-  if (header->family != DSM_FAMILY_COHERENCE) return false;
+  if (header->family != DSM_FAMILY_COHERENCE || needs_closed_frames(io, header)) return false;
   io->quiet_steps = 0;
   /* The plan of a new grant goes first, or its requests would be queued behind the pages for other nodes. */
   if (io->plans->begun_count < io->plans->grant_count) dsm_plans_advance(io->plans, dsm_now());

@@ -56,6 +56,8 @@ struct dsm_request *dsm_ask_ahead(struct dsm_fast *path, region_t *region, const
     if (!is_usable(path, directory_of(region, page))) continue;
     uint64_t stop = page + 1, limit = MIN(end, request_end(region, page));
     while (stop < limit && states[stop] == states[page] && !(notes[stop] & DSM_NOTE_BUSY)) stop++;
+    const message_t run = {.page = page, .count = (uint32_t)(stop - page)};
+    if (region->is_gated && !perform(path, DSM_DO_ADMIT, 0, region, &run)) return NULL;
     /* Only a transaction can take pages from their owner. */
     return ask(path, region, flags & WRITE ? GET : AHEAD, page, stop - page, flags, like->value);
   }

@@ -8,6 +8,7 @@
 
 #include "manager/fast_path/fast.h"
 #include "shared.h"
+#include "shim.h"
 #include "system/os.h"
 
 /* As in dsm/protocol/coherence: messages.py, states.py, copysets.py and hold.py. */
@@ -71,8 +72,11 @@ static inline bool is_peer(const struct dsm_fast *path, uint64_t node) {
 }
 
 /* True if C may move runs of pages of this region, and request pages that no thread needs yet. */
-static inline bool allows_bulk(const struct dsm_fast *path, const region_t *region) {
-  return !region->homes && !path->is_gated;
+static inline bool allows_bulk(const region_t *region) { return !(region->paths_off & DSM_PATH_PLANS); }
+
+/* Otherwise, the engine reads ahead. */
+static inline bool reads_ahead(const region_t *region) {
+  return !(region->paths_off & (DSM_PATH_PLANS | DSM_PATH_READ_AHEAD));
 }
 
 /* ---- pages ---- */
@@ -169,7 +173,7 @@ void dsm_count(struct dsm_fast *path, region_t *region, uint32_t counter, uint64
 /* Wake a faulting thread as soon as this node has its page. */
 void dsm_await_page(struct dsm_fast *path, region_t *region, const struct dsm_fault_wait *wait);
 /* Request the first run of missing pages in [like->page, end), with the flags and value of `like`.  NULL if no page is
- * missing. */
+ * missing, or if the node has no memory for the first one. */
 struct dsm_request *dsm_ask_ahead(struct dsm_fast *path, region_t *region, const message_t *like, uint64_t end);
 /* The request that a DATA, GRANT or DECLINE answers; NULL if it is not exactly what a correct node sends. */
 struct dsm_request *dsm_answered_request(struct dsm_fast *path, const region_t *region, uint32_t sender,

@@ -28,11 +28,12 @@ class PageMap {
     const facts = [region.shape?.map(number).join(" × "), bytes(region.nbytes), region.consistency, region.replicas && plural(region.replicas, "replica")];
     if (region.writer !== null) facts.push(`read-only except for rank ${region.writer}`);
     const title = [clipped("h3", regionName(region)), clipped("span.muted.grow", facts.filter(Boolean).join(" · "))];
+    this.slowPaths = element("div.muted");
     // An array that needs no zoom takes one line, and has a tooltip instead of a caption.
     this.isSmall = region.pages <= MIN_PAGES;
     this.root = this.isSmall
-      ? element("div.map.small", element("div.bar", title), this.canvas)
-      : element("div.map", element("div.bar", title, this.buttons), this.canvas, this.caption);
+      ? element("div.map.small", element("div.bar", title), this.canvas, this.slowPaths)
+      : element("div.map", element("div.bar", title, this.buttons), this.canvas, this.caption, this.slowPaths);
     this.canvas.onmousemove = (event) => this.describe(this.cellAt(event));
     this.canvas.onmouseleave = () => this.describe(null);
     this.canvas.onclick = (event) => {
@@ -151,6 +152,7 @@ export async function updateMaps(latest, isLive) {
   const nodes = view.peers.filter((it) => !["dead", "left"].includes(it.state)).map((it) => chip(it.node, `node ${it.node}`));
   byId("legend").replaceChildren(...nodes, chip(UNTOUCHED, "untouched"), chip(LOST, "lost"), "faded: has copies · outlined: bouncing");
   arrange();
+  for (const region of view.regions) maps.get(keyOf(region))?.slowPaths.replaceChildren(region.slow_paths.join("; "));
   if (isLive) await Promise.all([...maps.values()].filter((it) => it.visible).map((it) => it.load()));
 }
 

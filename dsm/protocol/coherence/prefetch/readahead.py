@@ -64,7 +64,7 @@ class ReadAhead:
         True if write access takes a page away from other nodes.  Writes then get smaller windows, and neither
         dense blocks nor the pages between their steps, unless some steps are one page long.
     is_limited
-        Returns whether the region may exceed this node's memory limit.
+        Returns whether the node is short of memory for the region.
     has_replicas
         True if speculative grants are read-only, because backup batches must learn of every written page.
     """
@@ -251,6 +251,6 @@ class ReadAhead:
     def _follows_long_read(self, page: int, worker: int) -> bool:
         """Return whether a long read scan has fetched `page`, and the worker has read in this step."""
         calls = self._trails[True][worker].calls  # 0 before the first synchronization, or without plans
-        if not calls or self._is_limited():  # under a memory limit, `calls` stops counting
+        if not calls or self._is_limited():  # while the engine reads ahead, `calls` stops counting
             return False
         return any(it.has_swept(page) for it in self._read_scans(worker, calls))

@@ -131,7 +131,7 @@ class RowServer:
         region = self.region_of(batch)
         pages = pages_of(region, batch.pieces.take(chosen))
         order = pages.argsort(kind="stable")  # additions to one item must keep their order
-        if self._engine.is_limited(batch.region):
+        if self._engine.is_gated(batch.region):
             keys = pages[order] // region.placement.chunk_pages
         else:
             keys = np.cumsum(np.diff(pages[order], prepend=-1) > 0) * region.page_size // _GROUP_BYTES
@@ -143,7 +143,7 @@ class RowServer:
         write, pages = _needs_write(region, batch), pages_of(region, batch.pieces.take(group))
         is_replaced = partial(self._is_replaced, region)
         yield lambda: is_replaced() or not np.any(self._blocked(region, batch, pages))
-        if self._engine.is_limited(batch.region):
+        if self._engine.is_gated(batch.region):
             yield from wait_for(host.admit, batch.region, pages.item(-1), write)
         if is_replaced() or len(self._reroute(batch, group, routes)) < len(group):
             return

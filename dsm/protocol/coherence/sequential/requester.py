@@ -222,7 +222,7 @@ class Requester:
         region = self.region
         table = region.table
         end = start + count
-        if mark == ONLY_FRESH and region.engine.is_limited(region.number):
+        if mark == ONLY_FRESH and region.is_frugal:
             return  # the unused end of a long window would take memory that cannot be evicted
         if not region.engine.has_room(region.number, start, count, write):
             return

@@ -181,8 +181,9 @@ class Turns:
 
     def _begin(self, now: int) -> None:
         engine = self._engine
-        # Under a memory limit, pages fault again because they were evicted.
-        self._numbers = {number for number in self.detector.regions() if not engine.is_limited(number)}
+        # Evicted pages fault again without any other node's help.
+        evicting = {number for number, it in self._all_regions.items() if "evicting" in it.obstacles}
+        self._numbers = set(self.detector.regions()) - evicting
         self._blocks = [
             block for it in self._regions() for block in self.detector.working_set(it.number, it.page_size)
         ]

@@ -7,6 +7,8 @@ from typing import Literal, get_args
 
 import msgspec
 
+from dsm.base.fast_paths import Obstacle
+
 Activity = Literal["computing", "pages", "barriers", "objects", "memory", "checkpoints"]
 ACTIVITIES: tuple[Activity, ...] = get_args(Activity)
 #: What a thread was doing, in the order of `enum dsm_wait_kind`.  Only a manager can tell the last one.
@@ -125,6 +127,8 @@ class ArrayRecording(msgspec.Struct):
     written_at: float | None = None
     initializer: int | None = None
     initialized: bytes = b""
+    #: Why fast paths were off while workers waited for pages.
+    obstacles: tuple[Obstacle, ...] = ()
 
 
 class Recording(msgspec.Struct, frozen=True):

@@ -5,9 +5,13 @@ Each node describes itself in a `NodeStatus`.  The node that the command contact
 different hosts are never compared.
 """
 
+from collections.abc import Sequence
+
 import msgspec
 
+from dsm.base.fast_paths import Obstacle, by_cost, explain
 from dsm.base.public import public
+from dsm.base.text import join_numbers
 from dsm.protocol.wire.companies import Company, GroupConfig
 
 #: Maximum number of entries in each list of a `NodeStatus`.  `NodeStatus.left_out` counts the rest.
@@ -72,6 +76,8 @@ class RegionStatus(msgspec.Struct, frozen=True):
     replicas: int = 0
     #: The only rank that may write; None if all workers may.
     writer: int | None = None
+    #: Why fast paths are off on this node, the costliest reason first.
+    obstacles: tuple[Obstacle, ...] = ()
 
 
 class LeaseStatus(msgspec.Struct, frozen=True):
@@ -327,6 +333,22 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     def group_config(self) -> GroupConfig:
         """The newest group configuration that any node knows."""
         return max(self.nodes, key=lambda node: node.epoch).group_config if self.nodes else GroupConfig()
+
+
+def slow_paths(nodes: Sequence[NodeStatus]) -> dict[int, list[str]]:
+    """Return, for each region with obstacles, which fast paths are off, why, and on which nodes."""
+    found: dict[int, dict[Obstacle, list[int]]] = {}
+    for node in nodes:
+        for region in node.regions:
+            for obstacle in region.obstacles:
+                found.setdefault(region.region, {}).setdefault(obstacle, []).append(node.node)
+
+    def describe(obstacle: Obstacle, where: list[int]) -> str:
+        if len(where) == len(nodes):
+            return explain(obstacle)
+        return f"on {'node' if len(where) == 1 else 'nodes'} {join_numbers(where)}: {explain(obstacle)}"
+
+    return {region: [describe(it, where[it]) for it in by_cost(where)] for region, where in found.items()}
 
 
 def company_state(company: Company, group_config: GroupConfig) -> str:

@@ -1,0 +1,128 @@
+"""Which fast paths are off for a region on one node, and why.
+
+Each region has one set of *obstacles*.  The manager derives from it the paths that C must not take, and
+reports the same set to ``dsm status``, the dashboard and the profile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntFlag
+from functools import reduce
+from operator import or_
+from typing import Literal, NamedTuple, TypeAlias
+
+from dsm.base.types import RegionOptions
+
+
+class FastPath(IntFlag):
+    """The bits are those of ``enum dsm_fast_path`` in ``shim.h``."""
+
+    #: C serves faults and requests for pages.
+    FAULTS = 1
+    #: C moves runs of pages, and prefetches those that a step needs.
+    PLANS = 2
+    #: A fancy index fetches its pages together.
+    ANNOUNCEMENTS = 4
+    #: Read-ahead uses long windows, and C opens the sections that it needs.
+    READ_AHEAD = 8
+    HUGE_PAGES = 16
+    #: Other nodes access scattered rows in place.
+    REMOTE_ACCESS = 32
+    #: C may use the frames of closed sections.
+    CLOSED_SECTIONS = 64
+    #: C serves the node's locks, semaphores and atomics.
+    SYNCHRONIZATION = 128
+
+
+_NAMES = {
+    FastPath.FAULTS: "faults in C",
+    FastPath.PLANS: "plans",
+    FastPath.ANNOUNCEMENTS: "announcements",
+    FastPath.READ_AHEAD: "long read-ahead",
+    FastPath.HUGE_PAGES: "huge pages",
+    FastPath.REMOTE_ACCESS: "remote access",
+    FastPath.CLOSED_SECTIONS: "bulk transfers in C",
+    FastPath.SYNCHRONIZATION: "locks and atomics in C",
+}
+_PREFETCHING = FastPath.PLANS | FastPath.ANNOUNCEMENTS
+_ALL_C = FastPath.FAULTS | _PREFETCHING
+
+Obstacle: TypeAlias = Literal[
+    "disabled", "replicas", "bounded", "home-based", "node number", "evicting", "spilled", "shed",
+    "large fill", "small limit", "loaded",
+]  # fmt: skip
+
+
+class _Effect(NamedTuple):
+    off: FastPath
+    reason: str
+    remedy: str = ""
+
+
+#: The costliest obstacles come first.
+_EFFECTS: dict[Obstacle, _Effect] = {
+    "disabled": _Effect(_ALL_C | FastPath.SYNCHRONIZATION, "DSM_FAST_PATH is off", "unset DSM_FAST_PATH"),
+    "replicas": _Effect(
+        _ALL_C | FastPath.REMOTE_ACCESS | FastPath.SYNCHRONIZATION,
+        "it has replicas",
+        "create the array with replicas=0 if you can compute it again",
+    ),
+    "bounded": _Effect(_ALL_C | FastPath.REMOTE_ACCESS, "its copies expire", 'use consistency="release"'),
+    "home-based": _Effect(
+        _PREFETCHING | FastPath.SYNCHRONIZATION,
+        "it uses the home-based protocol",
+        "run without --check-races and DSM_SINGLE_WRITER=off",
+    ),
+    "node number": _Effect(_ALL_C, "the node's number is above 62", 'use consistency="release"'),
+    "evicting": _Effect(
+        FastPath.ANNOUNCEMENTS | FastPath.READ_AHEAD | FastPath.HUGE_PAGES,
+        "the node is evicting its pages",
+        "raise --memory, or add nodes",
+    ),
+    "spilled": _Effect(
+        FastPath.HUGE_PAGES | FastPath.REMOTE_ACCESS | FastPath.CLOSED_SECTIONS,
+        "some of its pages are on disk",
+    ),
+    "shed": _Effect(FastPath.CLOSED_SECTIONS, "some of its pages must be read from its file again"),
+    "large fill": _Effect(FastPath.READ_AHEAD, "it has a nonzero fill and exceeds the memory limit"),
+    "small limit": _Effect(FastPath.HUGE_PAGES, "the memory limit is below 1 GiB"),
+    "loaded": _Effect(FastPath.HUGE_PAGES, "it was loaded from a file"),
+}
+
+
+def obstacles_of(options: RegionOptions) -> set[Obstacle]:
+    """Return the obstacles that follow from a region's options."""
+    if options.replicas:
+        return {"replicas"}
+    if options.consistency == "bounded":
+        return {"bounded"}
+    return {"home-based"} if options.consistency == "release" and not options.has_subscribers else set()
+
+
+def paths_off(obstacles: Iterable[Obstacle]) -> FastPath:
+    """Return the fast paths that any of these obstacles turns off."""
+    return reduce(or_, (_EFFECTS[it].off for it in obstacles), FastPath(0))
+
+
+def by_cost(obstacles: Iterable[Obstacle]) -> tuple[Obstacle, ...]:
+    """Return distinct obstacles, the costliest first."""
+    present = set(obstacles)
+    return tuple(it for it in _EFFECTS if it in present)
+
+
+def explain(obstacle: Obstacle) -> str:
+    """Return a text such as ``no huge pages, because it was loaded from a file``."""
+    effect = _EFFECTS[obstacle]
+    *others, last = (name for path, name in _NAMES.items() if path & effect.off)
+    return f"no {', '.join(others)}{' or ' if others else ''}{last}, because {effect.reason}"
+
+
+def prevents_prefetching(obstacle: Obstacle) -> bool:
+    """Return whether an obstacle turns off plans or announcements."""
+    return bool(_EFFECTS[obstacle].off & _PREFETCHING)
+
+
+def remedy_for(obstacle: Obstacle) -> str:
+    """Return what a user can do about an obstacle that prevents prefetching."""
+    return _EFFECTS[obstacle].remedy

@@ -1,0 +1,128 @@
+"""Moves the slabs of a region between its memory file and its spill file.
+
+A region begins in memory, and only reserves space on the disk.  Its spill file becomes *active* when the node
+first has to page something out.  The manager's map then shows the spill file, except for the slabs that are
+in memory.  So the number of memory maps depends on the node's memory, not on the size of the region.
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+from collections.abc import Iterable, Iterator
+
+from dsm._native import SLAB_BYTES
+from dsm.manager.storage.spill_maps import DiskMap, SpillDisk, covering
+from dsm.system.files import spill
+
+
+class SpillFile(DiskMap):
+    """The spill file of a region, whose memory file `memory_fd` the caller has mapped at `address`."""
+
+    def __init__(self, disk: SpillDisk, fd: int, memory_fd: int, address: int, size: int) -> None:
+        super().__init__(disk, fd, 0, address, size)
+        self._memory_fd = memory_fd
+        self.is_active = False
+        #: While the file is active: the slabs that are in the memory file, by their first byte.
+        self._in_memory: set[int] = set()
+
+    def has(self, at: int) -> bool:
+        """Return whether a byte of the region is in this file, or overflows it."""
+        return self.is_active and at - at % SLAB_BYTES not in self._in_memory
+
+    @property
+    def resident_bytes(self) -> int:
+        """The size of the open and overflowing slabs, except those in the memory file."""
+        slabs = len(self._open - self._in_memory) if self.is_active else 0
+        return min(slabs * SLAB_BYTES + self.overflow_bytes, self._size)
+
+    def note_reserved(self, start: int) -> None:
+        """Record that C has reserved the space of a slab."""
+        self.reserved.add(start)
+
+    # -- the manager's accesses --------------------------------------------------------------------------
+
+    def prepare(self, low: int, high: int) -> None:
+        """Make a range safe for the manager to read and write through the map."""
+        for start in filter(self.has, covering(low, high)):
+            super().prepare(max(low, start), min(high, start + SLAB_BYTES))
+
+    def write(self, low: int, data: memoryview) -> None:
+        """Overwrite a range."""
+        for start in covering(low, low + len(data)):
+            at = max(low, start)
+            part = data[at - low : start + SLAB_BYTES - low]
+            if self.has(start):
+                super().write(at, part)
+            else:
+                spill.write_all(self._memory_fd, part, at)
+
+    def page_out(self, low: int, high: int) -> None:
+        """Record that workers can no longer access a slab, and unmap it if it is in this file."""
+        if self.has(low):
+            super().page_out(low, high)
+        else:
+            self._open.difference_update(self._within(low, high))
+
+    # -- moving slabs ------------------------------------------------------------------------------------
+
+    def activate(self, busy: Iterable[int]) -> None:
+        """Put all slabs into this file, except the `busy` ones and those in use.  May raise `OSError`."""
+        kept = self._open.union(busy, *(covering(*it) for it in _extents(self._memory_fd, 0, self._size)))
+        try:
+            low = 0
+            for start in (*sorted(kept), self._size):
+                if low < start:
+                    self._remap(low, start, 0, self._fd, low)
+                low = start + SLAB_BYTES
+        except OSError:
+            self._remap(0, self._size, 0, self._memory_fd, 0)
+            raise
+        self.is_active, self._in_memory = True, kept
+
+    def take(self, start: int) -> None:
+        """Move a closed slab from the memory file to this one.  After an `OSError`, it is still in memory."""
+        end = self._end(start)
+        for low, high in _extents(self._memory_fd, start, end):
+            self._reserve(start)
+            spill.write_all(self._fd, self.view(low, high), low)
+        self._remap(start, end, 0, self._fd, start)
+        self._in_memory.remove(start)
+        spill.punch(self._memory_fd, start, end)
+
+    def give_back(self, start: int) -> None:
+        """Move a slab to the memory file, unless a worker may have it mapped or memory maps are short."""
+        if not self.has(start) or start in self._open or start in self._overflowing:
+            return
+        end = self._end(start)
+        try:
+            for low, high in _extents(self._fd, start, end):
+                spill.write_all(self._memory_fd, memoryview(os.pread(self._fd, high - low, low)), low)
+            self._remap(start, end, 0, self._memory_fd, start)
+            self._in_memory.add(start)
+            if self.reserved <= self._in_memory and not self._overflowing:
+                self._deactivate()
+        except OSError:
+            if self.has(start):
+                spill.punch(self._memory_fd, start, end)
+
+    def _deactivate(self) -> None:
+        self._advice = mmap.MADV_NORMAL
+        self._remap(0, self._size, 0, self._memory_fd, 0)
+        self.is_active, self._in_memory = False, set()
+
+
+def _extents(fd: int, low: int, high: int) -> Iterator[tuple[int, int]]:
+    """Yield the parts of a range that are not holes.  This moves the file's position."""
+    while low < high:
+        try:
+            low = os.lseek(fd, low, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno != errno.ENXIO:
+                raise
+            return
+        if low < high:
+            end = min(high, os.lseek(fd, low, os.SEEK_HOLE))
+            yield low, end
+            low = end
