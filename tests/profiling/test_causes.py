@@ -54,3 +54,18 @@ def test_false_sharing_is_found_although_its_pages_move_at_barriers(profile, con
     first = next(it for it in findings if it["cause"] not in ("start", "late rank"))
     assert (first["text"], first["cause"]) == ("mine += 1", "false sharing")
     assert ("release" in first["remedy"]) == (consistency == "sequential")
+
+
+def test_a_disabled_fast_path_is_blamed_instead_of_the_program(profile):
+    code = """
+        node = dsm.attach()
+        table = node.array("table", 2_000_000, replicas=1)
+        table[node.part(table)] = 1
+        node.barrier()
+        table[np.random.default_rng(node.rank).integers(len(table), size=2000)] += 1
+        node.barrier()
+    """
+    findings = profile(code=code).summary()["findings"]
+    first = next(it for it in findings if "+= 1" in it["text"])
+    assert first["cause"] == "slow path" and "because it has replicas" in first["explanation"]
+    assert "replicas=0" in first["remedy"] and "add_at" in first["remedy"]

@@ -226,7 +226,7 @@ class RegionSections:
         held = 0 if frames.is_on_disk(page) else frames.resident(page, count)
         with contextlib.suppress(OSError):  # the section stays in memory
             if (held or is_large) and not frames.on_disk:
-                # Their payloads may be arriving in the memory file (ordering rule 91).
+                # Their payloads may be arriving in the memory file.
                 parts = sparse.parts(table.states)
                 pending = (
                     it.start + np.flatnonzero(np.isin(table.states[it], list(PENDING))) for it in parts

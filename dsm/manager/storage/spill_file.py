@@ -68,8 +68,8 @@ class SpillFile(DiskMap):
     # -- moving slabs ------------------------------------------------------------------------------------
 
     def activate(self, busy: Iterable[int]) -> None:
-        """Put all slabs into this file, except the `busy` ones and those in use.  May raise `OSError`."""
-        kept = self._open.union(busy, *(covering(*it) for it in _extents(self._memory_fd, 0, self._size)))
+        """Put all slabs into this file, except the `busy` ones and those used so far.  May raise `OSError`."""
+        kept = self.reserved.union(busy, *(covering(*it) for it in _extents(self._memory_fd, 0, self._size)))
         try:
             low = 0
             for start in (*sorted(kept), self._size):
@@ -84,7 +84,9 @@ class SpillFile(DiskMap):
     def take(self, start: int) -> None:
         """Move a closed slab from the memory file to this one.  After an `OSError`, it is still in memory."""
         end = self._end(start)
-        for low, high in _extents(self._memory_fd, start, end):
+        # A hole in memory may stand for zeros that have replaced the slab's earlier contents in this file.
+        is_new = spill.is_hole(self._fd, start, end - start)
+        for low, high in _extents(self._memory_fd, start, end) if is_new else [(start, end)]:
             self._reserve(start)
             spill.write_all(self._fd, self.view(low, high), low)
         self._remap(start, end, 0, self._fd, start)

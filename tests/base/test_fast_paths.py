@@ -1,0 +1,24 @@
+"""The record of the fast paths that are off."""
+
+from typing import get_args
+
+import pytest
+
+from dsm._native import lib
+from dsm.base.fast_paths import FastPath, Obstacle, by_cost, explain, prevents_prefetching, remedy_for
+
+
+def test_c_uses_the_same_bits():
+    in_c = {
+        name.removeprefix("DSM_PATH_"): getattr(lib, name)
+        for name in dir(lib)
+        if name.startswith("DSM_PATH_")
+    }
+    assert in_c and in_c == {name: FastPath[name] for name in in_c}
+
+
+@pytest.mark.parametrize("obstacle", get_args(Obstacle))
+def test_each_obstacle_has_a_reason_and_a_costly_one_has_a_remedy(obstacle):
+    assert by_cost([obstacle, obstacle]) == (obstacle,)
+    assert ", because " in explain(obstacle)
+    assert bool(remedy_for(obstacle)) == prevents_prefetching(obstacle)
