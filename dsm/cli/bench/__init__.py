@@ -60,6 +60,7 @@ ROWS = {
     "tls": "faults.transports",
     "limit": "arrays.memory_limit",
     "spill": "arrays.spill",
+    "large": "arrays.large",
     "start": "jobs.starting",
     "start-hosts": "jobs.starting",
     **dict.fromkeys(("blocks", "leases", "clients"), "services.memory"),
@@ -73,7 +74,8 @@ GROUPS = {
     "release": ["stencil", "columns", "sharing", "dirty", "fill"],
     "memory": ["blocks", "leases", "clients", "npy-save", "npy-load", "limit", "spill"],
     "programs": ["kmeans", "tsp", "matmul", "sort"],
-    "all": [row for row in ROWS if row != "start-hosts" or os.geteuid() == 0],  # namespaces need root
+    # `large` needs 14 GiB of memory, and `start-hosts` needs root for its namespaces.
+    "all": [row for row in ROWS if row != "large" and (row != "start-hosts" or os.geteuid() == 0)],
 }
 #: Other names for rows.
 _ALIASES = {"jacobi": "stencil"}

@@ -112,7 +112,10 @@ class OpenRegion(msgspec.Struct, frozen=True, tag=True):
 
 
 class Opened(msgspec.Struct, frozen=True, tag=True):
-    """The region.  No descriptors are sent if the worker already has the region open."""
+    """The region.  A spill file, if it has one, follows the other descriptors.
+
+    No descriptors are sent if the worker already has the region open.
+    """
 
     region: RegionInfo
     created: bool

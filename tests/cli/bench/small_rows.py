@@ -15,6 +15,7 @@ def shrink():
     from dsm.cli.bench.arrays import (
         access,
         columns,
+        large,
         memory_limit,
         npy_files,
         release,
@@ -50,6 +51,7 @@ def shrink():
     transports._BYTES = 4 << 20
     memory_limit._BYTES = 4 << 20
     spill._LIMIT_BYTES, spill._UPDATES = 16 << 20, 20
+    large._LIMIT_BYTES = 16 << 20
     starting._WORKERS = 2
     access._ROW_COUNT = 16
     watched._SECONDS = 0.05

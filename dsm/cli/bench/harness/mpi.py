@@ -63,15 +63,20 @@ def run_with_dsm(function: Callable[..., Any], *arguments: Any, ranks: int = 2) 
         return cluster.all(function, *arguments, timeout=ranks * _TIMEOUT_PER_RANK_S)[0]
 
 
-def run_with_mpi(mpirun: str, module: str, *arguments: object, ranks: int = 2) -> Any:
-    """Run a module, and return its last line of output, which must be JSON."""
+def launcher(mpirun: str, ranks: int) -> list[str]:
+    """Return the words that make Open MPI run a command."""
     fabric = ["--mca", "pml", "ob1", "--mca", "btl", "tcp,self", "--mca", "btl_tcp_if_include", "lo"]
     placement = ["--oversubscribe", "-n", str(ranks)]
     if ranks > len(cpu_binding.usable_processors()):
         # Open MPI counts all cores of the machine.  A rank that spins on a shared one delays the others.
         placement += ["--bind-to", "none", "--mca", "mpi_yield_when_idle", "1"]
     root = ["--allow-run-as-root"] if os.geteuid() == 0 else []
-    command = [mpirun, *root, *fabric, *placement, *module_command(module, *map(str, arguments))]
+    return [mpirun, *root, *fabric, *placement]
+
+
+def run_with_mpi(mpirun: str, module: str, *arguments: object, ranks: int = 2) -> Any:
+    """Run a module, and return its last line of output, which must be JSON."""
+    command = [*launcher(mpirun, ranks), *module_command(module, *map(str, arguments))]
     environment = dict(os.environ, PYTHONPATH=search_path(), **STEADY_ENVIRONMENT)
     output = output_of(command, environment, ranks * _TIMEOUT_PER_RANK_S)
     return msgspec.json.decode(output.splitlines()[-1])
