@@ -203,6 +203,7 @@ void dsm_allow_huge(struct dsm_tables *tables);
 
 /* dsm.base.fast_paths.FastPath, as far as C must know. */
 enum dsm_fast_path {
+  DSM_PATH_LONG_WINDOWS = 1,
   DSM_PATH_PLANS = 2,
   DSM_PATH_ANNOUNCEMENTS = 4,
   DSM_PATH_READ_AHEAD = 8,
@@ -210,7 +211,7 @@ enum dsm_fast_path {
   DSM_PATH_REMOTE_ACCESS = 32,
   DSM_PATH_CLOSED_SECTIONS = 64
 };
-void dsm_set_paths_off(struct dsm_tables *tables, uint8_t paths);
+void dsm_set_paths_off(struct dsm_tables *tables, uint16_t paths);
 
 struct dsm_allowance;
 /* Let dsm_admit open sections.  It first reserves their space in `spill_fd`, unless that is -1. */

@@ -16,41 +16,45 @@ from dsm.base.types import RegionOptions
 
 
 class FastPath(IntFlag):
-    """The bits are those of ``enum dsm_fast_path`` in ``shim.h``."""
+    """The paths that C checks have the same bits in ``enum dsm_fast_path`` (``shim.h``)."""
 
-    #: C serves faults and requests for pages.
-    FAULTS = 1
+    #: A scan's window may exceed 1 MiB.
+    LONG_WINDOWS = 1
     #: C moves runs of pages, and prefetches those that a step needs.
     PLANS = 2
     #: A fancy index fetches its pages together.
     ANNOUNCEMENTS = 4
-    #: Read-ahead uses long windows, and C opens the sections that it needs.
+    #: Read-ahead runs in C, guesses freely, and opens the sections that it needs.
     READ_AHEAD = 8
     HUGE_PAGES = 16
     #: Other nodes access scattered rows in place.
     REMOTE_ACCESS = 32
     #: C may use the frames of closed sections.
     CLOSED_SECTIONS = 64
-    #: C serves the node's locks, semaphores and atomics.
+    #: C serves the node's locks, semaphores and atomics.  Only for reports; `Ordering.is_unused` decides.
     SYNCHRONIZATION = 128
+    #: C serves faults and requests for pages.
+    FAULTS = 256
 
 
 _NAMES = {
     FastPath.FAULTS: "faults in C",
     FastPath.PLANS: "plans",
     FastPath.ANNOUNCEMENTS: "announcements",
-    FastPath.READ_AHEAD: "long read-ahead",
+    FastPath.READ_AHEAD: "full read-ahead",
+    FastPath.LONG_WINDOWS: "long windows",
     FastPath.HUGE_PAGES: "huge pages",
     FastPath.REMOTE_ACCESS: "remote access",
     FastPath.CLOSED_SECTIONS: "bulk transfers in C",
     FastPath.SYNCHRONIZATION: "locks and atomics in C",
 }
 _PREFETCHING = FastPath.PLANS | FastPath.ANNOUNCEMENTS
+_READ_AHEAD = FastPath.READ_AHEAD | FastPath.LONG_WINDOWS
 _ALL_C = FastPath.FAULTS | _PREFETCHING
 
 Obstacle: TypeAlias = Literal[
     "disabled", "replicas", "bounded", "home-based", "node number", "evicting", "spilled", "shed",
-    "large fill", "small limit", "loaded",
+    "large fill", "small node", "small limit", "loaded",
 ]  # fmt: skip
 
 
@@ -76,7 +80,7 @@ _EFFECTS: dict[Obstacle, _Effect] = {
     ),
     "node number": _Effect(_ALL_C, "the node's number is above 62", 'use consistency="release"'),
     "evicting": _Effect(
-        FastPath.ANNOUNCEMENTS | FastPath.READ_AHEAD | FastPath.HUGE_PAGES,
+        FastPath.ANNOUNCEMENTS | _READ_AHEAD | FastPath.HUGE_PAGES,
         "the node is evicting its pages",
         "raise --memory, or add nodes",
     ),
@@ -85,7 +89,8 @@ _EFFECTS: dict[Obstacle, _Effect] = {
         "some of its pages are on disk",
     ),
     "shed": _Effect(FastPath.CLOSED_SECTIONS, "some of its pages must be read from its file again"),
-    "large fill": _Effect(FastPath.READ_AHEAD, "it has a nonzero fill and exceeds the memory limit"),
+    "large fill": _Effect(_READ_AHEAD, "it has a nonzero fill and exceeds the memory limit"),
+    "small node": _Effect(FastPath.LONG_WINDOWS, "it exceeds a memory limit that is below 1 GiB"),
     "small limit": _Effect(FastPath.HUGE_PAGES, "the memory limit is below 1 GiB"),
     "loaded": _Effect(FastPath.HUGE_PAGES, "it was loaded from a file"),
 }

@@ -5,7 +5,7 @@
 #include <stdint.h>
 
 struct dsm_allowance {
-  _Bool is_granted;           /* only during a wait, and only while some region is gated */
+  _Bool is_valid;             /* only during a wait, and only while some region is gated */
   int64_t bytes;              /* for further sections, and for all twins of the update protocol */
   int64_t low;                /* the wait returns once less than this is left */
   const uint64_t *twin_bytes; /* the update protocol's count */
@@ -19,8 +19,8 @@ void dsm_allowance_free(void *path);
 struct dsm_allowance *dsm_allowance_of(void *path);
 /* Let C use `room` bytes in the next wait, and return early if it leaves less than `margin`.  With negative room, C
  * also leaves the faults that could need twins to Python. */
-void dsm_allowance_grant(void *path, int64_t room, int64_t margin);
-/* Negative if nothing is granted. */
+void dsm_allowance_renew(void *path, int64_t room, int64_t margin);
+/* Negative outside a wait. */
 int64_t dsm_allowance_left(const struct dsm_allowance *allowance);
 /* Return whether a section of this size may be opened, and record that it will be. */
 _Bool dsm_allowance_take(struct dsm_allowance *allowance, uint32_t region, uint64_t section, uint64_t bytes);

@@ -104,10 +104,6 @@ void dsm_control_block_set_vector_times(struct dsm_control_block *control_block,
   store_relaxed(&control_block->node->has_vector_times, exist);
 }
 
-void dsm_control_block_set_room(struct dsm_control_block *control_block, uint64_t bytes) {
-  store_relaxed(&control_block->node->room, bytes);
-}
-
 int dsm_control_block_add(struct dsm_control_block *control_block, uint32_t worker, int worker_fd, int nudge_fd) {
   if (worker >= DSM_WORKERS) return -EINVAL;
   struct dsm_member *member = &control_block->members[worker];
@@ -152,8 +148,8 @@ struct dsm_member *dsm_control_block_member(struct dsm_control_block *control_bl
   return &control_block->members[worker];
 }
 
-struct dsm_forecasts *dsm_control_block_forecasts(struct dsm_control_block *control_block) {
-  return &control_block->node->forecasts;
+struct dsm_node_control_block *dsm_control_block_node(struct dsm_control_block *control_block) {
+  return control_block->node;
 }
 
 struct dsm_remote_area *dsm_remote_area(struct dsm_control_block *control_block, uint32_t worker) {

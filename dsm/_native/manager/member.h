@@ -13,7 +13,6 @@ struct dsm_member {
 };
 
 struct dsm_member *dsm_control_block_member(struct dsm_control_block *control_block, uint32_t worker);
-void dsm_control_block_set_room(struct dsm_control_block *control_block, uint64_t bytes);
-struct dsm_forecasts *dsm_control_block_forecasts(struct dsm_control_block *control_block);
+struct dsm_node_control_block *dsm_control_block_node(struct dsm_control_block *control_block);
 
 #endif

@@ -189,7 +189,9 @@ void dsm_flag_open(struct dsm_tables *tables, const int64_t *pages, uint64_t cou
   for (uint64_t i = 0; i < count; i++) flags[i] = (uint64_t)pages[i] < tables->pages && dsm_is_open(tables, pages[i]);
 }
 
-void dsm_set_paths_off(struct dsm_tables *tables, uint8_t paths) { store_ordered(&tables->gate->paths_off, paths); }
+void dsm_set_paths_off(struct dsm_tables *tables, uint16_t paths) {
+  store_ordered(&tables->gate->paths_off, (uint8_t)paths);
+}
 
 void dsm_allow_huge(struct dsm_tables *tables) { store_relaxed(&tables->gate->allows_huge, true); }
 

@@ -108,7 +108,9 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
   for (uint32_t runs = 0; dsm_block_and_enter(region, &mask);) {
     map_runs(region, runs, write);
     /* The manager would refuse, and the penalty would also prevent remote access. */
-    runs = dsm_is_off(region->gate, DSM_PATH_ANNOUNCEMENTS) ? 0 : list_missing(region, &at, write, &pages);
+    bool is_futile =
+        dsm_is_off(region->gate, DSM_PATH_ANNOUNCEMENTS) && !dsm_is_off(region->gate, DSM_PATH_REMOTE_ACCESS);
+    runs = is_futile ? 0 : list_missing(region, &at, write, &pages);
     dsm_leave_and_unblock(region, &mask);
     if (pages < DSM_FEWEST_ANNOUNCED || !runs || !(runs = await_runs(region, runs, write, generation))) break;
   }

@@ -57,33 +57,36 @@ void dsm_grant(updates_t *updates, struct run run) {
 
 /* ---- twins ---- */
 
-#define POOLED_TWINS 128 /* a region with fewer would waste most of a slab */
+#define POOLED_TWINS 128        /* a region with fewer would waste most of a slab */
+#define POOLED_GATED_TWINS 4096 /* a node with room for these can spare the free blocks of a slab */
 
 void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
   dsm_prepare(updates, (struct run){region, page, page + 1});
   struct dsm_twin *twin = region->copies[page].twin = dsm_allocate(sizeof *twin);
   bool may_pool = region->twin_count >= POOLED_TWINS && page_bytes(region) == DSM_BLOCK;
-  may_pool &= !(region->is_gated && region->paths_off & DSM_PATH_HUGE_PAGES); /* a slab's free blocks have no charge */
-  uint8_t *pooled = may_pool ? dsm_pool_take(&updates->release.pool) : NULL;
+  bool may_grow =
+      !region->is_gated || (region->twin_count >= POOLED_GATED_TWINS && !(region->paths_off & DSM_PATH_HUGE_PAGES));
+  uint64_t *total = &updates->status.counts.twin_bytes;
+  uint8_t *pooled = may_pool ? dsm_pool_take(&updates->release.pool, may_grow, total) : NULL;
   *twin = (struct dsm_twin){region, page, pooled ? pooled : dsm_allocate(page_bytes(region)), .idle = 1,
                             .is_pooled = pooled};
   updates->host.load(region, page << region->page_shift, twin->bytes, page_bytes(region));
   *ADD(updates->release.twins, struct dsm_twin *) = twin;
   updates->release.is_unsorted = true;
-  updates->status.counts.twin_bytes += page_bytes(region);
+  if (!pooled) *total += page_bytes(region);
   region->twin_count++;
 }
 
 void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
   struct dsm_twin *twin = region->copies[page].twin;
   if (twin->is_pooled) {
-    dsm_pool_return(&updates->release.pool, twin->bytes);
+    dsm_pool_return(&updates->release.pool, twin->bytes, &updates->status.counts.twin_bytes);
   } else {
     free(twin->bytes);
+    updates->status.counts.twin_bytes -= page_bytes(region);
   }
   *twin = (struct dsm_twin){0};
   region->copies[page].twin = NULL;
-  updates->status.counts.twin_bytes -= page_bytes(region);
   region->twin_count--;
 }
 

@@ -72,7 +72,10 @@ static void store(region_t *region, uint64_t offset, const uint8_t *from, uint64
     memcpy(region->frames + offset, from, bytes);
 }
 
-static bool admit(region_t *region, uint64_t page, uint64_t count) { return dsm_admit(region->tables, page, count); }
+static bool admit(region_t *region, uint64_t page, uint64_t count, bool with_twins) {
+  if (!dsm_admit(region->tables, page, count)) return false;
+  return !with_twins || dsm_admit_twins(region->tables, count << region->page_shift);
+}
 
 /* ---- events ---- */
 
@@ -83,15 +86,10 @@ static region_t *region_of(const updates_t *updates, const struct dsm_event *eve
   if (!region) return NULL;
   bool is_valid = is_fault
                       ? event->a < region->pages && dsm_lost_with(region, event->a, event->op == DSM_OP_FAULT_WRITE) < 0
-                      : event->a < event->b && event->b <= DSM_ANNOUNCED_RUNS;
+                      : event->a <= event->b && event->b <= DSM_ANNOUNCED_RUNS;
   if (!is_valid || !region->is_gated) return is_valid ? region : NULL;
   /* Even a fault in an open section can need twins. */
   return dsm_admit_twins(region->tables, 0) && (!is_fault || dsm_admit_fault(region->tables, event->a)) ? region : NULL;
-}
-
-static bool has_memory(region_t *region, uint64_t page, uint64_t count, bool write) {
-  if (!region->is_gated) return true;
-  return admit(region, page, count) && (!write || dsm_admit_twins(region->tables, count << region->page_shift));
 }
 
 static bool awaits_page(updates_t *updates, region_t *region, const struct dsm_event *fault, bool is_new) {
@@ -109,7 +107,11 @@ static bool awaits_runs(struct dsm_update_driver *driver, region_t *region, stru
   for (uint64_t index = event->ip; index < event->b && (is_new || !waits); index++) {
     const volatile struct dsm_page_run *shared = &member->control_block->announced[index];
     uint64_t page = shared->page, end = shared->end; /* the worker could be changing them */
-    if (page >= end || end > region->pages || !has_memory(region, page, end - page, is_new && event->c)) continue;
+    if (page >= end || end > region->pages) continue;
+    if (is_new && !dsm_has_memory(driver->updates, (struct run){region, page, end}, event->c)) {
+      event->b = index; /* the answer tells the worker where the announcement has ended */
+      break;
+    }
     if (is_new) driver->updates->status.counts.pages_announced += end - page;
     page = dsm_obtain(driver->updates, region, page, end, event->c);
     waits |= page < end && dsm_lost_with(region, page, event->c) < 0;

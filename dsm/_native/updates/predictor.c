@@ -52,7 +52,8 @@ static uint64_t window_of(const region_t *region, const stream_t *stream, uint64
 static bool is_alike(updates_t *updates, region_t *region, uint64_t page, uint64_t other) {
   if (other >= region->pages || region->states[other] != region->states[page]) return false;
   bool enters_chunk = (other + (other < page)) % region->chunk_pages == 0;
-  return !enters_chunk || (!is_frugal(region) && dsm_has_memory(updates, (struct run){region, other, other + 1}));
+  return !enters_chunk ||
+         (!is_frugal(region) && dsm_has_memory(updates, (struct run){region, other, other + 1}, false));
 }
 
 /* A scan passes over the pages that the node has.  One that writes can lose its latest page to another writer. */
@@ -115,7 +116,7 @@ static void request_rows(updates_t *updates, region_t *region, const stream_t *s
     uint64_t end =
         least(((stream->high + stream->slack + row * stream->stride) >> region->page_shift) + 1, region->pages);
     struct run run = {region, page, end};
-    if (page < end && dsm_has_memory(updates, run)) dsm_request(updates, run, flags_of(stream), NEEDED);
+    if (page < end && dsm_has_memory(updates, run, stream->write)) dsm_request(updates, run, flags_of(stream), NEEDED);
   }
 }
 
@@ -140,7 +141,7 @@ static void next_row(updates_t *updates, region_t *region, stream_t *stream, uin
   }
   stream->rows = (uint32_t)least(stream->rows, WINDOW_BYTES / (stream->high - stream->low + 1) + 1);
   struct run row = {region, stream->start, stream->end};
-  if (dsm_has_memory(updates, row)) dsm_request(updates, row, flags_of(stream), NEEDED);
+  if (dsm_has_memory(updates, row, stream->write)) dsm_request(updates, row, flags_of(stream), NEEDED);
 }
 
 /* If a fault is in the next columns of a row that the stream has passed, move the stream to the row before that. */

@@ -51,13 +51,13 @@ void dsm_extend_runs(struct list *runs, region_t *region, uint64_t page) {
   last->end++;
 }
 
-bool dsm_has_memory(updates_t *updates, struct run run) {
-  return !run.region->is_gated || updates->host.admit(run.region, run.page, run.end - run.page);
+bool dsm_has_memory(updates_t *updates, struct run run, bool with_twins) {
+  return !run.region->is_gated || updates->host.admit(run.region, run.page, run.end - run.page, with_twins);
 }
 
 bool dsm_prepare(updates_t *updates, struct run run) {
   if (run.region->has_failed) return false;
-  return dsm_has_memory(updates, run) || updates->host.prepare(run.region, run.page, run.end - run.page, false);
+  return dsm_has_memory(updates, run, false) || updates->host.prepare(run.region, run.page, run.end - run.page, false);
 }
 
 /* ---- sending ---- */

@@ -275,7 +275,7 @@ region_t *dsm_update_region(const updates_t *updates, uint64_t number);
 void dsm_extend_runs(struct list *runs, region_t *region, uint64_t page);
 bool dsm_prepare(updates_t *updates, struct run run);
 /* Return whether the node has charged memory for a run, after trying to. */
-bool dsm_has_memory(updates_t *updates, struct run run);
+bool dsm_has_memory(updates_t *updates, struct run run, bool with_twins);
 header_t dsm_about(enum kind kind, uint8_t flags, struct run run, uint32_t node);
 void dsm_enqueue(updates_t *updates, uint32_t sender, const header_t *header, const void *payload);
 void dsm_send(updates_t *updates, uint32_t node, header_t header, const void *payload, uint32_t length);
@@ -292,8 +292,8 @@ typedef void handler_t(updates_t *updates, struct input in);
 /* ---- twin_pool.c ---- */
 
 /* Returns DSM_BLOCK bytes, or NULL. */
-uint8_t *dsm_pool_take(struct list *open);
-void dsm_pool_return(struct list *open, uint8_t *block);
+uint8_t *dsm_pool_take(struct list *open, bool may_grow, uint64_t *bytes);
+void dsm_pool_return(struct list *open, uint8_t *block, uint64_t *bytes);
 /* All blocks must have been returned. */
 void dsm_pool_free(struct list *open);
 

@@ -1,6 +1,7 @@
 /* Memory for the twins of regions that have many.  A page fault for each would cost as much as ten comparisons, so they
  * share slabs, which can be huge pages.  `open` lists the slabs that have room.  A slab is returned to the system when
- * its last twin ends, unless no other one has room.
+ * its last twin ends, unless no other one has room.  `bytes` counts whole slabs, because their free blocks take memory
+ * too.
  */
 #include "updates/state.h"
 
@@ -28,10 +29,11 @@ static struct twin_slab *map_slab(void) {
   return slab;
 }
 
-uint8_t *dsm_pool_take(struct list *open) {
+uint8_t *dsm_pool_take(struct list *open, bool may_grow, uint64_t *bytes) {
   if (!open->count) {
-    struct twin_slab *added = map_slab();
+    struct twin_slab *added = may_grow ? map_slab() : NULL;
     if (!added) return NULL;
+    *bytes += DSM_SLAB_BYTES;
     *ADD(*open, struct twin_slab *) = added;
   }
   struct twin_slab *slab = *ITEM(*open, struct twin_slab *, open->count - 1);
@@ -42,7 +44,7 @@ uint8_t *dsm_pool_take(struct list *open) {
   return block;
 }
 
-void dsm_pool_return(struct list *open, uint8_t *block) {
+void dsm_pool_return(struct list *open, uint8_t *block, uint64_t *bytes) {
   struct twin_slab *slab = (void *)(block - (uintptr_t)block % DSM_SLAB_BYTES);
   if (is_full(slab)) *ADD(*open, struct twin_slab *) = slab;
   memcpy(block, &slab->free, sizeof slab->free);
@@ -52,6 +54,7 @@ void dsm_pool_return(struct list *open, uint8_t *block) {
   while (*at != slab) at--;
   REMOVE_ITEM(*open, at);
   munmap(slab, DSM_SLAB_BYTES);
+  *bytes -= DSM_SLAB_BYTES;
 }
 
 void dsm_pool_free(struct list *open) {

@@ -82,7 +82,7 @@ struct dsm_update_region {
   _Bool needs_filling; /* untouched pages are not zeros */
   _Bool is_gated;      /* frames count toward a limit, and those of closed sections may be shed or on disk */
   _Bool has_failed;    /* frames could not be filled */
-  uint8_t paths_off;   /* enum dsm_fast_path */
+  uint16_t paths_off;  /* enum dsm_fast_path */
   struct dsm_tables *tables;
   int frames_fd;
   void *context; /* for `prepare` */
@@ -111,8 +111,8 @@ struct dsm_update_host {
   /* Copy from and to frames, without allocating memory for a mere read.  `from` is NULL for zeros. */
   void (*load)(struct dsm_update_region *region, uint64_t offset, uint8_t *to, uint64_t bytes);
   void (*store)(struct dsm_update_region *region, uint64_t offset, const uint8_t *from, uint64_t bytes);
-  /* For a gated region: return whether the node has charged memory for these pages. */
-  _Bool (*admit)(struct dsm_update_region *region, uint64_t page, uint64_t count);
+  /* For a gated region: return whether the node has charged memory for these pages, and for twins if asked to. */
+  _Bool (*admit)(struct dsm_update_region *region, uint64_t page, uint64_t count, _Bool with_twins);
   /* Fill untouched frames, or get others ready for use.  Returns false if that fails; the region is then destroyed. */
   _Bool (*prepare)(struct dsm_update_region *region, uint64_t page, uint64_t count, _Bool is_untouched);
   void *context;

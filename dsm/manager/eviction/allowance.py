@@ -1,4 +1,4 @@
-"""Lends the budget's free memory to C for the time of a wait (``dsm/_native/manager/allowance.c``)."""
+"""Lets C use the budget's free memory during a wait (``dsm/_native/manager/allowance.c``)."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ class Allowance:
         #: The `struct dsm_allowance`.
         self.native = lib.dsm_allowance_of(self._path)
 
-    def grant(self, room: int, margin: int) -> None:
+    def renew(self, room: int, margin: int) -> None:
         """Let C use `room` bytes until the next wait ends.  It ends early once less than `margin` is left."""
-        lib.dsm_allowance_grant(self._path, room, margin)
+        lib.dsm_allowance_renew(self._path, room, margin)
         self._control_block.call_after_wait(self._settle)
 
     def _settle(self) -> None:
         native = self.native
-        native.is_granted = False
+        native.is_valid = False
         if count := native.count:
             native.count = 0
             self._charge([(region, index) for region, index in native.opened[0:count]])

@@ -37,8 +37,9 @@ _MAX_RESERVE_BYTES = 32 << 20
 _PAUSE_TICKS = 100
 #: An error names this many of the largest pins.
 _NAMED_PINS = 4
-#: Huge pages double the memory that each pin keeps, which a node with a lower limit cannot afford.
-_MIN_LIMIT_FOR_HUGE_PAGES = 1 << 30
+#: Huge pages double the memory that each pin keeps, and each scan's long windows open several sections ahead.
+#: A node with a lower limit cannot afford that.
+_SMALL_LIMIT = 1 << 30
 
 
 def _usable(limit: int) -> int:
@@ -120,7 +121,7 @@ class ResidencyDriver:
                 self._allowance.native, info.options.page_size, sections.frames.spill_fd
             )
             if self._wants_huge:
-                sections.allow_huge_pages(self.memory_limit.limit < _MIN_LIMIT_FOR_HUGE_PAGES)
+                sections.allow_huge_pages(self.memory_limit.limit < _SMALL_LIMIT)
             if self._pages.gate:
                 self._gate(sections, is_new=True)
 
@@ -136,7 +137,7 @@ class ResidencyDriver:
             for number, sections in self._regions.items():
                 self.evictor.forget(number)
                 sections.set_gate(False)
-                pages.set_obstacle(number, "large fill", False)
+                self._note_size(sections, is_large=False)
         if pages.gate:
             self._schedule()
 
@@ -149,8 +150,12 @@ class ResidencyDriver:
         if not is_new:
             self._charge_existing(sections)
         sections.set_gate(True)
-        is_wasteful = bool(sections.frames.region.options.fill) and self.evictor.is_large(sections.number)
-        self._pages.set_obstacle(sections.number, "large fill", is_wasteful)
+        self._note_size(sections, self.evictor.is_large(sections.number))
+
+    def _note_size(self, sections: RegionSections, is_large: bool) -> None:
+        number, has_fill = sections.number, bool(sections.frames.region.options.fill)
+        self._pages.set_obstacle(number, "large fill", is_large and has_fill)
+        self._pages.set_obstacle(number, "small node", is_large and self.memory_limit.limit < _SMALL_LIMIT)
 
     def _charge_existing(self, sections: RegionSections) -> None:
         """Open the sections of a newly gated region that workers may have mapped, and measure the others."""
@@ -165,15 +170,15 @@ class ResidencyDriver:
 
     # -- the fast paths ----------------------------------------------------------------------------------
 
-    def grant_allowance(self) -> None:
-        """Lend C the free memory for the next wait (ordering rule 68)."""
+    def renew_allowance(self) -> None:
+        """Let C use the free memory in the next wait (ordering rule 68)."""
         if not self._gated:
             return
         budget, new_twins = self._budget, self._counts.twin_bytes - self._twin_bytes
         if new_twins > 0:
             self._schedule()
         room = budget.target - budget.used - new_twins - len(self._stale) * SLAB_BYTES
-        self._allowance.grant(-1 if budget.demands or budget.overfull else room, budget.batch_bytes)
+        self._allowance.renew(-1 if budget.demands or budget.overfull else room, budget.batch_bytes)
 
     def _charge_opened(self, keys: list[SectionKey]) -> None:
         for region, index in keys:
@@ -221,7 +226,7 @@ class ResidencyDriver:
                     break
         serve()
 
-    def when_calm(self, then: Callable[[], None]) -> None:
+    def after_eviction(self, then: Callable[[], None]) -> None:
         """Call `then`, which continues a read-ahead, once eviction has caught up."""
         if self._budget.is_tight:
             self._budget.request(Demand((), then, lambda demand: None))

@@ -231,6 +231,7 @@ class RegionSections:
                 pending = (
                     it.start + np.flatnonzero(np.isin(table.states[it], list(PENDING))) for it in parts
                 )
+                self._recall(0, table.pages)
                 frames.start_spilling(page for pages in pending for page in pages.tolist())
                 self._driver.set_obstacle(self.number, "spilled", True)
             is_idle = len(bytes(table.state[page : page + count]).translate(None, _PENDING)) == count

@@ -97,7 +97,7 @@ class MemoryGate(Protocol):
     def fault(self, region: int, page: int, write: bool, waiter: int, ip: int, thread: int) -> None:
         """Call `PageDriver.fault` once there is room."""
 
-    def when_calm(self, then: Callable[[], None]) -> None:
+    def after_eviction(self, then: Callable[[], None]) -> None:
         """Call `then` once eviction has caught up."""
 
     def observe(self, effects: list[Effect]) -> None:
@@ -322,7 +322,7 @@ class PageDriver:
                 if self.gate is None:
                     self._touched(number, a, worker)
                 else:
-                    self.gate.when_calm(partial(self._touched, number, a, worker))
+                    self.gate.after_eviction(partial(self._touched, number, a, worker))
             elif op == OP_ANNOUNCE:  # only C serves these; after OK, the worker announces its pages again
                 self.waiters.wake(
                     worker << SLOT_BITS | slot, Status.OK if self.fast.is_on else Status.CANCELLED

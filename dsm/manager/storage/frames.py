@@ -163,7 +163,7 @@ class Frames:
         if not (disk := self._disk_map):
             return [(self.memory_fd, low, high)]
         return [
-            (self.spill_fd if disk.has(at) else self.memory_fd, max(low, at), min(high, at + SLAB_BYTES))
+            (self.frames_fd if disk.has(at) else self.memory_fd, max(low, at), min(high, at + SLAB_BYTES))
             for at in covering(low, high)
         ]
 
@@ -242,6 +242,7 @@ class Frames:
     def start_spilling(self, busy: Iterable[int]) -> None:
         """Use the spill file for all new slabs, except those of the `busy` pages.  May raise `OSError`."""
         assert self._spill
+        self.relocations += 1
         self._spill.activate({page * self.page_size // SLAB_BYTES * SLAB_BYTES for page in busy})
 
     def move_to_disk(self, page: int) -> None:

@@ -2,7 +2,7 @@
 
 A region begins in memory, and only reserves space on the disk.  Its spill file becomes *active* when the node
 first has to page something out.  The manager's map then shows the spill file, except for the slabs that are
-in memory.  So the number of memory maps depends on the node's memory, not on the size of the region.
+in memory.  Each run of these costs two memory maps, so their number is limited.
 """
 
 from __future__ import annotations
@@ -13,8 +13,12 @@ import os
 from collections.abc import Iterable, Iterator
 
 from dsm._native import SLAB_BYTES
+from dsm.errors import InternalError
 from dsm.manager.storage.spill_maps import DiskMap, SpillDisk, covering
 from dsm.system.files import spill
+
+#: The most runs of slabs that stay in memory, which take a quarter of Linux's default number of maps.
+_MOST_RUNS = 8192
 
 
 class SpillFile(DiskMap):
@@ -68,51 +72,81 @@ class SpillFile(DiskMap):
     # -- moving slabs ------------------------------------------------------------------------------------
 
     def activate(self, busy: Iterable[int]) -> None:
-        """Put all slabs into this file, except the `busy` ones and those used so far.  May raise `OSError`."""
-        kept = self.reserved.union(busy, *(covering(*it) for it in _extents(self._memory_fd, 0, self._size)))
-        try:
-            low = 0
-            for start in (*sorted(kept), self._size):
-                if low < start:
-                    self._remap(low, start, 0, self._fd, low)
-                low = start + SLAB_BYTES
-        except OSError:
-            self._remap(0, self._size, 0, self._memory_fd, 0)
-            raise
-        self.is_active, self._in_memory = True, kept
+        """Put all slabs into this file, except the `busy` ones and those used so far.
+
+        If these are too scattered, the closed ones move too.  After an `OSError`, all are still in memory.
+        """
+        needed = self._open.union(busy)
+        kept = needed.union(
+            self.reserved, *(covering(*it) for it in _extents(self._memory_fd, 0, self._size))
+        )
+        moved = kept - needed if len(self._gaps(kept)) > _MOST_RUNS else set()
+        gaps = self._gaps(kept - moved)
+        if len(gaps) > _MOST_RUNS:
+            raise OSError(errno.ENOMEM, "too many slabs are open")
+        for start in moved:
+            self._copy_to_disk(start)
+        for done, (low, high) in enumerate(gaps):
+            try:
+                self._remap(low, high, 0, self._fd, low)
+            except OSError:
+                self._map_memory(gaps[:done])
+                raise
+        self.is_active, self._in_memory = True, kept - moved
+        for start in moved:
+            spill.punch(self._memory_fd, start, self._end(start))
 
     def take(self, start: int) -> None:
         """Move a closed slab from the memory file to this one.  After an `OSError`, it is still in memory."""
-        end = self._end(start)
-        # A hole in memory may stand for zeros that have replaced the slab's earlier contents in this file.
-        is_new = spill.is_hole(self._fd, start, end - start)
-        for low, high in _extents(self._memory_fd, start, end) if is_new else [(start, end)]:
-            self._reserve(start)
-            spill.write_all(self._fd, self.view(low, high), low)
-        self._remap(start, end, 0, self._fd, start)
+        self._copy_to_disk(start)
+        self._remap(start, self._end(start), 0, self._fd, start)
         self._in_memory.remove(start)
-        spill.punch(self._memory_fd, start, end)
+        spill.punch(self._memory_fd, start, self._end(start))
 
     def give_back(self, start: int) -> None:
         """Move a slab to the memory file, unless a worker may have it mapped or memory maps are short."""
         if not self.has(start) or start in self._open or start in self._overflowing:
+            return
+        if len(self._in_memory) >= _MOST_RUNS and self._in_memory.isdisjoint(
+            (start - SLAB_BYTES, start + SLAB_BYTES)
+        ):
             return
         end = self._end(start)
         try:
             for low, high in _extents(self._fd, start, end):
                 spill.write_all(self._memory_fd, memoryview(os.pread(self._fd, high - low, low)), low)
             self._remap(start, end, 0, self._memory_fd, start)
-            self._in_memory.add(start)
-            if self.reserved <= self._in_memory and not self._overflowing:
-                self._deactivate()
         except OSError:
-            if self.has(start):
-                spill.punch(self._memory_fd, start, end)
+            spill.punch(self._memory_fd, start, end)
+            return
+        self._in_memory.add(start)
+        if self.reserved <= self._in_memory and not self._overflowing:
+            self._advice = mmap.MADV_NORMAL
+            self.advise(self._advice)
+            self._map_memory(self._gaps(self._in_memory))
+            self.is_active, self._in_memory = False, set()
 
-    def _deactivate(self) -> None:
-        self._advice = mmap.MADV_NORMAL
-        self._remap(0, self._size, 0, self._memory_fd, 0)
-        self.is_active, self._in_memory = False, set()
+    def _copy_to_disk(self, start: int) -> None:
+        end = self._end(start)
+        # A hole in memory may stand for zeros that have replaced the slab's earlier contents in this file.
+        is_new = spill.is_hole(self._fd, start, end - start)
+        for low, high in _extents(self._memory_fd, start, end) if is_new else [(start, end)]:
+            self._reserve(start)
+            spill.write_all(self._fd, self.view(low, high), low)
+
+    def _gaps(self, slabs: set[int]) -> list[tuple[int, int]]:
+        """Return the ranges around some slabs."""
+        starts = sorted(slabs)
+        gaps = zip((0, *(it + SLAB_BYTES for it in starts)), (*starts, self._size), strict=True)
+        return [(low, high) for low, high in gaps if low < high]
+
+    def _map_memory(self, ranges: list[tuple[int, int]]) -> None:
+        """Undo `activate` for some gaps.  A failure is fatal, because workers would use another file."""
+        try:
+            for low, high in ranges:
+                self._remap(low, high, 0, self._memory_fd, low)
+        except OSError as error:
+            raise InternalError(f"cannot map a region's frames again: {error.strerror}") from None
 
 
 def _extents(fd: int, low: int, high: int) -> Iterator[tuple[int, int]]:

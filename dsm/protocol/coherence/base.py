@@ -211,6 +211,7 @@ class RegionBase(abc.ABC):
         """Add or remove a reason for which fast paths are off."""
         self.obstacles = self.obstacles | {obstacle} if is_present else self.obstacles - {obstacle}
         self.paths_off = paths_off(self.obstacles)
+        self.read_ahead.has_long_windows = FastPath.LONG_WINDOWS not in self.paths_off
 
     @property
     def is_frugal(self) -> bool:

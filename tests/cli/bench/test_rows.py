@@ -101,7 +101,7 @@ def test_every_row_is_in_the_module_that_is_listed():
         rows = importlib.import_module(f"dsm.cli.bench.{module}").ROWS
         assert set(rows) == {row for row, place in ROWS.items() if place == module}
     omitted = set(ROWS) ^ {row for rows in GROUPS.values() for row in rows}
-    assert omitted == ({"start-hosts"} if os.geteuid() else set())
+    assert omitted == ({"large", "start-hosts"} if os.geteuid() else {"large"})
 
 
 def test_an_unknown_row_is_refused():

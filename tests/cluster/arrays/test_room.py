@@ -62,6 +62,7 @@ def test_a_hot_array_keeps_its_fast_paths_beside_one_that_is_being_evicted(consi
         cluster.all(_fill_cold, consistency)
         cost = sum(cluster.all(_exchange, consistency, "cold"))
         assert "spilled" in _obstacles(cluster, "cold")
+        assert not _obstacles(cluster, "old")
         assert cost < 2000  # with one fault for each page, it would be 16,000
 
 
@@ -98,6 +99,25 @@ def test_announced_pages_stay_within_the_limit(consistency):
         assert frame_bytes(cluster.managers[1].pid) <= 32 * MIB
 
 
+def _overwrite_copies(node):
+    table = node.array("table", (40 * 256, 512), consistency="release", home=0)
+    if node.rank == 0:
+        table[:] = 1
+    node.barrier()
+    if node.rank == 1:
+        assert table[300:].sum() == table[300:].size
+        rows = np.r_[0:16, 300 : len(table)]
+        table[rows, 0] = 2
+    used = node.statistics().memory_used
+    node.barrier()
+    return used
+
+
+def test_announced_writes_make_no_more_twins_than_fit():
+    with Cluster(nodes=2, memory=["1G", "64M"]) as cluster:
+        assert cluster.all(_overwrite_copies)[1] <= 64 * MIB
+
+
 def _scan(node):
     return int(node.array("large", (1 << 20, MIB), "u1", consistency="sequential")[:64].sum())
 
@@ -109,10 +129,7 @@ def test_the_status_names_the_paths_that_are_off_while_they_are_off():
         def is_reported():
             assert cluster.workers[1].call(_scan) == 64 * MIB
             text = status.render(ask_status(cluster.managers[0].socket))
-            return (
-                "on node 1: no announcements, long read-ahead or huge pages, because the node is evicting"
-                in text
-            )
+            return "on node 1: no announcements, full read-ahead, long windows or huge pages" in text
 
         wait_until(is_reported)
         wait_until(lambda: "evicting" not in _obstacles(cluster, "large"))

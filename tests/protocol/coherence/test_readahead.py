@@ -14,8 +14,8 @@ class Walker:
     """A worker whose node gets every proposed page immediately."""
 
     def __init__(self, write=False, page_size=4096):
-        self.ahead = ReadAhead(page_size, has_one_writer=True, is_limited=lambda: self.is_limited)
-        self.is_limited = False
+        self.ahead = ReadAhead(page_size, has_one_writer=True, is_frugal=lambda: self.is_frugal)
+        self.is_frugal = False
         self.write = write
 
     def walk(self, pages, owned=(), workers=1):
@@ -67,7 +67,7 @@ def test_workers_that_scan_the_same_pages_share_their_windows(sign, write):
 
 
 def test_any_worker_opens_the_next_window_at_a_mark():
-    ahead = ReadAhead(4096, has_one_writer=True, is_limited=lambda: False)
+    ahead = ReadAhead(4096, has_one_writer=True, is_frugal=lambda: False)
     ahead.fault(0, 0, False)
     [(start, count, mark)] = ahead.fault(1, 0, False)
     assert ahead.touched(mark, 1) == ((start + count, 2 * count, start + count),)
@@ -83,7 +83,7 @@ def test_a_worker_joins_no_scan_of_an_earlier_step(has_synchronized):
 
 def test_short_fractional_steps_keep_fetching_runs_after_an_early_fault():
     """The steps are 1.953 pages long, and the fault on page 82 makes them seem closer to 2."""
-    ahead = ReadAhead(4096, has_one_writer=True, is_limited=lambda: False)
+    ahead = ReadAhead(4096, has_one_writer=True, is_frugal=lambda: False)
     for page in 7, 9, 11, 13, 15, 25, 42, 80:
         ahead.fault(page, 0, True)
     ahead.fault(82, 0, True, is_requested=True)
@@ -139,7 +139,7 @@ def test_writes_to_the_pages_of_others_keep_short_windows():
     assert max(fetched) <= 8000 + 256
 
 
-def rewrite(read_pages, sign=1, calls=(1, 1), is_limited=False):
+def rewrite(read_pages, sign=1, calls=(1, 1), is_frugal=False):
     """Read pages of other nodes, and then write 8000.  Return the faults and the pages of the second pass.
 
     `calls` counts the synchronizations before each pass.
@@ -148,7 +148,7 @@ def rewrite(read_pages, sign=1, calls=(1, 1), is_limited=False):
     walker.ahead.forget_ended(pages[0], 0, False, calls[0])
     walker.walk(pages[:read_pages])
     walker.write = True
-    walker.is_limited = is_limited
+    walker.is_frugal = is_frugal
     walker.ahead.forget_ended(pages[::sign][0], 0, True, calls[1])
     return walker.walk(pages[::sign], owned=range(10**6))
 
@@ -167,7 +167,7 @@ def test_an_update_in_place_gets_long_windows_after_a_long_read(sign):
         pytest.param(4000, {"sign": -1}, id="distant"),
         pytest.param(8000, {"calls": (1, 2)}, id="earlier"),
         pytest.param(8000, {"calls": (0, 0)}, id="unsynchronized"),
-        pytest.param(8000, {"is_limited": True}, id="limited"),
+        pytest.param(8000, {"is_frugal": True}, id="limited"),
     ],
 )
 def test_other_reads_do_not_lengthen_the_windows_for_writing(read_pages, options):
@@ -175,7 +175,7 @@ def test_other_reads_do_not_lengthen_the_windows_for_writing(read_pages, options
 
 
 def test_writes_with_replicas_use_only_ordinary_windows():
-    ahead = ReadAhead(4096, has_one_writer=True, is_limited=lambda: False, has_replicas=True)
+    ahead = ReadAhead(4096, has_one_writer=True, is_frugal=lambda: False, has_replicas=True)
     page = 0
     while page < 8000:
         runs = ahead.fault(page, 0, True)
@@ -234,7 +234,7 @@ def test_random_writes_take_no_other_pages():
 @pytest.mark.parametrize("write", [False, True])
 @pytest.mark.parametrize("length", [40, 150, 600])
 def test_under_a_memory_limit_a_scan_overshoots_in_proportion_to_its_length(length, write):
-    ahead, end = ReadAhead(4096, has_one_writer=True, is_limited=lambda: True), 0
+    ahead, end = ReadAhead(4096, has_one_writer=True, is_frugal=lambda: True), 0
     for page in range(length):
         runs = ahead.fault(page, 0, write) if page >= end else ahead.touched(page, 0)
         end = max([end, *(first + count for first, count, _ in runs)])

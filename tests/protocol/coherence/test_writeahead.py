@@ -19,7 +19,7 @@ def restricted(runs, written=(), rewritable=()):
         rewritable=count_rewritable,
     )
     region = SimpleNamespace(
-        number=1, read_ahead=ReadAhead(4096, has_one_writer=True, is_limited=lambda: False)
+        number=1, read_ahead=ReadAhead(4096, has_one_writer=True, is_frugal=lambda: False)
     )
     kept = restrict(history, region, PAGE, 0, runs)
     return {page for start, count, _ in kept for page in range(start, start + count)}

@@ -10,6 +10,7 @@ import pytest
 from dsm._native import SLAB_BYTES
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.inspection import ask_status
+from dsm.manager.storage import spill_file
 from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.spill_maps import SpillDisk
 from dsm.testing import Cluster
@@ -78,6 +79,16 @@ def test_open_and_busy_slabs_stay_where_they_are(frames):
     frames.reserve(2 * SLAB, SLAB)
     frames.move_to_memory(2 * SLAB)
     assert [frames.is_on_disk(slab * SLAB) for slab in range(4)] == [False, False, True, True]
+
+
+def test_scattered_slabs_move_at_once_instead_of_taking_a_memory_map_each(frames, monkeypatch):
+    monkeypatch.setattr(spill_file, "_MOST_RUNS", 2)
+    for page in (SLAB, 3 * SLAB):
+        frames.write(page, memoryview(b"a" * PAGE))
+    frames.reserve(SLAB, SLAB)
+    frames.start_spilling(())
+    assert [frames.is_on_disk(page) for page in (SLAB, 3 * SLAB)] == [False, True]
+    assert read(frames).count(b"a") == 2 * PAGE
 
 
 def test_a_slab_stays_in_memory_if_the_disk_is_full(frames, small_disk):

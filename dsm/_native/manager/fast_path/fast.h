@@ -27,11 +27,11 @@ struct dsm_fast_region {
   struct dsm_fast_region *next; /* in the same bucket */
   uint32_t number, page_size;
   uint64_t pages;
-  bool has_fill;     /* untouched pages are not zeros */
-  bool closed;       /* the engine has reserved all pages */
-  bool is_paused;    /* faults must wait in the engine for this node's turn */
-  bool is_gated;     /* pages may be requested only after DSM_DO_ADMIT */
-  uint8_t paths_off; /* enum dsm_fast_path */
+  bool has_fill;      /* untouched pages are not zeros */
+  bool closed;        /* the engine has reserved all pages */
+  bool is_paused;     /* faults must wait in the engine for this node's turn */
+  bool is_gated;      /* pages may be requested only after DSM_DO_ADMIT */
+  uint16_t paths_off; /* enum dsm_fast_path */
   uint8_t *notes;
   uint8_t *taken; /* the `timestamp` at which C last dropped each page for another node's write */
   /* The engine's own arrays.  `homes` and `twinned` are NULL with a single writer. */

@@ -115,8 +115,8 @@ static bool lower_level(struct dsm_fast_io *io, const region_t *region, const me
   uint64_t awaited[2 * DSM_WORKERS];
   int workers = dsm_lower(region->tables, pages->page, pages->count, level, awaited);
   if (io->plans->current && io->plans->current->run_count) {
-    dsm_record_loss(dsm_control_block_forecasts(io->hooks.control_block), region->number, pages->page, pages->count,
-                    level);
+    dsm_record_loss(&dsm_control_block_node(io->hooks.control_block)->forecasts, region->number, pages->page,
+                    pages->count, level);
   }
   if (level && pages->count == 1 && region->notes[pages->page] & DSM_NOTE_MIGRATORY) {
     dsm_raise(region->tables, pages->page, 1, DSM_LEAVES, NO_MARK);

@@ -63,7 +63,7 @@ class ReadAhead:
     has_one_writer
         True if write access takes a page away from other nodes.  Writes then get smaller windows, and neither
         dense blocks nor the pages between their steps, unless some steps are one page long.
-    is_limited
+    is_frugal
         Returns whether the node is short of memory for the region.
     has_replicas
         True if speculative grants are read-only, because backup batches must learn of every written page.
@@ -71,18 +71,19 @@ class ReadAhead:
 
     __slots__ = (
         "_densities",
-        "_is_limited",
+        "_is_frugal",
         "_largest",
         "_largest_fresh",
         "_latest",
         "_scan_step",
         "_smallest",
         "_trails",
+        "has_long_windows",
         "moving_run",
     )
 
     def __init__(
-        self, page_size: int, has_one_writer: bool, is_limited: Callable[[], bool], has_replicas: bool = False
+        self, page_size: int, has_one_writer: bool, is_frugal: Callable[[], bool], has_replicas: bool = False
     ) -> None:
         self._smallest, read, write, step = (
             max(1, size // page_size)
@@ -93,10 +94,12 @@ class ReadAhead:
                 SCAN_STEP_MAX_BYTES,
             )
         )
-        self._is_limited = is_limited
+        self._is_frugal = is_frugal
         #: The fast path passes read faults to this before the walks see them.
         self.moving_run = MovingRun()
         self._largest_fresh = 0 if has_replicas else read
+        #: False if new scans must not take untouched pages in longer windows.
+        self.has_long_windows = True
         # Each of these pairs is (for reads, for writes).
         self._largest = read, write if has_one_writer else read
         self._scan_step = step, 1 if has_one_writer else step
@@ -244,13 +247,13 @@ class ReadAhead:
         largest = self._largest[write]
         if write and self._follows_long_read(page, worker):
             largest = self._largest[False]
-        scan = Scan(page, step, self._smallest, largest, write, self._largest_fresh)
-        scan.is_frugal = self._is_limited()
+        scan = Scan(page, step, self._smallest, largest, write, self._largest_fresh * self.has_long_windows)
+        scan.is_frugal = self._is_frugal()
         return scan
 
     def _follows_long_read(self, page: int, worker: int) -> bool:
         """Return whether a long read scan has fetched `page`, and the worker has read in this step."""
         calls = self._trails[True][worker].calls  # 0 before the first synchronization, or without plans
-        if not calls or self._is_limited():  # while the engine reads ahead, `calls` stops counting
+        if not calls or self._is_frugal():  # while the engine reads ahead, `calls` stops counting
             return False
         return any(it.has_swept(page) for it in self._read_scans(worker, calls))
