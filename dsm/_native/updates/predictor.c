@@ -52,8 +52,9 @@ static uint64_t window_of(const region_t *region, const stream_t *stream, uint64
 static bool is_alike(updates_t *updates, region_t *region, uint64_t page, uint64_t other) {
   if (other >= region->pages || region->states[other] != region->states[page]) return false;
   bool enters_chunk = (other + (other < page)) % region->chunk_pages == 0;
-  return !enters_chunk ||
-         (!is_frugal(region) && dsm_has_memory(updates, (struct run){region, other, other + 1}, false));
+  if (!enters_chunk) return true;
+  if (region->paths_off & DSM_PATH_LONG_WINDOWS) return false;
+  return dsm_has_memory(updates, (struct run){region, other, other + 1}, false);
 }
 
 /* A scan passes over the pages that the node has.  One that writes can lose its latest page to another writer. */

@@ -37,9 +37,10 @@ _MAX_RESERVE_BYTES = 32 << 20
 _PAUSE_TICKS = 100
 #: An error names this many of the largest pins.
 _NAMED_PINS = 4
-#: Huge pages double the memory that each pin keeps, and each scan's long windows open several sections ahead.
-#: A node with a lower limit cannot afford that.
-_SMALL_LIMIT = 1 << 30
+#: Huge pages double the memory that each pin keeps, which a node with a lower limit cannot afford.
+_MIN_LIMIT_FOR_HUGE_PAGES = 1 << 30
+#: Each scan's long windows open several sections ahead, which would crowd out the pages of a smaller node.
+_MIN_LIMIT_FOR_LONG_WINDOWS = 1 << 30
 
 
 def _usable(limit: int) -> int:
@@ -121,7 +122,7 @@ class ResidencyDriver:
                 self._allowance.native, info.options.page_size, sections.frames.spill_fd
             )
             if self._wants_huge:
-                sections.allow_huge_pages(self.memory_limit.limit < _SMALL_LIMIT)
+                sections.allow_huge_pages(self.memory_limit.limit < _MIN_LIMIT_FOR_HUGE_PAGES)
             if self._pages.gate:
                 self._gate(sections, is_new=True)
 
@@ -155,7 +156,9 @@ class ResidencyDriver:
     def _note_size(self, sections: RegionSections, is_large: bool) -> None:
         number, has_fill = sections.number, bool(sections.frames.region.options.fill)
         self._pages.set_obstacle(number, "large fill", is_large and has_fill)
-        self._pages.set_obstacle(number, "small node", is_large and self.memory_limit.limit < _SMALL_LIMIT)
+        self._pages.set_obstacle(
+            number, "small node", is_large and self.memory_limit.limit < _MIN_LIMIT_FOR_LONG_WINDOWS
+        )
 
     def _charge_existing(self, sections: RegionSections) -> None:
         """Open the sections of a newly gated region that workers may have mapped, and measure the others."""
