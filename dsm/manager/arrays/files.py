@@ -48,6 +48,9 @@ _PAUSED_S = 0.01
 #: An answer to `FindTouched` searches at most this many stripes, so that its runs fit into one message.
 _SEARCHED_STRIPES = 16384
 _SYNC_FILE_RANGE_WRITE = 2
+_SYNC_FILE_RANGE_AND_WAIT = 7
+#: Larger files do not stay in the kernel's cache, where they would need as much memory as their array.
+_UNCACHED_FILE_BYTES = 1 << 30
 
 Reply = Callable[[FileAnswer], None]
 
@@ -272,3 +275,7 @@ def _write_stripes(question: files.WriteStripes, parts: list[tuple[int, int, int
             libc.sync_file_range(fd, question.offset, length, _SYNC_FILE_RANGE_WRITE)
         else:
             os.fdatasync(fd)
+        if os.fstat(fd).st_size >= _UNCACHED_FILE_BYTES and question.offset >= 2 * length:
+            # An earlier part, which the disk has probably finished.
+            libc.sync_file_range(fd, question.offset - 2 * length, length, _SYNC_FILE_RANGE_AND_WAIT)
+            os.posix_fadvise(fd, question.offset - 2 * length, length, os.POSIX_FADV_DONTNEED)

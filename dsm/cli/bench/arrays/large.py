@@ -32,7 +32,7 @@ from dsm.system.capacity import find_capacity
 from dsm.system.processes import proc
 from dsm.system.processes.interpreter import module_command, search_path
 
-_NODES, _LIMIT_BYTES, _STEPS, _ROUNDS = 4, 4 << 30, 10, 3
+_NODES, _LIMIT_BYTES, _STEPS = 4, 4 << 30, 10
 _PROGRAM = str(Path(__file__).with_name("heat.py"))
 _TIMEOUT_S = 1200
 _SAMPLE_S = 0.1
@@ -64,9 +64,11 @@ def _large(progress: Progress) -> Iterator[BenchRow]:
     if mpirun:
         commands["mpi"] = [*launcher(mpirun, _NODES), sys.executable, "-P", _PROGRAM, "mpi"]
     runs: dict[str, list[_Run]] = {way: [] for way in (*commands, "mpi")}
-    for _ in rounds("large", progress, _ROUNDS):
-        for way, command in commands.items():
-            runs[way].append(_run(command, math.isqrt(nbytes // 16), directory))
+    # MPI runs in the middle, so that the machine's speed changes little between the two sides of a ratio.
+    order = [way for way in ("release", "mpi", "sequential") if way in commands]
+    for number in rounds("large", progress):
+        for way in reversed(order) if number % 2 else order:
+            runs[way].append(_run(commands[way], math.isqrt(nbytes // 16), directory))
     if len({run.digest for results in runs.values() for run in results}) > 1:
         raise DSMError("the versions of the large job have saved different results")
     for way in ("release", "sequential"):
