@@ -166,6 +166,19 @@ SIGNAL_SAFE static bool try_huge(const struct dsm_region *region, uint64_t page)
   return flags && dsm_fill_slab(flags, region->shadow, region->end - region->address, slab);
 }
 
+/* A scan that got its access to a huge page in parts has mapped it in small pages.  After the last part, map it whole.
+ * While `page` is locked and accessible, the manager cannot split the slab. */
+SIGNAL_SAFE static bool complete_huge(struct dsm_region *region, uint64_t page, uint64_t end) {
+  _Atomic uint8_t *flags = dsm_slab_flags(region->gate, region->pages);
+  uint64_t offset = page << region->page_shift, slab = offset / DSM_SLAB_BYTES;
+  if (!flags || offset % DSM_SLAB_BYTES == 0 || end << region->page_shift != (slab + 1) * DSM_SLAB_BYTES) return false;
+  uint8_t applied = dsm_page_lock(region, page);
+  bool is_huge = applied & DSM_LEVEL && load_ordered(&flags[slab]) && !load_relaxed(&region->has_guards) &&
+                 dsm_map_whole(region->address + slab * DSM_SLAB_BYTES);
+  dsm_page_unlock(region, page, applied);
+  return is_huge;
+}
+
 /* A scan stops at the end of each slab that may get a huge page, so that the next slab is still empty. */
 SIGNAL_SAFE static uint64_t most_bytes_for(const struct dsm_region *region, uint64_t page, enum scan scan) {
   uint64_t most = scan == SCAN_OF_HOLES ? CACHED_BYTES : NEIGHBOUR_BYTES;
@@ -215,6 +228,7 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   bool is_delayed = level == DSM_READ && notes & DSM_LEAVES;
   if (dsm_take_mark(region, page) && !(is_delayed && dsm_delay_mark(region, page))) *marked = true;
   if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_mapped_planned(region, first, end);
+  if (scan == SCAN_OF_FRAMES && level == DSM_WRITE && complete_huge(region, page, end)) scan = NO_SCAN;
   if (scan != NO_SCAN && level == DSM_WRITE) prepare_writes(region, page, end, scan);
   if (allocating) dsm_timer_exclude(allocating);
   return MAPPED;

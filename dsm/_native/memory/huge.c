@@ -79,6 +79,8 @@ SIGNAL_SAFE bool dsm_fill_slab(_Atomic uint8_t *flags, uint64_t frames, uint64_t
   return is_huge;
 }
 
+SIGNAL_SAFE bool dsm_map_whole(uint64_t address) { return !madvise((void *)address, DSM_SLAB_BYTES, MADV_COLLAPSE); }
+
 SIGNAL_SAFE void dsm_fill_small(void *start, uint64_t bytes) {
   uint64_t began = dsm_now();
   dsm_populate(start, bytes, true);
