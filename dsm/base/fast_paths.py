@@ -116,11 +116,17 @@ def by_cost(obstacles: Iterable[Obstacle]) -> tuple[Obstacle, ...]:
     return tuple(it for it in _EFFECTS if it in present)
 
 
-def explain(obstacle: Obstacle) -> str:
-    """Return a text such as ``no huge pages, because it was loaded from a file``."""
+def explain(obstacle: Obstacle, known: Iterable[Obstacle] = ()) -> str:
+    """Return a text such as ``no huge pages, because it was loaded from a file``.
+
+    It leaves out the paths that `known` obstacles turn off too, and is empty if no others remain.
+    """
     effect = _EFFECTS[obstacle]
-    *others, last = (name for path, name in _NAMES.items() if path & effect.off)
-    return f"no {', '.join(others)}{' or ' if others else ''}{last}, because {effect.reason}"
+    off = effect.off & ~paths_off(known)
+    names = [name for path, name in _NAMES.items() if path in off]
+    if len(names) > 1:
+        names = [", ".join(names[:-1]), names[-1]]
+    return f"no {' or '.join(names)}, because {effect.reason}" if names else ""
 
 
 def prevents_prefetching(obstacle: Obstacle) -> bool:

@@ -22,3 +22,8 @@ def test_each_obstacle_has_a_reason_and_a_costly_one_has_a_remedy(obstacle):
     assert by_cost([obstacle, obstacle]) == (obstacle,)
     assert ", because " in explain(obstacle)
     assert bool(remedy_for(obstacle)) == prevents_prefetching(obstacle)
+
+
+def test_a_path_is_named_only_with_its_costliest_obstacle():
+    assert explain("spilled", ["evicting"]).startswith("no remote access or bulk transfers in C, because")
+    assert explain("small limit", ["evicting"]) == ""

@@ -5,7 +5,7 @@ Each node describes itself in a `NodeStatus`.  The node that the command contact
 different hosts are never compared.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -343,12 +343,16 @@ def slow_paths(nodes: Sequence[NodeStatus]) -> dict[int, list[str]]:
             for obstacle in region.obstacles:
                 found.setdefault(region.region, {}).setdefault(obstacle, []).append(node.node)
 
-    def describe(obstacle: Obstacle, where: list[int]) -> str:
-        if len(where) == len(nodes):
-            return explain(obstacle)
-        return f"on {'node' if len(where) == 1 else 'nodes'} {join_numbers(where)}: {explain(obstacle)}"
+    return {region: list(_describe(where, len(nodes))) for region, where in found.items()}
 
-    return {region: [describe(it, where[it]) for it in by_cost(where)] for region, where in found.items()}
+
+def _describe(where: dict[Obstacle, list[int]], node_count: int) -> Iterator[str]:
+    obstacles = by_cost(where)
+    for index, obstacle in enumerate(obstacles):
+        nodes = where[obstacle]
+        if text := explain(obstacle, (it for it in obstacles[:index] if set(where[it]) >= set(nodes))):
+            place = f"on {'node' if len(nodes) == 1 else 'nodes'} {join_numbers(nodes)}: "
+            yield text if len(nodes) == node_count else place + text
 
 
 def company_state(company: Company, group_config: GroupConfig) -> str:
