@@ -20,12 +20,15 @@ _MIN_SCATTERED = 64
 _VARIED_WRITES = 6
 #: The share of an array that one node must have written first to count as its holder.
 _HELD_SHARE = 0.9
+#: The share of a line's cells that several writers must use for it to count as sharing.
+_SHARED_CELLS = 0.75
 
 _PRODUCED = Diagnosis(
     "true sharing",
     "one node keeps writing pages that another one reads",
     "read the other ranks' data less often, or read less of it",
 )
+_APART = Diagnosis("false sharing", "nodes write different bytes of the same pages")
 _CONTENDED = Diagnosis(
     "true sharing",
     "several nodes keep writing the same bytes",
@@ -81,6 +84,8 @@ class PageAnalysis:
             return scattered
         if diagnosis := self._explain_writers(cost, arrays):
             return diagnosis
+        if self._has_several_writers(cost, arrays):
+            return _APART._replace(remedy=_separate(next(iter(arrays.values()))))
         if may_be_scattered and cost.share_of("jump_s") > 0.6:
             return scattered
         repeated_s = _seconds(cost, lambda page: page.faults > _FIRST_FAULTS)
@@ -109,12 +114,29 @@ class PageAnalysis:
             return None
         array = next(iter(arrays.values()), None)
         remedy = _BY_ROWS if array and _shares_rows(array, shared) else _separate(array)
-        apart = Diagnosis("false sharing", "nodes write different bytes of the same pages", remedy)
+        apart = _APART._replace(remedy=remedy)
         verdicts = {key: _explain_overlap(writes) or apart for key, writes in shared.items()}
         return max(
             (_CONTENDED, _SCATTERED_WRITES, apart),
             key=lambda diagnosis: _seconds(cost, lambda page: verdicts.get(page.key) is diagnosis),
         )
+
+    def _has_several_writers(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> bool:
+        """Return whether several nodes update the same parts of a `release` array, all in this one line.
+
+        Such pages fault only once, and a read can make them writable, so the samples may show no two writers.
+        """
+        if any(
+            it.kind == "access" and it.target == cost.site.target and it != cost.site
+            for it in self._job.sites
+        ):
+            return False
+        once = twice = 0
+        for array in arrays.values():
+            if array.is_array and array.consistency == "release" and array.written_at:
+                cells = int.from_bytes(array.read) | int.from_bytes(array.written)
+                once, twice = once | cells, twice | once & cells
+        return twice.bit_count() > max(_MIN_SCATTERED, _SHARED_CELLS * once.bit_count())
 
     def _lowest_writes(self, key: int, site: Site) -> list[SampledPage]:
         """Return each node's lowest writes to a page, in order.  Another line may only initialize it."""
