@@ -12,6 +12,7 @@ from functools import reduce
 from operator import or_
 from typing import Literal, NamedTuple, TypeAlias
 
+from dsm.base.text import join_words
 from dsm.base.types import RegionOptions
 
 
@@ -54,7 +55,7 @@ _ALL_C = FastPath.FAULTS | _PREFETCHING
 
 Obstacle: TypeAlias = Literal[
     "disabled", "replicas", "bounded", "home-based", "node number", "evicting", "spilled", "shed",
-    "large fill", "small node", "small limit", "loaded",
+    "large fill", "oversized", "small limit", "loaded",
 ]  # fmt: skip
 
 
@@ -90,7 +91,7 @@ _EFFECTS: dict[Obstacle, _Effect] = {
     ),
     "shed": _Effect(FastPath.CLOSED_SECTIONS, "some of its pages must be read from its file again"),
     "large fill": _Effect(_READ_AHEAD, "it has a nonzero fill and exceeds the memory limit"),
-    "small node": _Effect(FastPath.LONG_WINDOWS, "it exceeds a memory limit that is below 1 GiB"),
+    "oversized": _Effect(FastPath.LONG_WINDOWS, "it exceeds a memory limit that is below 1 GiB"),
     "small limit": _Effect(FastPath.HUGE_PAGES, "the memory limit is below 1 GiB"),
     "loaded": _Effect(FastPath.HUGE_PAGES, "it was loaded from a file"),
 }
@@ -124,9 +125,7 @@ def explain(obstacle: Obstacle, known: Iterable[Obstacle] = ()) -> str:
     effect = _EFFECTS[obstacle]
     off = effect.off & ~paths_off(known)
     names = [name for path, name in _NAMES.items() if path in off]
-    if len(names) > 1:
-        names = [", ".join(names[:-1]), names[-1]]
-    return f"no {' or '.join(names)}, because {effect.reason}" if names else ""
+    return f"no {join_words(names, 'or')}, because {effect.reason}" if names else ""
 
 
 def prevents_prefetching(obstacle: Obstacle) -> bool:

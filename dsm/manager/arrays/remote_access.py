@@ -30,7 +30,7 @@ class _FrameRows(NamedTuple):
 
     address: int
     size: int
-    #: Set if the node must account for each new frame (ordering rule 68): which offsets are in open sections.
+    #: Returns which offsets are in open sections (ordering rule 68).  None if the node is not gated.
     are_open: Callable[[Numbers], npt.NDArray[np.bool_]] | None
 
     def accessible(self, offsets: Numbers) -> npt.NDArray[np.bool_]:

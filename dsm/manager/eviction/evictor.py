@@ -172,8 +172,9 @@ class Evictor:
                 for region, rows in self._runs(batch.keys).items():
                     for run in rows:
                         self.gated[region].free(*run)
-                for region, index in sorted(batch.keys) if self._pages.spill else ():
-                    self.spilled_bytes += self.gated[region].spill(index, self.is_large(region))
+                if self._pages.spill:
+                    for region, index in sorted(batch.keys):
+                        self.spilled_bytes += self.gated[region].spill(index, self.is_large(region))
             self.budget.finished(batch)
 
     def _runs(self, keys: Iterable[SectionKey]) -> dict[int, list[tuple[int, int]]]:

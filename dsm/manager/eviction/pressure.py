@@ -21,8 +21,9 @@ class Pressure:
         self._calmed = calmed
         #: The bytes that were evicted from each region since the last sample.
         self._evicted: Counter[int] = Counter()
-        #: Region -> the samples that have yet to pass, and their number after an eviction.
+        #: Region -> the samples that must still pass until it is calm.
         self._remaining: dict[int, int] = {}
+        #: Region -> the value to which an eviction resets that count.
         self._patience: dict[int, int] = {}
 
     def __contains__(self, region: int) -> bool:

@@ -157,7 +157,7 @@ class ResidencyDriver:
         number, has_fill = sections.number, bool(sections.frames.region.options.fill)
         self._pages.set_obstacle(number, "large fill", is_large and has_fill)
         self._pages.set_obstacle(
-            number, "small node", is_large and self.memory_limit.limit < _MIN_LIMIT_FOR_LONG_WINDOWS
+            number, "oversized", is_large and self.memory_limit.limit < _MIN_LIMIT_FOR_LONG_WINDOWS
         )
 
     def _charge_existing(self, sections: RegionSections) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import time
+from collections.abc import Iterator
 
 import numpy as np
 
@@ -226,13 +227,8 @@ class RegionSections:
         held = 0 if frames.is_on_disk(page) else frames.resident(page, count)
         with contextlib.suppress(OSError):  # the section stays in memory
             if (held or is_large) and not frames.on_disk:
-                # Their payloads may be arriving in the memory file.
-                parts = sparse.parts(table.states)
-                pending = (
-                    it.start + np.flatnonzero(np.isin(table.states[it], list(PENDING))) for it in parts
-                )
                 self._recall(0, table.pages)
-                frames.start_spilling(page for pages in pending for page in pages.tolist())
+                frames.start_spilling(self._pending_pages())
                 self._driver.set_obstacle(self.number, "spilled", True)
             is_idle = len(bytes(table.state[page : page + count]).translate(None, _PENDING)) == count
             if frames.on_disk and not frames.is_on_disk(page) and is_idle:
@@ -240,6 +236,12 @@ class RegionSections:
                 frames.move_to_disk(page)
                 return held
         return 0
+
+    def _pending_pages(self) -> Iterator[int]:
+        """Yield the requested pages.  A link may already be writing them to the memory file."""
+        states = self.region.table.states
+        for part in sparse.parts(states):
+            yield from (part.start + np.flatnonzero(np.isin(states[part], list(PENDING)))).tolist()
 
     def _split(self, page: int, count: int) -> None:
         is_kept = self.region.table.unreachable(page, count) != _INVALID
