@@ -25,7 +25,7 @@ REVISION ?= HEAD
 MACHINE ?= arm64
 VERSIONS ?= 3.15 3.14 3.13 3.12 3.11
 
-SHIM_SOURCES := $(wildcard $(addprefix dsm/_native/,*.[ch] */*.[ch] */*/*.[ch]) dsm/_native/build_shim.py)
+SHIM_SOURCES := $(shell find dsm/_native -name '*.[ch]' ! -name _shim.c -o -name build_shim.py 2>/dev/null)
 LINTED := dsm tests examples setup.py
 # Tests of code that depends on details of the interpreter: exceptions, signals, forks and shutdown.
 VERSION_SENSITIVE := $(patsubst %,tests/worker/runtime/test_%.py,errors fork handlers other_threads) tests/worker/compat \

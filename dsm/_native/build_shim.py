@@ -21,22 +21,22 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 #: The headers that declare what Python uses.
 HEADERS = (
-    "sync/barriers.h",
+    "common/barriers.h",
     "shim.h",
-    "interpose/numpy.h",
-    "release/diff.h",
+    "worker/numpy.h",
+    "manager/diffs/diff.h",
     "manager/fast_path/fast.h",
-    "prefetch/plans.h",
+    "manager/predictor/plans.h",
     "manager/allowance.h",
     "manager/tls.h",
     "manager/watchdog.h",
-    "system/process.h",
-    "fault/access.h",
-    "sync/values.h",
-    "rows/rows.h",
-    "profile/waits.h",
-    "races/races.h",
-    "updates/updates.h",
+    "common/process.h",
+    "worker/signal_safe/access.h",
+    "common/values.h",
+    "common/rows.h",
+    "common/waits.h",
+    "common/races.h",
+    "manager/updates/updates.h",
 )
 #: Python functions that C calls.
 _CALLBACKS = (

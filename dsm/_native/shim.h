@@ -7,7 +7,7 @@
 #ifndef DSM_SHIM_H
 #define DSM_SHIM_H
 
-#include "sync/barriers.h"
+#include "common/barriers.h"
 
 #include <stdint.h>
 

@@ -61,7 +61,7 @@ class Plain:
             "-shared",
             "-fPIC",
         ]
-        sources = [str(NATIVE / name) for name in ("release/diff.c", "system/os.c")]
+        sources = [str(NATIVE / name) for name in ("manager/diffs/diff.c", "common/signal_safe/os.c")]
         subprocess.run(["gcc", *flags, f"-I{NATIVE}", *sources, "-o", str(library)], check=True)
         self.library = ctypes.CDLL(str(library))
         self.library.dsm_diff.restype = ctypes.c_int64

@@ -12,7 +12,7 @@
  * runs each operation in a traced child, one machine instruction at a time, which shows the order that the compiler
  * chose.
  */
-#include "system/os.h"
+#include "common/signal_safe/os.h"
 
 #include <inttypes.h>
 #include <stdio.h>
@@ -38,7 +38,7 @@ static void print_stores(void) {
 #define store_relaxed(p, v) (atomic_store_explicit((p), (v), memory_order_relaxed), print_stores())
 #define store_release(p, v) (atomic_store_explicit((p), (v), memory_order_release), print_stores())
 #endif
-#include "memory/cache.c"
+#include "common/cache.c"
 
 void dsm_pause(void) {} /* the lock is always free */
 

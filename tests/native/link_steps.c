@@ -5,9 +5,9 @@
  * the peer must get back exactly what it sent.  Some streams end with a damaged header.  The paths also begin to
  * receive long payloads, which Python may adopt halfway, and they interrupt the wait between two passes.
  */
+#include "common/shared.h"
+#include "common/signal_safe/os.h"
 #include "manager/links.h"
-#include "system/os.h"
-#include "shared.h"
 
 #include <assert.h>
 #include <stdlib.h>
@@ -80,7 +80,8 @@ static uint64_t on_pass(struct dsm_path *path) {
 }
 
 /* Like ControlBlock.wait. */
-static int wait_and_advise(struct dsm_control_block *control_block, struct dsm_wait *wait, int epoll, int64_t timeout_ns) {
+static int wait_and_advise(struct dsm_control_block *control_block, struct dsm_wait *wait, int epoll,
+                           int64_t timeout_ns) {
   int found = dsm_control_block_wait(control_block, wait, epoll, 0, timeout_ns);
   for (; wait->wants_advice; advised++) {
     assert(!found && !wait->ready_count);

@@ -8,7 +8,7 @@ import pytest
 import dsm._native
 from dsm.protocol.wire import calls
 
-HEADER = (Path(dsm._native.__file__).parent / "sync/calls.h").read_text().replace("\\\n", "")
+HEADER = (Path(dsm._native.__file__).parent / "common/calls.h").read_text().replace("\\\n", "")
 
 
 def test_calls_have_the_same_numbers():

@@ -11,7 +11,7 @@ from helpers.c_source import NATIVE
 NONE, READ, WRITE, UNKNOWN = 0, 1, 3, -errno.ENOENT
 PAGE = 5
 SOURCE = """
-#include "prefetch/forecast.c"
+#include "common/signal_safe/forecast.c"
 static struct dsm_forecasts all;
 void reset(void) { memset(&all, 0, sizeof all); }
 void arrive(void) { all.arrivals++; }

@@ -52,7 +52,7 @@ def test_calls_between_files_have_no_circles():
         order = list(TopologicalSorter(graph).static_order())
     except CycleError as error:
         raise AssertionError(f"these files call each other: {' -> '.join(error.args[1][::-1])}") from None
-    listed = re.findall(r"^ \*   [\w/]*?(\w+\.c) ", (NATIVE / "worker.h").read_text(), re.MULTILINE)
+    listed = re.findall(r"^ \*   [\w/]*?(\w+\.c) ", (NATIVE / "worker/worker.h").read_text(), re.MULTILINE)
     assert set(listed) <= set(order)
     for position, name in enumerate(listed):
         below = set(listed[:position])
@@ -60,7 +60,7 @@ def test_calls_between_files_have_no_circles():
 
 
 def test_signal_safe_functions_call_only_safe_functions():
-    handler = functions(NATIVE / "fault/handler.c")
+    handler = functions(NATIVE / "worker/signal_safe/handler.c")
     assert handler and all(function.signal_safe for function in handler)
     wrong = set()
     allowed = LISTED | SYSTEM_CALLS | POINTERS | INLINE
@@ -71,8 +71,16 @@ def test_signal_safe_functions_call_only_safe_functions():
     assert wrong == set()
 
 
+def test_a_path_shows_which_process_runs_a_file_and_whether_a_signal_handler_does():
+    for path in FILES:
+        process, *folders = path.relative_to(NATIVE).parts
+        assert process in ("worker", "manager", "common"), path
+        assert any(it.signal_safe for it in functions(path)) == ("signal_safe" in folders), path
+        assert set(re.findall(r'#include "(\w+)/', path.read_text())) <= {process, "common"}, path
+
+
 def test_declarations_are_marked_like_their_functions():
-    text = (NATIVE / "worker.h").read_text() + (NATIVE / "system/os.h").read_text()
+    text = (NATIVE / "worker/worker.h").read_text() + (NATIVE / "common/signal_safe/os.h").read_text()
     for mark, name in re.findall(r"^(SIGNAL_SAFE )?[\w ]+[ *](dsm_\w+)\(", text, re.MULTILINE):
         if name in KNOWN:
             assert bool(mark) == KNOWN[name].signal_safe, name

@@ -20,7 +20,7 @@ def test_c_and_python_share_random_streams_in_order(tmp_path):
     if empty.returncode or subprocess.run([program], check=False, timeout=60).returncode:
         pytest.skip("the sanitizers do not work on this system")
     sources = [NATIVE / "manager" / name for name in ("links.c", "tls.c", "paths.c", "manager.c")]
-    sources += [NATIVE / "system" / name for name in ("priority.c", "os.c")]
+    sources += [NATIVE / "common" / name for name in ("priority.c", "signal_safe/os.c")]
     steps = Path(__file__).with_name("link_steps.c")
     subprocess.run([*GCC, "-I", NATIVE, steps, *sources, "-ldl", "-o", program], check=True)
     result = subprocess.run(

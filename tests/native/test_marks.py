@@ -1,4 +1,4 @@
-"""Marks that a worker reports only after it has read the page (dsm/_native/prefetch/marks.c)."""
+"""Marks that a worker reports only after it has read the page (marks.c)."""
 
 from __future__ import annotations
 

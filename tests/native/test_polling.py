@@ -15,7 +15,7 @@ SPIN, SLICE = 100 * US, 4 * MS
 SOURCE = """
 #define clock_gettime fake_clock
 #define sched_yield fake_yield
-#include "system/os.c"
+#include "common/signal_safe/os.c"
 static uint64_t clock_ns, yield_ns;
 int fake_clock(clockid_t id, struct timespec *time) {
   *time = (struct timespec){clock_ns / SECOND, clock_ns % SECOND};

@@ -10,7 +10,7 @@ from helpers.c_source import NATIVE
 
 SHORT, LONG = 50_000, 1_000_000
 SOURCE = """
-#include "system/priority.c"
+#include "common/priority.c"
 #include <stdlib.h>
 /* Each argument is a pause in ns; 0 lets the service thread sleep. */
 int main(int count, char **words) {

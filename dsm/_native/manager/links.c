@@ -13,8 +13,8 @@
  * there.  Only a payload for unallocated frames passes through the buffer, on its way into their file.
  */
 #include "manager/links.h"
+#include "common/signal_safe/os.h"
 #include "manager/tls.h"
-#include "system/os.h"
 
 #include <stddef.h>
 #include <stdlib.h>

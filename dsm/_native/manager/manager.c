@@ -10,12 +10,12 @@
  *
  * The wait also serves the links to other nodes (links.c) and offers all work to the fast paths first (paths.h).
  */
+#include "common/priority.h"
+#include "common/shared.h"
+#include "common/signal_safe/os.h"
 #include "manager/links.h"
 #include "manager/member.h"
-#include "shared.h"
 #include "shim.h"
-#include "system/os.h"
-#include "system/priority.h"
 
 #include <stdlib.h>
 #include <sys/epoll.h>

@@ -2,7 +2,7 @@
 #ifndef DSM_MEMBER_H
 #define DSM_MEMBER_H
 
-#include "shared.h"
+#include "common/shared.h"
 #include "shim.h"
 
 struct dsm_member {

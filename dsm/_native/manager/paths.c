@@ -1,7 +1,7 @@
 /* Offers work to the fast paths.  paths.h states the rules. */
+#include "common/shared.h"
+#include "common/signal_safe/os.h"
 #include "manager/links.h"
-#include "shared.h"
-#include "system/os.h"
 
 /* ---- for hooks ---- */
 

@@ -3,9 +3,9 @@
  * Workers change the tables at the same time as the manager.  Every access to a table is atomic, in the order that
  * shared.h explains.
  */
+#include "common/signal_safe/huge.h"
 #include "manager/allowance.h"
 #include "manager/member.h"
-#include "memory/huge.h"
 
 #include <fcntl.h>
 #include <stddef.h>

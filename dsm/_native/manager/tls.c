@@ -9,7 +9,7 @@
  * The functions come from the library that `ssl` has loaded, so building dsm needs no headers of OpenSSL.
  */
 #include "manager/tls.h"
-#include "system/os.h"
+#include "common/signal_safe/os.h"
 
 #include <dlfcn.h>
 #include <stdlib.h>

@@ -5,8 +5,8 @@
  * dsm/manager/peers/watchdog.py opens the connections, and heartbeats.py draws the conclusions.
  */
 #include "manager/watchdog.h"
-#include "system/os.h"
-#include "system/process.h"
+#include "common/process.h"
+#include "common/signal_safe/os.h"
 
 #include <fcntl.h>
 #include <pthread.h>

@@ -1,4 +1,4 @@
-"""Connects the update protocol to this node's frames, links and wait (``dsm/_native/updates/driver.c``)."""
+"""Connects the update protocol to this node's frames, links and wait (``updates/driver.c``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The memory in which a checker keeps the last write to each byte (``dsm/_native/races/history.c``)."""
+"""The memory in which a checker keeps the last write to each byte (``races/history.c``)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Tracks which ranks can write to each page, and at which source lines they got that access.
 
-The workers log this in their control blocks (``dsm/_native/races/write_log.c``).
+The workers log this in their control blocks (``dsm/_native/worker/signal_safe/profile/write_log.c``).
 """
 
 from __future__ import annotations

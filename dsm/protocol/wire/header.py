@@ -7,7 +7,7 @@ All integers are little-endian::
             3  family  u8     6  node   u16   16  region  u32   28  round    u32
 
 `length` is the number of payload bytes that follow, and `node` is the requester.  In the sync family,
-`region` is the object.  Only C writes and reads `round` (``dsm/_native/updates/rounds.c``).
+`region` is the object.  Only C writes and reads `round` (``dsm/_native/manager/updates/rounds.c``).
 
 These functions run several times for every page fault.  So a header is a plain tuple, in the order of
 `Fields`, and `check` is a single expression.

@@ -1,4 +1,4 @@
-"""The messages of the update protocol (family UPDATES).  ``dsm/_native/updates/`` sends and checks them.
+"""The messages of the update protocol (family UPDATES), which ``dsm/_native/manager/updates/`` handles.
 
 S is a subscriber, D the directory node, O the owner and W a writer of the pages `page` to `page + count`,
 which lie in one chunk of the directory.  `value` is the sender's Lamport time.

@@ -1,7 +1,7 @@
 """Descriptors that become readable when a process exits.
 
 Linux has pidfds since 5.3, and the seccomp filters of older containers refuse them.  The substitute is a
-socket (``dsm/_native/system/process.c``), so callers may only poll, pass on and close the descriptor.
+socket (``dsm/_native/common/process.c``), so callers may only poll, pass on and close the descriptor.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Connects the hook in ``dsm/_native/interpose/numpy.c`` to the binary interface of numpy 1 and 2."""
+"""Connects the hook in ``dsm/_native/worker/numpy.c`` to the binary interface of numpy 1 and 2."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects the wrappers in ``dsm/_native/interpose/subscripts.c`` to the subscript slots of numpy's arrays.
+"""Connects the wrappers in ``subscripts.c`` to the subscript slots of numpy's arrays.
 
 The shim reads a few fields of Python objects directly.  Their layout is checked against real objects first.
 With an unknown layout, indices are not announced.

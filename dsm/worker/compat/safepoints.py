@@ -1,7 +1,7 @@
 """Makes sure that a pending exception is raised before the call or function that caused it returns.
 
 Python raises a pending exception at a *safe point*: the start or end of a call, or the end of a loop
-iteration.  While an exception is pending, ``dsm/_native/fault/errors/pending.c`` adds a safe point to every
+iteration.  While an exception is pending, the shim's ``pending.c`` adds a safe point to every
 return, and to the calls that lack one.  This module gives it the parts of the interpreter that it needs.
 
 If the self-check of these parts fails, a function's exception may be raised in its caller.

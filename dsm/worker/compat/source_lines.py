@@ -1,4 +1,4 @@
-"""Tells the shim how to find the Python source line of a page fault (dsm/_native/fault/samples.c).
+"""Tells the shim how to find the Python source line of a page fault (samples.c).
 
 CPython has no function for this that a signal handler may call, so the shim reads the interpreter's frames.
 Their layout is checked against a real frame first.  With an unknown layout, samples have no source lines.

@@ -1,6 +1,6 @@
 """The allocator thread behind `Node.numpy_memory`.
 
-The hook in ``dsm/_native/interpose/numpy.c`` sends this thread every allocation and free that needs the
+The hook in ``dsm/_native/worker/numpy.c`` sends this thread every allocation and free that needs the
 manager.  Signal handlers and the program's pending exceptions cannot interrupt this thread.
 
 A forked child still uses the arrays that it inherited, so their blocks are freed only after the child exits.

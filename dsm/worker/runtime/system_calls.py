@@ -1,6 +1,6 @@
 """Turns on the shim's support for system calls on shared memory, and explains calls that fail anyway.
 
-The shim intercepts the calls (``dsm/_native/interpose/bounce.c``).  If it cannot fetch a page, the program
+The shim intercepts the calls (``bounce.c``).  If it cannot fetch a page, the program
 sees only "Bad address".  The exception hooks in this module add a note with the likely reason.
 """
 

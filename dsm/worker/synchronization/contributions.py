@@ -1,4 +1,4 @@
-"""The values that ranks bring to the job's barrier in collective operations (dsm/_native/sync/values.h)."""
+"""The values that ranks bring to the job's barrier in collective operations (dsm/_native/common/values.h)."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 else:
     contributions = DeferredModule("dsm.worker.synchronization.contributions")
 
-#: As a barrier's name: the job's barrier, to which this thread brings a value (dsm/_native/sync/values.h).
+#: As a barrier's name: the job's barrier, to which this thread brings a value (dsm/_native/common/values.h).
 COLLECTIVE: Any = object()
 
 # Looked up once, because these lookups take about as long as the calls.

@@ -1,11 +1,12 @@
 /* fast_sync.c and cell.h for test_delegation.py, with callbacks in place of slots and links. */
-#include "sync/fast_sync.c"
+#include "manager/sync/fast_sync.c"
 
 static void (*on_wake)(uint32_t worker, uint32_t slot, uint32_t status, uint64_t result);
 static void (*on_send)(uint32_t node, const struct dsm_header *header);
 static uint32_t reachable; /* a bit for each node */
 
-void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result) {
+void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot, uint32_t status,
+                  uint64_t result) {
   on_wake(worker, slot, status, result);
 }
 

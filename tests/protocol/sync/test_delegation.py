@@ -51,8 +51,8 @@ TIMEOUT_TICKS = 2
 
 
 def compile_hooks(folder, right="", wrong=""):
-    (folder / "sync").mkdir(exist_ok=True)
-    for name in ("sync/fast_sync.c", "sync/cell.h"):
+    for name in ("manager/sync/fast_sync.c", "common/cell.h"):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text((NATIVE / name).read_text().replace(right, wrong))
     source, built = Path(__file__).with_name("sync_hooks.c"), folder / "hooks.so"
     subprocess.run(["gcc", "-shared", "-fPIC", f"-I{folder}", f"-I{NATIVE}", source, "-o", built], check=True)

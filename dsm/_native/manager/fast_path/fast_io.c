@@ -2,11 +2,11 @@
  * fast.c, plans.c, early.c, migration.c and gather.c, and performs their effects.  dsm/manager/pages/driver.py does the
  * same for the engine.
  */
+#include "common/signal_safe/huge.h"
 #include "manager/fast_path/roles.h"
 #include "manager/member.h"
 #include "manager/paths.h"
-#include "memory/huge.h"
-#include "prefetch/plans.h"
+#include "manager/predictor/plans.h"
 #include "shim.h"
 
 #include <stdlib.h>

@@ -6,10 +6,10 @@
 #ifndef DSM_ROLES_H
 #define DSM_ROLES_H
 
+#include "common/shared.h"
+#include "common/signal_safe/os.h"
 #include "manager/fast_path/fast.h"
-#include "shared.h"
 #include "shim.h"
-#include "system/os.h"
 
 /* As in dsm/protocol/coherence: messages.py, states.py, copysets.py and hold.py. */
 enum { GET = 1, AHEAD, FETCH, INVALIDATE, INVALIDATED, DATA, GRANT, CONFIRM, DECLINE };

@@ -2,7 +2,7 @@
 
 Grants are numbered, and a *step* is the time until the node's next grant.  Pages that had to be fetched in
 two steps, up to `MAX_PERIOD` grants apart, are planned for every further step at that distance.  Each run of
-pages has its own period.  ``dsm/_native/prefetch/plans.c`` carries out the plan, and reports the steps that
+pages has its own period.  ``plans.c`` carries out the plan, and reports the steps that
 did not fit it.
 
 A plan that works hides the faults that taught it.  So C probes some steps, and the planner drops the pages

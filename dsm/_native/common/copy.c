@@ -1,0 +1,95 @@
+/* Copying memory by its address, even while other processes are writing it.
+ *
+ * If a frame is written while it is copied, the copy mixes old and new bytes.  But each aligned word of eight bytes
+ * must be entirely old or new, because a program may use it as one value.  memcpy does not guarantee that.
+ */
+#include "common/signal_safe/os.h"
+#include "shim.h"
+
+#include <sys/mman.h>
+
+void dsm_words_load(void *to, const void *shared, uint64_t bytes) {
+  const _Atomic uint64_t *words = shared;
+  for (uint64_t i = 0; i < bytes / 8; i++) {
+    uint64_t word = load_relaxed(&words[i]);
+    memcpy((char *)to + 8 * i, &word, 8);
+  }
+}
+
+void dsm_words_store(void *shared, const void *from, uint64_t bytes) {
+  _Atomic uint64_t *words = shared;
+  for (uint64_t i = 0; i < bytes / 8; i++) {
+    uint64_t word;
+    memcpy(&word, (const char *)from + 8 * i, 8);
+    store_relaxed(&words[i], word);
+  }
+}
+
+#define COPY_ITEM(type, shared, own, is_store)       \
+  do {                                               \
+    type item;                                       \
+    if (is_store) {                                  \
+      memcpy(&item, own, sizeof item);               \
+      store_relaxed((_Atomic type *)(shared), item); \
+    } else {                                         \
+      item = load_relaxed((_Atomic type *)(shared)); \
+      memcpy(own, &item, sizeof item);               \
+    }                                                \
+  } while (0)
+
+/* Copy the aligned words at the start of a range, or else its widest aligned item.  Returns their size. */
+static uint64_t copy_front(uint64_t shared, uint8_t *own, uint64_t bytes, bool is_store) {
+  uint64_t width = 8;
+  while (width > bytes || shared & (width - 1)) width /= 2;
+  switch (width) {
+    case 1: COPY_ITEM(uint8_t, shared, own, is_store); return 1;
+    case 2: COPY_ITEM(uint16_t, shared, own, is_store); return 2;
+    case 4: COPY_ITEM(uint32_t, shared, own, is_store); return 4;
+  }
+  if (is_store) {
+    dsm_words_store((void *)shared, own, bytes);
+  } else {
+    dsm_words_load(own, (const void *)shared, bytes);
+  }
+  return bytes / 8 * 8;
+}
+
+/* Each row misses the cache and the TLB, so the first bytes of the following rows are loaded meanwhile. */
+#define PREFETCHED_ROWS 8
+#define PREFETCHED_BYTES 512
+
+void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store,
+                   const uint8_t *skipped) {
+  fence_release(); /* local workers must see the remote accesses of a thread in its program order */
+  for (uint64_t i = 0, ahead = PREFETCHED_ROWS; i < count; i++, ahead++, rows += bytes) {
+    uint64_t prefetched = ahead >= count || (skipped && skipped[ahead]) ? 0 : bytes;
+    for (uint64_t at = 0; at < prefetched && at < PREFETCHED_BYTES; at += 64)
+      __builtin_prefetch((const void *)(starts[ahead] + at));
+    if (skipped && skipped[i]) continue;
+    for (uint64_t at = 0; at < bytes;) at += copy_front(starts[i] + at, rows + at, bytes - at, is_store);
+  }
+}
+
+void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *out) {
+  uint64_t os_page = (uint64_t)sysconf(_SC_PAGESIZE);
+  for (uint64_t i = 0; i < count; i++) {
+    out[i] = true;
+    for (uint64_t at = starts[i] - starts[i] % os_page; at < starts[i] + bytes && out[i]; at += os_page) {
+      unsigned char flags;
+      out[i] = mincore((void *)at, os_page, &flags) == 0 && flags & 1;
+    }
+  }
+}
+
+void dsm_zero(uint64_t address, uint64_t nbytes) { memset((void *)address, 0, nbytes); }
+
+void dsm_copy(uint64_t to, uint64_t from, uint64_t nbytes) { memmove((void *)to, (const void *)from, nbytes); }
+
+uint64_t dsm_fetch_add(uint64_t address, uint64_t value) {
+  return atomic_fetch_add((_Atomic uint64_t *)address, value);
+}
+
+uint64_t dsm_compare_exchange(uint64_t address, uint64_t expected, uint64_t value) {
+  atomic_compare_exchange_strong((_Atomic uint64_t *)address, &expected, value);
+  return expected;
+}

@@ -1,0 +1,86 @@
+/* The race check (docs/internals/races.md).  Python calls these functions like those in shim.h. */
+#ifndef DSM_RACES_H
+#define DSM_RACES_H
+
+#include <stdint.h>
+
+/* The bytes that a node has changed in a block of 4096.  Python and the wire use the same layout. */
+struct dsm_change {
+  uint32_t block;
+  uint32_t places;   /* the node's number for the source lines that could write to the page */
+  uint64_t mask[64]; /* bit b % 64 of word b / 64 is set if byte b changed */
+};
+
+/* ---- finding changes (changes.c) ----
+ *
+ * These functions return the number of changes in `out`, which needs room for one per block.  Payloads must be valid.
+ * manager/diffs/diff.h explains the other arguments. */
+
+struct dsm_checked_region {
+  uint64_t frames, twins;
+  const uint8_t *twin_states;
+  uint16_t *places; /* for each page; 0 if no worker can write to it, and odd after a release */
+  uint32_t page_shift;
+};
+
+uint64_t dsm_changes_in_diff(const struct dsm_checked_region *region, const uint8_t *payload, uint64_t length,
+                             struct dsm_change *out);
+/* Like dsm_diff, for `room` changes.  With `keep`, the compared contents become the twins. */
+uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep,
+                               uint64_t *cursor, uint64_t *changed, uint64_t room, struct dsm_change *out);
+/* Store a diff in those pages of the runs that have a twin, and in these twins.  List the unflushed changes that it
+ * overwrites. */
+uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
+                                 const uint8_t *payload, uint64_t length, struct dsm_change *out);
+/* List all bytes of `count` rows with ascending offsets. */
+uint64_t dsm_changes_in_rows(const uint64_t *offsets, uint64_t count, uint64_t bytes, uint32_t places,
+                             struct dsm_change *out);
+/* Update the places of pages after a flush.  With `keep`, the pages stay writable. */
+void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep);
+
+/* ---- the last write to each byte (history.c) ---- */
+
+/* Changes with ascending blocks, from one interval of a node. */
+struct dsm_change_batch {
+  const struct dsm_change *changes;
+  uint64_t count;
+  const uint64_t *time; /* the node's vector time; further elements count as 0 */
+  uint32_t time_length;
+  uint16_t node, is_addition;
+};
+
+struct dsm_author {
+  uint32_t places;
+  uint16_t node, is_addition;
+};
+
+struct dsm_conflict {
+  uint32_t block;
+  uint16_t first, last;             /* offsets in the block */
+  struct dsm_author earlier, later; /* of the first byte */
+  uint64_t mask[64];                /* only the bytes that conflict */
+};
+
+/* Record the changes of `count` batches in their order, and consume the batches.  `blocks` has one word for each block,
+ * initially zero.  Returns the number of conflicts in `out`, at most one for each change, or -ENOMEM. */
+int64_t dsm_history_add(uint64_t *blocks, struct dsm_change_batch *batches, uint64_t count, struct dsm_conflict *out);
+void dsm_history_free(uint64_t *blocks, uint64_t count);
+
+/* ---- the source lines of writes (write_log.c) ---- */
+
+struct dsm_control_block;
+struct dsm_write_log;
+
+/* The manager: turn on the race check in a worker that is attaching, and return its log. */
+struct dsm_write_log *dsm_write_log_open(struct dsm_control_block *control_block, uint32_t worker);
+enum { DSM_WRITE_LOG_WORDS = 131072 };
+/* Move all entries to `out`, which has that many words.  Returns the number of words. */
+uint32_t dsm_write_log_take(struct dsm_write_log *log, uint32_t *out);
+
+/* The worker. */
+int dsm_worker_checks_races(void);
+void dsm_region_log_writes(uint32_t number);
+/* If this process exits with status 0, exit with `status` instead (linger.c). */
+int dsm_fail_at_exit(int status);
+
+#endif

@@ -1,0 +1,105 @@
+/* Compares a block with its twin, in lines of 64 bytes (diff.c). */
+#ifndef DSM_LINES_H
+#define DSM_LINES_H
+
+#include "manager/diffs/simd.h"
+
+/* The changes of a block. */
+struct dsm_changes {
+  _Alignas(64) uint8_t snapshot[DSM_BLOCK]; /* valid only in the changed lines */
+  uint64_t masks[DSM_WORDS];
+  uint64_t present; /* a bit for each changed line */
+  uint32_t bytes;   /* the number of changed bytes */
+};
+
+static inline struct dsm_block dsm_block_at(uint64_t frames, uint64_t twins, uint64_t block) {
+  return (struct dsm_block){(const uint8_t *)(frames + block * DSM_BLOCK), (uint8_t *)(twins + block * DSM_BLOCK)};
+}
+
+typedef uint64_t dsm_take_t(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot, bool keep);
+
+__attribute__((always_inline)) static inline void dsm_take_lines_with(dsm_take_t *take, struct dsm_block at,
+                                                                      struct dsm_block next, bool keep,
+                                                                      struct dsm_changes *out) {
+  uint64_t present = 0;
+  uint32_t bytes = 0;
+  for (uint32_t i = 0; i < DSM_WORDS; i++) {
+    __builtin_prefetch(next.frame + 64 * i, 0, 2);
+    __builtin_prefetch(next.twin + 64 * i, 0, 2);
+    uint64_t mask = out->masks[i] = take(at.frame + 64 * i, at.twin + 64 * i, out->snapshot + 64 * i, keep);
+    if (!mask) continue;
+    present |= UINT64_C(1) << i;
+    bytes += (uint32_t)__builtin_popcountll(mask);
+  }
+  out->present = present;
+  out->bytes = bytes;
+}
+
+#ifdef DSM_X86
+#define DSM_AVX2 __attribute__((target("avx2,popcnt")))
+
+DSM_AVX2 static inline uint64_t dsm_take_avx2(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot, bool keep) {
+  const volatile __m256i *now = (const void *)frame;
+  __m256i *old = (void *)twin, low = now[0], high = now[1];
+  uint64_t same = (uint32_t)_mm256_movemask_epi8(_mm256_cmpeq_epi8(low, old[0]));
+  same |= (uint64_t)(uint32_t)_mm256_movemask_epi8(_mm256_cmpeq_epi8(high, old[1])) << 32;
+  if (~same == 0) return 0;
+  _mm256_storeu_si256((void *)snapshot, low);
+  _mm256_storeu_si256((void *)(snapshot + 32), high);
+  if (keep) {
+    old[0] = low;
+    old[1] = high;
+  }
+  return ~same;
+}
+
+DSM_AVX2 static void dsm_take_lines_avx2(struct dsm_block at, struct dsm_block next, bool keep,
+                                         struct dsm_changes *out) {
+  dsm_take_lines_with(dsm_take_avx2, at, next, keep, out);
+}
+#endif
+
+/* Apply dsm_take to each line of a block.  Prefetch the next one. */
+static inline void dsm_take_lines(struct dsm_block at, struct dsm_block next, bool keep, struct dsm_changes *out) {
+#ifdef DSM_X86
+  if (__builtin_cpu_supports("avx2")) {
+    dsm_take_lines_avx2(at, next, keep, out);
+    return;
+  }
+#endif
+  dsm_take_lines_with(dsm_take, at, next, keep, out);
+}
+
+#ifdef DSM_X86
+DSM_AVX512 static inline uint32_t dsm_pack_avx512(struct dsm_block at, struct dsm_block next, bool keep,
+                                                  uint64_t *masks, uint8_t *out) {
+  uint32_t bytes = 0;
+  for (uint32_t i = 0; i < DSM_WORDS; i++) {
+    __builtin_prefetch(next.frame + 64 * i);
+    __builtin_prefetch(next.twin + 64 * i);
+    __m512i now = ((const volatile __m512i *)(const void *)at.frame)[i], *old = (__m512i *)(void *)at.twin + i;
+    uint64_t mask = masks[i] = _mm512_cmpneq_epi8_mask(now, *old);
+    if (!mask) continue;
+    if (keep) *old = now;
+    _mm512_storeu_si512((void *)(out + bytes), _mm512_maskz_compress_epi8(mask, now));
+    bytes += (uint32_t)__builtin_popcountll(mask);
+  }
+  return bytes;
+}
+#endif
+
+/* Compare a block, write its changed bytes to `out` like dsm_gather, and return their number.  If that is not 0,
+ * `masks` tells which bytes they are. */
+static inline uint32_t dsm_pack(struct dsm_block at, struct dsm_block next, bool keep, uint64_t *masks, uint8_t *out) {
+#ifdef DSM_X86
+  if (dsm_has_avx512()) return dsm_pack_avx512(at, next, keep, masks, out);
+#endif
+  struct dsm_changes changes;
+  dsm_take_lines(at, next, keep, &changes);
+  if (!changes.present) return 0;
+  memcpy(masks, changes.masks, sizeof changes.masks);
+  dsm_gather(changes.masks, changes.snapshot, out);
+  return changes.bytes;
+}
+
+#endif

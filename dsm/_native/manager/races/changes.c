@@ -1,0 +1,120 @@
+/* Finds the bytes that this node's workers have changed, as one mask for each block. */
+#include "common/races.h"
+#include "manager/diffs/diff.h"
+#include "manager/diffs/lines.h"
+#include "manager/diffs/runs.h"
+
+static uint64_t page_of(const struct dsm_checked_region *region, uint64_t block) {
+  return block >> (region->page_shift - DSM_BLOCK_SHIFT);
+}
+
+uint64_t dsm_changes_in_diff(const struct dsm_checked_region *region, const uint8_t *payload, uint64_t length,
+                             struct dsm_change *out) {
+  uint64_t found = 0;
+  for (const uint8_t *at = payload; at < payload + length; found++) {
+    at = dsm_read_entry(at, &out[found].block, out[found].mask, NULL);
+    out[found].places = region->places[page_of(region, out[found].block)];
+  }
+  return found;
+}
+
+uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep,
+                               uint64_t *cursor, uint64_t *changed, uint64_t room, struct dsm_change *out) {
+  uint32_t shift = region->page_shift - DSM_BLOCK_SHIFT; /* from pages to blocks */
+  uint64_t found = 0;
+  for (; cursor[0] < count; cursor[0]++, cursor[1] = 0) {
+    const uint64_t *run = runs + 2 * cursor[0];
+    for (; cursor[1] < run[1] << shift; cursor[1]++) {
+      if (found == room) return found;
+      uint64_t block = (run[0] << shift) + cursor[1];
+      bool ends_run = cursor[1] + 1 == run[1] << shift && cursor[0] + 1 < count;
+      struct dsm_block next = dsm_block_at(region->frames, region->twins, ends_run ? run[2] << shift : block + 1);
+      struct dsm_changes changes;
+      dsm_take_lines(dsm_block_at(region->frames, region->twins, block), next, keep, &changes);
+      if (!changes.present) continue;
+      dsm_note_page(block >> shift, changed, &cursor[2]);
+      out[found].block = (uint32_t)block;
+      out[found].places = region->places[block >> shift];
+      memcpy(out[found++].mask, changes.masks, sizeof changes.masks);
+    }
+  }
+  return found;
+}
+
+uint64_t dsm_changes_in_rows(const uint64_t *offsets, uint64_t count, uint64_t bytes, uint32_t places,
+                             struct dsm_change *out) {
+  uint64_t found = 0;
+  for (const uint64_t *offset = offsets; offset < offsets + count; offset++) {
+    for (uint64_t at = *offset, end = at + bytes; at < end; at = (at | 63) + 1) {
+      uint32_t block = (uint32_t)(at >> DSM_BLOCK_SHIFT);
+      if (!found || out[found - 1].block != block) out[found++] = (struct dsm_change){.block = block, .places = places};
+      uint64_t ones = end - at < 64 ? (UINT64_C(1) << (end - at)) - 1 : UINT64_MAX;
+      out[found - 1].mask[at / 64 % DSM_WORDS] |= ones << at % 64;
+    }
+  }
+  return found;
+}
+
+void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep) {
+  for (const uint64_t *run = runs; run < runs + 2 * count; run += 2) {
+    for (uint16_t *places = region->places + run[0], *end = places + run[1]; places < end; places++) {
+      *places = keep && *places ? *places | 1 : 0;
+    }
+  }
+}
+
+#define EACH_BYTE UINT64_C(0x0101010101010101)
+
+/* A word with 1 in each byte that is not 0. */
+static uint64_t nonzero_bytes(uint64_t word) {
+  return (((word & 0x7f * EACH_BYTE) + 0x7f * EACH_BYTE) | word) >> 7 & EACH_BYTE;
+}
+
+/* Store the bytes of `value` that have a bit in `bits`.  Returns the bits of those that differed from the twin.
+ * Comparing and storing are one atomic step, or a worker's write between them would vanish without a trace. */
+static uint8_t replace_bytes(uint64_t *frame, uint64_t twin, uint64_t value, uint8_t bits) {
+  uint64_t chosen = nonzero_bytes(bits * EACH_BYTE & UINT64_C(0x8040201008040201)) * 0xff;
+  uint64_t old = __atomic_load_n(frame, __ATOMIC_RELAXED);
+  value &= chosen;
+  while (!__atomic_compare_exchange_n(frame, &old, (old & ~chosen) | value, true, __ATOMIC_RELAXED, __ATOMIC_RELAXED)) {
+  }
+  uint64_t overwritten = (old ^ twin) & chosen;
+  return overwritten ? (uint8_t)(nonzero_bytes(overwritten) * UINT64_C(0x0102040810204080) >> 56) : 0;
+}
+
+/* The same for a block.  An atomic step waits for all earlier loads and stores, so the loop avoids both misses and
+ * other stores. */
+static bool replace_block(uint64_t *frame, const uint64_t *twin, const uint64_t *values, uint64_t *mask) {
+  for (uint32_t line = 0; line < DSM_WORDS; line++) {
+    if (!mask[line]) continue;
+    __builtin_prefetch(frame + 8 * line, 1);
+    __builtin_prefetch(twin + 8 * line, 1);
+  }
+  uint64_t any = 0;
+  for (uint32_t line = 0; line < DSM_WORDS; line++) {
+    uint64_t overwritten = 0;
+    for (uint64_t bits = mask[line], i = 8 * line; bits; bits >>= 8, i++) {
+      if (bits & 0xff) overwritten |= (uint64_t)replace_bytes(frame + i, twin[i], values[i], bits & 0xff) << i % 8 * 8;
+    }
+    any |= mask[line] = overwritten;
+  }
+  return any;
+}
+
+uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
+                                 const uint8_t *payload, uint64_t length, struct dsm_change *out) {
+  _Alignas(64) uint64_t values[DSM_BLOCK / 8] = {0};
+  struct dsm_selection selection = {runs, runs + 2 * count};
+  uint64_t found = 0;
+  for (const uint8_t *entry = payload, *next; entry < payload + length; entry = next) {
+    struct dsm_change change;
+    next = dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)values);
+    uint64_t page = page_of(region, change.block), at = (uint64_t)change.block << DSM_BLOCK_SHIFT;
+    if (region->twin_states[page] != DSM_TWIN_LIVE || !dsm_is_selected(&selection, page)) continue;
+    uint64_t *twin = (uint64_t *)(region->twins + at);
+    change.places = region->places[page];
+    if (replace_block((uint64_t *)(region->frames + at), twin, values, change.mask)) out[found++] = change;
+    dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)twin);
+  }
+  return found;
+}

@@ -1,0 +1,319 @@
+/* One node's part in a tree barrier (dsm/manager/sync/tree_barriers.py).
+ *
+ * When a node's own threads and all its children have arrived, it sends ARRIVE to its parent.  The message reports how
+ * long each party of the subtree has waited.  The root sorts the parties by time of arrival, and PROCEED carries their
+ * indices back down.  Both list a node's own parties first, then those of each child.  The subtree's values
+ * travel up with ARRIVE, and those of all parties travel down with PROCEED (values.h).
+ *
+ * In the one barrier that counts its rounds (rounds.c), messages end with *deliveries*.  Each travels up until the
+ * subtree contains its receiver, and then down with PROCEED.
+ *
+ * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them if a round needs no acquire, and
+ * no release of the home-based protocol.  Python calls them on the same state, so there is nothing to log.
+ */
+#include "common/signal_safe/local_barrier.h"
+#include "manager/paths.h"
+#include "manager/updates/nodes.h"
+#include "shim.h"
+
+#include <stdlib.h>
+#include <sys/mman.h>
+
+enum { ARRIVE = 13, PROCEED = 14 }; /* dsm/protocol/wire/calls.py */
+#define HAS_DELIVERIES 1u           /* tree_barriers.py */
+
+struct dsm_barriers {
+  struct dsm_path path;
+  struct dsm_node_control_block *node;
+  struct dsm_tree *trees[DSM_LOCAL_BARRIERS]; /* those that the fast path serves */
+  struct dsm_updates *updates;
+  bool has_tickets; /* a tree may be waiting for a release of `updates` */
+};
+
+/* ---- deliveries ---- */
+
+int dsm_tree_add_deliveries(struct dsm_tree *tree, const void *deliveries, uint32_t bytes) {
+  uint32_t count = bytes / sizeof(struct dsm_delivery);
+  if (bytes % sizeof(struct dsm_delivery) || count > tree->delivery_room - tree->delivery_count) return -EPROTO;
+  if (!count) return 0;
+  const struct dsm_delivery *added = memcpy(tree->deliveries + tree->delivery_count, deliveries, bytes);
+  for (uint32_t i = 0; i < count; i++) {
+    if (added[i].sender >= DSM_NODES || added[i].receiver >= DSM_NODES) return -EPROTO;
+  }
+  tree->delivery_count += count;
+  return 0;
+}
+
+uint32_t dsm_tree_deliveries(const struct dsm_tree *tree, uint32_t route, void *out) {
+  uint32_t bytes = 0;
+  for (const struct dsm_delivery *it = tree->deliveries; it != tree->deliveries + tree->delivery_count; it++) {
+    if (tree->routes[it->receiver] != route) continue;
+    memcpy((char *)out + bytes, it, sizeof *it);
+    bytes += sizeof *it;
+  }
+  return bytes;
+}
+
+void dsm_tree_released(struct dsm_tree *tree) {
+  tree->stage = DSM_RELEASED;
+  if (!tree->updates) return;
+  EACH_NODE(node, dsm_round_receivers(tree->updates)) {
+    dsm_tree_add_deliveries(tree, &(struct dsm_delivery){tree->node, (uint16_t)node}, sizeof(struct dsm_delivery));
+  }
+}
+
+static void end_counted_round(struct dsm_tree *tree) {
+  if (tree->parent < 0) dsm_round_count(tree->latest_round);
+  nodes_t senders = {0};
+  for (const struct dsm_delivery *it = tree->deliveries; it != tree->deliveries + tree->delivery_count; it++) {
+    if (it->receiver == tree->node) add_node(&senders, it->sender);
+  }
+  dsm_round_end(tree->updates, &senders);
+}
+
+/* ---- rounds ---- */
+
+/* True if all of the node's own parties have arrived.  Lists them in `seated`. */
+static bool list_seated(struct dsm_tree *tree) {
+  uint32_t own = tree->first[0];
+  if (!own || tree->stage != DSM_GATHERING) return false;
+  return dsm_local_barrier_list(tree->local_barriers, tree->object, tree->seated, own) >= own;
+}
+
+int dsm_tree_gather(struct dsm_tree *tree) {
+  if (!list_seated(tree)) return 0;
+  for (uint32_t i = 0; i < tree->first[0]; i++) {
+    tree->times[i] = tree->seated[i].since;
+    if (!tree->seated[i].has_value) continue;
+    tree->gathered_bytes = dsm_value_append(tree->local_barriers, tree->seated[i].waiter / DSM_SLOTS, tree->values,
+                                            tree->gathered_bytes, tree->values_room);
+  }
+  tree->stage = DSM_RELEASING;
+  if (tree->updates) dsm_round_begin(tree->updates, tree->party_nodes);
+  return 1;
+}
+
+int dsm_tree_arrive(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *ages,
+                    uint32_t value_bytes, uint64_t now) {
+  uint32_t child = 0;
+  while (child < tree->children && tree->child[child] != sender) child++;
+  if (child == tree->children || round != tree->round || tree->arrived >> child & 1) return -EPROTO;
+  if (count != tree->first[child + 1] - tree->first[child]) return -EPROTO;
+  if (value_bytes > tree->values_room - tree->gathered_bytes) return -EPROTO;
+  memcpy(tree->values + tree->gathered_bytes, (const uint8_t *)ages + count * sizeof(uint64_t), value_bytes);
+  tree->gathered_bytes += value_bytes;
+  uint64_t *times = tree->times + tree->first[child];
+  memcpy(times, ages, count * sizeof *times);
+  for (uint32_t i = 0; i < count; i++) times[i] = times[i] < now ? now - times[i] : 0;
+  tree->arrived |= 1u << child;
+  return 0;
+}
+
+static int by_time(const void *left, const void *right, void *context) {
+  const uint64_t *times = context, a = *(const uint64_t *)left, b = *(const uint64_t *)right;
+  return times[a] != times[b] ? (times[a] > times[b]) - (times[a] < times[b]) : (a > b) - (a < b);
+}
+
+static void number_parties(struct dsm_tree *tree, uint32_t total) {
+  for (uint32_t i = 0; i < total; i++) tree->indices[i] = i;
+  qsort_r(tree->indices, total, sizeof *tree->indices, by_time, tree->times);
+  for (uint32_t i = 0; i < total; i++) tree->times[tree->indices[i]] = i;
+  memcpy(tree->indices, tree->times, total * sizeof *tree->indices);
+}
+
+static void complete_round(struct dsm_tree *tree, uint32_t value_bytes) {
+  if (value_bytes) dsm_round_buffer_write(tree->local_barriers, tree->values, value_bytes);
+  tree->completed_bytes = value_bytes;
+  tree->gathered_bytes = 0;
+  tree->round++;
+  tree->arrived = 0;
+  tree->stage = DSM_ACQUIRING;
+  if (tree->updates) end_counted_round(tree);
+}
+
+int dsm_tree_combine(struct dsm_tree *tree, uint64_t now) {
+  if (tree->stage != DSM_RELEASED || tree->arrived != (1u << tree->children) - 1) return 0;
+  uint32_t total = tree->first[tree->children];
+  if (tree->parent < 0) {
+    number_parties(tree, total);
+    complete_round(tree, tree->gathered_bytes);
+  } else {
+    for (uint32_t i = 0; i < total; i++) tree->times[i] = tree->times[i] < now ? now - tree->times[i] : 0;
+    tree->stage = DSM_REPORTED;
+  }
+  return 1;
+}
+
+int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices,
+                     uint32_t value_bytes) {
+  if (tree->stage != DSM_REPORTED || sender != (uint32_t)tree->parent || round != tree->round) return -EPROTO;
+  if (count != tree->first[tree->children] || value_bytes > tree->values_room) return -EPROTO;
+  memcpy(tree->indices, indices, count * sizeof *tree->indices);
+  for (uint32_t i = 0; i < count; i++) {
+    if (tree->indices[i] >= tree->parties) return -EPROTO;
+  }
+  memcpy(tree->values, (const uint8_t *)indices + count * sizeof(uint64_t), value_bytes);
+  complete_round(tree, value_bytes);
+  return 0;
+}
+
+void dsm_tree_restart(struct dsm_tree *tree) {
+  tree->stage = tree->first[0] ? DSM_GATHERING : DSM_RELEASED;
+  tree->delivery_count = 0;
+  dsm_local_barrier_restart(tree->local_barriers, tree->object);
+}
+
+/* ---- the fast path ---- */
+
+static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint32_t route, const uint64_t *words,
+                       uint32_t count) {
+  uint8_t kind = route == DSM_TO_PARENT ? ARRIVE : PROCEED;
+  uint32_t node = route == DSM_TO_PARENT ? (uint32_t)tree->parent : tree->child[route - DSM_TO_CHILD];
+  uint32_t value_bytes = kind == PROCEED ? tree->completed_bytes : tree->gathered_bytes;
+  uint8_t *payload = memcpy(tree->values - count * sizeof *words, words, count * sizeof *words);
+  uint32_t delivery_bytes = dsm_tree_deliveries(tree, route, tree->values + value_bytes);
+  const struct dsm_header header = {.family = DSM_FAMILY_SYNC,
+                                    .kind = kind,
+                                    .flags = delivery_bytes ? HAS_DELIVERIES : 0,
+                                    .node = tree->node,
+                                    .length = count * sizeof *words + value_bytes + delivery_bytes,
+                                    .region = tree->object,
+                                    .count = count,
+                                    .request = value_bytes,
+                                    .page = tree->loan,
+                                    .value = tree->round - (kind == PROCEED)};
+  dsm_path_send(path, node, &header, payload, false);
+}
+
+static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {
+  for (uint32_t i = 0; i < tree->children; i++) {
+    uint32_t first = tree->first[i];
+    send_words(path, tree, DSM_TO_CHILD + i, tree->indices + first, tree->first[i + 1] - first);
+  }
+  dsm_tree_restart(tree);
+  uint32_t flags = tree->completed_bytes ? DSM_HAS_VALUES : 0;
+  for (uint32_t i = 0; i < tree->first[0]; i++) {
+    uint16_t waiter = tree->seated[i].waiter;
+    dsm_complete(path->control_block, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, tree->indices[i] | flags);
+  }
+}
+
+static void advance(struct dsm_path *path, struct dsm_tree *tree) {
+  if (!dsm_tree_combine(tree, dsm_now())) return;
+  if (tree->parent < 0) {
+    let_proceed(path, tree);
+  } else {
+    send_words(path, tree, DSM_TO_PARENT, tree->times, tree->first[tree->children]);
+  }
+}
+
+static struct dsm_tree *find_tree(struct dsm_path *path, uint64_t object) {
+  struct dsm_tree *tree = ((struct dsm_barriers *)path)->trees[object % DSM_LOCAL_BARRIERS];
+  return tree && tree->object == object ? tree : NULL;
+}
+
+static void released(struct dsm_path *path, struct dsm_tree *tree) {
+  dsm_tree_released(tree);
+  dsm_path_arrived(path, tree->object, tree->round, tree->parent < 0 ? tree->children : 0);
+  advance(path, tree);
+}
+
+static void release_updates(struct dsm_barriers *barriers, struct dsm_tree *tree) {
+  struct dsm_updates *updates = barriers->updates;
+  tree->ticket = !updates ? 0 : tree->updates ? dsm_round_release(updates) : dsm_release(updates);
+  if (updates && dsm_updates_status(updates)->released < tree->ticket) {
+    barriers->has_tickets = true;
+    return;
+  }
+  tree->ticket = 0;
+  released(&barriers->path, tree);
+}
+
+static void continue_tickets(struct dsm_barriers *barriers) {
+  barriers->has_tickets = false;
+  uint64_t complete = dsm_updates_status(barriers->updates)->released;
+  for (uint32_t i = 0; i < DSM_LOCAL_BARRIERS; i++) {
+    struct dsm_tree *tree = barriers->trees[i];
+    if (!tree || !tree->ticket) continue;
+    barriers->has_tickets |= tree->ticket > complete;
+    if (tree->ticket > complete) continue;
+    tree->ticket = 0;
+    released(&barriers->path, tree);
+    dsm_path_ask_pass(&barriers->path);
+  }
+}
+
+static bool has_changes(struct dsm_updates *updates) {
+  return updates && dsm_release(updates) > dsm_updates_status(updates)->released;
+}
+
+static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
+  struct dsm_tree *tree = event->op == DSM_OP_GATHERED ? find_tree(path, event->object) : NULL;
+  if (!tree) return false;
+  /* Python may take a fenced tree back after any wait, so its round must not wait for a ticket.  A report can be stale,
+   * and a release counts only if it begins after the last thread has arrived. */
+  if (tree->is_fenced && (!list_seated(tree) || has_changes(((struct dsm_barriers *)path)->updates))) return false;
+  if (!dsm_tree_gather(tree)) return false;
+  if (tree->is_fenced) {
+    released(path, tree);
+  } else {
+    release_updates((struct dsm_barriers *)path, tree);
+  }
+  return true;
+}
+
+static uint64_t on_pass(struct dsm_path *path) {
+  if (((struct dsm_barriers *)path)->has_tickets) continue_tickets((struct dsm_barriers *)path);
+  return 0;
+}
+
+static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header,
+                       const uint8_t *payload) {
+  if (header->family != DSM_FAMILY_SYNC || (header->kind != ARRIVE && header->kind != PROCEED)) return false;
+  struct dsm_tree *tree = find_tree(path, header->region);
+  if (!tree || header->page != tree->loan) return false;
+  uint32_t value_bytes = header->request;
+  uint64_t end = header->count * sizeof(uint64_t) + value_bytes;
+  if (header->length < end || (header->length > end && header->flags != HAS_DELIVERIES)) return false;
+  uint32_t deliveries = tree->delivery_count;
+  if (dsm_tree_add_deliveries(tree, payload + end, header->length - (uint32_t)end) < 0) return false;
+  bool is_arrival = header->kind == ARRIVE;
+  if ((is_arrival ? dsm_tree_arrive(tree, sender, header->value, header->count, payload, value_bytes, dsm_now())
+                  : dsm_tree_proceed(tree, sender, header->value, header->count, payload, value_bytes)) < 0) {
+    tree->delivery_count = deliveries; /* Python gets the message, and adds them again */
+    return false;
+  }
+  if (is_arrival) {
+    advance(path, tree);
+  } else {
+    let_proceed(path, tree);
+  }
+  return true;
+}
+
+struct dsm_barriers *dsm_barriers_new(int node_fd) {
+  struct dsm_barriers *barriers = calloc(1, sizeof *barriers);
+  if (!barriers) return NULL;
+  barriers->path = (struct dsm_path){.event = on_event, .message = on_message, .pass = on_pass};
+  barriers->node = dsm_map_file(node_fd, sizeof *barriers->node, true);
+  if (barriers->node) return barriers;
+  free(barriers);
+  return NULL;
+}
+
+void dsm_barriers_free(struct dsm_barriers *barriers) {
+  munmap(barriers->node, sizeof *barriers->node);
+  free(barriers);
+}
+
+struct dsm_local_barriers *dsm_barriers_local_barriers(struct dsm_barriers *barriers) {
+  return &barriers->node->local_barriers;
+}
+
+void dsm_barriers_set_updates(struct dsm_barriers *barriers, struct dsm_updates *updates) {
+  barriers->updates = updates;
+}
+
+void dsm_barriers_serve(struct dsm_barriers *barriers, uint32_t object, struct dsm_tree *tree) {
+  barriers->trees[object % DSM_LOCAL_BARRIERS] = tree;
+}

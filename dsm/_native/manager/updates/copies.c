@@ -1,0 +1,131 @@
+/* A node's own copies: its workers' access to them, their twins, and whether they are still in use.
+ *
+ * Loads leave no trace, so a copy that keeps getting updates becomes DORMANT now and then.  A fault wakes it, and
+ * postpones the next such test.  If more updates come first, the node unsubscribes (competitive updating: Karlin,
+ * Manasse, Rudolph and Sleator, 1988).
+ */
+#include "manager/updates/state.h"
+
+#include <stdlib.h>
+
+/* The updates that make a copy dormant, by its `uses`.  They grow so fast that a loop soon has no faults. */
+static const uint16_t PATIENCE[] = {1, 2, 32, 256, 2048, 16384};
+#define MOST_USES (sizeof PATIENCE / sizeof *PATIENCE - 1)
+#define DORMANT_UPDATES 2 /* at least; with one, a worker that alternates two arrays would lose the idle one */
+
+/* ---- access ---- */
+
+#define SPANNED_PAGES 64 /* checking more would cost as much as another command to the workers */
+
+void dsm_flush_revocation(updates_t *updates) {
+  struct run run = updates->revoking;
+  updates->revoking.region = NULL;
+  if (run.region) updates->host.revoke(run.region, run.page, run.end - run.page, updates->revoking_level);
+}
+
+/* One revocation can span the pages between two runs if they have no access to lose, as between an array's columns. */
+static bool joins_revocation(const updates_t *updates, const region_t *region, uint64_t page, uint32_t level) {
+  uint64_t end = updates->revoking.end;
+  if (updates->revoking.region != region || updates->revoking_level != level || page - end > SPANNED_PAGES)
+    return false;
+  while (end < page && !has_access(region, end, level == DSM_READ)) end++;
+  return end == page;
+}
+
+void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum state state) {
+  uint32_t level = state == SHARED ? DSM_READ : DSM_NONE;
+  if (!joins_revocation(updates, region, page, level)) {
+    dsm_flush_revocation(updates);
+    updates->revoking = (struct run){region, page, page};
+    updates->revoking_level = level;
+  }
+  updates->revoking.end = page + 1;
+  region->states[page] = (uint8_t)state;
+  region->copies[page].updates = 0;
+}
+
+void dsm_grant(updates_t *updates, struct run run) {
+  dsm_flush_revocation(updates);
+  const uint8_t *states = run.region->states;
+  for (uint64_t page = run.page, end; page < run.end; page = end) {
+    for (end = page + 1; end < run.end && states[end] == states[page];) end++;
+    if (states[page] == SHARED || states[page] == EXCLUSIVE)
+      updates->host.grant(run.region, page, end - page, states[page] == SHARED ? DSM_READ : DSM_WRITE);
+  }
+  updates->status.has_news = true;
+}
+
+/* ---- twins ---- */
+
+#define POOLED_TWINS 128        /* a region with fewer would waste most of a slab */
+#define POOLED_GATED_TWINS 4096 /* a node with room for these can spare the free blocks of a slab */
+
+void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
+  dsm_prepare(updates, (struct run){region, page, page + 1});
+  struct dsm_twin *twin = region->copies[page].twin = dsm_allocate(sizeof *twin);
+  bool may_pool = region->twin_count >= POOLED_TWINS && page_bytes(region) == DSM_BLOCK;
+  bool may_grow =
+      !region->is_gated || (region->twin_count >= POOLED_GATED_TWINS && !(region->paths_off & DSM_PATH_HUGE_PAGES));
+  uint64_t *total = &updates->status.counts.twin_bytes;
+  uint8_t *pooled = may_pool ? dsm_pool_take(&updates->release.pool, may_grow, total) : NULL;
+  *twin = (struct dsm_twin){region, page, pooled ? pooled : dsm_allocate(page_bytes(region)), .idle = 1,
+                            .is_pooled = pooled};
+  updates->host.load(region, page << region->page_shift, twin->bytes, page_bytes(region));
+  *ADD(updates->release.twins, struct dsm_twin *) = twin;
+  updates->release.is_unsorted = true;
+  if (!pooled) *total += page_bytes(region);
+  region->twin_count++;
+}
+
+void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
+  struct dsm_twin *twin = region->copies[page].twin;
+  if (twin->is_pooled) {
+    dsm_pool_return(&updates->release.pool, twin->bytes, &updates->status.counts.twin_bytes);
+  } else {
+    free(twin->bytes);
+    updates->status.counts.twin_bytes -= page_bytes(region);
+  }
+  *twin = (struct dsm_twin){0};
+  region->copies[page].twin = NULL;
+  region->twin_count--;
+}
+
+/* ---- unused copies ---- */
+
+void dsm_note_use(copy_t *copy) {
+  copy->uses = copy->uses == GUESSED ? NEEDED_AGAIN : copy->uses + (copy->uses < MOST_USES);
+  copy->updates = 0;
+  copy->flags &= ~DSM_IS_LEAVING;
+}
+
+void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint32_t round) {
+  copy_t *copy = &region->copies[page];
+  if (round && copy->updates && copy->round == (uint8_t)round) return; /* however many nodes write in one step */
+  copy->round = (uint8_t)round;
+  copy->updates += copy->updates < UINT16_MAX;
+  if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE) || region->states[page] == LEAVING) return;
+  if (region->states[page] != DORMANT) {
+    /* A node that writes in every step can get one more update before its own release resets the count. */
+    uint32_t patience = PATIENCE[copy->uses] + (copy->uses && copy->twin);
+    if (copy->updates >= patience) dsm_lower_page(updates, region, page, DORMANT);
+  } else if (copy->updates >= DORMANT_UPDATES + PATIENCE[copy->uses] / 16) {
+    region->invalidations += !(copy->flags & DSM_IS_LEAVING);
+    dsm_unsubscribe(updates, region, page, page + 1);
+  }
+}
+
+void dsm_begin_leaving(updates_t *updates, region_t *region, uint64_t page) {
+  if (has_access(region, page, false)) dsm_lower_page(updates, region, page, DORMANT);
+  region->copies[page].flags |= DSM_IS_LEAVING;
+  dsm_extend_runs(&updates->leaving, region, page);
+}
+
+void dsm_unsubscribe(updates_t *updates, region_t *region, uint64_t page, uint64_t end) {
+  for (; page < end; page++) {
+    copy_t *copy = &region->copies[page];
+    if (!has_copy(region, page) || region->states[page] == LEAVING || is_lost(region, page)) continue;
+    if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE | DSM_IS_LEAVING)) continue;
+    if (has_node(&updates->dead, directory_of(region, page))) continue;
+    dsm_begin_leaving(updates, region, page);
+  }
+}

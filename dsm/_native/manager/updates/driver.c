@@ -1,0 +1,217 @@
+/* Runs the update protocol in a manager: connects it to the links, the frames and the workers.
+ *
+ * The protocol keeps no waiting threads.  A fault or call that cannot end yet is *parked* (paths.h), and offered again
+ * after each pass of the wait.  Python gets it if the wait returns first, so timeouts and deaths need no code here.
+ */
+#include "common/signal_safe/huge.h"
+#include "manager/links.h"
+#include "manager/member.h"
+#include "manager/updates/state.h"
+
+#include <stdlib.h>
+
+#define CONGESTED_BYTES (UINT64_C(1) << 20) /* in a link's queue */
+#define RECHECK_NS 1000000                  /* a worker that has only locked a page reports no end of that */
+#define DROPPED_BYTES (UINT64_C(64) << 20)  /* RECLAIM_BYTES in frames.py */
+
+struct dsm_update_driver {
+  struct dsm_path path;
+  updates_t *updates;
+  bool has_more;
+  uint32_t epoch;       /* as of the latest pass; before that, Python may be between two deaths of one epoch */
+  struct list withheld; /* worker * DSM_SLOTS + slot */
+};
+
+static struct dsm_update_driver *driver_of(updates_t *updates) { return updates->host.context; }
+
+/* ---- the host ---- */
+
+static void send_message(updates_t *updates, uint32_t node, const void *header, const uint8_t *payload) {
+  dsm_path_send(&driver_of(updates)->path, node, header, payload, false);
+}
+
+/* Only a blocked link wakes the wait when it has room again.  Others are flushed after this pass. */
+static bool is_congested(updates_t *updates, uint32_t node) {
+  const struct dsm_path *path = &driver_of(updates)->path;
+  const struct dsm_link *link = dsm_path_reaches(path, node) ? path->paths->links->by_node[node] : NULL;
+  return link && link->blocked && link->unread > CONGESTED_BYTES;
+}
+
+static bool is_uninformed(updates_t *updates) {
+  const struct dsm_update_driver *driver = driver_of(updates);
+  const struct dsm_links *links = driver->path.paths->links;
+  return links->heard_epoch > driver->epoch || links->epoch > driver->epoch;
+}
+
+static void grant(region_t *region, uint64_t page, uint64_t count, uint32_t level) {
+  dsm_raise(region->tables, page, count, level, UINT64_MAX);
+}
+
+static void revoke_access(region_t *region, uint64_t page, uint64_t count, uint32_t level) {
+  uint64_t awaited[2 * DSM_WORKERS];
+  dsm_lower(region->tables, page, count, level, awaited);
+}
+
+static bool is_revoked(region_t *region, uint64_t page, uint64_t count, uint32_t level) {
+  return dsm_is_revoked(region->tables, page, count, level);
+}
+
+static void load(region_t *region, uint64_t offset, uint8_t *to, uint64_t bytes) {
+  if (pread(region->frames_fd, to, bytes, (off_t)offset) != (ssize_t)bytes) memcpy(to, region->frames + offset, bytes);
+}
+
+static void store(region_t *region, uint64_t offset, const uint8_t *from, uint64_t bytes) {
+  if (!from) {
+    off_t data = lseek(region->frames_fd, (off_t)offset, SEEK_DATA);
+    if (data < 0 ? errno != ENXIO : (uint64_t)data < offset + bytes) memset(region->frames + offset, 0, bytes);
+    return;
+  }
+  if (bytes == PAYLOAD_BYTES && offset % DSM_SLAB_BYTES < bytes)
+    dsm_fill_slabs(region->tables, (uint64_t)region->frames, (uint32_t)page_bytes(region), offset, offset + 1);
+  if (pwrite(region->frames_fd, from, bytes, (off_t)offset) != (ssize_t)bytes)
+    memcpy(region->frames + offset, from, bytes);
+}
+
+static bool admit(region_t *region, uint64_t page, uint64_t count, bool with_twins) {
+  if (!dsm_admit(region->tables, page, count)) return false;
+  return !with_twins || dsm_admit_twins(region->tables, count << region->page_shift);
+}
+
+/* ---- events ---- */
+
+/* The region of a fault or an announcement, if C may serve it. */
+static region_t *region_of(const updates_t *updates, const struct dsm_event *event) {
+  bool is_fault = event->op == DSM_OP_FAULT_READ || event->op == DSM_OP_FAULT_WRITE;
+  region_t *region = is_fault || event->op == DSM_OP_ANNOUNCE ? dsm_update_region(updates, event->object) : NULL;
+  if (!region) return NULL;
+  bool is_valid = is_fault
+                      ? event->a < region->pages && dsm_lost_with(region, event->a, event->op == DSM_OP_FAULT_WRITE) < 0
+                      : event->a <= event->b && event->b <= DSM_ANNOUNCED_RUNS;
+  if (!is_valid || !region->is_gated) return is_valid ? region : NULL;
+  /* Even a fault in an open section can need twins. */
+  return dsm_admit_twins(region->tables, 0) && (!is_fault || dsm_admit_fault(region->tables, event->a)) ? region : NULL;
+}
+
+static bool awaits_page(updates_t *updates, region_t *region, const struct dsm_event *fault, bool is_new) {
+  bool write = fault->op == DSM_OP_FAULT_WRITE;
+  if (is_new)
+    dsm_obtain_around(updates, region, (fault->a << region->page_shift) + fault->c % page_bytes(region), write);
+  return dsm_obtain(updates, region, fault->a, fault->a + 1, write) == fault->a;
+}
+
+/* `ip` counts the runs that have arrived. */
+static bool awaits_runs(struct dsm_update_driver *driver, region_t *region, struct dsm_event *event, bool is_new) {
+  const struct dsm_member *member = dsm_control_block_member(driver->path.control_block, (uint32_t)event->worker);
+  bool waits = false;
+  if (is_new) event->ip = event->a;
+  for (uint64_t index = event->ip; index < event->b && (is_new || !waits); index++) {
+    const volatile struct dsm_page_run *shared = &member->control_block->announced[index];
+    uint64_t page = shared->page, end = shared->end; /* the worker could be changing them */
+    if (page >= end || end > region->pages) continue;
+    if (is_new && !dsm_has_memory(driver->updates, (struct run){region, page, end}, event->c)) {
+      event->b = index; /* the answer tells the worker where the announcement has ended */
+      break;
+    }
+    if (is_new) driver->updates->status.counts.pages_announced += end - page;
+    page = dsm_obtain(driver->updates, region, page, end, event->c);
+    waits |= page < end && dsm_lost_with(region, page, event->c) < 0;
+    if (!waits) event->ip = index + 1;
+  }
+  return waits;
+}
+
+/* `ip` is the ticket of the call's release. */
+static bool awaits_release(updates_t *updates, struct dsm_event *call, bool is_new) {
+  if (!dsm_is_among((uint32_t)call->op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS) || call->c == 1) return false;
+  if (is_new) call->ip = dsm_release(updates);
+  return updates->status.released < call->ip;
+}
+
+static bool on_park(struct dsm_path *path, struct dsm_event *event, bool is_new) {
+  struct dsm_update_driver *driver = (struct dsm_update_driver *)path;
+  region_t *region = region_of(driver->updates, event);
+  if (!region) return dsm_is_call(event) && awaits_release(driver->updates, event, is_new);
+  bool waits = event->op == DSM_OP_ANNOUNCE ? awaits_runs(driver, region, event, is_new)
+                                            : awaits_page(driver->updates, region, event, is_new);
+  if (driver->updates->inbox.count && !dsm_is_behind(driver->updates)) dsm_path_ask_pass(path);
+  return waits;
+}
+
+static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
+  updates_t *updates = ((struct dsm_update_driver *)path)->updates;
+  if (!region_of(updates, event)) return false;
+  bool is_fault = event->op != DSM_OP_ANNOUNCE;
+  updates->status.counts.faults += is_fault;
+  dsm_complete(path->control_block, (uint32_t)event->worker, (uint32_t)event->slot, 0,
+               is_fault ? 0 : event->b - event->a);
+  return true;
+}
+
+static bool on_message(struct dsm_path *path, uint32_t sender, const header_t *header, const uint8_t *payload) {
+  updates_t *updates = ((struct dsm_update_driver *)path)->updates;
+  return header->family == DSM_FAMILY_UPDATES && dsm_updates_receive(updates, sender, header, payload) == 0;
+}
+
+/* ---- progress ---- */
+
+static bool on_answer(struct dsm_path *path, uint32_t worker, uint32_t slot) {
+  struct dsm_update_driver *driver = (struct dsm_update_driver *)path;
+  if (dsm_may_acquire(driver->updates)) return false;
+  *ADD(driver->withheld, uint32_t) = worker * DSM_SLOTS + slot;
+  return true;
+}
+
+static bool has_dropped_much(const updates_t *updates) {
+  EACH(region_t *, it, updates->regions) {
+    if ((*it)->dropped << (*it)->page_shift >= DROPPED_BYTES) return true;
+  }
+  return false;
+}
+
+static uint64_t on_pass(struct dsm_path *path) {
+  struct dsm_update_driver *driver = (struct dsm_update_driver *)path;
+  updates_t *updates = driver->updates;
+  driver->epoch = path->paths->links->epoch;
+  enum dsm_progress progress = dsm_updates_advance(updates);
+  if (driver->withheld.count && dsm_may_acquire(updates)) {
+    EACH(uint32_t, it, driver->withheld) dsm_answer_again(path->control_block, *it / DSM_SLOTS, *it % DSM_SLOTS);
+    driver->withheld.count = 0;
+  }
+  if (updates->status.has_news && updates->status.is_watched) dsm_path_alert(path);
+  if (updates->status.has_dropped && !has_dropped_much(updates)) updates->status.has_dropped = false;
+  if (updates->status.has_dropped) dsm_path_alert(path);
+  driver->has_more = progress == DSM_HAS_MORE;
+  return progress == DSM_IDLE ? 0 : dsm_now() + (driver->has_more ? 0 : RECHECK_NS);
+}
+
+static bool on_idle(struct dsm_path *path, bool was_idle) {
+  (void)was_idle;
+  return ((struct dsm_update_driver *)path)->has_more;
+}
+
+struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links *links, bool is_fast,
+                                                bool (*prepare)(region_t *, uint64_t, uint64_t, bool)) {
+  struct dsm_update_driver *driver = calloc(1, sizeof *driver);
+  const struct dsm_update_host host = {send_message, is_congested, is_uninformed, grant,   revoke_access, is_revoked,
+                                       load,         store,        admit,         prepare, driver};
+  if (driver) driver->updates = dsm_updates_new(node, &host, &links->round);
+  if (!driver || !driver->updates) {
+    free(driver);
+    return NULL;
+  }
+  driver->path = (struct dsm_path){.answer = on_answer, .pass = on_pass, .idle = on_idle};
+  if (is_fast) {
+    driver->path.park = on_park;
+    driver->path.event = on_event;
+    driver->path.message = on_message;
+  }
+  return driver;
+}
+
+void dsm_update_driver_free(struct dsm_update_driver *driver) {
+  dsm_updates_free(driver->updates);
+  free(driver->withheld.items);
+  free(driver);
+}
+
+updates_t *dsm_update_driver_state(struct dsm_update_driver *driver) { return driver->updates; }

@@ -1,0 +1,90 @@
+/* Stores the changes that other nodes send, in the frames and in their twins, and acknowledges them. */
+#include "manager/updates/state.h"
+
+#include <stdlib.h>
+
+static void store_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp) {
+  uint64_t block = dsm_entry_block(entry), page = page_of_block(region, block), kept[MASK_WORDS];
+  bool is_late = dsm_find_later_changes(updates, region, block, stamp, kept);
+  dsm_log_entry(updates, region, entry, stamp);
+  dsm_prepare(updates, (struct run){region, page, page + 1});
+  const struct dsm_twin *twin = region->copies[page].twin;
+  dsm_store_entry(entry, is_late ? kept : NULL, region->frames + block * DSM_BLOCK,
+                  twin ? twin->bytes + block * DSM_BLOCK % page_bytes(region) : NULL);
+  region->copies[page].version++;
+}
+
+/* Ordering rule 75. */
+static void acknowledge(updates_t *updates, uint32_t node) {
+  struct peer *peer = &updates->peers[node];
+  if (!peer->is_owed_ack || peer->early) return;
+  peer->is_owed_ack = false;
+  add_node(&updates->round.acknowledged, node);
+  dsm_send(updates, node, (header_t){.kind = ACK}, NULL, 0);
+}
+
+bool dsm_is_valid_update(const updates_t *updates, const uint8_t *payload, uint32_t length) {
+  struct entry_prefix prefix;
+  for (uint64_t at = 0, bytes; at < length; at += sizeof prefix + bytes) {
+    if (length - at < sizeof prefix) return false;
+    memcpy(&prefix, payload + at, sizeof prefix);
+    const uint8_t *entry = payload + at + sizeof prefix;
+    if (!(bytes = dsm_check_entry(entry, length - at - sizeof prefix))) return false;
+    const region_t *region = dsm_update_region(updates, prefix.region);
+    if (region && page_of_block(region, dsm_entry_block(entry)) >= region->pages) return false;
+  }
+  return true;
+}
+
+void dsm_on_update(updates_t *updates, struct input in) {
+  uint64_t stamp = stamp_of(in.header->value, in.sender), counted = UINT64_MAX;
+  struct entry_prefix prefix;
+  region_t *region = NULL;
+  for (uint64_t at = 0, bytes; at < in.header->length; at += sizeof prefix + bytes) {
+    memcpy(&prefix, in.payload + at, sizeof prefix);
+    const uint8_t *entry = in.payload + at + sizeof prefix;
+    bytes = dsm_entry_bytes(entry);
+    if (!region || region->number != prefix.region) {
+      region = dsm_update_region(updates, prefix.region);
+      counted = UINT64_MAX;
+    }
+    uint64_t page = region ? page_of_block(region, dsm_entry_block(entry)) : 0;
+    if (!region || region->states[page] == INVALID || is_lost(region, page)) continue;
+    if (region->states[page] != READING) {
+      store_entry(updates, region, entry, stamp);
+      if (page != counted) dsm_count_update(updates, region, counted = page, in.header->request);
+    } else {
+      uint8_t *copy = memcpy(dsm_allocate(bytes), entry, bytes);
+      *ADD(updates->early_changes, struct early_change) =
+          (struct early_change){region, in.sender, in.header->request, stamp, copy};
+      updates->peers[in.sender].early++;
+    }
+  }
+  if (in.header->flags & WANTS_ACK) {
+    updates->peers[in.sender].is_owed_ack = true;
+    acknowledge(updates, in.sender);
+  } else if (in.header->flags & ENDS_ROUND) {
+    updates->peers[in.sender].ended_round = in.header->request;
+    dsm_check_round(updates);
+  }
+}
+
+void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner, const header_t *data) {
+  uint32_t kept = 0;
+  EACH(struct early_change, it, updates->early_changes) {
+    uint64_t page = page_of_block(it->region, dsm_entry_block(it->entry));
+    if (!overlaps(run, (struct run){it->region, page, page + 1})) {
+      *ITEM(updates->early_changes, struct early_change, kept++) = *it;
+      continue;
+    }
+    /* Ordering rule 75: the pages have their owner's earlier changes, those of the rounds that it has passed, and
+     * perhaps later ones.  A later change of the owner can overtake them while this node is behind. */
+    bool is_owners = data && it->sender == owner && it->stamp <= stamp_of(data->value, owner);
+    bool is_included = is_owners || (data && precedes(it->round, data->request));
+    if (it->region->states[page] == SHARED && !is_included) store_entry(updates, it->region, it->entry, it->stamp);
+    free(it->entry);
+    updates->peers[it->sender].early--;
+    acknowledge(updates, it->sender);
+  }
+  updates->early_changes.count = kept;
+}

@@ -1,0 +1,237 @@
+/* The entry points of the update protocol: adding regions, checking and dispatching messages, and deaths. */
+#include "manager/updates/state.h"
+
+#include <stdlib.h>
+
+#define TOLERATED_WASTE 512 /* comparisons of blocks; they cost about as much as one revocation */
+
+static void free_messages(struct list *messages) {
+  EACH(struct message, it, *messages) free(it->payload);
+  free(messages->items);
+}
+
+updates_t *dsm_updates_new(uint32_t node, const struct dsm_update_host *host, uint32_t *round) {
+  updates_t *updates = calloc(1, sizeof *updates);
+  if (!updates) return NULL;
+  updates->host = *host;
+  updates->node = node;
+  updates->status.tolerated_waste = TOLERATED_WASTE;
+  updates->round.latest = round;
+  return updates;
+}
+
+void dsm_updates_free(updates_t *updates) {
+  EACH(struct dsm_twin *, twin, updates->release.twins) {
+    if ((*twin)->is_pooled) dsm_pool_return(&updates->release.pool, (*twin)->bytes, &updates->status.counts.twin_bytes);
+    if (!(*twin)->is_pooled) free((*twin)->bytes);
+    free(*twin);
+  }
+  dsm_pool_free(&updates->release.pool);
+  EACH(struct early_change, it, updates->early_changes) free(it->entry);
+  free_messages(&updates->inbox);
+  free_messages(&updates->postponed);
+  struct list *lists[] = {&updates->regions,       &updates->leaving,       &updates->joins,        &updates->transfers,
+                          &updates->early_changes, &updates->release.twins, &updates->recovery.runs};
+  for (size_t i = 0; i < sizeof lists / sizeof *lists; i++) free(lists[i]->items);
+  free(updates->log);
+  free(updates);
+}
+
+struct dsm_update_status *dsm_updates_status(updates_t *updates) { return &updates->status; }
+
+/* ---- regions ---- */
+
+static void free_sets(region_t *region) {
+  dsm_sets_free(&region->receivers, region->pages);
+  dsm_sets_free(&region->subscribers, region->pages);
+  dsm_sets_free(&region->writers, region->pages);
+}
+
+int dsm_updates_add(updates_t *updates, region_t *region) {
+  if (!dsm_sets_create(&region->receivers, region->pages) || !dsm_sets_create(&region->subscribers, region->pages) ||
+      !dsm_sets_create(&region->writers, region->pages)) {
+    free_sets(region);
+    return -ENOMEM;
+  }
+  region_t **at = ADD(updates->regions, region_t *);
+  for (; at != updates->regions.items && at[-1]->number > region->number; at--) *at = at[-1];
+  *at = region;
+  return 0;
+}
+
+/* Each item of the list begins with a struct run. */
+static void remove_runs(struct list *list, size_t size, const region_t *region) {
+  for (uint32_t i = list->count; i--;) {
+    struct run *run = (void *)((char *)list->items + i * size);
+    if (run->region == region) dsm_list_remove(list, run, size);
+  }
+}
+
+void dsm_updates_drop(updates_t *updates, region_t *region) {
+  EACH(struct dsm_twin *, twin, updates->release.twins) {
+    if ((*twin)->region == region && (*twin)->bytes) dsm_end_twin(updates, region, (*twin)->page);
+  }
+  dsm_flush_revocation(updates);
+  dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0, NULL);
+  remove_runs(&updates->leaving, sizeof(struct run), region);
+  remove_runs(&updates->recovery.runs, sizeof(struct run), region);
+  remove_runs(&updates->joins, sizeof(struct join), region);
+  remove_runs(&updates->transfers, sizeof(struct transfer), region);
+  for (uint32_t i = updates->postponed.count; i--;) {
+    struct message *message = ITEM(updates->postponed, struct message, i);
+    if (message->header.kind != RECOVER && message->header.region == region->number)
+      REMOVE_ITEM(updates->postponed, message);
+  }
+  REMOVE_ITEM(updates->regions, dsm_region_position(updates, region->number));
+  free_sets(region);
+}
+
+/* ---- receiving ---- */
+
+enum direction { NO_PAGES, TO_DIRECTORY, FROM_DIRECTORY, AMONG_SUBSCRIBERS };
+
+static const struct {
+  enum direction direction;
+  handler_t *handle;
+} KINDS[] = {
+    [JOIN] = {TO_DIRECTORY, dsm_on_join},
+    [UPGRADE] = {TO_DIRECTORY, dsm_on_request},
+    [LEAVE] = {TO_DIRECTORY, dsm_on_request},
+    [JOINED] = {TO_DIRECTORY, dsm_on_joined},
+    [MEMBERS] = {FROM_DIRECTORY, dsm_on_members},
+    [DECLINE] = {FROM_DIRECTORY, dsm_on_decline},
+    [LOST] = {FROM_DIRECTORY, dsm_on_lost},
+    [MARKER] = {AMONG_SUBSCRIBERS, dsm_on_marker},
+    [CHANGES] = {AMONG_SUBSCRIBERS, dsm_on_changes},
+    [DATA] = {AMONG_SUBSCRIBERS, dsm_on_data},
+    [UPDATE] = {NO_PAGES, dsm_on_update},
+    [ACK] = {NO_PAGES, dsm_on_ack},
+    [PING] = {NO_PAGES, dsm_on_ping},
+    [PONG] = {NO_PAGES, dsm_on_pong},
+    [RESET] = {FROM_DIRECTORY, dsm_on_reset},
+    [RETRY] = {FROM_DIRECTORY, dsm_on_retry},
+    [RECOVER] = {NO_PAGES, dsm_on_request},
+    [RECOVERED] = {NO_PAGES, dsm_on_recovered},
+};
+
+static bool has_valid_payload(const region_t *region, const header_t *header, const uint8_t *payload) {
+  uint64_t owner, bytes = (uint64_t)header->count << region->page_shift;
+  switch (header->kind) {
+    case MEMBERS:
+      if (header->length < sizeof owner || header->length > sizeof(struct members)) return false;
+      memcpy(&owner, payload, sizeof owner);
+      return owner < DSM_NODES;
+    case CHANGES: return header->length % sizeof(struct change) == 0;
+    case DATA: return header->node * (uint64_t)PAYLOAD_BYTES + (header->length ? header->length : 1) <= bytes;
+    default: return !header->length;
+  }
+}
+
+static bool is_valid(const updates_t *updates, uint32_t sender, const header_t *header, const uint8_t *payload) {
+  if (header->kind >= sizeof KINDS / sizeof *KINDS || !KINDS[header->kind].handle) return false;
+  if (sender >= DSM_NODES || header->node >= DSM_NODES || header->length > PAYLOAD_BYTES) return false;
+  if (header->value > UINT64_MAX / DSM_NODES / 2) return false;
+  if (header->kind == UPDATE) return dsm_is_valid_update(updates, payload, header->length);
+  enum direction direction = KINDS[header->kind].direction;
+  const region_t *region = direction == NO_PAGES ? NULL : dsm_update_region(updates, header->region);
+  if (!region) return true;
+  if (!header->count || header->page >= region->pages) return false;
+  if (header->count > chunk_end(region, header->page, region->pages) - header->page) return false;
+  uint32_t directory = directory_of(region, header->page);
+  if ((direction == TO_DIRECTORY && directory != updates->node) || (direction == FROM_DIRECTORY && directory != sender))
+    return false;
+  return has_valid_payload(region, header, payload);
+}
+
+static void dispatch(updates_t *updates, uint32_t sender, const header_t *header, const uint8_t *payload) {
+  if (has_node(&updates->dead, sender)) return;
+  if (updates->time < header->value) updates->time = header->value;
+  struct run run = {0};
+  if (KINDS[header->kind].direction != NO_PAGES) {
+    run = (struct run){dsm_update_region(updates, header->region), header->page, header->page + header->count};
+    if (!run.region) return; /* it was destroyed */
+  }
+  KINDS[header->kind].handle(updates, (struct input){sender, header, payload, run});
+  dsm_flush_revocation(updates);
+}
+
+/* Ordering rule 81. */
+static bool must_wait(const updates_t *updates, const header_t *header) {
+  if (!dsm_is_behind(updates)) return false;
+  bool ends_round = header->kind == UPDATE && header->request == updates->round.number;
+  return !ends_round && header->kind != PING && header->kind != PONG;
+}
+
+static void drain_inbox(updates_t *updates) {
+  uint32_t done = 0;
+  while (done < updates->inbox.count) {
+    struct message message = *ITEM(updates->inbox, struct message, done);
+    if (must_wait(updates, &message.header)) break;
+    dispatch(updates, message.sender, &message.header, message.payload);
+    free(message.payload);
+    done++;
+  }
+  if (!done) return;
+  updates->inbox.count -= done;
+  memmove(updates->inbox.items, ITEM(updates->inbox, struct message, done),
+          updates->inbox.count * sizeof(struct message));
+}
+
+int dsm_updates_receive(updates_t *updates, uint32_t sender, const void *bytes, const uint8_t *payload) {
+  header_t header;
+  memcpy(&header, bytes, sizeof header);
+  if (!is_valid(updates, sender, &header, payload)) return -EBADMSG;
+  drain_inbox(updates);
+  if (must_wait(updates, &header)) {
+    dsm_enqueue(updates, sender, &header, payload);
+  } else {
+    dispatch(updates, sender, &header, payload);
+  }
+  return 0;
+}
+
+static enum dsm_progress most(enum dsm_progress a, enum dsm_progress b) { return a > b ? a : b; }
+
+enum dsm_progress dsm_updates_advance(updates_t *updates) {
+  drain_inbox(updates);
+  if (updates->recovery.awaits_epoch && !updates->host.is_uninformed(updates)) dsm_resume_postponed(updates);
+  dsm_flush_revocation(updates);
+  enum dsm_progress progress = dsm_advance_recovery(updates);
+  progress = most(progress, dsm_advance_transfers(updates));
+  progress = most(progress, dsm_advance_leaving(updates));
+  progress = most(progress, dsm_advance_release(updates));
+  dsm_flush_revocation(updates);
+  bool has_mail = updates->inbox.count && !must_wait(updates, &ITEM(updates->inbox, struct message, 0)->header);
+  return has_mail ? DSM_HAS_MORE : progress;
+}
+
+/* ---- deaths ---- */
+
+void dsm_updates_mark_dead(updates_t *updates, uint32_t node) {
+  add_node(&updates->dead, node);
+  remove_node(&updates->status.awaited, node);
+  dsm_check_round(updates);
+  updates->status.has_news = true;
+}
+
+void dsm_updates_recover(updates_t *updates, region_t *region, uint64_t page, uint64_t end, const nodes_t *living) {
+  while (page < end) {
+    struct run run = {region, page, chunk_end(region, page, end)};
+    uint32_t directory = directory_of(region, page);
+    if (directory == updates->node) dsm_remove_dead(updates, run);
+    if (has_node(&updates->dead, directory)) {
+      dsm_lose_directory(updates, run, living);
+    } else {
+      dsm_note_directory(updates, run);
+    }
+    page = run.end;
+  }
+}
+
+void dsm_updates_resume(updates_t *updates) {
+  dsm_restart_joins(updates);
+  dsm_resume_postponed(updates);
+  dsm_ask_directories(updates);
+}
+
+bool dsm_may_acquire(updates_t *updates) { return !dsm_is_behind(updates) && !dsm_is_recovering(updates); }

@@ -1,0 +1,156 @@
+/* The service thread, which revokes access.
+ *
+ * It is a native thread that never takes the interpreter's lock and never touches a region.  So it can revoke access
+ * while every Python thread waits in a fault or computes.  It does five things:
+ *
+ *   - When the manager revokes access with a command in the control block, it runs the command (commands.c).
+ *   - It unmaps and reports a marked page after a thread has read it (marks.c).
+ *   - It revokes pages when they expire, even if the manager is stopped.
+ *   - When the manager has died, it closes every region.  Other nodes may own the pages by then, and threads that do
+ *     not fault would continue to write to them.
+ *   - Once a second, it installs our signal handlers again if they were replaced, restores poisoned pages for
+ *     which there were no memory maps before, refills the reserve of maps, and recycles the records of regions.
+ */
+#include "common/priority.h"
+#include "worker/worker.h"
+
+#include <poll.h>
+#include <sys/prctl.h>
+#include <time.h>
+
+#define STACK_BYTES (256 * 1024) /* it must also hold the thread-local data of all libraries */
+#define SECOND UINT64_C(1000000000)
+
+/* ---- expiries ---- */
+
+/* Return when a page expires; 0 if it does not, because it is not mapped for reading. */
+static uint64_t expiry_of(struct dsm_region *region, uint64_t page) {
+  uint8_t applied = load_ordered(&region->applied[page]);
+  if (applied & DSM_LOCKED) {
+    applied = dsm_page_lock(region, page);
+    dsm_page_unlock(region, page, applied);
+  }
+  if ((applied & DSM_LEVEL) != DSM_READ || (load_ordered(&region->wanted[page]) & DSM_LEVEL) != DSM_READ) return 0;
+  return load_ordered(&region->expiries[page]);
+}
+
+/* Revoke the pages that expire up to `time`, and return when the next one does. */
+static uint64_t expire(struct dsm_region *region, uint64_t time) {
+  uint64_t page = 0, first = DSM_NEVER;
+  while ((page = dsm_next_mapped(region, page, region->pages)) < region->pages) {
+    uint64_t expiry = expiry_of(region, page);
+    if (expiry == 0 || expiry > time) {
+      if (expiry && expiry < first) first = expiry;
+      page++;
+      continue;
+    }
+    uint64_t end = page + 1, earliest = expiry;
+    while (end < region->pages && (expiry = expiry_of(region, end)) && expiry <= time) {
+      if (expiry < earliest) earliest = expiry;
+      end++;
+    }
+    /* A page whose expiry was extended stays mapped, and the loop finds it again. */
+    dsm_reduce_access(region, page, end - page, time);
+    uint64_t now = dsm_now(), deadline = earliest + region->expiry_guard_ns;
+    if (now > deadline) add_relaxed(&dsm_worker.control_block->expired_late_ns, now - deadline);
+  }
+  return first;
+}
+
+/* ---- the thread ---- */
+
+/* Regions that are mapped after this are closed immediately (map_locked in region.c). */
+static void close_if_lost(bool *closed) {
+  if (*closed || !load_ordered(&dsm_worker.lost)) return;
+  *closed = true;
+  sigset_t old;
+  dsm_lock(&old);
+  dsm_close_all(load_relaxed(&dsm_worker.status_lost));
+  dsm_unlock(&old);
+}
+
+static void sleep_until(struct dsm_worker_control_block *control_block, uint64_t until, bool closed) {
+  store_ordered(&control_block->service_sleeping, 1);
+  fence_ordered();
+  bool work = dsm_has_commands();
+  struct pollfd fds[3] = {{.fd = dsm_worker.options.nudge_fd, .events = POLLIN},
+                          {.fd = closed ? -1 : dsm_worker.options.manager_pidfd, .events = POLLIN},
+                          {.fd = load_relaxed(&dsm_worker.mark_fd), .events = POLLIN}};
+  if (!work && !load_ordered(&dsm_worker.service_stops) && dsm_expiry_may_sleep(until)) {
+    uint64_t now = dsm_now(), rest = until > now ? until - now : 0;
+    struct timespec timeout = dsm_timespec(rest);
+    ppoll(fds, 3, &timeout, NULL);
+  }
+  dsm_expiry_awake();
+  store_ordered(&control_block->service_sleeping, 0);
+  uint64_t count;
+  if ((fds[0].revents & POLLIN) && read(fds[0].fd, &count, sizeof count) < 0) { /* another read emptied it */
+  }
+  if (fds[1].revents) dsm_check_manager();
+  if (fds[2].revents) dsm_report_delayed_marks();
+}
+
+static void *serve(void *unused) {
+  prctl(PR_SET_NAME, "dsm-service");
+  prctl(PR_SET_TIMERSLACK, 1); /* the default lets sleeps last longer, which would delay expiries */
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
+  uint64_t last_work = 0, last_upkeep = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
+  struct dsm_burst burst = dsm_burst_init();
+  bool closed = false;
+  while (!load_ordered(&dsm_worker.service_stops)) {
+    close_if_lost(&closed);
+    uint64_t next_expiry = dsm_expiry_check(expire);
+    if (dsm_has_commands()) {
+      dsm_run_commands();
+      dsm_ring();
+      uint64_t previous = last_work;
+      last_work = dsm_now();
+      if (!load_relaxed(&dsm_worker.node->preempts)) dsm_burst_count(&burst, last_work - previous);
+      continue;
+    }
+    uint64_t now = dsm_now();
+    if (now - last_upkeep >= SECOND) {
+      dsm_chain_check();
+      dsm_poison_retry();
+      dsm_maps_reserve();
+      dsm_recycle_forgotten();
+      now = last_upkeep = dsm_now();
+    }
+    /* With a short slice, polling would delay the worker. */
+    bool may_poll = burst.slice != DSM_SLICE_SHORT && !load_relaxed(&dsm_worker.service_realtime);
+    may_poll &= burst.slice == DSM_SLICE_FIXED || !load_relaxed(&dsm_worker.node->preempts);
+    may_poll &= !dsm_has_delayed_marks(); /* only a sleep notices their timer */
+    if (may_poll && dsm_poll_again(&now, last_work + spin_ns)) continue;
+    dsm_burst_end(&burst);
+    sleep_until(control_block, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
+  }
+  return unused;
+}
+
+/* The new thread inherits the signal mask of dsm_lock, which blocks every signal. */
+int dsm_service_start(void) {
+  pthread_attr_t attributes;
+  pthread_attr_init(&attributes);
+  pthread_attr_setstacksize(&attributes, STACK_BYTES);
+  store_ordered(&dsm_worker.service_stops, 0);
+  store_ordered(&dsm_worker.service_realtime, 0);
+  store_ordered(&dsm_worker.next_expiry, DSM_NEVER);
+  store_ordered(&dsm_worker.service_sleeps_until, 0);
+  dsm_marks_open();
+  int result = pthread_create(&dsm_worker.service, &attributes, serve, NULL);
+  pthread_attr_destroy(&attributes);
+  if (result != 0) dsm_marks_close();
+  dsm_worker.service_runs = result == 0;
+  store_ordered(&dsm_worker.commands_unlocked, result == 0);
+  return -result;
+}
+
+void dsm_service_stop(void) {
+  if (!dsm_worker.service_runs) return;
+  store_ordered(&dsm_worker.service_stops, 1);
+  dsm_notify(dsm_worker.options.nudge_fd);
+  pthread_join(dsm_worker.service, NULL);
+  dsm_marks_close();
+  dsm_lock_commands(); /* until the next start, because the control blocks are about to be replaced */
+  dsm_worker.service_runs = false;
+}

@@ -1,0 +1,146 @@
+/* Making the exception of a failed access pending in a Python thread.
+ *
+ * Python checks for a pending exception after calls and in loops, but not when a function returns.  The error of a
+ * last statement would be raised in the code that ran the function, such as a thread pool or the interpreter's
+ * shutdown, which would lose it or hang.  So while an exception is pending, every return calls an empty Python
+ * function, which raises it.  This uses sys.monitoring or, in Python 3.11, the thread's profile function.
+ *
+ * Python 3.14 does not check after a call with keywords either, until it has specialized that call.  So there, the
+ * instruction after such a call raises the exception in the same way.
+ *
+ * The shim does not link to Python: dsm/worker/compat/safepoints.py passes the addresses of its functions.  Most signal
+ * handlers must not call them.  Ours may: it runs only for an access to a region, and the interpreter never accesses a
+ * region while it holds its allocator or its list of threads.  None of these calls runs Python code in the handler.
+ */
+#include "worker/worker.h"
+
+#define EVENT_RETURN 3 /* PyTrace_RETURN, which includes yields and exceptions */
+
+/* The start of PyThreadState in Python 3.11.  PyEval_SetProfile cannot replace it: that function runs audit hooks,
+ * removes the program's profiler, and works only for the calling thread.  safepoints.py checks the layout. */
+struct thread_state {
+  struct thread_state *previous, *next;
+  void *before_profile[6];
+  int (*profile)(void *object, void *frame, int event, void *value);
+  void *after_profile[9];
+  void *pending;
+  unsigned long ident;
+};
+
+static struct dsm_interpreter python; /* all NULL until dsm_error_hook */
+
+void dsm_error_hook(const struct dsm_interpreter *interpreter) { python = *interpreter; }
+
+/* The profile function.  It removes itself as soon as the exception is raised. */
+static int raise_at_return(void *object, void *frame, int event, void *value) {
+  (void)object;
+  (void)value;
+  struct thread_state *thread = python.running_state();
+  if (thread->pending && event != EVENT_RETURN) return 0;
+  thread->profile = NULL;
+  if (!thread->pending) return 0;
+  void *result = python.call_object(python.safe_point);
+  python.drop_reference(result);
+  if (result) return 0;
+  python.add_traceback(frame);
+  return -1;
+}
+
+SIGNAL_SAFE static void profile_returns(unsigned long ident) {
+  struct thread_state *thread = python.running_state();
+  while (thread->ident != ident && thread->previous) thread = thread->previous;
+  while (thread && thread->ident != ident) thread = thread->next;
+  if (!thread || thread->profile) return;
+  python.pause_tracing(thread);
+  thread->profile = raise_at_return;
+  python.resume_tracing(thread); /* makes the running frame notice the function */
+}
+
+struct bytes {
+  void *object;
+  uint8_t *data;
+  intptr_t length;
+};
+
+/* Returns a new reference.  The length is 0 after an error. */
+static struct bytes attribute_of(void *code, const char *name) {
+  struct bytes found = {.object = python.get_attribute(code, name)};
+  if (found.object) python.view_bytes(found.object, &found.data, &found.length);
+  return found;
+}
+
+/* Instructions have two bytes.  Zeros follow them in the place of their caches. */
+static bool follows_keyword_call(struct bytes instructions, long offset) {
+  if (offset > instructions.length) return false;
+  for (offset -= 2; offset > 0 && !instructions.data[offset];) offset -= 2;
+  return offset >= 0 && instructions.data[offset] == python.keyword_call;
+}
+
+/* Each entry of an exception table has four numbers, of which the first two are the start and length of a range of
+ * instructions.  A byte holds six bits of a number, and bit 6 is set if more follow. */
+static bool ends_protected_range(struct bytes table, long offset) {
+  long field[4] = {0};
+  for (intptr_t at = 0, index = 0; at < table.length; at++) {
+    field[index] = field[index] << 6 | (table.data[at] & 0x3f);
+    if (table.data[at] & 0x40 || ++index < 4) continue;
+    if (2 * (field[0] + field[1]) == offset) return true;
+    index = field[0] = field[1] = field[2] = field[3] = 0;
+  }
+  return false;
+}
+
+/* In `return f(x=1)`, the next instruction is already outside of any `with` or `try` around the call.  An exception
+ * there would skip `__exit__` or the `finally` clause, so the return raises it instead. */
+void dsm_raise_after_call(void *code, long offset) {
+  struct bytes instructions = attribute_of(code, "co_code");
+  if (follows_keyword_call(instructions, offset)) {
+    struct bytes table = attribute_of(code, "co_exceptiontable");
+    if (table.object && !ends_protected_range(table, offset))
+      python.drop_reference(python.call_object(python.safe_point));
+    python.drop_reference(table.object);
+  }
+  python.drop_reference(instructions.object);
+}
+
+SIGNAL_SAFE void dsm_add_safe_points(bool on) {
+  if (!python.set_events || python.is_finalizing()) return;
+  void *arguments[] = {python.tool, on ? python.events : python.no_events};
+  /* The result is None, which is immortal. */
+  if (!python.set_events(python.monitoring, arguments, 2)) python.clear_error();
+}
+
+SIGNAL_SAFE int dsm_make_pending(unsigned long ident) {
+  if (python.safe_point && !python.set_events && !python.is_finalizing()) profile_returns(ident);
+  dsm_add_safe_points(true);
+  return python.make_pending(ident, python.exception);
+}
+
+/* PyGILState_Check cannot tell whether the thread holds the lock: it is always true once a subinterpreter has
+ * existed. */
+SIGNAL_SAFE bool dsm_make_pending_here(void) {
+  void *own = python.exception ? python.own_state() : NULL;
+  if (!own) return false;
+  bool is_last = python.is_finalizing() && dsm_thread_id() == (uint64_t)getpid();
+  if (own != python.running_state() && !is_last) return false;
+  int before = python.take_lock(); /* does not wait in either case */
+  int threads = dsm_make_pending((unsigned long)pthread_self());
+  python.drop_lock(before);
+  return threads == 1;
+}
+
+SIGNAL_SAFE bool dsm_has_no_receiver(void) { return python.exception && python.is_finalizing() && !python.own_state(); }
+
+SIGNAL_SAFE bool dsm_returns_to_python(void) {
+  return python.exception && !python.is_finalizing() && python.own_state();
+}
+
+static int run_check(void *check) {
+  void *result = python.call_object(check);
+  python.drop_reference(result);
+  return result ? 0 : -1;
+}
+
+/* Ignore a full queue of calls: the daemon thread or the check at exit also delivers the error. */
+SIGNAL_SAFE void dsm_check_in_main_thread(void) {
+  if (python.check && !python.is_finalizing()) python.call_soon(run_check, python.check);
+}

@@ -1,0 +1,67 @@
+/* Samples of page faults with their Python source lines, for the dashboard.  The wait log uses the same stacks.
+ *
+ * While a dashboard is watching, the worker keeps a uniform sample of its faults in its control block (reservoir
+ * sampling: Vitter, 1985).  The manager empties the sample each time it answers the dashboard.
+ *
+ * The handler cannot run Python code or wait for the interpreter's lock, so it reads the frames of its own thread
+ * directly.  They cannot change while the thread is in the handler, and they keep their code objects alive.  Python
+ * provides the offsets (dsm/worker/compat/source_lines.py), and functions that neither allocate nor lock.
+ */
+#include "worker/worker.h"
+
+#define MAX_DEPTH 16
+#define TAG_BITS ((uintptr_t)3) /* Python 3.14 keeps flags in the low bits of a frame's references */
+
+static struct dsm_frame_layout layout; /* all zero until dsm_samples_hook */
+
+void dsm_samples_hook(const struct dsm_frame_layout *found) { layout = *found; }
+
+SIGNAL_SAFE static char *pointer_at(const char *object, uint32_t offset) { return *(char *const *)(object + offset); }
+
+SIGNAL_SAFE static char *innermost_frame(void) {
+  char *at = layout.own_state && !layout.is_finalizing() ? layout.own_state() : NULL;
+  for (uint32_t i = 0; at && i < layout.steps; i++) at = pointer_at(at, layout.path[i]);
+  return at;
+}
+
+SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample) {
+  uint32_t used = 0;
+  char *frame = innermost_frame();
+  for (uint32_t depth = 0; frame && depth < MAX_DEPTH; depth++, frame = pointer_at(frame, layout.previous)) {
+    char *code = (char *)((uintptr_t)pointer_at(frame, layout.code) & ~TAG_BITS);
+    if (!code || pointer_at(code, layout.type) != layout.code_type) continue; /* marks a call from C */
+    char *file = pointer_at(code, layout.file);
+    int line = layout.line_of(code, (int)(pointer_at(frame, layout.instruction) - (code + layout.bytecode)));
+    if (line <= 0) continue; /* no source line, as in the "<shim>" frame with which Python 3.12 marks a call from C */
+    intptr_t length = layout.length_of(file);
+    if (used + 2 + length > DSM_STACK_WORDS) break;
+    sample->stack[used++] = (uint32_t)line;
+    sample->stack[used++] = (uint32_t)length;
+    for (intptr_t i = 0; i < length; i++) sample->stack[used++] = layout.character_of(file, i);
+  }
+  sample->words = used;
+}
+
+SIGNAL_SAFE uint64_t dsm_hash_stack(void) {
+  uint64_t hash = 0;
+  char *frame = innermost_frame();
+  for (uint32_t depth = 0; frame && depth < MAX_DEPTH; depth++, frame = pointer_at(frame, layout.previous)) {
+    hash = (hash + (uintptr_t)pointer_at(frame, layout.instruction)) * UINT64_C(0x9e3779b97f4a7c15);
+  }
+  return hash;
+}
+
+SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write, uint64_t now) {
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
+  if (atomic_exchange(&control_block->samples_locked, 1)) return;
+  uint64_t place = control_block->samples_seen++;
+  if (place >= DSM_SAMPLES) place = (now * UINT64_C(0x9e3779b97f4a7c15) >> 32) % (place + 1);
+  if (place < DSM_SAMPLES) {
+    struct dsm_sample *sample = &control_block->samples[place];
+    sample->page = page;
+    sample->region = region;
+    sample->is_write = is_write;
+    dsm_record_stack(sample);
+  }
+  store_release(&control_block->samples_locked, 0);
+}

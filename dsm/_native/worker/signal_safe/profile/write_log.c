@@ -1,0 +1,73 @@
+/* Tells the manager at which source line a worker gets write access to each page of a `release` region.
+ *
+ * The log is a ring of words in the worker's control block.  An entry is:
+ *
+ *   region, page, count   the pages; none before a remote store
+ *   slot                  names the stack, until a later entry puts another stack into this slot
+ *   words, stack          as in `struct dsm_sample`; SAME_STACK and nothing if the slot already has this stack
+ *
+ * An entry is complete before its pages become writable.  If the ring is full, their lines stay unknown, and
+ * a remote store gets the line of the previous one.
+ */
+#include "worker/worker.h"
+
+#define SAME_STACK UINT32_MAX
+/* A fault for each page gives exact lines, but is slow.  So a worker earns one such fault in each period, and can save
+ * a limited number of them.  Other faults map several pages. */
+#define EXACT_PERIOD_NS UINT64_C(2000000)
+#define EXACT_FAULTS 2048
+#define INEXACT_BYTES (UINT64_C(256) << 10)
+
+int dsm_worker_checks_races(void) { return dsm_worker_runs() && dsm_worker.control_block->writes.is_on; }
+
+void dsm_region_log_writes(uint32_t number) {
+  sigset_t old;
+  dsm_lock(&old);
+  struct dsm_region *region = dsm_registry_number(number);
+  if (region) region->logs_writes = true;
+  dsm_unlock(&old);
+}
+
+SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(void) {
+  static _Atomic uint64_t repaid_at; /* a race between threads only grants an extra fault */
+  uint64_t now = dsm_now(), due = load_relaxed(&repaid_at);
+  if (due > now + EXACT_FAULTS * EXACT_PERIOD_NS) return INEXACT_BYTES;
+  store_relaxed(&repaid_at, (due > now ? due : now) + EXACT_PERIOD_NS);
+  return 1;
+}
+
+/* FNV-1a. */
+SIGNAL_SAFE static uint64_t hash_of(const struct dsm_sample *sample) {
+  uint64_t hash = UINT64_C(0xcbf29ce484222325);
+  for (uint32_t i = 0; i < sample->words; i++) hash = (hash ^ sample->stack[i]) * UINT64_C(0x100000001b3);
+  return hash;
+}
+
+SIGNAL_SAFE static uint32_t append(struct dsm_write_log *log, uint32_t at, const uint32_t *words, uint32_t count) {
+  for (uint32_t i = 0; i < count; i++) log->ring[at++ % DSM_WRITE_LOG_WORDS] = words[i];
+  return at;
+}
+
+SIGNAL_SAFE void dsm_log_write(uint32_t region, uint64_t page, uint64_t end) {
+  struct dsm_write_log *log = &dsm_worker.control_block->writes;
+  while (atomic_exchange(&log->locked, 1)) dsm_pause();
+  dsm_record_stack(&log->sample);
+  uint64_t hash = hash_of(&log->sample);
+  uint32_t slot = (uint32_t)(hash % DSM_LOGGED_STACKS), at = load_relaxed(&log->written);
+  bool is_new = log->hashes[slot] != hash;
+  uint32_t words = is_new ? log->sample.words : 0;
+  const uint32_t head[] = {region, (uint32_t)page, (uint32_t)(end - page), slot, is_new ? words : SAME_STACK};
+  const uint32_t head_words = sizeof head / sizeof *head;
+  if (at - load_ordered(&log->taken) + head_words + words <= DSM_WRITE_LOG_WORDS) {
+    log->hashes[slot] = hash;
+    store_release(&log->written, append(log, append(log, at, head, head_words), log->sample.stack, words));
+  }
+  store_release(&log->locked, 0);
+}
+
+uint32_t dsm_write_log_take(struct dsm_write_log *log, uint32_t *out) {
+  uint32_t at = load_relaxed(&log->taken), end = load_ordered(&log->written), count = 0;
+  while (at != end && count < DSM_WRITE_LOG_WORDS) out[count++] = log->ring[at++ % DSM_WRITE_LOG_WORDS];
+  store_release(&log->taken, end);
+  return count;
+}

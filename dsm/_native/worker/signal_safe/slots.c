@@ -1,0 +1,433 @@
+/* Questions to the manager.  A thread posts its question in a slot of its worker's control block and waits for the
+ * answer there.
+ *
+ * The signal handler asks for pages in this way (handler.c), and Python code for everything else (dsm_call_begin).
+ *
+ * The number of a call combines its slot with the worker's generation.  After a restart of the worker, the same slot
+ * may belong to another thread.  A call from before the restart then ends with the status `closed` and does not free
+ * the slot.
+ */
+#include "common/signal_safe/local_barrier.h"
+#include "worker/signal_safe/profile/timer.h"
+#include "worker/worker.h"
+
+#include <poll.h>
+
+#define PEER_SPIN_FACTOR 20 /* an answer from another node takes longer, and a sleeping thread cannot run commands */
+#define SLICE_NS 100000000u /* a sleeping thread checks the state of the worker this often */
+
+/* ---- posting ---- */
+
+SIGNAL_SAFE static int take_free_slot(void) {
+  for (uint32_t word = 0; word < DSM_SLOTS / 64; word++) {
+    _Atomic uint64_t *used = &dsm_worker.control_block->used[word];
+    uint64_t old = load_relaxed(used);
+    while (~old) {
+      uint32_t bit = (uint32_t)__builtin_ctzll(~old);
+      if (atomic_compare_exchange_weak(used, &old, old | UINT64_C(1) << bit)) return (int)(word * 64 + bit);
+    }
+  }
+  return -EAGAIN;
+}
+
+SIGNAL_SAFE int dsm_slot_take(uint32_t *status) {
+  int slot;
+  while ((slot = take_free_slot()) < 0) {
+    dsm_check_manager();
+    if (load_ordered(&dsm_worker.lost)) *status = load_relaxed(&dsm_worker.status_lost);
+    if (load_ordered(&dsm_worker.ended)) *status = load_relaxed(&dsm_worker.status_closed);
+    if (*status) return -1;
+    sched_yield();
+  }
+  return slot;
+}
+
+SIGNAL_SAFE void dsm_slot_free(uint32_t slot) {
+  store_release(&dsm_worker.control_block->slots[slot].state, DSM_SLOT_FREE);
+  atomic_fetch_and(&dsm_worker.control_block->used[slot / 64], ~(UINT64_C(1) << slot % 64));
+}
+
+/* See dsm_control_block_wait for the manager's side. */
+SIGNAL_SAFE void dsm_ring(void) {
+  struct dsm_node_control_block *node = dsm_worker.node;
+  atomic_fetch_add(&node->doorbell, 1);
+  fence_ordered();
+  if (!load_ordered(&node->sleeping) || !atomic_exchange(&node->sleeping, 0)) return;
+  dsm_notify(dsm_worker.options.doorbell_fd);
+}
+
+/* Saves a system call for each question.  The id changes only in a forked child, which starts a new generation. */
+SIGNAL_SAFE static uint64_t cached_thread_id(void) {
+  THREAD_LOCAL volatile uint64_t id, id_generation;
+  uint32_t generation = load_relaxed(&dsm_worker.generation);
+  if (!id || id_generation != generation) {
+    id = dsm_thread_id();
+    id_generation = generation;
+  }
+  return id;
+}
+
+SIGNAL_SAFE static void fill_slot(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
+  struct dsm_slot *slot = &dsm_worker.control_block->slots[number];
+  store_relaxed(&slot->sleeping, 0);
+  store_relaxed(&slot->since, 0);
+  store_relaxed(&slot->withheld_at, 0);
+  slot->op = op;
+  slot->object = object;
+  slot->a = abc[0];
+  slot->b = abc[1];
+  slot->c = abc[2];
+  slot->ip = ip;
+  slot->thread = cached_thread_id();
+  if (load_relaxed(&dsm_worker.node->has_peers)) store_relaxed(&dsm_worker.control_block->processor, sched_getcpu());
+  store_release(&slot->state, DSM_SLOT_POSTED);
+}
+
+SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
+  fill_slot(number, op, object, abc, ip);
+  atomic_fetch_or(&dsm_worker.control_block->pending[number / 64], UINT64_C(1) << number % 64);
+  dsm_ring();
+}
+
+/* The manager uses these reports only as hints, so one is dropped when no slot is free. */
+SIGNAL_SAFE void dsm_report_touched(uint32_t region, uint64_t page) {
+  int slot = take_free_slot();
+  if (slot < 0) return;
+  const uint64_t abc[3] = {page, 0, 0};
+  dsm_slot_post((uint32_t)slot, DSM_OP_TOUCHED, region, abc, 0);
+}
+
+/* ---- calls that wait in a local barrier (local_barrier.h) ---- */
+
+/* Returns false if the slot's call cannot have a seat. */
+SIGNAL_SAFE static bool find_seat(const struct dsm_slot *slot, uint16_t *waiter) {
+  uint32_t identity = load_relaxed(&dsm_worker.control_block->identity);
+  *waiter = (uint16_t)((identity - 1) * DSM_SLOTS + (slot - dsm_worker.control_block->slots));
+  return identity && slot->op == DSM_OP_BARRIER_WAIT;
+}
+
+/* Returns false if the call must be posted instead. */
+static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
+  fill_slot(number, DSM_OP_BARRIER_WAIT, object, abc, 0);
+  uint16_t waiter;
+  if (!find_seat(&dsm_worker.control_block->slots[number], &waiter)) return false;
+  int arrival = dsm_local_barrier_arrive(&dsm_worker.node->local_barriers, waiter, object, abc[0], abc[1], dsm_now(),
+                                         abc[2] == DSM_WITH_VALUE);
+  if (arrival <= 0) return arrival == 0;
+  /* The report needs its own slot, because the manager may answer the call before it collects the report. */
+  int report = take_free_slot();
+  if (report < 0) {
+    uint32_t status = 0;
+    dsm_restore_lazily(mask); /* the wait for a slot has no time limit */
+    report = dsm_slot_take(&status);
+  }
+  if (report >= 0) dsm_slot_post((uint32_t)report, DSM_OP_GATHERED, object, abc, 0);
+  return true;
+}
+
+/* The result, if this is a call whose local round is complete; otherwise negative. */
+SIGNAL_SAFE static int64_t local_result(const struct dsm_slot *slot) {
+  uint16_t waiter;
+  return find_seat(slot, &waiter) ? dsm_seat_result(&dsm_worker.node->local_barriers, waiter) : -ENOENT;
+}
+
+SIGNAL_SAFE static int sleep_at(struct dsm_slot *slot, uint64_t timeout_ns) {
+  uint16_t waiter;
+  int woken = find_seat(slot, &waiter) ? dsm_seat_sleep(&dsm_worker.node->local_barriers, waiter, timeout_ns) : -ENOENT;
+  return woken == -ENOENT ? dsm_futex_wait(&slot->state, DSM_SLOT_POSTED, timeout_ns) : woken;
+}
+
+/* ---- waiting ---- */
+
+SIGNAL_SAFE void dsm_slots_wake(void) {
+  for (uint32_t i = 0; i < DSM_SLOTS; i++) {
+    struct dsm_slot *slot = &dsm_worker.control_block->slots[i];
+    if (load_ordered(&slot->state) == DSM_SLOT_POSTED) dsm_futex_wake(&slot->state);
+  }
+}
+
+/* The manager's pidfd becomes readable when the manager exits. */
+SIGNAL_SAFE void dsm_check_manager(void) {
+  struct pollfd manager = {.fd = dsm_worker.options.manager_pidfd, .events = POLLIN};
+  if (load_relaxed(&dsm_worker.lost) || manager.fd < 0) return;
+  if (poll(&manager, 1, 0) != 1 || !(manager.revents & POLLIN)) return;
+  store_ordered(&dsm_worker.lost, 1);
+  dsm_slots_wake();
+}
+
+/* True if no manager will answer any more; sets the status with which every wait then ends. */
+SIGNAL_SAFE static bool is_hopeless(uint32_t *status) {
+  if (load_ordered(&dsm_worker.forked) || load_ordered(&dsm_worker.lost)) {
+    *status = load_relaxed(&dsm_worker.status_lost);
+  } else if (load_ordered(&dsm_worker.ended) || !dsm_worker.control_block) {
+    *status = load_relaxed(&dsm_worker.status_closed);
+  } else {
+    return false;
+  }
+  return true;
+}
+
+SIGNAL_SAFE static bool is_over(struct dsm_slot *slot, uint32_t generation, uint32_t *status, uint64_t *result) {
+  if (load_ordered(&dsm_worker.generation) != generation) {
+    *status = load_relaxed(&dsm_worker.status_closed);
+    return true;
+  }
+  if (load_acquire(&slot->state) == DSM_SLOT_DONE) {
+    *status = slot->status;
+    *result = slot->result;
+    return true;
+  }
+  if (is_hopeless(status)) return true;
+  int64_t index = local_result(slot);
+  if (index < 0) return false;
+  *status = 0;
+  *result = (uint64_t)index;
+  return true;
+}
+
+/* Returns false if there was nothing to do. */
+SIGNAL_SAFE static bool stand_in_for_service(void) {
+  if (!dsm_has_commands()) return false;
+  if (dsm_try_commands()) {
+    dsm_ring();
+  } else {
+    dsm_nudge(dsm_worker.control_block, dsm_worker.options.nudge_fd);
+  }
+  return true;
+}
+
+SIGNAL_SAFE static void stop_standing_in(_Atomic uint32_t *pollers) {
+  /* If the worker has attached again meanwhile, this is another control block. */
+  uint32_t count = load_ordered(pollers);
+  while (count && !atomic_compare_exchange_weak(pollers, &count, count - 1)) continue;
+  stand_in_for_service();
+}
+
+/* Count the thread as a poller before it rings, because the manager may preempt it immediately. */
+SIGNAL_SAFE void dsm_post_fault(uint32_t number, uint32_t op, uint32_t region, const uint64_t abc[3], uint64_t ip) {
+  _Atomic uint32_t *pollers = &dsm_worker.control_block->pollers;
+  bool stands_in = load_relaxed(&dsm_worker.expectant_waits) && !load_relaxed(&dsm_worker.service_realtime);
+  if (stands_in) atomic_fetch_add(pollers, 1);
+  dsm_slot_post(number, op, region, abc, ip);
+  if (stands_in) stop_standing_in(pollers);
+}
+
+/* Poll for the answer.  If commands are likely, also run them (commands.c). */
+SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, uint64_t start, uint64_t spin_ns,
+                                  uint32_t *status, uint64_t *result, struct dsm_lazy_mask *mask) {
+  _Atomic uint32_t *pollers = &dsm_worker.control_block->pollers;
+  bool stands_in = dsm_expects_commands(), has_ended = false;
+  if (stands_in) {
+    dsm_block_lazily(mask);
+    atomic_fetch_add(pollers, 1);
+  }
+  for (uint64_t now = start; !has_ended && dsm_poll_again(&now, start + spin_ns);) {
+    if (stands_in && stand_in_for_service()) now = dsm_now();
+    has_ended = is_over(slot, generation, status, result);
+  }
+  if (stands_in) stop_standing_in(pollers);
+  return has_ended;
+}
+
+/* With replicas or vector times, most answers need Python in several managers, which polling would slow down. */
+SIGNAL_SAFE static bool expects_quick_peers(void) {
+  const struct dsm_node_control_block *node = dsm_worker.node;
+  return load_relaxed(&node->has_peers) && !load_relaxed(&node->replicated) && !load_relaxed(&node->has_vector_times);
+}
+
+/* The thread spins first, then sleeps.  The manager stores the answer and `state`, then loads `sleeping`.  The thread
+ * stores `sleeping`, then loads `state`, which FUTEX_WAIT does.  So either the thread sees the answer or the manager
+ * wakes it.  The thread sleeps in slices, to notice when the manager has died or the worker was stopped. */
+SIGNAL_SAFE static int wait_at_slot(uint32_t number, uint32_t generation, int64_t timeout_ns, bool once,
+                                    uint32_t *status, uint64_t *result, struct dsm_lazy_mask *mask) {
+  *result = 0;
+  if (is_hopeless(status) && !dsm_worker.control_block) return 1;
+  struct dsm_slot *slot = &dsm_worker.control_block->slots[number];
+  if (is_over(slot, generation, status, result)) return 1;
+  uint64_t start = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
+  if (expects_quick_peers()) spin_ns *= PEER_SPIN_FACTOR;
+  if (!load_relaxed(&slot->since)) store_relaxed(&slot->since, start); /* unless dsm_call_wait was called before */
+  if (timeout_ns >= 0 && (uint64_t)timeout_ns < spin_ns) spin_ns = (uint64_t)timeout_ns;
+  if (poll_slot(slot, generation, start, spin_ns, status, result, mask)) return 1;
+  dsm_restore_lazily(mask);
+  for (;;) {
+    uint64_t waited = dsm_now() - start, slice = SLICE_NS;
+    if (timeout_ns >= 0 && waited >= (uint64_t)timeout_ns) return 0;
+    if (timeout_ns >= 0 && (uint64_t)timeout_ns - waited < slice) slice = (uint64_t)timeout_ns - waited;
+    store_ordered(&slot->sleeping, 1);
+    fence_ordered();
+    int woken = sleep_at(slot, slice);
+    if (woken == -ETIMEDOUT) {
+      dsm_check_manager();
+      dsm_timer_lap();
+    }
+    if (is_over(slot, generation, status, result)) return 1;
+    if (once && (woken == -EINTR || (woken == -ETIMEDOUT && slice == SLICE_NS))) return -EINTR;
+    if (woken == -EAGAIN) sched_yield(); /* neither posted nor answered: the worker is stopping */
+  }
+}
+
+SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t timeout_ns, bool once, uint32_t *status,
+                              uint64_t *result) {
+  struct dsm_lazy_mask mask = {0};
+  int outcome = wait_at_slot(number, generation, timeout_ns, once, status, result, &mask);
+  dsm_restore_lazily(&mask);
+  return outcome;
+}
+
+/* ---- calls from Python ---- */
+
+#define STAMP_SHIFT 8
+#define STAMPS 0x7fffffu
+
+_Static_assert(DSM_SLOTS == 1 << STAMP_SHIFT, "a call's number consists of its slot and its stamp");
+
+/* Never 0: a number without a stamp is valid in every generation. */
+static uint32_t stamp_of(uint32_t generation) { return generation % STAMPS + 1; }
+
+/* Returns false if the call is from before a restart of the worker. */
+static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
+  uint32_t stamp = call >> STAMP_SHIFT;
+  *slot = call % DSM_SLOTS;
+  return stamp == 0 || stamp == stamp_of(generation);
+}
+
+static int post_call(uint32_t op, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
+  uint32_t generation = load_ordered(&dsm_worker.generation);
+  int slot = take_free_slot();
+  if (slot < 0) return slot;
+  if (op == DSM_OP_BARRIER_WAIT) add_relaxed(&dsm_worker.control_block->arrivals[object % DSM_LOCAL_BARRIERS], 1);
+  bool is_seated = op == DSM_OP_BARRIER_WAIT && take_seat((uint32_t)slot, object, abc, mask);
+  if (!is_seated) dsm_slot_post((uint32_t)slot, op, object, abc, 0);
+  return (int)(stamp_of(generation) << STAMP_SHIFT | (uint32_t)slot);
+}
+
+static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
+  if (op < DSM_OP_CALL) return -EINVAL;
+  if (!dsm_worker_runs()) return -ESRCH;
+  bool is_timed = dsm_is_timing() && dsm_time_call(op, object, abc);
+  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(op == DSM_OP_BARRIER_WAIT, mask);
+  if (is_timed) dsm_timer_unmapped();
+  int call = post_call(op, object, abc, mask);
+  if (is_timed) dsm_timer_stop();
+  return call;
+}
+
+int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
+  struct dsm_lazy_mask mask = {0};
+  int call = begin_call(op, object, (const uint64_t[]){a, b, c}, &mask);
+  dsm_restore_lazily(&mask);
+  return call;
+}
+
+int dsm_call_post(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
+  int call = dsm_call_begin(op | DSM_OP_NO_REPLY, object, a, b, c);
+  return call < 0 ? call : 0;
+}
+
+static int await_call(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result,
+                      struct dsm_lazy_mask *mask) {
+  uint32_t generation = load_ordered(&dsm_worker.generation), slot;
+  if (!find_slot(call, generation, &slot)) {
+    *status = load_relaxed(&dsm_worker.status_closed);
+    *result = 0;
+    return 1;
+  }
+  const struct dsm_slot *own = dsm_worker.control_block ? &dsm_worker.control_block->slots[slot] : NULL;
+  bool is_timed = own && dsm_is_timing() && dsm_time_call(own->op, own->object, NULL);
+  int outcome = wait_at_slot(slot, generation, timeout_ns, true, status, result, mask);
+  if (!own) return outcome;
+  bool is_granted = outcome == 1 && !*status && dsm_is_among(own->op, DSM_WAITING_CALLS);
+  if (is_granted) dsm_map_passing(own->op == DSM_OP_BARRIER_WAIT, mask);
+  if (dsm_is_timing()) dsm_timer_answered(load_relaxed(&own->withheld_at), is_granted);
+  if (is_timed) dsm_timer_stop();
+  return outcome;
+}
+
+int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result) {
+  struct dsm_lazy_mask mask = {0};
+  int outcome = await_call(call, timeout_ns, status, result, &mask);
+  dsm_restore_lazily(&mask);
+  return outcome;
+}
+
+void dsm_call_end(uint32_t call) {
+  uint32_t slot;
+  if (!dsm_worker.control_block || !find_slot(call, load_ordered(&dsm_worker.generation), &slot)) return;
+  /* Until the manager has answered, it may still write to the slot.  So the slot stays taken, unless it never
+   * answers. */
+  bool answered = load_acquire(&dsm_worker.control_block->slots[slot].state) == DSM_SLOT_DONE;
+  answered |= local_result(&dsm_worker.control_block->slots[slot]) >= 0;
+  if (answered || load_ordered(&dsm_worker.lost) || load_ordered(&dsm_worker.ended)) dsm_slot_free(slot);
+}
+
+#define BRIEF_NS 10000000 /* dsm/worker/synchronization/objects.py */
+
+/* Begin a call and wait briefly.  Returns the call, and sets `result` only if it has succeeded.  Unless the thread
+ * sleeps, signals are blocked at most once, which saves up to four system calls. */
+static int call_briefly(uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t *result) {
+  struct dsm_lazy_mask mask = {0};
+  uint32_t status;
+  uint64_t answer;
+  int call = begin_call(op, object, abc, &mask);
+  if (call >= 0 && await_call((uint32_t)call, BRIEF_NS, &status, &answer, &mask) == 1 && !status) *result = answer;
+  dsm_restore_lazily(&mask);
+  return call;
+}
+
+uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64_t c) {
+  /* Python limits the number of waiting threads. */
+  if (!dsm_worker_runs() || load_relaxed(&dsm_worker.control_block->used[1])) return 0;
+  uint64_t result = UINT64_C(1) << 63; /* becomes 0 below, so a call without a result goes to Python */
+  int call = call_briefly(op, object, (const uint64_t[]){(uint64_t)a, (uint64_t)b, c}, &result);
+  if (call < 0) return 0;
+  result += UINT64_C(1) << 63;
+  if (result <= UINT32_MAX) return (uint64_t)call;
+  dsm_call_end((uint32_t)call);
+  return result;
+}
+
+void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind, bool has_value) {
+  *party = (struct dsm_party){token, object, kind, load_ordered(&dsm_worker.generation), -1, has_value};
+}
+
+int dsm_party_meet(struct dsm_party *party) {
+  if (!dsm_worker_runs() || party->generation != load_ordered(&dsm_worker.generation)) return -EAGAIN;
+  /* Python keeps track of absent ranks, and limits the number of waiting threads. */
+  if (load_relaxed(&dsm_worker.node->replicated) || load_relaxed(&dsm_worker.control_block->used[1])) return -EAGAIN;
+  if (party->unfinished >= 0) return -EAGAIN; /* this is a signal handler */
+  uint64_t result = UINT64_MAX;
+  const uint64_t abc[3] = {party->token, party->kind, party->has_value ? DSM_WITH_VALUE : 0};
+  int call = call_briefly(DSM_OP_BARRIER_WAIT, party->object, abc, &result);
+  if (call < 0) return -EAGAIN;
+  if (party->has_value) result ^= DSM_HAS_VALUES; /* Python reports unexpected values */
+  if (result > INT32_MAX) {
+    party->unfinished = call;
+    return -EINPROGRESS;
+  }
+  dsm_call_end((uint32_t)call);
+  return (int)result;
+}
+
+int dsm_party_take(struct dsm_party *party) {
+  int call = party->unfinished;
+  party->unfinished = -1;
+  return call;
+}
+
+void dsm_value_write(const char *value, uint32_t length) {
+  uint32_t identity = dsm_worker_runs() ? load_relaxed(&dsm_worker.control_block->identity) : 0;
+  if (!identity) return;
+  struct dsm_value *own = dsm_value_of(&dsm_worker.node->local_barriers, identity - 1);
+  own->length = length = length <= DSM_VALUE_BYTES ? length : 0;
+  memcpy(own->bytes, value, length);
+}
+
+uint32_t dsm_round_buffer_read(char *to, uint32_t room) {
+  if (!dsm_worker_runs()) return 0;
+  const struct dsm_round_buffer *round_buffer = &dsm_worker.node->local_barriers.round_buffer;
+  uint32_t length = *(const volatile uint32_t *)&round_buffer->length;
+  if (length > room) return 0;
+  memcpy(to, round_buffer->bytes, length);
+  return length;
+}
