@@ -73,8 +73,6 @@ LOG_RUNS = 256 * 1024
 SOLE_WRITER_RELEASES = 3
 #: Maximum number of bytes of pages in one data message.
 MAX_DATA_BYTES = MAX_PAGE_BYTES
-#: Size in bytes of the shortest run of pages that nodes on one host copy from each other's frames.
-LOAN_MIN_BYTES = 64 * 1024
 #: Maximum number of bytes of changed pages in one message that a release sends.
 MAX_DIFF_BYTES = 4 * 1024 * 1024
 #: Maximum number of bytes of write notices that one message about a synchronization object can carry.

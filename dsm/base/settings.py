@@ -199,7 +199,7 @@ class Settings:
         "one) or `etcd://HOST:PORT,...`. Nodes that join default to the cluster's etcd.",
         flag="--metadata STORE",
     )
-    direct_copy = Variable("DSM_DIRECT_COPY", parsers.switch, True, "Copy pages within a host without TCP.")
+    direct_copy = Variable("DSM_DIRECT_COPY", parsers.switch, True, "Accepted, but has no effect.")
     huge_pages = Variable("DSM_HUGE_PAGES", parsers.switch, True, "Fill large arrays with huge pages.")
     fast_path = Variable("DSM_FAST_PATH", parsers.switch, True, "Handle common faults and calls in C.")
     hints = Variable("DSM_HINTS", parsers.switch, True, "Print a hint if false sharing slows a job down.")

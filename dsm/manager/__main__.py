@@ -195,7 +195,7 @@ def main(argv: list[str]) -> int:
     settings = Settings(os.environ)
     try:
         log.configure(os.environ)
-        _ = settings.direct_copy, settings.huge_pages  # refuse invalid values before joining a cluster
+        _ = settings.huge_pages  # refuse an invalid value before joining a cluster
     except DSMError as error:
         return _refuse(options.ready_fd, error, 2)
     name = f"@dsm-{options.name or secrets.token_hex(8)}"

@@ -222,7 +222,7 @@ class Cluster:
     metadata : str, optional
         ``"embedded"``, ``"etcd"`` or etcd's URL, as in ``dsm run --metadata``; default: DSM_METADATA.
     direct_copy : bool, optional
-        False to send all pages through TCP; default: DSM_DIRECT_COPY.
+        Accepted, but has no effect.
     memory : int or str, or a list of them, optional
         Memory limit of each node, as in ``dsm run --memory``; default: DSM_MEMORY.  A list has one limit for
         each node, and its last one also applies to nodes that are added later.
@@ -265,8 +265,6 @@ class Cluster:
         self.workers: list[Worker] = []
         self._secret = secrets.token_hex(32)
         self._settings = {} if replicas is None else {"DSM_REPLICAS": str(replicas)}
-        if direct_copy is not None:
-            self._settings["DSM_DIRECT_COPY"] = "on" if is_on(direct_copy) else "off"
         if spill is not None:
             self._settings["DSM_SPILL"] = os.fspath(spill)
         if tls is not None:

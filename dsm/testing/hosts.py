@@ -25,7 +25,7 @@ _NAMES = ("alpha", "beta", "gamma", "delta")
 _LOGIN_VARIABLES = re.compile(r"PATH|LANG|PYTHON\w+|OPENBLAS_NUM_THREADS|DSM_\w+_MARK|DSM_FAILURE_TIMEOUT")
 # `ip netns exec` creates a mount namespace, so only the command sees these mounts.
 _ENTER = """#!/bin/sh
-export HOME={home} DSM_DIRECT_COPY=off
+export HOME={home}
 exec {network} unshare --uts sh -ec '
     hostname {name}; mount -n --bind "$HOME/../hosts" /etc/hosts
     mount -n --bind "$HOME/../shm-{name}" /dev/shm; exec "$@"' sh "$@"

@@ -48,7 +48,7 @@ class Statistics:
     pages_planned
         Pages, or write access to them, that a prefetch plan obtained before a worker needed them.
     pages_direct
-        The part of `pages_in` that was copied directly from the memory of a node on the same host.
+        Always 0; kept for older programs.
     memory_used, memory_limit
         The bytes that count towards the node's memory limit right now, and that limit (0 for none).
     bytes_evicted, bytes_moved

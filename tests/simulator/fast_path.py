@@ -180,7 +180,6 @@ class FastNode(SimulatedNode):
             it.native.is_gated = self.random.random() < self._gate_chance
             it.region.set_obstacle("evicting", it.native.is_gated and self.random.random() < 0.5)
             it.native.paths_off = it.region.paths_off
-        self.native.borrowers = _NO_MARK if self.world.lends else 0
         self.call_c(self.handover.hand_over, self.world.now)
         self.finish_pass()
 

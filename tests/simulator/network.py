@@ -8,14 +8,12 @@ its end, and messages of other links may arrive in between.
   may be the header alone.
 * Sending takes time.  If a frame changes before its last byte has left, the payload is torn: its words become
   `TORN`, and `simulator.truth` reports any node that installs them.
-* Nodes on one host lend their frames, as in `dsm.manager.pages.direct_copy`.  The last byte then leaves only
-  when the receiver handles the message, or when the sender recalls the loan.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from dsm.base.limits import MAX_NODES
 from dsm.protocol.coherence.messages import Message
@@ -48,12 +46,6 @@ class Transfer:
         self.sender.sent(self)
 
 
-class LentPages(NamedTuple):
-    """A message whose pages are in the sender's frames."""
-
-    transfer: Transfer
-
-
 class SimulatedLink:
     """One direction between two nodes."""
 
@@ -65,9 +57,7 @@ class SimulatedLink:
         "_left",
         "_stuck",
         "_world",
-        "cancelled",
         "cut",
-        "loans",
         "receiver",
         "sender",
     )
@@ -85,9 +75,6 @@ class SimulatedLink:
         #: After a crash of the sender: how many arrivals may still happen.
         self._left: int | None = None
         self.cut = False
-        #: Transfers whose frames are lent, and those that were lent when the sender closed the link.
-        self.loans: list[Transfer] = []
-        self.cancelled: list[Transfer] = []
         #: Arrivals held back while the link is cut.
         self._held: list[tuple[Callable[[Any], None], Any]] = []
         #: Transfers whose last byte cannot leave while the link is cut.
@@ -117,23 +104,6 @@ class SimulatedLink:
         world.at(sent, self._leave, transfer)
         world.at(header, self._arrive, (self.receiver.deliver_header, transfer))
         world.at(end, self._arrive, (self.receiver.deliver_end, transfer))
-
-    def lend(self, transfer: Transfer) -> None:
-        """Send the header of a message with pages, and let the receiver copy the frames."""
-        self.loans.append(transfer)
-        self.send(LentPages(transfer))
-
-    def settle(self, transfer: Transfer) -> None:
-        """Copy the frames of a transfer and release them, if they are still lent."""
-        if transfer in self.loans:
-            self.loans.remove(transfer)
-            transfer.leave()
-
-    def cancel_loans(self) -> None:
-        """Release the lent frames without saving their contents."""
-        for transfer in list(self.loans):
-            self.cancelled.append(transfer)
-            self.settle(transfer)
 
     def _arrive(self, what: tuple[Callable[[Any], None], Any]) -> None:
         if self.cut:
@@ -218,7 +188,6 @@ class SimulatedNetwork:
         link = self._links.get((sender, receiver))
         if link is not None:
             link.unstick()
-            link.cancel_loans()
 
     def send(self, sender: int, receiver: int, message: Any) -> None:
         """Send a message without pages."""
@@ -227,8 +196,4 @@ class SimulatedNetwork:
     def send_pages(self, sender: int, receiver: int, message: Message, region) -> None:
         """Send a message with pages."""
         link = self.link(sender, receiver)
-        options = link.sender.options[message.region]
-        lends = self.world.lends and options.consistency != "bounded" and not options.replicas
-        # Payloads and loans share a link, as they do when a loan file is full.
-        send = link.lend if lends and message.request % 4 else link.send_transfer
-        send(region.send(link.sender, link.receiver, message))
+        link.send_transfer(region.send(link.sender, link.receiver, message))

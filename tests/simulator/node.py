@@ -32,7 +32,7 @@ from dsm.protocol.coherence.messages import (
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire.companies import ChainMessage
 from simulator.failures import BackupsComplete, EpochBegan, Losses, NodeDeclaredDead, SimulatedMembership
-from simulator.network import LentPages, SimulatedNetwork, Transfer
+from simulator.network import SimulatedNetwork, Transfer
 from simulator.program import PIN, PREFETCH, ProgramCall
 from simulator.thread import Thread
 from simulator.trace import What, message_text
@@ -145,7 +145,6 @@ class SimulatedNode:
             NodeDeclaredDead: lambda _, message: self.lost(message.node),
             EpochBegan: self._announced,
             BackupsComplete: lambda _, message: self.membership.replan(message),
-            LentPages: self.borrow,
             ChainMessage: self.replicator.receive,
         }
         #: Effects that happen immediately.
@@ -370,7 +369,6 @@ class SimulatedNode:
         home = self.live(effect.region, effect)
         for page in range(effect.page, effect.page + effect.count):
             home.truth.overwritten(self.number, page, "discards")
-            self.recall(home, page)
             if page in home.sending:
                 home.to_discard.add(page)
             else:
@@ -595,21 +593,6 @@ class SimulatedNode:
             home.changed(page)
             home.to_discard.discard(page)
             home.frames[page][:words] = transfer.payload[page - message.page][:words]
-
-    def borrow(self, sender: int, lent: LentPages) -> None:
-        """Copy pages from the sender's frames, or close the link if it has cancelled the loan."""
-        link = self.network.link(sender, self.number)
-        if lent.transfer in link.cancelled:
-            self.close(sender)
-            return
-        link.settle(lent.transfer)
-        self.header(lent.transfer)
-        self.end(lent.transfer)
-
-    def recall(self, home: NodeRegion, page: int) -> None:
-        """Save the contents of the loans that include a page."""
-        for transfer in list(home.sending.get(page, ())):
-            self.network.link(self.number, transfer.receiver.number).settle(transfer)
 
     def sent(self, transfer: Transfer) -> None:
         """Release the frames of a transfer whose last byte has left."""

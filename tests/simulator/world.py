@@ -45,8 +45,6 @@ class Timing:
     """
 
     __slots__ = ("link_high", "link_low", "link_tail", "page_high", "step_high", "step_tail", "tail_chance")
-    #: True if the nodes lend their frames whatever the seed is.
-    lends = False
 
     def __init__(self, random: Random) -> None:
         #: One step of a worker or a manager.
@@ -75,13 +73,6 @@ class SlowPages(Timing):
         self.page_high = 10_000_000
 
 
-class OneHost(Timing):
-    """Nodes that copy pages from each other's frames."""
-
-    __slots__ = ()
-    lends = True
-
-
 class World:
     """Clock, events, random numbers and trace of one simulation."""
 
@@ -89,7 +80,6 @@ class World:
         self.seed = seed
         self.random = Random(seed)
         self.timing = timing(self.random)
-        self.lends = self.timing.lends or seed % 8 == 7
         self.now = 0
         #: Events run so far.
         self.events = 0

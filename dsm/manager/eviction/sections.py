@@ -201,7 +201,7 @@ class RegionSections:
         runs = [run.span() for run in _INVALID_RUN.finditer(self.region.table.unreachable(page, count).data)]
         if not runs and not self._can_shed:
             return
-        self._recall(page, count)
+        self._detach_sends(page, count)
         for low, high in runs:
             frames.free(page + low, high - low)
         for _, index in self.keys(page, count):
@@ -210,10 +210,9 @@ class RegionSections:
             elif frames.may_be_huge(index * self.pages) and not frames.can_spill:
                 self._split(*self.run(index))
 
-    def _recall(self, page: int, count: int) -> None:
-        """End all loans and sends that refer to some frames (ordering rule 11)."""
+    def _detach_sends(self, page: int, count: int) -> None:
+        """End all sends that refer to some frames (ordering rule 11)."""
         frames = self.frames
-        self._driver.loans.recall(frames, page, count)
         for link in self._driver.links.values():
             if link.sending:
                 link.copy_queued(frames.mapped(page, count))
@@ -227,12 +226,12 @@ class RegionSections:
         held = 0 if frames.is_on_disk(page) else frames.resident(page, count)
         with contextlib.suppress(OSError):  # the section stays in memory
             if (held or is_large) and not frames.on_disk:
-                self._recall(0, table.pages)
+                self._detach_sends(0, table.pages)
                 frames.start_spilling(self._pending_pages())
                 self._driver.set_obstacle(self.number, "spilled", True)
             is_idle = len(bytes(table.state[page : page + count]).translate(None, _PENDING)) == count
             if frames.on_disk and not frames.is_on_disk(page) and is_idle:
-                self._recall(page, count)
+                self._detach_sends(page, count)
                 frames.move_to_disk(page)
                 return held
         return 0

@@ -36,7 +36,6 @@ from dsm.base.types import RegionInfo
 from dsm.errors import LimitError, Status, WireError
 from dsm.manager.core import Core
 from dsm.manager.events import Event
-from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.pages.fast_path import FastPages
 from dsm.manager.pages.payloads import Payloads, padded, trimmed
 from dsm.manager.pages.reclaimer import Reclaimer
@@ -165,13 +164,12 @@ class PageDriver:
         self.reach = core.members.reach
         self._control_block = control_block
         self._payloads = Payloads(self.engine, self.frames)
-        self.loans = FrameLoans(self.frames, core.settings.direct_copy, self._borrow)
-        self.fast = FastPages(self.engine, self.access, links, self.loans, self.perform)
+        self.fast = FastPages(self.engine, self.access, links, self.perform)
         self._has_fast_paths = core.paths.enabled
         self.updates = self.engine.updates = start_updates(
             self.engine.node, core.paths, self.frames, self.access, self._observe_frames
         )
-        self._reclaimer = Reclaimer(self.engine, self.frames, self.loans)
+        self._reclaimer = Reclaimer(self.engine, self.frames)
         #: What to do once the workers have lost access to a destroyed region or to closed sections, by a
         #: negative token.
         self._drops: dict[int, Callable[[], None]] = {}
@@ -280,7 +278,6 @@ class PageDriver:
             return
         self.events.on_dropping(number)
         self._payloads.drop_region(number)
-        self.loans.drop_region(frames)
         self._past_invalidations += self.engine.regions[number].dropped_copies
         self.fast.drop_region(number)
         self.engine.drop_region(number)
@@ -440,12 +437,6 @@ class PageDriver:
         self.engine.diff_arrived(message, frames.named(payload), payload, time.monotonic_ns())
         self.perform()
 
-    def _borrow(self, link: Link, fields: Fields) -> None:
-        """Handle a `DATA` message whose pages are still in the frames of a node on this host."""
-        message = self._checked(link, fields)
-        self.loans.copy(link, message, self.engine.wanted_runs(message))
-        self._installed(message, self.frames[message.region])
-
     def _installed(self, message: Message, frames: Frames) -> None:
         self.pages_in += message.count
         self.bytes_in += message.count * frames.page_size
@@ -481,7 +472,6 @@ class PageDriver:
     def link_lost(self, link: Link) -> None:
         """Discard the payload that was arriving over a link that has closed."""
         self._payloads.link_lost(link)
-        self.loans.link_lost(link)
 
     def node_lost(self, node: int) -> None:
         """Recover from the death of another node."""
@@ -570,11 +560,6 @@ class PageDriver:
         twins = self.twins.get(message.region)
         if twins is not None and twins.has_any(message.page, message.count):  # ordering rule 8
             self.send_data(effect.node, message, memoryview(twins.settled(message.page, message.count)))
-            return
-        link = self.reach(effect.node)
-        if link is not None and not frames.failed and self.loans.lend(link, message, self.epoch):
-            self.pages_out += message.count
-            self.bytes_out += message.count * frames.page_size
             return
         read = frames.copy if effect.live else frames.view
         self.send_data(effect.node, message, read(message.page, message.count))

@@ -8,7 +8,6 @@ from typing import Any
 
 from dsm._native import ffi, lib
 from dsm._native.paths import FastPaths
-from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.pages.handover import Handover
 from dsm.manager.peers.link import Link
 from dsm.manager.storage.access import WorkerAccess
@@ -23,8 +22,8 @@ class FastPages(Handover):
 
     Parameters
     ----------
-    engine, access, links, loans
-        The node's engine, access tables, open links and frame loans.
+    engine, access, links
+        The node's engine, access tables and open links.
     perform
         Carries out the engine's effects.
     """
@@ -34,18 +33,14 @@ class FastPages(Handover):
         engine: Engine,
         access: WorkerAccess,
         links: Mapping[int, Link],
-        loans: FrameLoans,
         perform: Callable[[], None],
     ) -> None:
         super().__init__(engine)
         self._access = access
         self._links = links
-        self._loans = loans
         self._perform = perform
         self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
         self._hooks: Any = None
-        #: What C was last told.  Most rounds of the loop change none of it, and writing to C is slow.
-        self._conditions = False, 0
 
     def start(self, paths: FastPaths, loop: Loop) -> None:
         """Let C serve pages while the loop waits, unless fast paths are turned off."""
@@ -70,7 +65,7 @@ class FastPages(Handover):
             added.native.frames = frames.address
 
     def watch(self, data: Message) -> None:
-        """Let plans learn from pages that the engine is about to receive, such as those of a frame loan."""
+        """Let plans learn from pages that the engine is about to receive."""
         reservations = self.regions.get(data.region)
         is_guess = data.count > 1 or data.flags & Flag.SPECULATIVE  # a fault reports itself
         if is_guess and reservations and not reservations.has_range_calls():
@@ -94,10 +89,7 @@ class FastPages(Handover):
         return int(lib.dsm_count_rewritable(self.regions[region].native.tables, page, last))
 
     def _before_wait(self) -> None:
-        conditions = self._access.is_revoking, self._loans.borrowers
-        if conditions != self._conditions:
-            native = self.native
-            native.engine_lowers, native.borrowers = self._conditions = conditions
+        self.native.engine_lowers = self._access.is_revoking
         if self.has_news:
             self.hand_over(time.monotonic_ns())
 

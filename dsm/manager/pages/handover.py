@@ -22,7 +22,7 @@ import numpy as np
 
 from dsm._native import ffi, lib
 from dsm.base.fast_paths import FastPath
-from dsm.base.limits import HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
+from dsm.base.limits import HOLD_NS, UNAPPLIED_MAX_NS
 from dsm.base.types import RegionInfo
 from dsm.manager.pages.plans import PlanTable
 from dsm.protocol.coherence.engine import Engine
@@ -155,7 +155,6 @@ class Handover:
                 "transitions": [list(TABLES[event][:16]) for event in _EVENTS],
                 "hold_ns": HOLD_NS,
                 "unmapped_ns": UNAPPLIED_MAX_NS,
-                "loan_bytes": LOAN_MIN_BYTES,
             },
         )
         self.plans = PlanTable(self.native, self._note, self._taken, lambda: len(engine.nodes))

@@ -42,7 +42,6 @@ def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, Relea
     inbox.families[Family.COHERENCE] = pages.message
     inbox.families[Family.BACKUP_BATCHES] = lambda link, _, it: pages.backup_batches.receive(link.node, it)
     inbox.families[Family.UPDATES] = pages.update_message
-    inbox.families[Family.LOANS] = pages.loans.receive
     inbox.on_long_pages(pages.pages, pages.received)
     members.on_announcement(MetaKind.REGION_ADD, add_region)
     members.on_announcement(MetaKind.REGION_DROP, drop_region)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import time
 
-from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Discard
@@ -19,10 +18,9 @@ _GARBAGE_PAGES, _COLLECTION_PAUSE = 1 << 18, 20
 class Reclaimer:
     """Collects unused memory until the driver can safely `free` it."""
 
-    def __init__(self, engine: Engine, frames: dict[int, Frames], loans: FrameLoans) -> None:
+    def __init__(self, engine: Engine, frames: dict[int, Frames]) -> None:
         self._engine = engine
         self._frames = frames
-        self._loans = loans
         #: Regions with enough discarded frames.
         self._due: set[int] = set()
         #: Region -> the parts that have yet to be searched for discarded frames.
@@ -77,7 +75,6 @@ class Reclaimer:
         while parts and pages < sparse.PART_PAGES:
             part = parts.pop()
             page, count = part.start, part.stop - part.start
-            self._loans.recall(frames, page, count)
             frames.reclaim(region.table.unreachable(page, count), region.is_frugal, page)
             pages += count
         return bool(parts)

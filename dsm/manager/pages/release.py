@@ -124,7 +124,6 @@ class ReleaseDriver:
         for link in self._pages.links.values():
             if link.sending:  # ordering rule 8
                 link.copy_queued(self._pages.frames[effect.region].view(0, 0).obj)
-        self._pages.loans.recall(self._pages.frames[effect.region], effect.page, effect.count)
         self.twins_of(effect.region).make(effect.page, effect.count)
 
     def _diff(self, effect: SendDiff) -> None:

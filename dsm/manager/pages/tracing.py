@@ -31,10 +31,6 @@ class TracedPageDriver(PageDriver):
         _log_received(fields)
         super().pages(link, fields)
 
-    def _borrow(self, link: Link, fields: Fields) -> None:
-        _log_received(fields)
-        super()._borrow(link, fields)
-
     def _send(self, effect: Send) -> None:
         logger.debug("to node %d: %s", effect.node, _describe(effect.message))
         super()._send(effect)

@@ -42,7 +42,6 @@ class StatisticsRequests:
         values = {
             "pages_in": pages.pages_in + fast.pages_in + updates.pages_in,
             "pages_out": pages.pages_out + fast.pages_out + updates.pages_out,
-            "pages_direct": pages.loans.pages_in,
             "bytes_in": pages.bytes_in + fast.bytes_in + updates.bytes_in,
             "bytes_out": pages.bytes_out + fast.bytes_out + updates.bytes_out,
             "messages_in": traffic.messages_in,

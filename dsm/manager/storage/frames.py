@@ -330,17 +330,6 @@ class Frames:
         else:
             write_all(self.memory_fd, data, page * self.page_size)
 
-    def read_file(self, page: int, count: int, fd: int, offset: int) -> bool:
-        """Fill frames from another memory file, starting at `offset`; return False if it is too short."""
-        self.restore(page, count)
-        at, length = page * self.page_size, count * self.page_size
-        # The kernel's copy avoids a page fault for each new frame, but is slower for allocated ones.
-        if self.is_unallocated(page) and hasattr(os, "copy_file_range"):
-            with contextlib.suppress(OSError):
-                if os.copy_file_range(fd, self.memory_fd, length, offset, at) == length:
-                    return True
-        return os.preadv(fd, [self.view(page, count)], offset) == length
-
     def is_unallocated(self, page: int) -> bool:
         """Return whether a page's frame is a hole in a memory file."""
         return not self.on_disk and is_hole(self.memory_fd, page * self.page_size, 1)

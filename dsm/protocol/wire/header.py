@@ -35,7 +35,6 @@ from dsm.protocol.wire.calls import Op, SyncKind
 from dsm.protocol.wire.companies import ChainKind
 from dsm.protocol.wire.handshake import VERSION
 from dsm.protocol.wire.membership import PAYLOAD_LIMITS
-from dsm.protocol.wire.memory.direct_copy import MAX_OFFER_BYTES, LoanKind
 from dsm.protocol.wire.memory.offers import MAX_OFFERED_PAGES, OFFERED_RUN, RoomKind
 from dsm.protocol.wire.page_backups import REPORT_KIND
 from dsm.protocol.wire.store.framing import ForwardKind
@@ -60,7 +59,6 @@ class Family(IntEnum):
     CHAIN = 4
     BACKUP_BATCHES = 5
     STORE = 6
-    LOANS = 7
     ROOM = 8
     UPDATES = 9
 
@@ -80,7 +78,6 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
     **{Family.STORE << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},
     **{Family.CHAIN << 8 | kind: 0 if kind == ChainKind.SAFE else MAX_CHANGE_BYTES for kind in ChainKind},
-    **{Family.LOANS << 8 | kind: MAX_OFFER_BYTES if kind == LoanKind.OFFER else 0 for kind in LoanKind},
     **{Family.ROOM << 8 | kind: 0 for kind in RoomKind},
     Family.ROOM << 8 | RoomKind.OFFER: MAX_OFFERED_PAGES * OFFERED_RUN.size,
     **{Family.UPDATES << 8 | kind: limit for kind, limit in updates.LENGTH_LIMITS.items()},

@@ -113,18 +113,6 @@ def in_other_network(pid: int) -> bool:
     return False
 
 
-def open_memory_file(pid: int, fd: int, name: str, flags: int) -> int:
-    """Open another process's descriptor; raise `OSError` unless it is this user's memory file `name`."""
-    handle = os.open(f"/proc/{pid}/fd/{fd}", os.O_PATH)  # has no effect on a device or pipe
-    try:
-        path = f"/proc/self/fd/{handle}"
-        if os.readlink(path) != f"/memfd:{name} (deleted)" or os.fstat(handle).st_uid != os.geteuid():
-            raise OSError(f"descriptor {fd} of process {pid} is another file, or belongs to another user")
-        return os.open(path, flags)
-    finally:
-        os.close(handle)
-
-
 def has_random_stack() -> bool:
     """Return whether the kernel chose the address of this process's stack at random."""
     personality = int(_read("self", "personality") or b"0", 16)

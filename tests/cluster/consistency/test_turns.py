@@ -51,7 +51,7 @@ def update_cyclic_rows(node):
 
 @pytest.mark.parametrize("nodes", [2, 3, 4])
 def test_round_robin_rows_are_relayed(nodes):
-    with Cluster(nodes=nodes, direct_copy=False) as cluster:
+    with Cluster(nodes=nodes) as cluster:
         are_exact, faults = zip(*cluster.all(update_cyclic_rows, timeout=90), strict=True)
     assert all(are_exact)
     # At least 2400 without relaying.  `statistics` disturbs one step of each group.
@@ -74,7 +74,7 @@ def smooth_columns(node, width):
 
 @pytest.mark.parametrize(("nodes", "width"), [(2, 3000), (2, 4000), (3, 3000), (2, 12000), (3, 8000)])
 def test_a_stencil_that_is_divided_by_columns_is_relayed(nodes, width):
-    with Cluster(nodes=nodes, direct_copy=False) as cluster:
+    with Cluster(nodes=nodes) as cluster:
         parts, faults = zip(*cluster.all(smooth_columns, width, timeout=90), strict=True)
     row = np.zeros(width, "i8")
     for _ in range(36):

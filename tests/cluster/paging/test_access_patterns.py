@@ -20,7 +20,7 @@ FACTORS = {"sequential": 3, "release": 5}
 
 @pytest.fixture(scope="module", params=[2, 3, 4])
 def cluster(request):
-    with Cluster(nodes=request.param, direct_copy=False) as cluster:
+    with Cluster(nodes=request.param) as cluster:
         yield cluster
 
 
@@ -98,7 +98,7 @@ def _read_slowly(node, step_pages):
 
 @pytest.mark.parametrize("step_pages", [1, 4, 10, 20])
 def test_a_slow_walk_over_unchanged_pages_keeps_its_read_ahead(step_pages):
-    with Cluster(nodes=2, direct_copy=False) as cluster:
+    with Cluster(nodes=2) as cluster:
         assert cluster.all(_read_slowly, step_pages)[1] < ROWS // 4
 
 
@@ -117,7 +117,7 @@ def _exchange_columns(node, consistency):
 @pytest.mark.skipif(not settings.fast_path, reason="only the fast path runs plans")
 @pytest.mark.parametrize("consistency", ["sequential", "release"])
 def test_thousands_of_planned_single_pages_need_few_signals(consistency):
-    with Cluster(nodes=2, direct_copy=False) as cluster:
+    with Cluster(nodes=2) as cluster:
         for history in cluster.all(_exchange_columns, consistency):
             planned = history[7].pages_planned - history[6].pages_planned
             assert 2000 < planned < 4000 or consistency == "release"  # 3000 are needed

@@ -148,7 +148,6 @@ def _allocates_ahead():
 @pytest.mark.skipif(_LINUX < (5, 14), reason="needs MADV_POPULATE_WRITE")
 @pytest.mark.skipif(gets_huge_pages_unasked(), reason="needs frames that are allocated one by one")
 def test_a_manager_allocates_frames_while_it_waits_for_a_long_transfer(monkeypatch):
-    monkeypatch.setenv("DSM_DIRECT_COPY", "off")
     monkeypatch.setenv("DSM_HUGE_PAGES", "off")
     monkeypatch.setenv("DSM_FAST_PATH", "1")  # `three` may have turned it off for the module
     # If a timer wakes the engine just before the fault, it adopts the requests and allocates nothing.

@@ -17,7 +17,7 @@ SPARSE = np.random.default_rng(0).permutation(range(0, PAGES, 16)).tolist()
 
 @pytest.fixture
 def cluster():
-    with Cluster(nodes=2, direct_copy=False) as cluster:
+    with Cluster(nodes=2) as cluster:
         yield cluster
 
 

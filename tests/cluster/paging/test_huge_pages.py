@@ -41,7 +41,7 @@ def _huge_bytes(manager):
 
 def test_the_writer_and_the_reader_of_a_large_array_get_huge_pages(monkeypatch):
     monkeypatch.setenv("DSM_FAST_PATH", "on")
-    with Cluster(nodes=2, direct_copy=False) as cluster:
+    with Cluster(nodes=2) as cluster:
         writer, reader = cluster.workers
         for worker in cluster.workers:
             worker.call(_create, 129)
@@ -87,9 +87,8 @@ def _fill_another(node, nbytes):
     return bool(np.all(other == 7))
 
 
-@pytest.mark.parametrize("direct_copy", [False, True])
-def test_a_node_that_runs_short_frees_the_obsolete_parts_of_its_huge_pages(direct_copy):
-    with Cluster(nodes=2, memory=[64 * MIB, "1G"], direct_copy=direct_copy) as cluster:
+def test_a_node_that_runs_short_frees_the_obsolete_parts_of_its_huge_pages():
+    with Cluster(nodes=2, memory=[64 * MIB, "1G"]) as cluster:
         (small, large), manager = cluster.workers, cluster.managers[0]
         for worker in cluster.workers:
             worker.call(_create, 160)

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.skipif(not settings.fast_path, reason="the fast path is
 @pytest.fixture(scope="module", params=[(2, 1), (3, 2), (4, 2)], ids=lambda shape: f"{shape[0]}x{shape[1]}")
 def cluster(request):
     nodes, workers = request.param
-    with Cluster(nodes=nodes, workers=workers, direct_copy=nodes == 3) as cluster:
+    with Cluster(nodes=nodes, workers=workers) as cluster:
         yield cluster
 
 
@@ -268,7 +268,7 @@ def _count_kernel(node, name, consistency, size):
     [("stencil", SIDE, 2, 1), ("stencil", SIDE, 4, 2), ("gradient", 200, 2, 1), ("pipeline", 20_000, 2, 1)],
 )
 def test_a_repeating_step_runs_no_python(name, size, nodes, workers, consistency):
-    with Cluster(nodes=nodes, workers=workers, direct_copy=False) as cluster:
+    with Cluster(nodes=nodes, workers=workers) as cluster:
         counts = np.array(cluster.all(_count_kernel, name, consistency, size)[::workers])
     events, sent, planned = counts.transpose(1, 0, 2)  # by node and window
     steps = sum(WINDOWS)
@@ -290,7 +290,7 @@ def _bytes_sent_in_buckets(node, consistency):
 
 @pytest.mark.parametrize("consistency", ["sequential", "release"])
 def test_a_bulk_exchange_sends_its_data_once(consistency):
-    with Cluster(nodes=2, direct_copy=False) as cluster:
+    with Cluster(nodes=2) as cluster:
         sent = sum(cluster.all(_bytes_sent_in_buckets, consistency))
     exchanged = 8 * KERNELS["buckets"].size  # each rank sends half of its keys
     read_by_the_check = exchanged  # rank 0 reads the other rank's half of the result

@@ -19,7 +19,7 @@ from simulator.node import SimulatedNode
 from simulator.program import ProgramCall, Style
 from simulator.thread import Thread
 from simulator.worker import LEVEL, LOCKED, MARK, PINNED, SERVICE_RUN, SimulatedWorker
-from simulator.world import OneHost, SlowPages
+from simulator.world import SlowPages
 
 mutant = Mutants()
 
@@ -271,16 +271,6 @@ def punched_while_sending(do_discard, node, effect):
     frames = node.live(effect.region, effect)
     for page in range(effect.page, effect.page + effect.count):
         frames.destroy(page)
-
-
-@mutant(61, breaks=SimulatedNode.recall, timing=OneHost)
-def lent_frame_punched(recall, node, frames, page):
-    """A lent frame is discarded before the lender has saved it."""
-    if any(
-        t in node.network.link(node.number, t.receiver.number).loans for t in frames.sending.get(page, ())
-    ):
-        frames.destroy(page)
-    recall(node, frames, page)
 
 
 @mutant(12, breaks=Holder._start)

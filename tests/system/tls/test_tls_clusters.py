@@ -44,7 +44,7 @@ def reads_everything(node):
 @pytest.mark.parametrize("tls", [False, True])
 def test_the_network_shows_pages_only_without_tls(tls):
     with (
-        Cluster(workers=0, tls=tls, direct_copy=False, replicas=0, metadata="embedded") as cluster,
+        Cluster(workers=0, tls=tls, replicas=0, metadata="embedded") as cluster,
         recording_proxy(cluster.managers[0].listen) as (cluster.managers[0].listen, streams),
     ):
         cluster.add_node()
@@ -69,7 +69,7 @@ def exchange(node):
 def test_links_open_on_first_use_next_to_a_stalled_handshake(monkeypatch):
     monkeypatch.setenv("DSM_MESH_NODES", "1")
     with (
-        Cluster(nodes=3, tls=True, direct_copy=False) as cluster,
+        Cluster(nodes=3, tls=True) as cluster,
         socket.create_connection(parse_address(cluster.managers[1].listen)) as stalled,
     ):
         stalled.send(b"\x16\x03")

@@ -9,6 +9,7 @@
  * nothing and returns false, and a message that cannot be handled stays in the inbox.
  */
 #include "manager/fast_path/roles.h"
+#include "manager/paths.h"
 
 #define FAULT_BATCH 32   /* read-ahead sees random reads in batches of this size */
 #define MOST_DOUBLINGS 2 /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
@@ -41,7 +42,7 @@ static region_t *available(const struct dsm_fast *path, uint64_t number, uint64_
   region_t *region = find_region(path, number);
   if (!region || region->closed || path->is_stuck || !has_room(path)) return NULL;
   if (!count || page >= region->pages || count > request_end(region, page) - page) return NULL;
-  return allows_bulk(region) || (count == 1 && region->page_size < path->loan_bytes) ? region : NULL;
+  return allows_bulk(region) || (count == 1 && region->page_size < DSM_INLINE_BYTES) ? region : NULL;
 }
 
 /* ---- the inbox ---- */

@@ -172,10 +172,8 @@ struct dsm_fast {
   uint32_t node;
   uint8_t transitions[10][16]; /* by event and state */
   uint64_t hold_ns, unmapped_ns;
-  uint64_t dead;       /* a bit for each node below 63 */
-  uint64_t borrowers;  /* the nodes to which the engine may lend long runs ... */
-  uint64_t loan_bytes; /* ... of at least this size */
-  bool engine_lowers;  /* the engine is waiting for an acknowledgement from a worker */
+  uint64_t dead;      /* a bit for each node below 63 */
+  bool engine_lowers; /* the engine is waiting for an acknowledgement from a worker */
   /* Both sides continue these numbers: */
   uint32_t last_request;
   uint64_t last_token;

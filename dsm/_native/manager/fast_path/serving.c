@@ -249,16 +249,14 @@ static bool is_held(struct dsm_fast *path, const message_t *pages) {
   return false;
 }
 
-static bool is_for_engine(const struct dsm_fast *path, const region_t *region, const message_t *request) {
+static bool is_for_engine(const region_t *region, const message_t *request) {
   if (has_note(region, request, DSM_NOTE_BUSY | DSM_NOTE_PINNED | DSM_NOTE_HELD)) return true;
-  /* Only the engine can void a read-ahead (ordering rule 5), and lend frames. */
-  if (memchr(region->states + request->page, READING_AHEAD, request->count)) return true;
-  return request->kind == FETCH && !(request->flags & PLANNED) && path->borrowers & BIT(request->node) &&
-         (uint64_t)request->count * region->page_size >= path->loan_bytes;
+  /* Only the engine can void a read-ahead (ordering rule 5). */
+  return memchr(region->states + request->page, READING_AHEAD, request->count);
 }
 
 enum outcome dsm_revoke_copy(struct dsm_fast *path, region_t *region, message_t *request) {
-  if (is_for_engine(path, region, request)) return REFUSED;
+  if (is_for_engine(region, request)) return REFUSED;
   if (follows_revocation(path, request) || is_deferred(path, region, request)) return WAITS;
   message_t run = *request;
   const uint8_t *states = region->states + run.page;
@@ -284,7 +282,7 @@ static enum outcome serve_as_home(struct dsm_fast *path, region_t *region, const
   if (get->node == path->node || is_unclaimed || region->twinned[page] || region->copysets[page] >> NODES) {
     return REFUSED;
   }
-  if ((state != SHARED && state != EXCLUSIVE) || is_for_engine(path, region, get)) return REFUSED;
+  if ((state != SHARED && state != EXCLUSIVE) || is_for_engine(region, get)) return REFUSED;
   if (state == EXCLUSIVE && !region->copysets[page]) {
     begin_revocation(path, region, get); /* ordering rule 8 */
   } else {
