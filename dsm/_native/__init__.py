@@ -34,7 +34,7 @@ _unpack: Any = ffi.unpack
 
 #: Access levels in a wanted or applied table, and the other bits of their bytes (shared.h).
 NONE, READ, WRITE = 0, 1, 3
-LEVEL, LEAVES, MARK, PINNED, LOCKED = 0x03, 0x08, 0x10, 0x40, 0x80
+LEVEL, PINNED, LOCKED = 0x03, 0x40, 0x80
 
 #: A *slab* is an aligned range of frames with the size of a huge page.  The kernel also caches files in units
 #: of up to this size, and a write needs disk space for the whole unit.
@@ -42,7 +42,7 @@ SLAB_BYTES = 2 << 20
 
 #: Operations that a slot can request.  `OP_DONE` reports finished revocations.  Calls from Python begin at
 #: `OP_CALL`.
-OP_FAULT_READ, OP_FAULT_WRITE, OP_TOUCHED, OP_ANNOUNCE, OP_DONE, OP_CALL = 1, 2, 3, 5, 15, 16
+OP_FAULT_READ, OP_FAULT_WRITE, OP_ANNOUNCE, OP_DONE, OP_CALL = 1, 2, 5, 15, 16
 OP_REMOTE_LOAD, OP_REMOTE_STORE = 6, 7
 OP_TAKE_ROWS, OP_ADD_ROWS = 8, 9
 #: Flag of a call that gets no answer.
@@ -62,7 +62,6 @@ COUNTERS = (
 
 #: The start of a `struct dsm_sample`, its size, and the number of samples in a worker's control block.
 _SAMPLE_HEAD, _SAMPLE_BYTES, _SAMPLES = struct.Struct("QIII"), 4096, 16
-_NO_MARK = (1 << 64) - 1
 _NOTHING: list[Any] = []
 
 _ADVICE = {
@@ -367,12 +366,9 @@ class Tables:
         """Detach a worker's applied table, if there is one."""
         lib.dsm_tables_remove(self._tables, worker)
 
-    def raise_(self, page: int, count: int, level: int, mark: int = _NO_MARK) -> None:
-        """Raise the wanted level of pages to at least `level`.
-
-        Workers report the first access to page `mark`.
-        """
-        self._c_raise(self._tables, page, count, level, mark)
+    def raise_(self, page: int, count: int, level: int) -> None:
+        """Raise the wanted level of pages to at least `level`."""
+        self._c_raise(self._tables, page, count, level)
 
     def set_expiry(self, page: int, count: int, time: int) -> None:
         """Call this before `raise_`: READ access to these pages expires at `time` (CLOCK_MONOTONIC in ns)."""

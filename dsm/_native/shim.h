@@ -54,10 +54,9 @@ int dsm_control_block_add_path(struct dsm_control_block *control_block, void *pa
 struct dsm_links *dsm_control_block_links(struct dsm_control_block *control_block);
 /* A counter that increases whenever the wait collects a worker's synchronization call. */
 uint32_t *dsm_control_block_interval(struct dsm_control_block *control_block);
-/* Answer the question in a slot and wake its thread, unless a fast path withholds the answer until dsm_resume. */
+/* Answer the question in a slot and wake its thread, unless a fast path withholds the answer for now. */
 void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot, uint32_t status,
                   uint64_t result);
-void dsm_resume(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot);
 /* The same for an answer that the hook `answer` has withheld.  Other paths may still withhold it. */
 void dsm_answer_again(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot);
 /* Store why an access got no memory.  The answer to its thread carries `number`. */
@@ -164,12 +163,11 @@ void dsm_tables_free(struct dsm_tables *tables);
 int dsm_tables_add(struct dsm_tables *tables, uint32_t worker, int applied_fd);
 int dsm_tables_remove(struct dsm_tables *tables, uint32_t worker);
 
-/* Raise the wanted level of `count` pages to at least `level`, which may include DSM_RELEASE_HINTS.  Page `mark` gets
- * DSM_MARK (UINT64_MAX: no page). */
-void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t mark);
+/* Raise the wanted level of `count` pages to at least `level`, which may include DSM_SELF_BITS. */
+void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level);
 /* Call this before dsm_raise: read access to these pages expires at `time` (CLOCK_MONOTONIC in ns). */
 void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, uint64_t time);
-/* Lower the wanted level to at most `level`, clear marks, and post a command to each worker that may have more access.
+/* Lower the wanted level to at most `level`, and post a command to each worker that may have more access.
  * Returns the number of those workers, with awaited[2*i..] = worker, sequence.  A worker has lost the access when its
  * commands_done reaches the sequence.  If copies expire, lower them to DSM_NONE, never to DSM_READ: a worker that
  * already reads the page would get no command and would miss the new expiry. */
@@ -182,14 +180,9 @@ int dsm_lower_runs(struct dsm_tables *tables, const uint64_t *runs, uint64_t cou
 int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited);
 /* Find out whether workers use these pages, in aligned pieces of 1 << order pages (shared.h). */
 void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t order);
-/* Count the consecutive pages from `page` up or down to `last` that are writable, or were until another node read them.
- * Returns 0 unless `page` itself was downgraded in this way. */
-uint64_t dsm_count_rewritable(struct dsm_tables *tables, uint64_t page, uint64_t last);
-/* Store 1 for each page that was probed and that no worker has used since, otherwise 0. */
-void dsm_read_probes(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out);
-/* The same for the pages that were last granted for writing, and have no probe. */
-void dsm_read_written(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out);
-/* End the probe of a page.  True if it had one, and no worker has used its piece. */
+/* True if a page was probed, and no worker has used its piece since. */
+_Bool dsm_has_probe(struct dsm_tables *tables, uint64_t page);
+/* The same, but also end the probe. */
 _Bool dsm_end_probe(struct dsm_tables *tables, uint64_t page);
 /* Change and read a region's struct dsm_gate. */
 void dsm_set_gate(struct dsm_tables *tables, uint8_t order);

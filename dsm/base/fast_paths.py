@@ -75,7 +75,7 @@ _EFFECTS: dict[Obstacle, _Effect] = {
     ),
     "bounded": _Effect(_ALL_C | FastPath.REMOTE_ACCESS, "its copies expire", 'use consistency="release"'),
     "home-based": _Effect(
-        _PREFETCHING | FastPath.SYNCHRONIZATION,
+        _ALL_C | FastPath.SYNCHRONIZATION,
         "it uses the home-based protocol",
         "run without --check-races and DSM_SINGLE_WRITER=off",
     ),

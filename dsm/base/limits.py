@@ -49,17 +49,6 @@ ADDRESS_WAIT_S = 5.0
 
 #: Size in bytes of a block of pages that share an arbiter.  A request never crosses the end of a block.
 DIRECTORY_BLOCK_BYTES = 1024 * 1024
-#: Sizes in bytes of the first and the largest read-ahead window.
-READ_AHEAD_MIN_BYTES = 16 * 1024
-READ_AHEAD_MAX_BYTES = 1024 * 1024
-#: Size in bytes of the largest window for consecutive write faults.  It is smaller than the read-ahead window
-#: because writing invalidates the copies on other nodes.  Untouched pages, and writes after a long read,
-#: get the read-ahead window.
-WRITE_AHEAD_MAX_BYTES = 256 * 1024
-#: If a worker's steps are at most this many bytes long, read-ahead also fetches the pages between them.
-SCAN_STEP_MAX_BYTES = 32 * 1024
-#: Sizes in bytes of the blocks that dense random access fetches.
-DENSE_BLOCK_BYTES = (64 * 1024, 256 * 1024, 1024 * 1024)
 #: Maximum number of bytes that a prefetch or pin can have requested but not yet received.
 BULK_WINDOW_BYTES = 8 * 1024 * 1024
 #: With first-touch placement, the first node that touches a page becomes the home of a whole block of pages.
@@ -106,14 +95,9 @@ TURN_WAIT_MAX_NS = 2_000_000_000
 #: How long a revocation waits for a worker to map a page that it was granted.  The worker may be stopped.
 UNAPPLIED_MAX_NS = 50_000_000
 
-#: After a grant, a thread waits for the pages of a prefetch plan until none has arrived for this long.
-#: Each 256 runs that are not relayed add the same time again.
-PLAN_TIMEOUT_NS = 3_000_000
-#: A node defers an early request for at most this long after its threads have last arrived at a barrier.
-#: A thread also waits this long for the next page that it has announced.
-#: A node keeps relayed spans for this long per 4 MiB after their arrival, and at most 25 times as long.
-#: In sparse spans, a run counts as at most 64 KiB.
-PLAN_DEFERRAL_NS = 20_000_000
+#: A thread waits for announced pages until none has arrived for this long.  A node keeps relayed pages for
+#: this long per 4 MiB after their arrival, and at most 25 times as long.
+PREFETCH_PATIENCE_NS = 20_000_000
 
 #: The rows of one remote access have at most this size (`struct dsm_remote_area`).
 MAX_REMOTE_BYTES = 1024 * 1024
@@ -252,10 +236,8 @@ OBJECT_TRANSFER_THREADS = 8
 
 assert MAX_PAGE_BYTES % OS_PAGE_BYTES == 0
 assert DIRECTORY_BLOCK_BYTES <= MAX_DATA_BYTES
-assert READ_AHEAD_MAX_BYTES <= DIRECTORY_BLOCK_BYTES
 assert BULK_WINDOW_BYTES >= 2 * DIRECTORY_BLOCK_BYTES, "one request is in progress while another is answered"
 assert DIRECTORY_BLOCK_BYTES % CLAIM_BYTES == 0, "a block has one arbiter"
-assert READ_AHEAD_MIN_BYTES <= READ_AHEAD_MAX_BYTES
 assert MAX_NODES < 1 << 14, "an owner and its mark for lost pages fit into a signed 16-bit number"
 assert MAX_REPLICATED_NODES <= 64, "the writers of a page with backup batches are one 64-bit word"
 assert ADDRESS_LOW % ADDRESS_ALIGNMENT == 0 and ADDRESS_HIGH % ADDRESS_ALIGNMENT == 0

@@ -150,7 +150,6 @@ class Manager:
         try:
             self.core.loop.run()
         finally:
-            self.pages.fast.plans.resume_threads()
             self.job.close()
             self.core.close()
             self.role.close()

@@ -174,11 +174,11 @@ class Manager:
     It answers faults on pages in `refuse` with an error, and those on pages in `silent` only on request.
     """
 
-    def __init__(self, node: Node, control: socket.socket, around: int = 1, mark: bool = False,
+    def __init__(self, node: Node, control: socket.socket, around: int = 1,
                  refuse: dict[str, int] | None = None, silent: tuple[int, ...] = ()) -> None:  # fmt: skip
         self.node = node
         self.control = control
-        self.around, self.mark = around, mark
+        self.around = around
         self.refuse, self.silent = refuse or {}, silent
         self.control_block = _native.ControlBlock(node.node_fd, node.doorbell_fd)
         for number in range(node.workers):
@@ -217,8 +217,6 @@ class Manager:
         if op in (_native.OP_FAULT_READ, _native.OP_FAULT_WRITE):
             self.log.append(event)
             self.fault(worker, slot, op, number, a)
-        elif op == _native.OP_TOUCHED:
-            self.log.append(event)
         else:
             self.call(worker, slot, op, number, a)
 
@@ -231,8 +229,7 @@ class Manager:
             return
         level = _native.WRITE if op == _native.OP_FAULT_WRITE else _native.READ
         count = min(self.around, self.tables[number].pages - page)
-        marked = [page + count // 2] if self.mark and count > 1 else []
-        self.tables[number].raise_(page, count, level, *marked)
+        self.tables[number].raise_(page, count, level)
         self.control_block.complete(worker, slot, 0)
 
     def call(self, worker: int, slot: int, op: int, number: int, a: int) -> None:
@@ -276,8 +273,8 @@ class Manager:
     def do_lower_runs(self, number: int, runs: list[list[int]], level: int) -> list[tuple[int, int]]:
         return self.lower_runs(number, runs, level)
 
-    def do_grant(self, number: int, page: int, count: int, level: int, mark: int = -1) -> None:
-        self.tables[number].raise_(page, count, level, *([mark] if mark >= 0 else []))
+    def do_grant(self, number: int, page: int, count: int, level: int) -> None:
+        self.tables[number].raise_(page, count, level)
 
     def do_set_expiry(self, number: int, page: int, count: int, end: int) -> None:
         self.tables[number].set_expiry(page, count, end)

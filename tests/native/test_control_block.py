@@ -194,11 +194,11 @@ def test_raising_and_lowering_change_only_their_pages(run):
         fd = fake.memfd("wanted", _native.wanted_bytes(16, False))
         tables = _native.Tables(control_block, 1, 16, fd)
         wanted = lambda: list(os.pread(fd, 16, 0))
-        tables.raise_(2, 6, _native.READ, 4)
-        assert wanted() == [0, 0, 1, 1, 1 | _native.MARK, 1, 1, 1] + [0] * 8
+        tables.raise_(2, 6, _native.READ)
+        assert wanted() == [0, 0, 1, 1, 1, 1, 1, 1] + [0] * 8
         tables.raise_(6, 4, _native.WRITE)
         tables.raise_(7, 2, _native.READ)
-        assert wanted()[2:11] == [1, 1, 1 | _native.MARK, 1, 3, 3, 3, 3, 0]
+        assert wanted()[2:11] == [1, 1, 1, 1, 3, 3, 3, 3, 0]
         assert tables.lower(3, 5, _native.READ) == []
         assert wanted()[2:11] == [1, 1, 1, 1, 1, 1, 3, 3, 0]
         assert tables.lower(0, 16, _native.NONE) == []

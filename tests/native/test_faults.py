@@ -70,26 +70,6 @@ def test_a_scan_maps_new_frames_in_shorter_runs_than_existing_ones(run):
     """)
 
 
-def test_a_marked_page_ends_the_run_and_its_first_use_is_reported(run):
-    run("""
-        node = Node(); r = node.region(pages=64)
-        with running(node, around=16, mark=True) as manager:
-            r.bytes[0]
-            assert list(r.applied()[:17]) == [_native.READ] * 8 + [0] * 9
-            assert r.wanted[8] == _native.READ | _native.MARK
-            manager.log()
-            r.bytes[8 * PAGE]
-            assert r.wanted[8] == _native.READ and list(r.applied()[8:17]) == [_native.READ] * 8 + [0]
-            assert [event[2:5] for event in manager.log()] == [[_native.OP_TOUCHED, 1, 8]]
-            for i in range(600):  # more often than there are slots
-                manager.grant(1, 20, 1, _native.READ, 20)
-                manager.lower(1, 20, 1, 0)
-                manager.grant(1, 20, 1, _native.READ, 20)
-                r.bytes[20 * PAGE]
-            assert 550 < len([event for event in manager.log() if event[2] == _native.OP_TOUCHED])
-    """)
-
-
 def test_one_access_can_cross_a_page_border(run):
     run("""
         node = Node(); r = node.region(pages=4)
@@ -179,11 +159,10 @@ def test_applying_a_range_maps_each_page_as_wanted(run):
             grant = manager.grant
             grant(1, 0, 20, _native.READ)
             grant(1, 10, 4, _native.WRITE)
-            grant(1, 30, 10, _native.WRITE, 35)
+            grant(1, 30, 10, _native.WRITE)
             levels = [1] * 10 + [3] * 4 + [1] * 6 + [0] * 10 + [3] * 10 + [0] * 24
             _native.region_apply(1, 0, 64)
             assert list(r.applied()) == levels
-            assert [event[2:5] for event in manager.log()] == [[_native.OP_TOUCHED, 1, 35]]
             assert manager.statistics()[0]["mprotects"] == 6
             _native.region_apply(1, 5, 10, 1)
             pinned = [64 if 5 <= page < 15 else 0 for page in range(64)]

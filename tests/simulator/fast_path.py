@@ -8,7 +8,6 @@ the usual checks of memory, losses and progress apply.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -36,14 +35,11 @@ from simulator.cluster import Parts, Shape, SimulatedCluster, draw_region
 from simulator.failures import Losses
 from simulator.network import Transfer
 from simulator.node import Event, SimulatedNode
-from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster, ReleaseShape
 from simulator.thread import Thread
 from simulator.trace import What
 from simulator.truth import Truth
-from simulator.worker import SimulatedWorker
 from simulator.world import Violation
 
-_NO_MARK = (1 << 64) - 1
 _LISTS = ("request", "wait", "transaction", "revocation", "inbox")
 
 
@@ -62,7 +58,7 @@ class FastNode(SimulatedNode):
         self.random = Random(f"fast path {self.world.seed} {self.number}")
         self.handover = Handover(self.engine)
         self.native = self.handover.native
-        self.handover.unused = self._draw_unused
+        self.predictor = self.handover.predictor.native
         self._callback = self.native.perform = ffi.callback(
             "bool(struct dsm_fast *, struct dsm_fast_effect *)", self._perform
         )
@@ -94,7 +90,9 @@ class FastNode(SimulatedNode):
             lib.DSM_DO_WAKE: lambda _, waiter: self._do(Wake(waiter, 0)),
             lib.DSM_DO_DISCARD: lambda pages, _: self._do(Discard(pages.region, pages.page, pages.count)),
             lib.DSM_DO_ADMIT: lambda *_: self.random.random() < 0.7,
-            lib.DSM_DO_WATCH: lambda *_: None,
+            lib.DSM_DO_PROBE: self._check_pages,
+            lib.DSM_DO_NOTE_UNUSED: self._note_unused,
+            lib.DSM_DO_TAKE_USES: lambda *_: None,
             lib.DSM_DO_ASK_ADVICE: lambda *_: self._interrupt(self._advise),
             lib.DSM_DO_CALL_ENGINE: lambda *_: self._interrupt(self.enter_python),
         }
@@ -105,10 +103,6 @@ class FastNode(SimulatedNode):
         super().add_region(region, truth, fill)
         self.handover.add_region(region)
         self.is_parked = False
-
-    def _draw_unused(self, region: int, page: int, count: int) -> bytes:
-        """Pretend that some pages were fetched in vain, depending only on their numbers."""
-        return bytes((each + self.number) % 11 < 2 for each in range(page, page + count))
 
     def _drop(self, number: int) -> None:
         self.handover.drop_region(number)
@@ -213,7 +207,12 @@ class FastNode(SimulatedNode):
         """Do what is due in C, and set a timer for C's next deadline."""
         if self.native.deadline:
             self.call_c(lib.dsm_fast_tick, self.native, self._poll_holds())
+        self.pass_at(self.advance_predictor())
         self.pass_at(self.native.deadline)
+
+    def advance_predictor(self) -> int:
+        """Let the predictor make its requests, and return its deadline."""
+        return self.call_c(lib.dsm_predictor_advance, self.predictor, self.world.now)
 
     def pass_at(self, deadline: int) -> None:
         """Make sure that a pass follows a deadline, unless it is 0."""
@@ -230,7 +229,7 @@ class FastNode(SimulatedNode):
         """Do nothing, in an event that C takes."""
 
     def _advise(self, _: Any) -> None:
-        """Do nothing, because the engine has read the log when it took the pages back."""
+        """Do nothing, because Python has given its advice when it took the pages back."""
 
     def check_c_rests(self) -> None:
         """Check that C has no unfinished work."""
@@ -250,7 +249,6 @@ class FastNode(SimulatedNode):
         """Return how to offer an event to C, by the handler that the engine would need."""
         return {
             self.fault: self._offer_fault,
-            self.touched: self._offer_touch,
             self._acknowledged: self._offer_acknowledgement,
             self._message: self._offer_message,
             self.header: self._offer_header,
@@ -283,13 +281,9 @@ class FastNode(SimulatedNode):
         if thread.worker.dead:
             return True
         thread.asked = self.ages
-        who = thread.waiter, thread.worker.number, thread.program[thread.position].ip
-        return self._took("fault", lib.dsm_fast_fault, *access, *who, self._poll_holds())
-
-    def _offer_touch(self, what: tuple[int, int, SimulatedWorker]) -> bool:
-        number, page, worker = what
-        who = number, page, worker.number
-        return worker.dead or self._took("touch", lib.dsm_fast_touched, *who, self._poll_holds())
+        who = thread.waiter, thread.worker.number
+        fault = *access, *who, self._poll_holds(), 0, thread.program[thread.position].ip
+        return self._took("fault", lib.dsm_fast_fault, [fault])
 
     def _offer_acknowledgement(self, what: tuple[int, int]) -> bool:
         for token, commanded in self.lowering.items():
@@ -342,6 +336,8 @@ class FastNode(SimulatedNode):
     def _perform(self, _: Any, effect: Any) -> bool:
         if self.dead or self._error:
             return False
+        if effect.region:  # some effects name only the pages
+            effect.message.region = effect.region.number
         try:
             return bool(self.performers[effect.kind](message_of(effect.message), effect.argument))
         except Exception as error:
@@ -366,7 +362,7 @@ class FastNode(SimulatedNode):
                     raise Violation(f"node {self.number}: C answers revocations of p{page} out of order")
         self._do((SendPages if message.kind == Kind.DATA else Send)(node, message))
 
-    def _raise_for_c(self, pages: Message, mark: int) -> None:
+    def _raise_for_c(self, pages: Message, _: int) -> None:
         """Let workers map pages.  C relies on untouched frames being zeros."""
         run = pages.region, pages.page, pages.count
         if pages.flags & Flag.FRESH:
@@ -374,7 +370,17 @@ class FastNode(SimulatedNode):
                 raise Violation(f"node {self.number}: C installs fresh pages that are not zeros")
             self._do(Fill(*run))
         level = Level.WRITE if pages.flags & Flag.WRITE else Level.READ
-        self._do(Raise(*run, int(level), -1 if mark == _NO_MARK else mark))
+        self._do(Raise(*run, int(level)))
+
+    def _check_pages(self, pages: Message, _: int) -> None:
+        if not 0 < pages.count <= self.live(pages.region, "a probe").pages - pages.page:
+            raise Violation(f"node {self.number}: C names pages {pages.page}+{pages.count}")
+
+    def _note_unused(self, pages: Message, _: int) -> None:
+        """Pretend that some pages were fetched in vain."""
+        self._check_pages(pages, 0)
+        notes = self.engine.regions[pages.region].read_ahead.native.notes
+        lib.dsm_set_bits(notes + pages.page, pages.count, lib.DSM_NOTE_UNUSED, self.random.random() < 0.2)
 
     def _lower_for_c(self, pages: Message, level: int) -> bool:
         effect = Lower(pages.region, pages.page, pages.count, level, self.native.last_token)
@@ -385,19 +391,6 @@ class FastNode(SimulatedNode):
             self.await_workers(effect.token, commanded)
             self._tokens.add(effect.token)
         return not commanded
-
-
-class FastReleaseNode(FastNode, RELEASE_PARTS.node):
-    """The same with release consistency."""
-
-    def take_back(self) -> None:
-        """Let the engine adopt C's work, and check that it knows the copies that C has fetched."""
-        records = self.native.records[0 : self.native.record_count]
-        copies = [(each.region, each.page) for each in records if each.kind == lib.DSM_DID_COPY]
-        super().take_back()
-        for number, page in copies:
-            if not self.engine.regions[number].requester.in_copyset[page]:
-                raise Violation(f"node {self.number} does not know that the home of p{page} lists it")
 
 
 class FastCluster(SimulatedCluster):
@@ -428,10 +421,6 @@ class FastCluster(SimulatedCluster):
             node.is_parked = False
 
 
-class FastReleaseCluster(FastCluster, ReleaseCluster):
-    """The same with release consistency."""
-
-
 class CalmShape(Shape):
     """Few threads on each node, so that C often finishes several operations before the engine runs again."""
 
@@ -445,9 +434,4 @@ class CalmShape(Shape):
         return shape
 
 
-class UnreplicatedShape(ReleaseShape):
-    """The shapes of `ReleaseShape` without its special cases, which include replicas."""
-
-
 FAST_PARTS = Parts(node=FastNode, shape=CalmShape)
-FAST_RELEASE_PARTS = replace(RELEASE_PARTS, node=FastReleaseNode, shape=UnreplicatedShape)

@@ -37,7 +37,7 @@ from simulator.program import PIN, PREFETCH, ProgramCall
 from simulator.thread import Thread
 from simulator.trace import What, message_text
 from simulator.truth import DISCARDED, UNFILLED, Truth
-from simulator.worker import LEVEL, LOCKED, MARK, SimulatedWorker, WorkerRegion
+from simulator.worker import LEVEL, LOCKED, SimulatedWorker, WorkerRegion
 from simulator.world import Violation, World
 
 #: What a manager has to handle: a method, and its argument.
@@ -338,8 +338,6 @@ class SimulatedNode:
         for page in range(effect.page, effect.page + effect.count):
             home.truth.raised(self.number, page, effect.level, home.frames[page])
             wanted[page] |= effect.level
-        if effect.mark != -1:
-            wanted[effect.mark] |= MARK
 
     def do_wake(self, effect: Wake) -> None:
         """Wake a thread."""
@@ -500,13 +498,6 @@ class SimulatedNode:
             if not commanded:
                 del self.lowering[token]
                 self.lowered(token)
-
-    def touched(self, what: tuple[int, int, SimulatedWorker]) -> None:
-        """Learn that a worker has used a marked page."""
-        number, page, worker = what
-        self.world.note(What.TOUCHED, self.number, worker.number, number, page)
-        if not self.regions[number].dropped and not worker.dead:
-            self.engine.touched(number, page, worker.number, self.world.now)
 
     def acknowledged(self, what: tuple[int, int]) -> None:
         """Learn that a worker has obeyed a command."""

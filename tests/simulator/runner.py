@@ -28,7 +28,7 @@ from simulator.bounded import BOUNDED_PARTS, BoundedCluster
 from simulator.cluster import Coverage, Parts, SimulatedCluster
 from simulator.companies import CompaniesCluster
 from simulator.failures import AlwaysFaults, Faults, NoFaults
-from simulator.fast_path import FAST_PARTS, FAST_RELEASE_PARTS, FastCluster, FastReleaseCluster
+from simulator.fast_path import FAST_PARTS, FastCluster
 from simulator.metadata.cluster import MetadataCluster
 from simulator.mutants import (
     Mutants,
@@ -109,9 +109,6 @@ MODELS = {
         frozenset(TRANSITIONS),
     ),
     "short": Model(FastCluster, FAST_PARTS, fast_path.mutant, 3_000, frozenset(TRANSITIONS)),
-    "short_release": Model(
-        FastReleaseCluster, FAST_RELEASE_PARTS, fast_path.release_mutant, 2_000, frozenset(TRANSITIONS)
-    ),
     "plans": Model(FastCluster, PLANS_PARTS, fast_path.plans_mutant, 3_000, frozenset(TRANSITIONS)),
     "turns": Model(TurnsCluster, TURNS_PARTS, turns.mutant, 3_000, frozenset(TRANSITIONS)),
     "remote": Model(RemoteAccessCluster, REMOTE_PARTS, remote.mutant, 3_000, frozenset(TRANSITIONS)),
@@ -121,7 +118,7 @@ MODELS = {
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),
 }
 #: Models that also run with high node numbers, as ``wide_sequential`` and so on.
-WIDE = ("sequential", "release", "release_eviction", "bounded", "short", "short_release", "plans")
+WIDE = ("sequential", "release", "release_eviction", "bounded", "short", "plans")
 MODELS |= {
     f"wide_{name}": MODELS[name]._replace(parts=replace(MODELS[name].parts, is_wide=True), mutants=Mutants())
     for name in WIDE

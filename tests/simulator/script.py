@@ -9,7 +9,6 @@ payload between ``header`` and ``end``, a `Lower` until ``lowered``, and the clo
 ``cluster nodes=3 pages=4 home=0``         start; also ``page_size=``, ``fill=``, ``timeout_ticks=``
 ``fault n1 p0 read w7 [worker=1 ip=5]``    a thread of n1 faults and waits as waiter 7
 ``prefetch n1 p0+4 read w8``               also ``pin``; ``unpin n1 p0+4 read``; ``cancel n1 w8``
-``touched n1 p4``                          a worker has used a marked page
 ``applied n1 w7``                          the woken thread has mapped its page
 ``deliver n1 n0``                          the next message on that link arrives; ``all`` for all of them
 ``header n1 n0``, ``end n1 n0``            the two halves of a message with pages
@@ -200,9 +199,6 @@ class Script:
     def do_cancel(self, words: list[str]) -> None:
         found = self.engines[number_of(words[0], "n")].cancel(number_of(words[1], "w"), self.now)
         self.output.append("found" if found else "not waiting")
-
-    def do_touched(self, words: list[str]) -> None:
-        self.engines[number_of(words[0], "n")].touched(REGION, number_of(words[1], "p"), 0, self.now)
 
     def do_applied(self, words: list[str]) -> None:
         self.engines[number_of(words[0], "n")].applied(number_of(words[1], "w"), self.now)

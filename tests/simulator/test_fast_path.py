@@ -8,32 +8,27 @@ from helpers.matrix import repeats
 from simulator import report, run_seed
 from simulator.eviction import FIRST_EVICTING_SEED
 
-_HOME = {"C took fault", "C took GET", "adopted: request", "adopted: wait", "adopted: inbox"}
-_DIRECTORY = {
-    *(f"C took {event}" for event in ("AHEAD", "FETCH", "INVALIDATE", "INVALIDATED", "GRANT", "CONFIRM")),
-    *(f"adopted: {work}" for work in ("transaction", "revocation", "payload")),
-    "C took DATA",
-    "C took lowered",
+_WORK = {
+    *(
+        f"C took {event}"
+        for event in ("fault", "GET", "AHEAD", "FETCH", "INVALIDATE", "INVALIDATED", "GRANT", "CONFIRM")
+    ),
+    *(f"adopted: {work}" for work in ("request", "wait", "inbox", "transaction", "revocation", "payload")),
 }
 _PLANS = {
     "pages planned",
     "announced runs requested",
-    "threads waiting for urgent runs",
-    "early requests waiting",
-    "upgrades served after a read",
-    "standing requests waiting",
     "requests waiting for relayed runs",
-    "grants withheld for arbitrary plans",
-    "grants withheld for learned plans",
+    "steps with arbitrary plans",
+    "steps with learned plans",
 }
 
 
 @pytest.mark.parametrize(
     ("model", "expected"),
     [
-        ("short", _HOME | _DIRECTORY),
-        ("plans", _HOME | _DIRECTORY | _PLANS),
-        ("short_release", _HOME),
+        ("short", _WORK),
+        ("plans", _WORK | _PLANS),
     ],
 )
 def test_the_rules_hold_with_every_kind_of_work_in_c(model, expected):

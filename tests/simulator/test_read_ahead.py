@@ -9,8 +9,7 @@ from random import Random
 
 import pytest
 
-from dsm.protocol.coherence.prefetch.readahead import ReadAhead
-from dsm.protocol.coherence.prefetch.strides import ONLY_FRESH
+from dsm.protocol.coherence.prefetch.read_ahead import Guess, ReadAhead
 from simulator.program import Style
 from simulator.runner import MODELS, report, run_seed
 
@@ -41,14 +40,18 @@ def test_strided_and_dense_programs(model):
     "model",
     ["sequential", "release", "bounded", "savepoints", "bounded_savepoints", "plans"],
 )
-def test_arbitrary_proposals(model, monkeypatch):
+def test_arbitrary_guesses(model, monkeypatch):
     random = Random()
 
-    def propose(ahead, page, *_):
+    def guess(ahead, page, write):
         starts = [page + random.randint(-8, 8) for _ in range(random.choice((0, 0, 0, 1, 3)))]
-        return [(start, random.randint(1, 6), random.choice((-1, start, ONLY_FRESH))) for start in starts]
+        is_untouched = ahead._may_skip_owned and random.random() < 0.3
+        end = ahead.native.pages
+        return [
+            Guess(it, min(random.randint(1, 6), end - it), is_untouched) for it in starts if 0 <= it < end
+        ]
 
-    monkeypatch.setattr(ReadAhead, "fault", propose)
+    monkeypatch.setattr(ReadAhead, "guess", guess)
     for seed in SEEDS:
         random.seed(seed)
         outcome = run_seed(seed, model=model)

@@ -26,7 +26,7 @@ from simulator.program import (
 )
 from simulator.trace import What, pages
 from simulator.truth import READ, WRITE
-from simulator.worker import LEVEL, LOCKED, MARK, PINNED, SimulatedWorker, WorkerRegion
+from simulator.worker import LEVEL, LOCKED, PINNED, SimulatedWorker, WorkerRegion
 from simulator.world import Violation
 
 #: Most neighbouring pages that the handler maps on each side of its own page.
@@ -250,11 +250,6 @@ class Thread:
     def _take(self, wanted: int) -> None:
         region = self._region()
         world = self.world
-        if wanted & MARK:
-            region.home.wanted[self._page] &= ~MARK & 0xFF
-            world.after(
-                world.pause(), self.node.post, (self.node.touched, (region.number, self._page, self.worker))
-            )
         self._held = [(self._page, wanted & LEVEL)]
         for step in (1, -1):
             page = self._page + step
@@ -270,7 +265,7 @@ class Thread:
         """Lock a neighbouring page and read its wanted level, if it is worth mapping."""
         wanted = self.worker.wanted(region, page)
         applied = region.applied[page]
-        if applied & (LOCKED | PINNED) or wanted & MARK or applied & LEVEL >= wanted & LEVEL:
+        if applied & (LOCKED | PINNED) or applied & LEVEL >= wanted & LEVEL:
             return False
         region.applied[page] |= LOCKED
         self._held.append((page, wanted & LEVEL))

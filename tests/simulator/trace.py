@@ -62,7 +62,6 @@ class What(IntEnum):
     SENT = 22
     TICK = 23
     APPLIED = 24
-    TOUCHED = 25
     DROP = 26
     DROP_MAP = 27
     ROUND = 28
@@ -107,7 +106,6 @@ _TEXT = {
     What.SENT: "the last byte of {more} to n{a} left",
     What.TICK: "ticks",
     What.APPLIED: "learns that waiter {a} applied",
-    What.TOUCHED: "learns that worker {a} touched r{b} p{c}",
     What.DROP: "drops r{a}",
     What.DROP_MAP: "worker {a} unmaps r{b} p{c} to merge maps",
     What.ROUND: "round {a} begins",
@@ -157,9 +155,8 @@ def effect_text(effect: object) -> str:
             return f"Lower r{region} {pages(page, count)} to {level_name(level)}, token {token}"
         case Fill(region, page, count):
             return f"Fill r{region} {pages(page, count)}"
-        case Raise(region, page, count, level, mark):
-            at = f", mark p{mark}" if mark != -1 else ""
-            return f"Raise r{region} {pages(page, count)} to {level_name(level)}{at}"
+        case Raise(region, page, count, level):
+            return f"Raise r{region} {pages(page, count)} to {level_name(level)}"
         case Wake(waiter, status):
             return f"Wake waiter {waiter}, status {status}"
         case Discard(region, page, count):

@@ -15,7 +15,7 @@ from simulator.truth import NONE
 from simulator.world import Violation, World
 
 #: Bits of wanted and applied bytes, as in shared.h.
-LEVEL, MARK, PINNED, LOCKED = 0x03, 0x10, 0x40, 0x80
+LEVEL, PINNED, LOCKED = 0x03, 0x40, 0x80
 #: Most pages that the service thread changes with one mprotect.
 SERVICE_RUN = 16
 

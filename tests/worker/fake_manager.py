@@ -26,7 +26,6 @@ import msgspec
 from dsm._native import (
     OP_DONE,
     OP_NO_REPLY,
-    OP_TOUCHED,
     READ,
     WRITE,
     ControlBlock,
@@ -334,8 +333,6 @@ class Manager:
     def posted(self, worker, slot, op, number, a, b, c):
         if op == OP_DONE:
             self.finish_destroying(worker, a)
-        elif op == OP_TOUCHED:
-            return
         elif op & OP_NO_REPLY:
             self.replies(self.home.request(op & ~OP_NO_REPLY, number, 0, 0, (worker, a), a, b))
         elif op < 16:

@@ -6,7 +6,7 @@
  *   node control block     node               sleeping                     doorbell
  *   worker control block   worker             commands, commands_posted,   commands_done, statistics;
  *                                             sweep; answers in slots      questions in slots; pollers, uses
- *   wanted table           region and node    the access wanted for each   clears marks, probes and hints
+ *   wanted table           region and node    the access wanted for each   clears probes and DSM_SELF_BITS
  *                                             page; expiries; zones; gate
  *   applied table          region and worker                               the access that its memory maps now give
  *   frames                 region and node    pages that arrive            pages, through its maps
@@ -46,7 +46,6 @@
 #include "common/calls.h"
 #include "common/races.h"
 #include "common/rows.h"
-#include "common/signal_safe/forecast.h"
 #include "common/signal_safe/os.h"
 #include "common/values.h"
 #include "common/waits.h"
@@ -70,10 +69,9 @@
 #define DSM_WRITE 3u
 #define DSM_LEVEL 3u /* mask */
 
-#define DSM_PUBLISHED 0x04u /* wanted, a hint: after the worker's next release, another node will read the page ... */
-#define DSM_LEAVES 0x08u    /* ... or write it (hints.c) */
-#define DSM_RELEASE_HINTS 0x0Cu
-#define DSM_MARK 0x10u     /* wanted: report the first use of this page by a worker */
+#define DSM_SELF_DOWNGRADE 0x04u  /* wanted: at its next release, a worker may drop write access ... */
+#define DSM_SELF_INVALIDATE 0x08u /* ... or all access (self_invalidation.c) */
+#define DSM_SELF_BITS 0x0Cu
 #define DSM_PROBE 0xE0u    /* wanted: if not 0, a fault maps only the page's piece, reports its use and clears this */
 #define DSM_PROBE_SHIFT 5  /* ... which has 1 << (DSM_PROBE's value - 1) pages */
 #define DSM_POISONED 0x20u /* applied: private memory covers a part of the page (poison.c) */
@@ -140,7 +138,6 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate,
 
 #define DSM_OP_FAULT_READ 1u
 #define DSM_OP_FAULT_WRITE 2u
-#define DSM_OP_TOUCHED 3u     /* a page with DSM_MARK was used; the manager frees the slot without an answer */
 #define DSM_OP_GATHERED 4u    /* a local barrier is full; the manager frees the slot without an answer */
 #define DSM_OP_ANNOUNCE 5u    /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
 #define DSM_OP_REMOTE_LOAD 6u /* access b rows of c bytes in `remote`; the first is on page a (remote.c) */
@@ -168,11 +165,10 @@ struct dsm_slot {
   uint64_t thread; /* kernel thread id */
   uint64_t result; /* the answer */
   uint32_t status;
-  uint32_t is_withheld;         /* the manager has stored the answer, but the thread must keep waiting */
-  _Atomic uint64_t since;       /* when the thread began to wait, for `dsm status`; 0: not yet */
-  _Atomic uint64_t mapped_at;   /* when the latest fault in this slot ended */
-  _Atomic uint64_t withheld_at; /* only while the wait log is on; otherwise 0 */
-  uint32_t unused[8];
+  uint32_t is_withheld;       /* the manager has stored the answer, but the thread must keep waiting */
+  _Atomic uint64_t since;     /* when the thread began to wait, for `dsm status`; 0: not yet */
+  _Atomic uint64_t mapped_at; /* when the latest fault in this slot ended */
+  uint32_t unused[10];
 };
 _Static_assert(sizeof(struct dsm_slot) == 128, "no two slots share a cache line");
 
@@ -185,7 +181,7 @@ struct dsm_command {
   uint64_t page;
 };
 
-/* ---- uses: what plans are made from (uses.c) ---- */
+/* ---- uses: what plans are made from (neighbours.c) ---- */
 
 #define DSM_USES 2048
 
@@ -276,7 +272,6 @@ struct dsm_node_control_block {
   _Alignas(64) _Atomic uint64_t write_events;
   _Alignas(64) struct dsm_cell cells[DSM_CELLS];
   struct dsm_local_barriers local_barriers;
-  struct dsm_forecasts forecasts;
   char refusals[DSM_REFUSALS][1024]; /* a ring: why the latest accesses got no memory */
   /* Counts destroyed synchronization objects by number, so that a worker can tell whether a cached name is valid. */
   _Atomic uint32_t destructions[DSM_CELLS];

@@ -91,7 +91,6 @@ struct dsm_wait_log {
   struct dsm_round_sample round; /* at which the worker is waiting */
   uint64_t round_site;
   uint64_t blocked_ns, blocker, blocker_lead;
-  uint64_t planned_ns;  /* the wait for a plan's pages, until a fault shows which line uses them */
   int64_t unsampled_ns; /* the main thread's computing that no line has yet */
 
   uint32_t site_count, wait_count;

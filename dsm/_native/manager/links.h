@@ -53,7 +53,7 @@ struct dsm_paths {
   struct dsm_path *added[DSM_PATHS];
   uint32_t count;
   bool to_python; /* the wait must return, and must call no more hooks */
-  bool has_records, wants_advice, is_busy, is_corked;
+  bool has_records, wants_advice, is_busy;
   bool needs_pass; /* the wait must not sleep before another pass */
   uint32_t parked_count;
   struct dsm_event parked[DSM_PARKED];
@@ -62,9 +62,8 @@ struct dsm_paths {
 
 /* Call the hooks of these names.  The first returns the earliest deadline, or 0. */
 uint64_t dsm_offer_pass(struct dsm_paths *paths);
-bool dsm_offer_idle(struct dsm_paths *paths, bool was_idle);
 bool dsm_offer_answer(struct dsm_paths *paths, uint32_t worker, uint32_t slot);
-bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, uint32_t slot);
+void dsm_offer_acquire(struct dsm_paths *paths, uint32_t object);
 
 /* Offer events to the hooks.  Moves those that are left for Python to the front and returns their number. */
 uint32_t dsm_offer_events(struct dsm_paths *paths, struct dsm_event *events, uint32_t count);

@@ -181,8 +181,7 @@ static void report_slot(struct dsm_worker_control_block *control_block, uint32_t
   struct dsm_slot *from = &control_block->slots[slot];
   const uint64_t values[8] = {worker, slot, from->op, from->object, from->a, from->b, from->c, from->ip};
   memcpy(event, values, sizeof values);
-  if (from->op == DSM_OP_TOUCHED || from->op == DSM_OP_GATHERED || from->op & DSM_OP_NO_REPLY)
-    free_slot(control_block, slot);
+  if (from->op == DSM_OP_GATHERED || from->op & DSM_OP_NO_REPLY) free_slot(control_block, slot);
 }
 
 static uint32_t collect_worker(struct dsm_member *member, uint32_t worker, uint64_t *events, uint32_t room) {
@@ -220,7 +219,6 @@ static uint32_t collect(struct dsm_control_block *control_block, uint64_t *event
   for (uint32_t i = 0; i < found; i++) {
     uint64_t op = events[8 * (size_t)i + 2];
     control_block->interval += op == DSM_OP_GATHERED || op >= DSM_OP_SYNC;
-    if (op == DSM_OP_GATHERED) add_relaxed(&control_block->node->forecasts.arrivals, 1);
   }
   control_block->first++; /* so that no worker is always the last one */
   control_block->unfinished = found == room;
@@ -422,7 +420,6 @@ static int serve(struct dsm_control_block *control_block, struct dsm_wait *wait,
 
 /* Send new output, and the delayed messages if they have waited long enough. */
 static void flush(struct dsm_control_block *control_block, bool all) {
-  if (control_block->paths.is_corked) return;
   dsm_links_flush(&control_block->links,
                   all || (control_block->delayed_until && dsm_now() >= control_block->delayed_until));
   if (!control_block->links.unflushed) {
@@ -430,11 +427,6 @@ static void flush(struct dsm_control_block *control_block, bool all) {
   } else if (!control_block->delayed_until) {
     control_block->delayed_until = dsm_now() + DELAY_NS;
   }
-}
-
-/* Call the `idle` hooks, unless a peer needs this manager's only processor. */
-static bool work_ahead(struct dsm_control_block *control_block, bool was_idle) {
-  return control_block->affinity != ONE_SHARED_PROCESSOR && dsm_offer_idle(&control_block->paths, was_idle);
 }
 
 static int serve_until_end(struct dsm_control_block *control_block, struct dsm_wait *wait) {
@@ -449,9 +441,8 @@ static int serve_until_end(struct dsm_control_block *control_block, struct dsm_w
       wait->wants_advice = true;
       return 0;
     }
-    bool was_idle = control_block->idle_since != 0;
-    if (!was_idle) control_block->idle_since = now;
-    bool may_rest = !is_first && !work_ahead(control_block, was_idle), sleeps = false;
+    if (!control_block->idle_since) control_block->idle_since = now;
+    bool may_rest = !is_first && !(deadline && deadline <= now), sleeps = false;
     bool is_polling = may_rest && (all_are_waiting(control_block, now) ||
                                    (polling_pays(control_block, now) &&
                                     dsm_poll_again(&now, control_block->idle_since + control_block->spin_ns)));
@@ -505,7 +496,6 @@ static struct dsm_slot *slot_of(struct dsm_control_block *control_block, uint32_
 
 static void wake(struct dsm_control_block *control_block, struct dsm_slot *slot) {
   control_block->last_work = WOKE_THREAD;
-  slot->is_withheld = false;
   store_ordered(&slot->state, DSM_SLOT_DONE);
   fence_ordered(); /* see wait_at_slot in slots.c */
   if (load_ordered(&slot->sleeping)) dsm_futex_wake(&slot->state);
@@ -520,16 +510,8 @@ void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint
   to->result = result;
   bool may_acquire = to->op >= DSM_OP_SYNC && to->op != DSM_OP_CANCEL && status != DSM_STATUS_CANCELLED;
   if ((to->is_withheld = may_acquire && dsm_offer_answer(&control_block->paths, worker, slot))) return;
-  bool is_grant = !status && dsm_is_among(to->op, DSM_WAITING_CALLS);
-  to->is_withheld = is_grant && dsm_offer_grant(&control_block->paths, to->object, worker, slot);
-  bool is_timed = to->is_withheld && load_relaxed(&control_block->members[worker].control_block->is_timing);
-  if (is_timed) store_relaxed(&to->withheld_at, dsm_now());
-  if (!to->is_withheld) wake(control_block, to);
-}
-
-void dsm_resume(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot) {
-  struct dsm_slot *to = slot_of(control_block, worker, slot);
-  if (to && to->is_withheld) wake(control_block, to);
+  if (!status && dsm_is_among(to->op, DSM_WAITING_CALLS)) dsm_offer_acquire(&control_block->paths, to->object);
+  wake(control_block, to);
 }
 
 void dsm_answer_again(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot) {
@@ -591,7 +573,7 @@ int dsm_worker_waits(struct dsm_control_block *control_block, uint32_t worker, u
   for (uint32_t i = 0; i < DSM_SLOTS && found < max_slots; i++) {
     struct dsm_slot *slot = &from->slots[i];
     if (load_acquire(&slot->state) != DSM_SLOT_POSTED || slot->op & DSM_OP_NO_REPLY) continue;
-    if (slot->op == DSM_OP_TOUCHED || slot->op == DSM_OP_GATHERED) continue;
+    if (slot->op == DSM_OP_GATHERED) continue;
     const uint64_t values[8] = {i,       slot->op, slot->object, slot->a,
                                 slot->b, slot->c,  slot->thread, load_relaxed(&slot->since)};
     memcpy(out + 8 * (size_t)found++, values, sizeof values);

@@ -43,13 +43,6 @@ void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm
   }
 }
 
-void dsm_path_arrived(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children) {
-  for (uint32_t i = 0; i < path->paths->count; i++) {
-    struct dsm_path *each = path->paths->added[i];
-    if (each->arrival) each->arrival(each, barrier, round, children);
-  }
-}
-
 void dsm_path_ask_pass(struct dsm_path *path) { path->paths->needs_pass = true; }
 
 void dsm_path_ask_advice(struct dsm_path *path) { path->paths->wants_advice = true; }
@@ -199,32 +192,22 @@ bool dsm_offer_answer(struct dsm_paths *paths, uint32_t worker, uint32_t slot) {
   return false;
 }
 
-bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, uint32_t slot) {
+void dsm_offer_acquire(struct dsm_paths *paths, uint32_t object) {
   for (uint32_t i = 0; i < paths->count; i++) {
-    struct dsm_path *path = paths->added[i];
-    if (path->grant && path->grant(path, object, worker, slot)) return true;
+    if (paths->added[i]->acquire) paths->added[i]->acquire(paths->added[i], object);
   }
-  return false;
 }
 
 uint64_t dsm_offer_pass(struct dsm_paths *paths) {
   uint64_t earliest = 0;
-  paths->is_busy = paths->is_corked = paths->needs_pass = false;
+  paths->is_busy = paths->needs_pass = false;
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     uint64_t deadline = paths->added[i]->pass ? paths->added[i]->pass(paths->added[i]) : 0;
     earliest = dsm_earlier(earliest, deadline);
     paths->is_busy |= paths->added[i]->is_busy;
-    paths->is_corked |= paths->added[i]->is_corked;
   }
   if (paths->parked_count) earliest = dsm_earlier(earliest, offer_parked(paths));
   paths->is_busy |= paths->parked_count;
   paths->to_python |= paths->wants_advice && paths->parked_count; /* Python may end the wait after its advice */
   return paths->needs_pass ? dsm_now() : earliest;
-}
-
-bool dsm_offer_idle(struct dsm_paths *paths, bool was_idle) {
-  for (uint32_t i = 0; i < paths->count; i++) {
-    if (paths->added[i]->idle && paths->added[i]->idle(paths->added[i], was_idle)) return true;
-  }
-  return false;
 }

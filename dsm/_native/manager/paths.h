@@ -63,19 +63,12 @@ struct dsm_path {
   /* A synchronization call has ended.  Return true to withhold the answer until dsm_answer_again.  This hook may run
    * while Python does. */
   bool (*answer)(struct dsm_path *path, uint32_t worker, uint32_t slot);
-  /* A path or Python has granted an object that a thread was waiting for.  Return true to withhold the answer until
-   * dsm_resume.  This hook may run while Python does. */
-  bool (*grant)(struct dsm_path *path, uint32_t object, uint32_t worker, uint32_t slot);
-  /* All threads of this node have arrived at a round of a barrier, and its message is about to be sent.
-   * `children` is 0 except at the root of the barrier's tree. */
-  void (*arrival)(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children);
-  /* Called between two passes of the wait.  Returns the time by which it must be called again, or 0. */
+  /* A thread's wait for a barrier, lock or other object has succeeded.  This hook may run while Python does. */
+  void (*acquire)(struct dsm_path *path, uint32_t object);
+  /* Called between two passes of the wait.  Returns the time by which it must be called again, or 0.  If that
+   * time has come, the wait does not sleep. */
   uint64_t (*pass)(struct dsm_path *path);
-  /* The wait is about to poll or sleep.  Return true to keep it awake for work that the path can do in advance.  Do a
-   * little of this work if `was_idle`, which means that the latest pass found no event and no socket ready. */
-  bool (*idle)(struct dsm_path *path, bool was_idle);
-  bool is_busy;   /* Python would have to adopt unfinished work, so timers that are not urgent should wait */
-  bool is_corked; /* more messages are about to follow, so the wait should send none yet */
+  bool is_busy; /* Python would have to adopt unfinished work, so timers that are not urgent should wait */
   /* Set when the path is added: */
   struct dsm_control_block *control_block; /* for dsm_complete */
   struct dsm_paths *paths;
@@ -94,8 +87,6 @@ void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header
 /* The same, but without a copy of the payload, which must be frames (ordering rule 11). */
 void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
                           struct dsm_extent frames);
-/* Call the `arrival` hooks. */
-void dsm_path_arrived(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children);
 /* Keep the wait from sleeping before another pass. */
 void dsm_path_ask_pass(struct dsm_path *path);
 /* Let Python give advice after this pass. */

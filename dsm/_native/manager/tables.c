@@ -8,7 +8,6 @@
 #include "manager/member.h"
 
 #include <fcntl.h>
-#include <stddef.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 
@@ -31,39 +30,15 @@ struct dsm_tables {
   uint32_t page_size;
   int spill_fd;
   struct sharer *sharers;
-  struct {
-    bool is_downgraded : 1; /* its latest revocation took only the write access */
-    bool was_writable : 1;  /* after its latest grant */
-  } history[];              /* of each page */
 };
 
 /* ---- tables ---- */
 
 uint64_t dsm_wanted_bytes(uint64_t pages, int expires) { return DSM_WANTED_BYTES(pages, expires); }
 
-#define MAPPED_PAGES 65536 /* a longer history gets its own map, because calloc may write all of it */
-
-static size_t size_for(uint64_t pages) { return offsetof(struct dsm_tables, history[pages]); }
-
-static struct dsm_tables *allocate(uint64_t pages) {
-  if (pages <= MAPPED_PAGES) return calloc(1, size_for(pages));
-  void *map = mmap(NULL, size_for(pages), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-  if (map == MAP_FAILED) return NULL;
-  madvise(map, size_for(pages), MADV_NOHUGEPAGE);
-  return map;
-}
-
-static void deallocate(struct dsm_tables *tables) {
-  if (tables->pages <= MAPPED_PAGES) {
-    free(tables);
-  } else {
-    munmap(tables, size_for(tables->pages));
-  }
-}
-
 struct dsm_tables *dsm_tables_new(struct dsm_control_block *control_block, uint32_t region, uint64_t pages,
                                   int wanted_fd, int expires) {
-  struct dsm_tables *tables = allocate(pages);
+  struct dsm_tables *tables = calloc(1, sizeof *tables);
   if (!tables) return NULL;
   tables->control_block = control_block;
   tables->region = region;
@@ -71,7 +46,7 @@ struct dsm_tables *dsm_tables_new(struct dsm_control_block *control_block, uint3
   tables->wanted_bytes = DSM_WANTED_BYTES(pages, expires);
   tables->wanted = dsm_map_file(wanted_fd, tables->wanted_bytes, true);
   if (!tables->wanted) {
-    deallocate(tables);
+    free(tables);
     return NULL;
   }
   if (expires) tables->expiries = (void *)(tables->wanted + DSM_EXPIRIES_AT(pages));
@@ -85,7 +60,7 @@ void dsm_tables_free(struct dsm_tables *tables) {
   while (tables->count) dsm_tables_remove(tables, tables->sharers[0].worker);
   munmap((void *)tables->wanted, tables->wanted_bytes);
   free(tables->sharers);
-  deallocate(tables);
+  free(tables);
 }
 
 int dsm_tables_add(struct dsm_tables *tables, uint32_t worker, int applied_fd) {
@@ -114,15 +89,14 @@ int dsm_tables_remove(struct dsm_tables *tables, uint32_t worker) {
 
 /* ---- granting access ---- */
 
-void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t mark) {
+void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level) {
   if (page >= tables->pages || count > tables->pages - page) return;
   for (uint64_t zone = page / DSM_ZONE_PAGES; zone < DSM_ZONES(page + count); zone++) {
     if (!load_relaxed(&tables->zones[zone])) store_ordered(&tables->zones[zone], true);
   }
   for (uint64_t p = page; p < page + count; p++) {
     uint8_t byte = (load_relaxed(&tables->wanted[p]) & (DSM_LEVEL | DSM_PROBE)) | (uint8_t)level;
-    store_release(&tables->wanted[p], p == mark ? byte | DSM_MARK : byte);
-    if (level & DSM_LEVEL) tables->history[p].was_writable = (byte & DSM_LEVEL) == DSM_WRITE;
+    store_release(&tables->wanted[p], byte);
   }
   fence_ordered();
 }
@@ -134,29 +108,10 @@ void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_
   }
 }
 
-void dsm_read_probes(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out) {
-  for (uint64_t i = 0; i < count; i++) {
-    out[i] = page + i < tables->pages && load_relaxed(&tables->wanted[page + i]) & DSM_PROBE;
-  }
-}
-
-void dsm_read_written(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out) {
-  for (uint64_t p = page; p < page + count; p++) {
-    *out++ = p < tables->pages && tables->history[p].was_writable && !(load_relaxed(&tables->wanted[p]) & DSM_PROBE);
-  }
-}
-
-uint64_t dsm_count_rewritable(struct dsm_tables *tables, uint64_t page, uint64_t last) {
-  uint64_t count = 0, step = last < page ? UINT64_MAX : 1;
-  for (uint64_t p = page; p != last + step && p < tables->pages; p += step, count++) {
-    bool is_writable = (load_relaxed(&tables->wanted[p]) & DSM_LEVEL) == DSM_WRITE;
-    if (!tables->history[p].is_downgraded && (p == page || !is_writable)) break;
-  }
-  return count;
-}
+bool dsm_has_probe(struct dsm_tables *tables, uint64_t page) { return load_relaxed(&tables->wanted[page]) & DSM_PROBE; }
 
 bool dsm_end_probe(struct dsm_tables *tables, uint64_t page) {
-  if (!(load_relaxed(&tables->wanted[page]) & DSM_PROBE)) return false;
+  if (!dsm_has_probe(tables, page)) return false;
   return atomic_fetch_and(&tables->wanted[page], (uint8_t)~DSM_PROBE) & DSM_PROBE;
 }
 
@@ -307,8 +262,7 @@ static uint64_t post_command(struct dsm_member *member, uint32_t region, uint64_
 static void want_at_most(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level) {
   for (uint64_t p = page, end = page + count; (p = dsm_skip_zones(tables->zones, p, end)) < end; p++) {
     uint8_t wanted = load_relaxed(&tables->wanted[p]);
-    if ((wanted & DSM_LEVEL) > level) tables->history[p].is_downgraded = level == DSM_READ;
-    /* Levels are nested sets of bits.  This also clears the mark. */
+    /* Levels are nested sets of bits. */
     store_release(&tables->wanted[p], wanted & (uint8_t)(level | DSM_PROBE));
   }
 }

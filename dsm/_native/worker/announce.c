@@ -100,7 +100,6 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
   if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.control_block->announced_locked, 1)) return false;
   write = write && !load_relaxed(&region->refusal);
   bool is_timed = dsm_time_access(DSM_WAIT_ACCESS, region, 0, write);
-  if (write) dsm_expect_writes(region, count);
   uint32_t idle = load_relaxed(&region->idle_subscripts);
   struct cursor at = {starts, starts + count, bytes, 0};
   uint64_t pages = 0;

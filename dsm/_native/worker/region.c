@@ -330,7 +330,7 @@ void dsm_recycle_forgotten(void) {
   dsm_lock(&old);
   fence_ordered();
   bool is_safe = dsm_worker.forgotten && !load_ordered(&dsm_worker.merging) &&
-                 load_ordered(&dsm_worker.commands_unlocked) && !dsm_has_errors() && dsm_prune_passing();
+                 load_ordered(&dsm_worker.commands_unlocked) && !dsm_has_errors() && dsm_forget_passing();
   while (is_safe && dsm_worker.forgotten) {
     struct dsm_region *region = dsm_worker.forgotten;
     dsm_worker.forgotten = region->next;
@@ -370,7 +370,6 @@ static bool is_writable(struct dsm_region *region, uint64_t page, uint64_t end) 
 
 int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int pin) {
   uint32_t attempt = 0;
-  dsm_stop_widening(region, false);
   while (page < end) {
     dsm_maps_check();
     dsm_page_lock(region, page);
@@ -384,9 +383,7 @@ int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int
       continue;
     }
     if (opens && !dsm_is_on_disk(region, page)) populate(region, page, after);
-    for (; page < after; page++) {
-      if (dsm_take_mark(region, page)) dsm_report_touched(region->number, page);
-    }
+    page = after;
   }
   return 0;
 }

@@ -1,10 +1,9 @@
 /* The service thread, which revokes access.
  *
  * It is a native thread that never takes the interpreter's lock and never touches a region.  So it can revoke access
- * while every Python thread waits in a fault or computes.  It does five things:
+ * while every Python thread waits in a fault or computes.  It does four things:
  *
  *   - When the manager revokes access with a command in the control block, it runs the command (commands.c).
- *   - It unmaps and reports a marked page after a thread has read it (marks.c).
  *   - It revokes pages when they expire, even if the manager is stopped.
  *   - When the manager has died, it closes every region.  Other nodes may own the pages by then, and threads that do
  *     not fault would continue to write to them.
@@ -73,13 +72,12 @@ static void sleep_until(struct dsm_worker_control_block *control_block, uint64_t
   store_ordered(&control_block->service_sleeping, 1);
   fence_ordered();
   bool work = dsm_has_commands();
-  struct pollfd fds[3] = {{.fd = dsm_worker.options.nudge_fd, .events = POLLIN},
-                          {.fd = closed ? -1 : dsm_worker.options.manager_pidfd, .events = POLLIN},
-                          {.fd = load_relaxed(&dsm_worker.mark_fd), .events = POLLIN}};
+  struct pollfd fds[2] = {{.fd = dsm_worker.options.nudge_fd, .events = POLLIN},
+                          {.fd = closed ? -1 : dsm_worker.options.manager_pidfd, .events = POLLIN}};
   if (!work && !load_ordered(&dsm_worker.service_stops) && dsm_expiry_may_sleep(until)) {
     uint64_t now = dsm_now(), rest = until > now ? until - now : 0;
     struct timespec timeout = dsm_timespec(rest);
-    ppoll(fds, 3, &timeout, NULL);
+    ppoll(fds, 2, &timeout, NULL);
   }
   dsm_expiry_awake();
   store_ordered(&control_block->service_sleeping, 0);
@@ -87,7 +85,6 @@ static void sleep_until(struct dsm_worker_control_block *control_block, uint64_t
   if ((fds[0].revents & POLLIN) && read(fds[0].fd, &count, sizeof count) < 0) { /* another read emptied it */
   }
   if (fds[1].revents) dsm_check_manager();
-  if (fds[2].revents) dsm_report_delayed_marks();
 }
 
 static void *serve(void *unused) {
@@ -119,7 +116,6 @@ static void *serve(void *unused) {
     /* With a short slice, polling would delay the worker. */
     bool may_poll = burst.slice != DSM_SLICE_SHORT && !load_relaxed(&dsm_worker.service_realtime);
     may_poll &= burst.slice == DSM_SLICE_FIXED || !load_relaxed(&dsm_worker.node->preempts);
-    may_poll &= !dsm_has_delayed_marks(); /* only a sleep notices their timer */
     if (may_poll && dsm_poll_again(&now, last_work + spin_ns)) continue;
     dsm_burst_end(&burst);
     sleep_until(control_block, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
@@ -136,10 +132,8 @@ int dsm_service_start(void) {
   store_ordered(&dsm_worker.service_realtime, 0);
   store_ordered(&dsm_worker.next_expiry, DSM_NEVER);
   store_ordered(&dsm_worker.service_sleeps_until, 0);
-  dsm_marks_open();
   int result = pthread_create(&dsm_worker.service, &attributes, serve, NULL);
   pthread_attr_destroy(&attributes);
-  if (result != 0) dsm_marks_close();
   dsm_worker.service_runs = result == 0;
   store_ordered(&dsm_worker.commands_unlocked, result == 0);
   return -result;
@@ -150,7 +144,6 @@ void dsm_service_stop(void) {
   store_ordered(&dsm_worker.service_stops, 1);
   dsm_notify(dsm_worker.options.nudge_fd);
   pthread_join(dsm_worker.service, NULL);
-  dsm_marks_close();
   dsm_lock_commands(); /* until the next start, because the control blocks are about to be replaced */
   dsm_worker.service_runs = false;
 }

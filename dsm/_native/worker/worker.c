@@ -10,7 +10,6 @@ struct dsm_worker dsm_worker = {
     .status_closed = 1,
     .status_limit = 5,
     .next_expiry = DSM_NEVER,
-    .mark_fd = -1,
 };
 
 #define LEAST_MAP_LIMIT 32  /* an instruction may need several pages at the same time */
@@ -78,7 +77,6 @@ static void in_child(void) {
   dsm_worker.options.doorbell_fd = dsm_worker.options.nudge_fd = -1; /* they belong to the parent */
   dsm_worker.options.error_fd = dsm_worker.options.manager_pidfd = -1;
   dsm_worker.service_runs = false;
-  dsm_marks_close();
   empty_control_blocks();
   dsm_poison_reset();
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
@@ -156,7 +154,7 @@ static bool slots_in_use(void) {
   for (uint32_t i = 0; i < DSM_SLOTS; i++) {
     bool used = load_ordered(&control_block->used[i / 64]) >> i % 64 & 1;
     uint32_t op = control_block->slots[i].op;
-    if (used && op != DSM_OP_TOUCHED && op != DSM_OP_GATHERED && !(op & DSM_OP_NO_REPLY)) return true;
+    if (used && op != DSM_OP_GATHERED && !(op & DSM_OP_NO_REPLY)) return true;
   }
   return false;
 }

@@ -12,9 +12,7 @@
  *   write_log.c     the source lines of writes, for the race check
  *   pages.c         page locks, and changing the access to locked pages
  *   batches.c       changing the guards of many pages together
- *   forecast.c      predicting when the node will lose a page
- *   uses.c          reporting which of the prefetched pages are used
- *   hints.c         changing the access to pages in advance
+ *   self_invalidation.c  dropping the access to pages in advance
  *   maps.c          staying below the kernel's limit of memory maps
  *   pending.c       making an exception pending in a Python thread
  *   threads.c       sending all other threads into the fault handler
@@ -28,8 +26,8 @@
  *   totals.c        samples of pages and rounds
  *   log.c           adding up waits by source line
  *   timer.c         timing a thread's waits
+ *   neighbours.c    mapping further pages with a fault
  *   slots.c         questions to the manager
- *   marks.c         reporting the mark of a page after its next read
  *   interrupt.c     Ctrl-C during a fault
  *   lock.c          acquiring and releasing a lock
  *   subscripts.c    wrappers that let fancy indices announce their pages
@@ -117,30 +115,14 @@ struct dsm_region {
 
   bool logs_writes; /* write_log.c */
 
-  /* uses.c: the latest sample of read faults, and of write faults */
-  _Atomic int samples_locked; /* if it is taken, a fault is not sampled */
-  struct dsm_probe_sample {
-    uint32_t release; /* `releases` when it began */
-    int64_t faults;
-    int64_t skipped;    /* pages between these faults */
-    int64_t jumps;      /* faults that began a new span, including the first */
-    uint64_t low, high; /* the span of the latest ones that were close together */
-    uint32_t pieces;    /* mapped since it turned out dense */
-    bool is_proven;     /* an earlier sample has stayed sparse */
-  } samples[2];
-
   /* poison.c */
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */
   _Atomic uint64_t poisonings;     /* how often a page was poisoned */
   _Atomic uint64_t unrestored;     /* OS pages that could not be restored yet: first | end << 32; 0: none */
 
-  _Atomic int32_t downgrades;       /* since the latest write fault or prefetch, less any penalties (hints.c) */
-  _Atomic bool has_widened;         /* true once a downgrade was widened */
   _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages, plus penalties */
   bool has_announced_load;          /* the latest index that ran Python was a load; under the interpreter's lock */
   struct dsm_remote_history remote; /* remote.c */
-  _Atomic uint64_t walk_end;        /* the end of the planned pages that a fault has mapped last (hints.c) */
-  _Atomic uint32_t walk_runs;       /* how many short runs in a row were close together */
 
   bool has_tail;           /* a spare page follows it, see region.c; under dsm_lock */
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
@@ -148,15 +130,13 @@ struct dsm_region {
 };
 
 #define DSM_PASSING_RUNS 32
-#define DSM_DELAYED_MARKS 16
 
-/* Pages with hints that were mapped recently. */
+#define DSM_PASSING_GAP 64 /* pages; closer runs share an entry */
+
+/* Pages with DSM_SELF_BITS that were mapped since the latest release. */
 struct dsm_passing {
   struct dsm_region *region;
   uint64_t page, end;
-  uint32_t releases; /* since their access last changed */
-  uint32_t changes;  /* of their access, in advance */
-  uint32_t isolated; /* the pages that have their own memory maps: a bit for each, modulo 32 */
 };
 
 /* The state of this process's worker.  There is one, because signal handlers belong to the whole process.  shared.h
@@ -187,11 +167,10 @@ struct dsm_worker {
   _Atomic uint64_t next_expiry;          /* the earliest expiry of a page that is mapped or about to be */
   _Atomic uint64_t service_sleeps_until; /* 0: the service thread is awake and reads next_expiry before it sleeps */
 
-  /* hints.c */
+  /* self_invalidation.c */
   _Atomic uint32_t releases;  /* calls that have released memory */
-  _Atomic int passing_locked; /* guards the rest; if it is taken, threads skip their turn */
+  _Atomic int passing_locked; /* guards the rest; if it is taken, threads do without */
   _Atomic uint32_t passing_count;
-  uint32_t arrived_in; /* the interval of this worker's latest arrival at a barrier (forecast.h) */
   struct dsm_passing passing[DSM_PASSING_RUNS];
 
   /* maps.c */
@@ -211,10 +190,6 @@ struct dsm_worker {
   _Atomic uint64_t commands_seen, expectant_waits; /* dsm_expects_commands */
   _Atomic int commands_unlocked;                   /* the service thread exists, and no thread is running commands */
   struct dsm_region *_Atomic recent_regions[DSM_RECENT_REGIONS]; /* the last one mapped, by number modulo the length */
-
-  /* marks.c */
-  _Atomic int mark_fd;                               /* a timerfd, or -1 */
-  _Atomic uint64_t delayed_marks[DSM_DELAYED_MARKS]; /* the addresses of pages; 0: none */
 
   /* service.c */
   pthread_t service;
@@ -343,18 +318,12 @@ SIGNAL_SAFE uint8_t dsm_wanted_level(struct dsm_region *region, uint64_t page, u
  * that now have more access.  Returns the end of the locked run. */
 SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, bool lower,
                                   uint64_t now);
-/* The same for a fault: extend the locked page [first, end) by pages that cost little to map with it.  Their bytes in
- * the wanted table must equal `wanted`.  Without a probe, the run grows by at most `most_bytes` in each direction. */
-SIGNAL_SAFE void dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t wanted,
-                                     uint64_t most_bytes, uint64_t now);
 /* Give the locked pages [page, end) this level and unlock them.  `pin` as in dsm_region_apply.  -ENOMEM if there are no
  * memory maps left; some of the pages may have changed then. */
 SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, int pin);
 /* Change only the maps of locked pages, before their applied levels.  After -EAGAIN, no page has gained access. */
 SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level);
 SIGNAL_SAFE int dsm_unpoison(struct dsm_region *region, uint64_t page); /* map a locked page's frame, without access */
-SIGNAL_SAFE bool dsm_take_mark(struct dsm_region *region,
-                               uint64_t page); /* clear DSM_MARK; returns whether it was set */
 /* Find the next page that is mapped or locked. */
 SIGNAL_SAFE uint64_t dsm_next_mapped(struct dsm_region *region, uint64_t page, uint64_t end);
 SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64_t end);
@@ -365,31 +334,30 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
 SIGNAL_SAFE void dsm_batch_add(struct dsm_batch *batch, uint64_t page, uint64_t end);
 SIGNAL_SAFE void dsm_batch_flush(struct dsm_batch *batch);
 
-/* ---- uses.c ---- */
+/* ---- self_invalidation.c ---- */
 
+SIGNAL_SAFE void dsm_drop_later(struct dsm_region *region, uint64_t page, uint64_t end);
+/* Call this before a call that releases memory.  It may leave signals blocked; the caller restores `mask`. */
+void dsm_drop_passing(struct dsm_lazy_mask *mask);
+bool dsm_forget_passing(void); /* empty the list, which may name closed regions; false if another thread is using it */
+
+/* ---- neighbours.c ---- */
+
+/* The locked pages [first, end) that a fault on `page` is about to map. */
+struct dsm_mapping {
+  uint64_t page, first, end;
+  uint8_t level;
+  enum dsm_scan { NO_SCAN, SCAN_OF_FRAMES, SCAN_OF_HOLES } scan; /* a hole has no frame yet */
+  uint64_t allocating_since;                                     /* only while the wait log is on; otherwise 0 */
+};
+
+/* Lock further pages that have the mapping's level.  This may lower the level, but not below `need`. */
+SIGNAL_SAFE void dsm_add_neighbours(struct dsm_region *region, struct dsm_mapping *mapping, uint32_t need,
+                                    uint64_t now);
+/* Call this once the pages are mapped and unlocked. */
+SIGNAL_SAFE void dsm_prepare_neighbours(struct dsm_region *region, const struct dsm_mapping *mapping);
+/* Tell the manager's predictor that this worker has needed these pages. */
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write);
-/* Report the use of a probed piece, and return the level to map it with.  A piece that was fetched for writing keeps
- * its probe until it is written. */
-SIGNAL_SAFE uint8_t dsm_use_piece(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, uint32_t need);
-/* Record a fault on a probed page.  True if it must map only this page instead of its piece. */
-SIGNAL_SAFE bool dsm_is_sampled(struct dsm_region *region, uint64_t page, uint32_t need);
-
-/* ---- hints.c ---- */
-
-/* A fault has mapped these planned pages.  If the worker is walking over many short runs, map the next ones too. */
-SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, uint64_t end);
-/* Drop access to a page as a release would.  Enter the region first. */
-void dsm_follow_hint(struct dsm_region *region, uint64_t page);
-/* Both may leave signals blocked; the caller restores `mask`. */
-void dsm_drop_passing(bool is_barrier, struct dsm_lazy_mask *mask); /* before a call that releases memory */
-void dsm_map_passing(bool is_barrier, struct dsm_lazy_mask *mask);  /* after a grant */
-bool dsm_prune_passing(void); /* remove the runs of closed regions; false if another thread is using the list */
-/* Call this before running a command for these pages of a region that was entered. */
-SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count);
-/* The worker writes to the region again.  `is_penalized`: widening may have caused this fault. */
-SIGNAL_SAFE void dsm_stop_widening(struct dsm_region *region, bool is_penalized);
-/* The worker is about to write to this many scattered places, each of which would fault after a widened downgrade. */
-void dsm_expect_writes(struct dsm_region *region, uint64_t count);
 
 /* ---- maps.c ---- */
 
@@ -476,15 +444,6 @@ void dsm_run_commands(void);
 SIGNAL_SAFE bool dsm_try_commands(void); /* the same; false if the service thread must do it */
 void dsm_lock_commands(void);            /* wait until no thread is running commands, and let none start */
 
-/* ---- marks.c ---- */
-
-void dsm_marks_open(void);
-void dsm_marks_close(void); /* no region may be open */
-/* Let the service thread report the mark of a page soon.  False if the caller must do it.  Enter the region first. */
-SIGNAL_SAFE bool dsm_delay_mark(const struct dsm_region *region, uint64_t page);
-bool dsm_has_delayed_marks(void);
-void dsm_report_delayed_marks(void); /* for the service thread, when `mark_fd` is readable */
-
 /* ---- interrupt.c ---- */
 
 /* Wait for the answer to a fault.  `mask` has the signals that the program had blocked; NULL: never cancel. */
@@ -504,10 +463,9 @@ SIGNAL_SAFE void dsm_post_fault(uint32_t slot, uint32_t op, uint32_t region, con
 SIGNAL_SAFE int dsm_slot_wait(uint32_t slot, uint32_t generation, int64_t timeout_ns, bool once, uint32_t *status,
                               uint64_t *result);
 SIGNAL_SAFE void dsm_slot_free(uint32_t slot);
-SIGNAL_SAFE void dsm_slots_wake(void);                               /* wake every thread that waits */
-SIGNAL_SAFE void dsm_report_touched(uint32_t region, uint64_t page); /* report the first use of a marked page */
-SIGNAL_SAFE void dsm_ring(void);                                     /* make the manager look at the control block */
-SIGNAL_SAFE void dsm_check_manager(void);                            /* sets `lost` if the manager has died */
+SIGNAL_SAFE void dsm_slots_wake(void);    /* wake every thread that waits */
+SIGNAL_SAFE void dsm_ring(void);          /* make the manager look at the control block */
+SIGNAL_SAFE void dsm_check_manager(void); /* sets `lost` if the manager has died */
 
 /* ---- handler.c ---- */
 

@@ -15,7 +15,6 @@ import numpy as np
 
 from dsm._native import SLAB_BYTES
 from dsm._native.paths import FastPaths
-from dsm.base.limits import READ_AHEAD_MIN_BYTES
 from dsm.base.settings import Settings
 from dsm.base.units import show_bytes
 from dsm.manager.eviction.allowance import Allowance
@@ -31,6 +30,8 @@ from dsm.system.loop import CallLater
 
 #: Seconds between two ticks of the budget.
 TICK_S = 0.02
+#: A guess that is shorter than this uses little of its section, and opens none.
+_SHORT_GUESS_BYTES = 16 << 10
 #: An eighth of the limit, up to this size, is kept for message buffers.  Reads may borrow from it.
 _MAX_RESERVE_BYTES = 32 << 20
 #: A release waits this many ticks for a node that is above its limit.  It cannot fail, so it then continues.
@@ -229,14 +230,6 @@ class ResidencyDriver:
                     break
         serve()
 
-    def after_eviction(self, then: Callable[[], None]) -> None:
-        """Call `then`, which continues a read-ahead, once eviction has caught up."""
-        if self._budget.is_tight:
-            self._budget.request(Demand((), then, lambda demand: None))
-            self._schedule()
-        else:
-            then()
-
     def _has_room(self, region: int, page: int, count: int, write: bool) -> bool:
         sections, budget = self._gated.get(region), self._budget
         if sections is None:
@@ -245,7 +238,7 @@ class ResidencyDriver:
         if all(key in budget.opened for key in keys):
             return True
         self._schedule()
-        if count * sections.frames.page_size < READ_AHEAD_MIN_BYTES:  # a stride uses little of each section
+        if count * sections.frames.page_size < _SHORT_GUESS_BYTES:
             self._stale.update(keys)
             return budget.used <= budget.limit
         # Written pages become last copies, which a full cluster cannot evict to restore the reserve.

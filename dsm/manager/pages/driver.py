@@ -29,7 +29,6 @@ from dsm._native import (
     OP_FAULT_READ,
     OP_FAULT_WRITE,
     OP_NO_REPLY,
-    OP_TOUCHED,
 )
 from dsm.base.fast_paths import Obstacle
 from dsm.base.types import RegionInfo
@@ -95,9 +94,6 @@ class MemoryGate(Protocol):
 
     def fault(self, region: int, page: int, write: bool, waiter: int, ip: int, thread: int) -> None:
         """Call `PageDriver.fault` once there is room."""
-
-    def after_eviction(self, then: Callable[[], None]) -> None:
-        """Call `then` once eviction has caught up."""
 
     def observe(self, effects: list[Effect]) -> None:
         """Account for effects."""
@@ -315,11 +311,6 @@ class PageDriver:
                     self.gate.fault(number, a, op == OP_FAULT_WRITE, worker << SLOT_BITS | slot, ip, b)
             elif op == OP_DONE:
                 self.access.acknowledged(worker, a)
-            elif op == OP_TOUCHED:
-                if self.gate is None:
-                    self._touched(number, a, worker)
-                else:
-                    self.gate.after_eviction(partial(self._touched, number, a, worker))
             elif op == OP_ANNOUNCE:  # only C serves these; after OK, the worker announces its pages again
                 self.waiters.wake(
                     worker << SLOT_BITS | slot, Status.OK if self.fast.is_on else Status.CANCELLED
@@ -344,12 +335,6 @@ class PageDriver:
             return self._control_block.statistics(worker)[0]["fault_ns"]
         except OSError:
             return 0
-
-    def _touched(self, region: int, page: int, worker: int) -> None:
-        """Continue the read-ahead, because a worker has accessed a marked page for the first time."""
-        if region in self.frames and page < self.frames[region].region.pages:
-            self.engine.touched(region, page, worker, time.monotonic_ns())
-            self.perform()
 
     def claim(self, region: int, page: int, count: int) -> None:
         """Prefetch pages for writing; no thread waits for the result."""
@@ -440,7 +425,6 @@ class PageDriver:
     def _installed(self, message: Message, frames: Frames) -> None:
         self.pages_in += message.count
         self.bytes_in += message.count * frames.page_size
-        self.fast.watch(message)
         self.engine.received(message, time.monotonic_ns())
         self.perform()
 
@@ -597,13 +581,8 @@ class PageDriver:
         self.frames[effect.region].fill(effect.page, effect.count)
 
     def _raise(self, effect: Raise) -> None:
-        if self.frames[effect.region].failed:
-            return
-        tables = self.access.tables[effect.region]
-        if effect.mark < 0:
-            tables.raise_(effect.page, effect.count, effect.level)
-        else:
-            tables.raise_(effect.page, effect.count, effect.level, effect.mark)
+        if not self.frames[effect.region].failed:
+            self.access.tables[effect.region].raise_(effect.page, effect.count, effect.level)
 
     def _set_expiry(self, effect: SetExpiry) -> None:
         self.access.tables[effect.region].set_expiry(effect.page, effect.count, effect.expiry)

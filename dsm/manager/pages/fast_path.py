@@ -13,7 +13,7 @@ from dsm.manager.peers.link import Link
 from dsm.manager.storage.access import WorkerAccess
 from dsm.manager.storage.frames import RECLAIM_BYTES, Frames
 from dsm.protocol.coherence.engine import Engine
-from dsm.protocol.coherence.messages import Discard, Flag, Message
+from dsm.protocol.coherence.messages import Discard
 from dsm.system.loop import Loop
 
 
@@ -45,7 +45,7 @@ class FastPages(Handover):
     def start(self, paths: FastPaths, loop: Loop) -> None:
         """Let C serve pages while the loop waits, unless fast paths are turned off."""
         if paths.enabled:
-            hooks = lib.dsm_fast_io_new(self.plans.native, self._discards)
+            hooks = lib.dsm_fast_io_new(self.predictor.native, self._discards)
             if not hooks:
                 raise MemoryError("cannot allocate the fast path for pages")
             self._hooks = ffi.gc(hooks, lib.dsm_fast_io_free)
@@ -63,30 +63,6 @@ class FastPages(Handover):
         if added := self.add_region(frames.region):
             added.native.tables = self._access.tables[frames.region.region].native
             added.native.frames = frames.address
-
-    def watch(self, data: Message) -> None:
-        """Let plans learn from pages that the engine is about to receive."""
-        reservations = self.regions.get(data.region)
-        is_guess = data.count > 1 or data.flags & Flag.SPECULATIVE  # a fault reports itself
-        if is_guess and reservations and not reservations.has_range_calls():
-            pages = {"page": data.page, "count": data.count, "flags": data.flags}
-            lib.dsm_plans_watch(self.plans.native, reservations.native, [pages], data.count)
-
-    def unused(self, region: int, page: int, count: int) -> bytes:
-        """Return 1 for each page that was fetched in advance and has not been used since, otherwise 0."""
-        probes = ffi.new("uint8_t[]", count)
-        lib.dsm_read_probes(self.regions[region].native.tables, page, count, probes)
-        return bytes(ffi.buffer(probes))
-
-    def written(self, region: int, page: int, count: int) -> bytes:
-        """Return 1 for each page that this node has probably written since it last got it, otherwise 0."""
-        flags = ffi.new("uint8_t[]", count)
-        lib.dsm_read_written(self.regions[region].native.tables, page, count, flags)
-        return bytes(ffi.buffer(flags))
-
-    def rewritable(self, region: int, page: int, last: int) -> int:
-        """Count the consecutive pages from `page` towards `last` that this node could write to last."""
-        return int(lib.dsm_count_rewritable(self.regions[region].native.tables, page, last))
 
     def _before_wait(self) -> None:
         self.native.engine_lowers = self._access.is_revoking

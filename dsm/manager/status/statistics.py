@@ -37,7 +37,7 @@ class StatisticsRequests:
         """Return this node's counters."""
         parts = self._parts
         pages, fast, evictor = parts.pages, parts.pages.fast.native, parts.residency.evictor
-        updates = pages.updates.status.counts
+        updates, predictor = pages.updates.status.counts, pages.fast.predictor.native
         traffic = parts.core.members.traffic()
         values = {
             "pages_in": pages.pages_in + fast.pages_in + updates.pages_in,
@@ -51,8 +51,8 @@ class StatisticsRequests:
             "invalidations": pages.invalidations,
             "short_faults": fast.faults + updates.faults,
             "short_requests": fast.requests_served + updates.joins_served,
-            "pages_planned": pages.engine.pages_planned + fast.pages_planned,
-            "pages_announced": fast.pages_announced + updates.pages_announced,
+            "pages_planned": predictor.pages_planned,
+            "pages_announced": predictor.pages_announced + updates.pages_announced,
             "rows_remote": parts.remote.rows_served + parts.rows.pieces_served,
             "turns": pages.engine.turns.count,
             "python_events": pages.python_events + pages.fast.python_events + parts.sync.python_events,

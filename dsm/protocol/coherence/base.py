@@ -26,7 +26,7 @@ from dsm.protocol.coherence.page_table.placement import Placement
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, Rows, rows_of
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import PageTable
-from dsm.protocol.coherence.prefetch.readahead import ReadAhead
+from dsm.protocol.coherence.prefetch.read_ahead import ReadAhead
 
 #: Kind of a message -> the method that handles it.
 Handlers: TypeAlias = dict[int, Callable[[Message], None]]
@@ -101,8 +101,6 @@ class EngineBase(abc.ABC):
         self.last_token = 0
         #: The last request number that was assigned.
         self.last_request = 0
-        #: Pages of prefetch plans that arrived after the engine had adopted their requests.
-        self.pages_planned = 0
 
     def next_request(self) -> int:
         """Return a request number that is not in use."""
@@ -154,7 +152,6 @@ class RegionBase(abc.ABC):
         "inbox",
         "invalidations",
         "is_claiming",
-        "marks",
         "node",
         "number",
         "obstacles",
@@ -192,11 +189,8 @@ class RegionBase(abc.ABC):
         #: Why fast paths are off on this node, and which ones.
         self.obstacles = obstacles_of(info.options)
         self.paths_off = paths_off(self.obstacles)
-        self.read_ahead = ReadAhead(
-            size, self.has_one_writer, lambda: self.is_frugal, bool(info.options.replicas)
-        )
-        #: First pages of read-ahead windows.  A worker's first access to such a page opens the next window.
-        self.marks: set[int] = set()
+        self.read_ahead = ReadAhead(info, self.table, placement.chunk_pages, self.has_one_writer)
+        self.read_ahead.native.paths_off = self.paths_off
         #: Maximum number of pages that a prefetch or pin has in flight.
         self.bulk_pages = max(1, BULK_WINDOW_BYTES // size)
         #: Pinned ranges as (page, end, write).
@@ -210,8 +204,7 @@ class RegionBase(abc.ABC):
     def set_obstacle(self, obstacle: Obstacle, is_present: bool) -> None:
         """Add or remove a reason for which fast paths are off."""
         self.obstacles = self.obstacles | {obstacle} if is_present else self.obstacles - {obstacle}
-        self.paths_off = paths_off(self.obstacles)
-        self.read_ahead.has_long_windows = FastPath.LONG_WINDOWS not in self.paths_off
+        self.paths_off = self.read_ahead.native.paths_off = paths_off(self.obstacles)
 
     @property
     def is_frugal(self) -> bool:
@@ -269,20 +262,6 @@ class RegionBase(abc.ABC):
             self.inbox.append(message)
         else:
             self.effects.append(Send(node, message))
-
-    def take_mark(self, page: int, count: int) -> int:
-        """Remove and return a read-ahead mark in the range; return -1 if there is none."""
-        if self.marks:
-            if count == 1:
-                if page in self.marks:
-                    self.marks.remove(page)
-                    return page
-                return -1
-            for mark in self.marks:
-                if page <= mark < page + count:
-                    self.marks.remove(mark)
-                    return mark
-        return -1
 
     def pinned(self, pages: npt.NDArray[np.int64], write: bool = False) -> npt.NDArray[np.bool_]:
         """Return whether each of `pages` is pinned or, with `write`, pinned for writing."""

@@ -29,6 +29,7 @@ from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import Rows
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
+from dsm.protocol.coherence.prefetch.read_ahead import Guess
 from dsm.protocol.coherence.release.runs import Pages, runs_of
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor, true_runs
 from dsm.protocol.coherence.sequential.region import SequentialRegion
@@ -119,10 +120,10 @@ class BoundedRequester(Requester):
         self.region.table.expire(page, page + 1)
         super().fault(page, write, waiter, worker, instruction)
 
-    def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
+    def ask_ahead(self, guess: Guess, write: bool) -> None:
         """Request pages that no thread needs yet, including those whose copies have expired."""
-        self.region.table.expire(start, start + count)
-        super().ask_ahead(start, count, write, mark)
+        self.region.table.expire(guess.page, guess.page + guess.pages)
+        super().ask_ahead(guess, write)
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Request pages.  For writing, always request their contents, as the local copy may be stale."""
@@ -219,7 +220,6 @@ class BoundedRequester(Requester):
                         self._repeat(message.request, request, each, 1)
                 elif request.awaits(each):
                     region.table.transition("abandon", each, 1)
-                    region.take_mark(each, 1)
                     self._close(message.request, request, each, 1)
                     self.serve_waiters(each, 1)
 

@@ -242,13 +242,6 @@ class Engine(EngineBase):
             region.resume()
         self._drain()
 
-    def touched(self, region: int, page: int, worker: int, now: int) -> None:
-        """Read further ahead, because a worker has used a marked page for the first time."""
-        self.now = now
-        if region in self.regions:
-            self.regions[region].requester.touched(page, worker)
-            self._drain()
-
     @property
     def unapplied(self) -> dict[int, int]:
         """Woken waiters that are not known to have mapped their page yet."""

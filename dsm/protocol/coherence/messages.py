@@ -116,8 +116,6 @@ class Flag(IntFlag):
     CONFIRM = 16
     #: In a request, asks for the home of the pages as well.  In an answer, hands the home over.
     HOME = 32
-    #: Belongs to a prefetch plan.  It is only a hint to send the pages without a loan; any node may drop it.
-    PLANNED = 64
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
@@ -258,16 +256,12 @@ class Fill(msgspec.Struct, frozen=True, gc=False):
 
 
 class Raise(msgspec.Struct, frozen=True, gc=False):
-    """Raise the wanted level of these pages to `level`, because their frames are complete.
-
-    `mark` is a page whose first use by a worker must be reported to `Engine.touched`; -1 for none.
-    """
+    """Raise the wanted level of these pages to `level`, because their frames are complete."""
 
     region: int
     page: int
     count: int
     level: int
-    mark: int = -1
 
 
 class SetExpiry(msgspec.Struct, frozen=True, gc=False):

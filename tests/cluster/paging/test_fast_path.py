@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from dsm.errors import PageTimeoutError
-from dsm.manager.storage.huge_pages import gets_huge_pages_unasked
 from dsm.testing import Cluster
 from helpers import release_programs, sequential_programs
 from helpers.frames import frame_files
@@ -142,16 +141,6 @@ def _allocates_ahead():
         assert total.result() == 8192 * 4096
         assert _unfilled_bytes(receiver) == 0
         return is_ahead
-
-
-@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
-@pytest.mark.skipif(_LINUX < (5, 14), reason="needs MADV_POPULATE_WRITE")
-@pytest.mark.skipif(gets_huge_pages_unasked(), reason="needs frames that are allocated one by one")
-def test_a_manager_allocates_frames_while_it_waits_for_a_long_transfer(monkeypatch):
-    monkeypatch.setenv("DSM_HUGE_PAGES", "off")
-    monkeypatch.setenv("DSM_FAST_PATH", "1")  # `three` may have turned it off for the module
-    # If a timer wakes the engine just before the fault, it adopts the requests and allocates nothing.
-    assert any(_allocates_ahead() for _ in range(3))
 
 
 def _peterson(node, rounds):

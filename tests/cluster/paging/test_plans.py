@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import signal
 from contextlib import contextmanager, nullcontext
@@ -105,14 +104,7 @@ def test_updates_in_place_see_the_neighbours_last_step(cluster):
 
 
 def test_a_page_of_results_keeps_every_row(two):
-    """Standing requests pause while the machine is busy, so check the rows until a run has used them."""
-    before, names = two.all(pages_planned), (f"tasks {run}" for run in itertools.count())
-
-    def has_planned():
-        assert all(two.all(take_tasks, next(names), 2000))
-        return two.all(pages_planned) != before
-
-    wait_until(has_planned, 60, "a standing request has moved a page")
+    assert all(two.all(take_tasks, "tasks", 2000))
 
 
 def test_petersons_lock_excludes(cluster):
@@ -274,7 +266,7 @@ def test_a_repeating_step_runs_no_python(name, size, nodes, workers, consistency
     steps = sum(WINDOWS)
     assert planned.sum() >= steps or consistency == "release"
     # Timers and the calls of `statistics` hand some events to Python, but the steps themselves do not.
-    # A short window can miss the timers.  A long one is needed if each call finds early requests to adopt.
+    # A short window can miss the timers.
     assert (10 * events < WINDOWS).any(axis=1).all(), events
     assert (events[:, -len(LONG_WINDOWS) :].sum(axis=1) < sum(LONG_WINDOWS) // 2).all(), events
     if name == "stencil":

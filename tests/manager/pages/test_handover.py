@@ -3,7 +3,6 @@
 from random import Random
 
 import msgspec
-import pytest
 
 from dsm._native import ffi, lib
 from dsm.base.limits import ADDRESS_LOW, HOLD_NS
@@ -31,7 +30,6 @@ class Node:
         self.native = self.handover.native
         #: The messages that C has sent.
         self.sent = []
-        self.wants_advice = False
         self._callback = ffi.callback("bool(struct dsm_fast *, struct dsm_fast_effect *)", self._perform)
         self.native.perform = self._callback
         self.handover.hand_over(0)
@@ -39,12 +37,19 @@ class Node:
     def _perform(self, _, effect):
         if effect.kind == lib.DSM_DO_SEND:
             self.sent.append(message_of(effect.message))
-        self.wants_advice |= effect.kind == lib.DSM_DO_ASK_ADVICE
         return True
 
     def offer(self, sender, message):
         native = ffi.new("struct dsm_fast_message *", msgspec.structs.astuple(message))
         return lib.dsm_fast_receive(self.native, sender, native, 0)
+
+    def fault(self, page, waiter=WAITER):
+        return lib.dsm_fast_fault(self.native, [(1, page, False, waiter, waiter, 0, 0, 0)])
+
+    def read_ahead(self, page, count, flags=0):
+        predictor = self.handover.predictor.native
+        predictor.queued[0], predictor.queued_count = (1, flags, page, page + count), 1
+        lib.dsm_predictor_advance(predictor, 0)
 
     def snapshot(self):
         table = self.region.table
@@ -69,8 +74,8 @@ def busy_directory():
 def busy_requester():
     """This node has the first two pages, and has requested the next six."""
     node = Node(directory=1)
-    lib.dsm_fast_ahead(node.native, 1, 0, 4, True, 0, 4, 0)
-    lib.dsm_fast_ahead(node.native, 1, 4, 4, False, 5, 4, 0)
+    node.read_ahead(0, 4, Flag.WRITE)
+    node.read_ahead(4, 4)
     assert node.offer(1, Message(Kind.DATA, 1, 0, 2, node.sent[0].request, 0, Flag.WRITE))
     return node
 
@@ -97,15 +102,6 @@ def test_c_takes_only_valid_messages_and_changes_nothing_for_others():
     assert taken >= {Kind.GET, Kind.AHEAD, Kind.FETCH, Kind.INVALIDATE, Kind.DATA, Kind.CONFIRM}
 
 
-@pytest.mark.parametrize(("page", "is_near"), [(9, True), (14, True), (39, True), (44, True), (25, False)])
-def test_read_ahead_sees_a_fault_at_either_end_of_a_recent_window_immediately(page, is_near):
-    node = Node(directory=1)
-    for first in (10, 40):
-        lib.dsm_fast_ahead(node.native, 1, first, 4, Flag.WRITE, 0, 4, 0)
-    assert lib.dsm_fast_fault(node.native, 1, page, True, WAITER, 0, 0, 0)
-    assert node.wants_advice == is_near
-
-
 def test_the_engine_adopts_a_full_inbox_in_order():
     node = busy_directory()
     count = 0
@@ -127,7 +123,7 @@ def test_idle_pages_of_a_request_pass_the_busy_ones():
 
 def test_the_engine_adopts_a_request_whose_middle_was_answered():
     node = Node(directory=1)
-    lib.dsm_fast_ahead(node.native, 1, 0, 8, False, 6, 8, 0)
+    node.read_ahead(0, 8)
 
     def data(page, count):
         return Message(Kind.DATA, 1, page, count, node.sent[0].request, 0, Flag.SPECULATIVE)
@@ -137,13 +133,13 @@ def test_the_engine_adopts_a_request_whose_middle_was_answered():
     assert node.engine.wanted_runs(data(0, 8)) == [(0, 2), (4, 1), (6, 2)]
     for run in (6, 2), (0, 2), (4, 1):
         node.engine.received(data(*run), 0)
-    assert [each.mark for each in node.engine.take() if type(each) is Raise] == [6, -1, -1]
+    assert [each.page for each in node.engine.take() if type(each) is Raise] == [6, 0, 4]
     assert not node.region.requester.requests
 
 
 def test_c_leaves_faults_to_the_engine_when_too_many_threads_wait():
     node = Node(directory=1)
-    taken = [lib.dsm_fast_fault(node.native, 1, 0, False, waiter, waiter, 0, 0) for waiter in range(40)]
+    taken = [node.fault(0, waiter) for waiter in range(40)]
     assert taken == [waiter < len(node.native.waits) for waiter in range(40)]
     node.handover.take_back(0)
     node.engine.received(Message(Kind.DATA, 1, 0, 1, node.sent[0].request, 0), 0)
@@ -156,7 +152,7 @@ def test_a_later_fault_in_c_ends_the_hold_time_that_the_engine_began():
     (asked,) = (each.message for each in node.engine.take() if type(each) is Send)
     node.engine.received(Message(Kind.DATA, 1, 0, 1, asked.request, 0), 0)
     node.handover.hand_over(0)
-    assert lib.dsm_fast_fault(node.native, 1, 40, False, WAITER, 0, 0, 0)
+    assert node.fault(40)
     assert node.offer(1, Message(Kind.DATA, 1, 40, 1, node.sent[0].request, 0))
     node.handover.take_back(0)
     assert node.engine.hold.until(key_of(1, 0), 1, 0) == HOLD_NS

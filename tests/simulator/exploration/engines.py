@@ -18,6 +18,7 @@ from dsm.protocol.coherence.base import RegionBase
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Effect, Kind, Message, Wake
 from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.prefetch.read_ahead import Guess
 from dsm.protocol.coherence.sequential.requester import Requester
 from dsm.protocol.coherence.sequential.serving import Directory, Holder
 from simulator.world import Violation
@@ -68,7 +69,7 @@ class _Driver:
         self.engine.fault(REGION, PAGE, waiter == WRITER, waiter, 0, waiter, self._now)
 
     def read_ahead(self) -> None:
-        self.engine.run(lambda: self.region.requester.ask_ahead(PAGE, 1, False, mark=PAGE), self._now)
+        self.engine.run(lambda: self.region.requester.ask_ahead(Guess(PAGE, 1), False), self._now)
 
     def evict(self) -> None:
         self.engine.evict(REGION, PAGE, 1, False, 1, self._now)
@@ -104,7 +105,7 @@ class _Driver:
         engine, region, table = self.engine, self.region, self.region.table
         roles = region.requester, region.directory, region.holder, region.evictor, region.removals
         return (
-            (table.state[PAGE], table.owner[PAGE], table.copysets.of(PAGE), frozenset(region.marks)),
+            (table.state[PAGE], table.owner[PAGE], table.copysets.of(PAGE)),
             (engine.node, engine.last_request, engine.last_token, frozenset(engine.dead)),
             (self.is_held(), engine.deadline is None),
             *map(_attributes, roles),

@@ -5,9 +5,8 @@ from __future__ import annotations
 from random import Random
 
 from dsm.manager.pages.handover import Handover, Reservations, message_of
-from dsm.manager.pages.plans import PlanTable
+from dsm.manager.pages.predictor import Predictor
 from dsm.protocol.coherence.messages import Flag, Kind
-from dsm.protocol.coherence.release.requester import ReleaseRequester
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from simulator.failures import AlwaysFaults
 from simulator.fast_path import FastNode
@@ -16,7 +15,6 @@ from simulator.program import Style
 from simulator.world import Timing
 
 mutant = Mutants()
-release_mutant = Mutants()
 plans_mutant = Mutants()
 
 
@@ -38,11 +36,6 @@ def revocation_not_adopted(adopt_revocations, handover):
 @mutant(49, breaks=Handover.adopt_inbox)
 def inbox_not_adopted(adopt_inbox, handover):
     """The engine never learns of the messages that are waiting in C."""
-
-
-@release_mutant(49, breaks=ReleaseRequester.note_copy)
-def copy_not_noted(note_copy, requester, page):
-    """The engine does not learn that the home lists this node for a page that C has fetched."""
 
 
 @mutant(50, breaks=SequentialRegion.busy_ranges)
@@ -111,25 +104,13 @@ def revocation_overtakes(finish_pass, node):
     finish_pass(node)
 
 
-@plans_mutant(77, breaks=PlanTable.__init__)
-def grant_withheld_forever(init, table, *arguments):
-    """A granted thread waits for the planned pages however long they take."""
-    init(table, *arguments)
-    table.native.timeout_ns = 1 << 60
+@plans_mutant(78, breaks=Predictor.__init__)
+def deferred_forever(init, predictor, *arguments):
+    """A node keeps its relayed runs until it synchronizes, however long that takes."""
+    init(predictor, *arguments)
+    predictor.native.patience_ns = 1 << 45
 
 
-@plans_mutant(77, breaks=PlanTable.resume_threads)
-def grant_withheld_by_engine(resume_threads, table):
-    """Granted threads keep waiting while the engine has the pages."""
-
-
-@plans_mutant(78, breaks=PlanTable.__init__)
-def deferred_forever(init, table, *arguments):
-    """An early request waits for its round however long that takes."""
-    init(table, *arguments)
-    table.native.deferral_ns = 1 << 60
-
-
-@plans_mutant(80, breaks=PlanTable.end_announcements)
-def announcement_outlives_hand_over(end_announcements, table):
+@plans_mutant(80, breaks=Predictor.stop)
+def announcement_outlives_hand_over(stop, predictor):
     """Threads keep waiting for announced pages while the engine has the pages."""

@@ -18,7 +18,7 @@ from simulator.network import SimulatedLink
 from simulator.node import SimulatedNode
 from simulator.program import ProgramCall, Style
 from simulator.thread import Thread
-from simulator.worker import LEVEL, LOCKED, MARK, PINNED, SERVICE_RUN, SimulatedWorker
+from simulator.worker import LEVEL, LOCKED, PINNED, SERVICE_RUN, SimulatedWorker
 from simulator.world import SlowPages
 
 mutant = Mutants()
@@ -357,7 +357,7 @@ def neighbours_without_lock(neighbour, thread, region, page):
     """The fault handler maps neighbouring pages without locking them."""
     wanted = region.home.wanted[page]
     applied = region.applied[page]
-    if applied & PINNED or wanted & MARK or applied & LEVEL >= wanted & LEVEL:
+    if applied & PINNED or applied & LEVEL >= wanted & LEVEL:
         return False
     thread._held.append((page, wanted & LEVEL))
     return True

@@ -31,6 +31,7 @@ from simulator.updates.program import (
 _NATIVE = Path(_native.__file__).parent
 _FILES = [it for it in sorted(_NATIVE.glob("manager/updates/*.c")) if it.name != "driver.c"]
 _FILES += [_NATIVE / "manager/diffs/diff.c", _NATIVE / "common/signal_safe/os.c"]
+_FILES += [_NATIVE / "manager/predictor/read_ahead.c"]
 _COMPILER = ["cc", "-std=c11", "-D_GNU_SOURCE", "-DDSM_PLAIN", "-w", "-fPIC", f"-I{_NATIVE}"]
 
 

@@ -7,13 +7,12 @@
  * C has no code for anything unusual, such as a pin, an eviction, a timeout or a death.  Instead, the engine can adopt
  * all unfinished work between any two steps (ordering rule 49).  So a function that cannot handle its event changes
  * nothing and returns false, and a message that cannot be handled stays in the inbox.
+ *
+ * No file of this folder guesses.  The predictor does, through struct dsm_fast_hooks and dsm_ask_ahead.
  */
 #include "manager/fast_path/roles.h"
-#include "manager/paths.h"
 
-#define FAULT_BATCH 32   /* read-ahead sees random reads in batches of this size */
-#define MOST_DOUBLINGS 2 /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
-#define SHORT_STEP 4     /* a fault this close to either end of a recent window continues it */
+#define MOST_CYCLES 8 /* ordinary programs also return to a page now and then */
 
 /* ---- the hand-over ---- */
 
@@ -25,15 +24,12 @@ static region_t **place_of(struct dsm_fast *path, uint64_t number) {
 
 void dsm_fast_add(struct dsm_fast *path, region_t *region) { *place_of(path, region->number) = region; }
 
-void dsm_fast_remove(struct dsm_fast *path, region_t *region) {
-  *place_of(path, region->number) = region->next;
-  path->relayed_count = 0;
-}
+void dsm_fast_remove(struct dsm_fast *path, region_t *region) { *place_of(path, region->number) = region->next; }
 
 void dsm_fast_reset(struct dsm_fast *path) {
   path->request_count = path->wait_count = path->transaction_count = path->revocation_count = 0;
   path->hold_count = path->inbox_count = 0;
-  path->deadline = path->defer_until = path->stand_until = 0;
+  path->deadline = 0;
   path->is_stuck = false;
 }
 
@@ -41,8 +37,7 @@ void dsm_fast_reset(struct dsm_fast *path) {
 static region_t *available(const struct dsm_fast *path, uint64_t number, uint64_t page, uint64_t count) {
   region_t *region = find_region(path, number);
   if (!region || region->closed || path->is_stuck || !has_room(path)) return NULL;
-  if (!count || page >= region->pages || count > request_end(region, page) - page) return NULL;
-  return allows_bulk(region) || (count == 1 && region->page_size < DSM_INLINE_BYTES) ? region : NULL;
+  return count && page < region->pages && count <= request_end(region, page) - page ? region : NULL;
 }
 
 /* ---- the inbox ---- */
@@ -96,11 +91,7 @@ void dsm_fast_tick(struct dsm_fast *path, uint64_t now) {
 }
 
 void dsm_fast_called(struct dsm_fast *path, uint64_t worker, uint64_t now) {
-  path->trails[worker].calls++;
-  path->relayed_count = path->timestamp = 0;
-  for (message_t *request = path->inbox; request < path->inbox + path->inbox_count; request++) {
-    if (request->value == STANDING) request->value = 0;
-  }
+  path->calls[worker]++;
   for (struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
     if (hold->worker == worker && hold->is_mapped) hold->until = 0;
   }
@@ -109,90 +100,36 @@ void dsm_fast_called(struct dsm_fast *path, uint64_t worker, uint64_t now) {
 
 /* ---- this node's workers ---- */
 
-static bool is_near_window(const struct dsm_fast *path, uint64_t key) {
-  for (const struct dsm_window *window = path->windows; window < path->windows + LENGTH(path->windows); window++) {
-    if (key - (window->key + window->count) < SHORT_STEP || window->key - 1 - key < SHORT_STEP) return true;
+/* Record a fault.  True if its instruction keeps faulting on several pages in turn. */
+static bool is_cycling(struct dsm_fast *path, const struct dsm_fault *fault) {
+  struct dsm_instruction *all = path->instructions, *last = all + LENGTH(path->instructions) - 1, *found = all;
+  while (found < last && (found->worker != fault->worker || found->ip != fault->ip)) found++;
+  struct dsm_instruction it = *found;
+  if (it.worker != fault->worker || it.ip != fault->ip || it.calls != path->calls[fault->worker]) {
+    it = (struct dsm_instruction){.worker = fault->worker, .ip = fault->ip, .calls = path->calls[fault->worker]};
   }
-  return false;
+  uint64_t key = fault->region << REGION_SHIFT | fault->page;
+  size_t age = 0;
+  while (age < LENGTH(it.pages) - 1 && it.pages[age] != key) age++;
+  if (age) it.cycles = it.pages[age] == key ? it.cycles + 1 : 0;
+  memmove(it.pages + 1, it.pages, age * sizeof key);
+  it.pages[0] = key;
+  memmove(all + 1, all, (size_t)(found - all) * sizeof it);
+  all[0] = it;
+  return age && it.cycles > MOST_CYCLES;
 }
 
-/* Count a random read.  Calls of Python are batched, because each evicts the fast path from the caches. */
-static bool completes_batch(struct dsm_fast *path, const region_t *region) {
-  uint32_t batch = FAULT_BATCH << (reads_ahead(region) ? path->doublings : 0);
-  if (++path->unseen_faults < batch) return false;
-  path->doublings += path->doublings < MOST_DOUBLINGS;
-  return true;
-}
-
-bool dsm_fast_fault(struct dsm_fast *path, uint64_t number, uint64_t page, bool write, uint64_t waiter, uint64_t worker,
-                    uint64_t ip, uint64_t now) {
-  set_time(path, now);
-  uint64_t key = number << REGION_SHIFT | page;
-  region_t *region = available(path, number, page, 1);
+bool dsm_fast_fault(struct dsm_fast *path, const struct dsm_fault *fault) {
+  set_time(path, fault->since);
+  region_t *region = available(path, fault->region, fault->page, 1);
   if (!region || region->is_paused) return false;
   /* Only the engine lets an instruction keep some pages while it waits for another (ordering rule 52). */
-  if (dsm_is_cycling(path, worker, ip, key) || path->wait_count == LENGTH(path->waits)) return false;
-  uint8_t state = region->states[page];
-  uint32_t directory = directory_of(region, page);
-  if (region->notes[page] & DSM_NOTE_BUSY || !is_usable(path, directory)) return false;
-  if (region->homes && (write || state != INVALID || directory == path->node)) return false;
-
-  bool is_requested = !permits(state, write) && !is_missing(state, write);
-  bool is_foreseen = is_contested(region, page, write) || (is_requested && region->notes[page] & DSM_NOTE_PLANNED);
-  struct dsm_trail *trail = &path->trails[worker];
-  enum lead lead = is_foreseen || permits(state, write) ? NO_LEAD : dsm_follow_trail(trail, key, write);
-  if (write && !is_requested) dsm_fast_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
-  if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
-  if (!is_foreseen && !permits(state, write) && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
-  if (lead == WEAK_LEAD && is_near_window(path, key)) lead = STRONG_LEAD;
-  if (lead == STRONG_LEAD && !reads_ahead(region)) return false;
-  if (lead != NO_LEAD || region->homes) {
-    uint32_t detail = trail->calls * 2u + is_requested;
-    dsm_log(path, (struct dsm_fast_record){DSM_DID_FAULT, number, page, worker, write, detail});
-    if (lead == STRONG_LEAD || (!write && completes_batch(path, region))) {
-      perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
-    }
-  }
-  dsm_await_page(path, region, &(struct dsm_fault_wait){number, page, write, waiter, worker, now});
+  if (is_cycling(path, fault) || path->wait_count == LENGTH(path->waits)) return false;
+  if (region->reserved[fault->page] & DSM_RESERVED_BUSY || !is_usable(path, directory_of(region, fault->page)))
+    return false;
+  dsm_await_page(path, region, fault);
   dsm_drain(path);
   return true;
-}
-
-bool dsm_fast_touched(struct dsm_fast *path, uint64_t number, uint64_t page, uint64_t worker, uint64_t now) {
-  region_t *region = available(path, number, page, 1);
-  if (!region || !allows_bulk(region)) return false;
-  message_t *upgrade = dsm_deferred_upgrade(path, region, page);
-  if (upgrade) { /* early.c has marked the page */
-    upgrade->value = 0;
-    dsm_fast_tick(path, now);
-    return true;
-  }
-  if (!reads_ahead(region)) return false;
-  dsm_log(path, (struct dsm_fast_record){.kind = DSM_DID_TOUCH, .region = number, .page = page, .a = worker});
-  perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
-  return true;
-}
-
-uint64_t dsm_fast_ahead(struct dsm_fast *path, uint64_t number, uint64_t page, uint64_t count, uint32_t flags,
-                        uint64_t mark, uint64_t window, uint64_t now) {
-  set_time(path, now);
-  path->doublings = 0;
-  memmove(path->windows + 1, path->windows, sizeof path->windows - sizeof *path->windows);
-  path->windows[0] = (struct dsm_window){number << REGION_SHIFT | page, count};
-  region_t *region;
-  uint64_t end = page + count;
-  while (page < end && (region = available(path, number, page, 1))) {
-    if (!reads_ahead(region)) break;
-    if (is_window_full(path, region)) return flags ? 0 : end - page; /* a late write could do harm */
-    const message_t pages = {.page = page, .flags = flags};
-    struct dsm_request *request = dsm_ask_ahead(path, region, &pages, MIN(end, region->pages));
-    if (!request) break;
-    request->mark = flags ? NO_MARK : mark;
-    request->window = window;
-    page = request->asked.page + request->asked.count;
-    dsm_drain(path);
-  }
-  return path->is_stuck ? end - page : 0;
 }
 
 bool dsm_fast_lowered(struct dsm_fast *path, uint64_t token, uint64_t now) {
@@ -212,10 +149,8 @@ bool dsm_fast_lowered(struct dsm_fast *path, uint64_t token, uint64_t now) {
  * adopts. */
 static bool is_valid_request(const struct dsm_fast *path, const region_t *region, uint32_t sender,
                              const message_t *request) {
-  uint32_t directory = directory_of(region, request->page), flags = request->flags & ~(uint32_t)PLANNED;
-  if (!is_peer(path, request->node)) return false;
-  if (region->homes)
-    return request->kind == GET && request->flags <= WRITE && !request->value && directory == path->node;
+  uint32_t directory = directory_of(region, request->page), flags = request->flags;
+  if (!is_peer(path, request->node) || request->value) return false;
   if (request->kind == FETCH) return directory == sender && (flags <= WRITE || flags == SPECULATIVE);
   if (request->kind == INVALIDATE) return directory == sender && !flags;
   if (directory != path->node || request->node != sender) return false;

@@ -7,21 +7,14 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+struct dsm_fast;
+struct dsm_read_ahead;
 struct dsm_tables;
 
-/* The bits of a page's byte in `notes`.  With the first three, the engine reserves the page. */
-enum {
-  DSM_NOTE_BUSY = 1,
-  DSM_NOTE_PINNED = 2,
-  DSM_NOTE_HELD = 4,
-  DSM_NOTE_PLANNED = 8,         /* the latest request for the page came from a plan */
-  DSM_NOTE_CONTESTED_READ = 16, /* faults of this kind are expected, and no prediction could avoid them */
-  DSM_NOTE_CONTESTED_WRITE = 32,
-  DSM_NOTE_MIGRATORY = 64,  /* nodes take turns writing to the page */
-  DSM_NOTE_REMEMBERED = 128 /* Python remembers a run that was used together with the page */
-};
+/* The bits of a page's byte in `reserved`: why C must leave it to the engine. */
+enum { DSM_RESERVED_BUSY = 1, DSM_RESERVED_PINNED = 2, DSM_RESERVED_HELD = 4 };
 
-enum { DSM_COUNT_READS, DSM_COUNT_WRITES, DSM_COUNT_VERSIONS, DSM_COUNTERS };
+enum { DSM_COUNT_READS, DSM_COUNT_WRITES, DSM_COUNT_VERSIONS };
 
 struct dsm_fast_region {
   struct dsm_fast_region *next; /* in the same bucket */
@@ -32,18 +25,17 @@ struct dsm_fast_region {
   bool is_paused;     /* faults must wait in the engine for this node's turn */
   bool is_gated;      /* pages may be requested only after DSM_DO_ADMIT */
   uint16_t paths_off; /* enum dsm_fast_path */
-  uint8_t *notes;
-  uint8_t *taken; /* the `timestamp` at which C last dropped each page for another node's write */
-  /* The engine's own arrays.  `homes` and `twinned` are NULL with a single writer. */
-  uint8_t *states, *counters[3], *twinned;
-  uint16_t *owners, *homes;
+  uint8_t *reserved;
+  /* The engine's own arrays: */
+  uint8_t *states, *counters[3];
+  uint16_t *owners;
   uint64_t *copysets;
   /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
   bool first_touch;
   uint64_t run_pages, chunk_pages;
   uint32_t member_count;
-  bool has_two_nodes; /* in all, even if one of them is the home of every page */
   uint16_t *members;
+  struct dsm_read_ahead *read_ahead; /* for the predictor */
   /* For fast_io.c: */
   struct dsm_tables *tables;
   uint64_t frames;
@@ -61,21 +53,20 @@ struct dsm_fast_message {
 /* ---- effects ---- */
 
 enum {
-  DSM_DO_SEND,       /* to node `argument`; DATA takes its pages along */
-  DSM_DO_RAISE,      /* to the level that the message grants; `argument` is the marked page */
-  DSM_DO_LOWER,      /* to level `argument`, with the token `last_token`; returns true if no worker has more access */
-  DSM_DO_WAKE,       /* the waiter `argument` */
-  DSM_DO_DISCARD,    /* the frames are obsolete */
-  DSM_DO_ADMIT,      /* returns true if the node has charged memory for these pages */
-  DSM_DO_POPULATE,   /* the frames will soon be needed */
-  DSM_DO_WATCH,      /* pass pages of a window of `argument` pages to dsm_plans_watch */
-  DSM_DO_PROBE,      /* find out which pieces of 1 << `argument` pages the workers use */
-  DSM_DO_TAKE_USES,  /* pass the pages that the workers have used to dsm_plans_found */
-  DSM_DO_END_PROBE,  /* pass the pieces that they have not used to dsm_plans_found */
-  DSM_DO_RESUME,     /* wake the waiter `argument`, whose grant was withheld */
-  DSM_DO_ANSWER,     /* tell the waiter `argument` that `count` of its announced runs were requested */
-  DSM_DO_ASK_ADVICE, /* let Python read the log or a plan's findings; it need not take the pages back for that */
-  DSM_DO_CALL_ENGINE /* Python must take the pages back */
+  DSM_DO_SEND,        /* to node `argument`; DATA takes its pages along */
+  DSM_DO_RAISE,       /* to the level that the message grants; `argument` has further bits for the wanted table */
+  DSM_DO_LOWER,       /* to level `argument`, with the token `last_token`; returns true if no worker has more access */
+  DSM_DO_WAKE,        /* the waiter `argument` */
+  DSM_DO_DISCARD,     /* the frames are obsolete */
+  DSM_DO_ADMIT,       /* returns true if the node has charged memory for these pages */
+  DSM_DO_CALL_ENGINE, /* Python must take the pages back */
+  DSM_DO_ASK_ADVICE,  /* let Python read a log or a plan's findings; it need not take the pages back for that */
+  /* Only the predictor has these effects: */
+  DSM_DO_PROBE,       /* find out which pieces of 1 << `argument` pages the workers use */
+  DSM_DO_TAKE_USES,   /* pass the pages that the workers have used to dsm_predictor_found */
+  DSM_DO_END_PROBE,   /* pass the pieces that they have not used to dsm_predictor_found */
+  DSM_DO_NOTE_UNUSED, /* set DSM_NOTE_UNUSED for the pages that still have their probe, and clear it for the others */
+  DSM_DO_ANSWER       /* tell the waiter `argument` that `count` of its announced runs were requested */
 };
 
 struct dsm_fast_effect {
@@ -90,14 +81,12 @@ struct dsm_fast_effect {
 /* Unanswered pages of a request.  A partial answer may split it into two records with the same number. */
 struct dsm_request {
   struct dsm_fast_message asked;
-  uint64_t mark;       /* UINT64_MAX: none */
-  uint64_t window;     /* how many pages read-ahead proposed together with these; 0 for a fault or a plan */
-  uint64_t announcer;  /* 1 + the waiter that announced the pages; otherwise 0 */
-  uint64_t first_hole; /* the driver has allocated and mapped the frames before this page */
+  uint64_t purpose; /* 0 for a fault; otherwise as the predictor has chosen */
 };
 
-struct dsm_fault_wait {
+struct dsm_fault {
   uint64_t region, page, write, waiter, worker, since;
+  uint64_t address, ip; /* of the byte and of the instruction */
 };
 
 struct dsm_transaction {
@@ -119,30 +108,30 @@ struct dsm_hold {
   bool is_copy;   /* of a hold that the engine has */
 };
 
-/* ---- the log, which Python reads at its leisure ---- */
-
-enum {
-  DSM_DID_FAULT,    /* a: worker, b: write, c: twice the worker's `calls`, plus 1 if the page was in flight */
-  DSM_DID_ANNOUNCE, /* a: worker, b: write */
-  DSM_DID_TOUCH,    /* a: worker */
-  DSM_DID_MISS,     /* the directory declined a read-ahead */
-  DSM_DID_COPY,     /* the page's home now lists this node */
-  DSM_DID_OVERFLOW  /* a: counter, b: number of pages */
+/* Pages whose byte in one of the `counters` has wrapped around.  Python carries that at its leisure. */
+struct dsm_overflow {
+  uint64_t region, counter, page, count;
 };
 
-struct dsm_fast_record {
-  uint64_t kind, region, page, a, b, c;
+/* ---- the predictor ---- */
+
+/* All that the protocol tells or asks the predictor.  No hook may call the protocol's functions for events. */
+struct dsm_fast_hooks {
+  /* A fault is about to request its page. */
+  void (*missed)(struct dsm_fast *path, struct dsm_fast_region *region, const struct dsm_fault *fault);
+  /* Workers are about to get access to pages.  Returns the argument of DSM_DO_RAISE. */
+  uint32_t (*arrived)(struct dsm_fast *path, struct dsm_fast_region *region, const struct dsm_fast_message *pages,
+                      uint64_t purpose);
+  /* They are about to lose access for a FETCH or INVALIDATE. */
+  void (*revoking)(struct dsm_fast *path, struct dsm_fast_region *region, const struct dsm_fast_message *request);
+  /* Returns the time until which such a request must wait, or 0.  It is asked again after each event. */
+  uint64_t (*deferred_until)(struct dsm_fast *path, const struct dsm_fast_region *region,
+                             const struct dsm_fast_message *request);
 };
 
-/* ---- recent faults (trails.c) ---- */
+/* ---- the state ---- */
 
-struct dsm_trail {
-  uint64_t faults[8];                   /* newest first */
-  uint32_t muted;                       /* how many further faults read-ahead does not see */
-  uint32_t calls;                       /* counts the worker's synchronizations */
-  uint32_t announced_at, announcements; /* `calls` at the worker's latest announcement, and how many have had it */
-};
-
+/* The latest faults of one instruction. */
 struct dsm_instruction {
   uint64_t worker, ip;
   uint64_t pages[4]; /* newest first */
@@ -160,8 +149,7 @@ enum {
   DSM_DOWNGRADE,
   DSM_DOWNGRADED,
   DSM_INVALIDATE,
-  DSM_INVALIDATED,
-  DSM_EVENTS
+  DSM_INVALIDATED
 };
 
 /* Starts as zeros. */
@@ -169,6 +157,7 @@ struct dsm_fast {
   /* Set by the driver: */
   bool (*perform)(struct dsm_fast *path, const struct dsm_fast_effect *effect);
   void *driver;
+  const struct dsm_fast_hooks *hooks;
   uint32_t node;
   uint8_t transitions[10][16]; /* by event and state */
   uint64_t hold_ns, unmapped_ns;
@@ -177,43 +166,28 @@ struct dsm_fast {
   /* Both sides continue these numbers: */
   uint32_t last_request;
   uint64_t last_token;
-  uint64_t next_round;  /* the round of a barrier at which this node's threads will probably arrive next */
-  bool was_asked_early; /* another node has sent an early request for that round */
-  uint8_t timestamp;    /* for `taken`, while other nodes' writes are concurrent with the current step; otherwise 0 */
-  /* While this node owns the page `lead`, requests for the pages in `relayed` wait until `relay_until` (plans.c).  That
-   * is `relay_ns` after the grant, or after the plan has last received some of these pages. */
-  uint32_t relayed_count;
-  struct dsm_fast_message relayed[8], lead;
-  uint64_t relay_ns, relay_until;
   /* Statistics: */
-  uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, pages_announced, bytes_in,
-      bytes_out;
+  uint64_t faults, requests_served, invalidations, pages_in, pages_out, bytes_in, bytes_out;
   /* Since dsm_fast_reset: */
   uint64_t now;
-  uint64_t deadline;    /* when to call dsm_fast_tick; 0: never */
-  uint64_t defer_until; /* until then, early requests for `next_round` and the round after it wait (early.c) */
-  uint64_t stand_until; /* the same for standing requests (migration.c) */
-  bool is_stuck;        /* the first message that is not waiting for anything needs the engine */
+  uint64_t deadline; /* when to call dsm_fast_tick; 0: never */
+  bool is_stuck;     /* the first message that is not waiting for anything needs the engine */
   uint32_t request_count, wait_count, transaction_count, revocation_count, hold_count, inbox_count;
   struct dsm_request requests[256];
-  struct dsm_fault_wait waits[32];
+  struct dsm_fault waits[32];
   struct dsm_transaction transactions[256];
   struct dsm_revocation revocations[256];
   struct dsm_hold holds[128];
   struct dsm_fast_message inbox[512]; /* requests that must wait, and messages between roles; oldest first */
-  uint32_t record_count, unseen_faults;
-  uint32_t doublings; /* of the batch of faults, since read-ahead last proposed a window */
-  struct dsm_window {
-    uint64_t key, count;
-  } windows[4]; /* the latest runs that read-ahead proposed, newest first */
-  struct dsm_fast_record records[256];
-  struct dsm_trail trails[256];            /* by worker */
+  uint32_t overflow_count;
+  struct dsm_overflow overflows[256];
+  uint32_t calls[256];                     /* counts each worker's synchronizations */
   struct dsm_instruction instructions[64]; /* most recently used first */
   struct dsm_fast_region *regions[4096];   /* a hash table */
 };
 
-/* Set or clear one bit in the notes of a range of pages (requester.c). */
-void dsm_fast_note(struct dsm_fast_region *region, uint64_t page, uint64_t count, uint8_t bit, bool on);
+/* Set or clear one bit in each of `count` bytes (requester.c). */
+void dsm_set_bits(uint8_t *bytes, uint64_t count, uint8_t bit, bool on);
 
 /* ---- the hand-over (fast.c) ---- */
 
@@ -224,9 +198,7 @@ void dsm_fast_reset(struct dsm_fast *path);
 
 /* ---- events (fast.c): false leaves the event to the engine ---- */
 
-bool dsm_fast_fault(struct dsm_fast *path, uint64_t region, uint64_t page, bool write, uint64_t waiter, uint64_t worker,
-                    uint64_t ip, uint64_t now);
-bool dsm_fast_touched(struct dsm_fast *path, uint64_t region, uint64_t page, uint64_t worker, uint64_t now);
+bool dsm_fast_fault(struct dsm_fast *path, const struct dsm_fault *fault); /* `since` is the current time */
 /* The region into which the payload of a DATA message must be stored before dsm_fast_receive; NULL to leave it. */
 struct dsm_fast_region *dsm_fast_accepts(struct dsm_fast *path, uint32_t sender,
                                          const struct dsm_fast_message *message);
@@ -237,9 +209,5 @@ void dsm_fast_mapped(struct dsm_fast *path, struct dsm_hold *hold, uint64_t time
 /* A worker has made a synchronization call, so the instruction that it faulted on is complete. */
 void dsm_fast_called(struct dsm_fast *path, uint64_t worker, uint64_t now);
 void dsm_fast_tick(struct dsm_fast *path, uint64_t now);
-/* Request the missing pages of a part of a window, as far as there is room.  The first read of `mark` is logged.
- * `flags` is 0, WRITE or FRESH.  Returns how many pages at the end must be requested again later. */
-uint64_t dsm_fast_ahead(struct dsm_fast *path, uint64_t region, uint64_t page, uint64_t count, uint32_t flags,
-                        uint64_t mark, uint64_t window, uint64_t now);
 
 #endif

@@ -3,30 +3,23 @@
  */
 #include "manager/fast_path/roles.h"
 
-/* ---- the log, and the notes and counters of pages ---- */
+/* ---- the bytes of pages ---- */
 
-bool dsm_log(struct dsm_fast *path, struct dsm_fast_record record) {
-  if (path->record_count == LENGTH(path->records)) return false;
-  path->records[path->record_count++] = record;
-  if (path->record_count == LENGTH(path->records) / 2) perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
-  return true;
+void dsm_set_bits(uint8_t *bytes, uint64_t count, uint8_t bit, bool on) {
+  for (uint64_t i = 0; i < count; i++) bytes[i] = (uint8_t)(on ? bytes[i] | bit : bytes[i] & ~bit);
 }
 
-void dsm_fast_note(region_t *region, uint64_t page, uint64_t count, uint8_t bit, bool on) {
-  uint8_t *notes = region->notes + page;
-  for (uint64_t i = 0; i < count; i++) notes[i] = (uint8_t)(on ? notes[i] | bit : notes[i] & ~bit);
-}
-
-/* PageCounts.run.  Python carries the overflows; if the log is full, a counter stops at 255. */
+/* PageCounts.run.  If the list of overflows is full, a counter stops at 255. */
 void dsm_count(struct dsm_fast *path, region_t *region, uint32_t counter, uint64_t page, uint64_t count) {
   uint8_t *counts = region->counters[counter];
   for (uint64_t end = page + count, first; page < end;) {
     for (first = page; page < end && counts[page] == UINT8_MAX;) page++;
-    struct dsm_fast_record overflow = {DSM_DID_OVERFLOW, region->number, first, counter, page - first, 0};
     if (page == first) {
       counts[page++]++;
-    } else if (dsm_log(path, overflow)) {
+    } else if (path->overflow_count < LENGTH(path->overflows)) {
+      path->overflows[path->overflow_count++] = (struct dsm_overflow){region->number, counter, first, page - first};
       memset(counts + first, 0, page - first);
+      if (path->overflow_count == LENGTH(path->overflows) / 2) perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
     }
   }
 }
@@ -34,39 +27,35 @@ void dsm_count(struct dsm_fast *path, region_t *region, uint32_t counter, uint64
 /* ---- requests ---- */
 
 /* Request pages that have the same state and directory node. */
-static struct dsm_request *ask(struct dsm_fast *path, region_t *region, uint32_t kind, uint64_t page, uint64_t count,
-                               uint32_t flags, uint64_t round) {
+static message_t ask(struct dsm_fast *path, region_t *region, uint32_t kind, uint64_t page, uint64_t count,
+                     uint32_t flags, uint64_t purpose) {
   if (region->states[page] == SHARED) flags |= HAVE;
-  message_t asked = {kind, region->number, page, (uint32_t)count, ++path->last_request, path->node, flags, round};
+  const message_t asked = {kind, region->number, page, (uint32_t)count, ++path->last_request, path->node, flags, 0};
   transition(path, region, kind == AHEAD ? DSM_ASK_AHEAD : flags & WRITE ? DSM_ASK_WRITE : DSM_ASK_READ, &asked);
-  for (uint8_t *note = region->notes + page; count--; note++) {
-    *note = (uint8_t)(flags & PLANNED ? *note | DSM_NOTE_PLANNED : *note & ~DSM_NOTE_PLANNED);
-  }
-  struct dsm_request *request = &path->requests[path->request_count++];
-  *request = (struct dsm_request){.asked = asked, .mark = NO_MARK};
+  path->requests[path->request_count++] = (struct dsm_request){asked, purpose};
   tell(path, region, directory_of(region, page), kind, flags, &asked);
-  return request;
+  return asked;
 }
 
-struct dsm_request *dsm_ask_ahead(struct dsm_fast *path, region_t *region, const message_t *like, uint64_t end) {
-  const uint8_t *states = region->states, *notes = region->notes;
-  uint32_t flags = like->flags;
-  for (uint64_t page = like->page; page < end; page++) {
-    if (!is_missing(states[page], flags & WRITE) || notes[page] & DSM_NOTE_BUSY) continue;
+message_t dsm_ask_ahead(struct dsm_fast *path, region_t *region, uint64_t page, uint64_t end, uint32_t flags,
+                        uint64_t purpose) {
+  const uint8_t *states = region->states, *reserved = region->reserved;
+  for (; page < end; page++) {
+    if (!is_missing(states[page], flags & WRITE) || reserved[page] & DSM_RESERVED_BUSY) continue;
     if (!is_usable(path, directory_of(region, page))) continue;
     uint64_t stop = page + 1, limit = MIN(end, request_end(region, page));
-    while (stop < limit && states[stop] == states[page] && !(notes[stop] & DSM_NOTE_BUSY)) stop++;
+    while (stop < limit && states[stop] == states[page] && !(reserved[stop] & DSM_RESERVED_BUSY)) stop++;
     const message_t run = {.page = page, .count = (uint32_t)(stop - page)};
-    if (region->is_gated && !perform(path, DSM_DO_ADMIT, 0, region, &run)) return NULL;
+    if (region->is_gated && !perform(path, DSM_DO_ADMIT, 0, region, &run)) break;
     /* Only a transaction can take pages from their owner. */
-    return ask(path, region, flags & WRITE ? GET : AHEAD, page, stop - page, flags, like->value);
+    return ask(path, region, flags & WRITE ? GET : AHEAD, page, stop - page, flags, purpose);
   }
-  return NULL;
+  return (message_t){0};
 }
 
 /* ---- waiting threads ---- */
 
-void dsm_await_page(struct dsm_fast *path, region_t *region, const struct dsm_fault_wait *wait) {
+void dsm_await_page(struct dsm_fast *path, region_t *region, const struct dsm_fault *wait) {
   uint8_t state = region->states[wait->page];
   dsm_count(path, region, wait->write ? DSM_COUNT_WRITES : DSM_COUNT_READS, wait->page, 1);
   if (permits(state, wait->write)) {
@@ -74,26 +63,26 @@ void dsm_await_page(struct dsm_fast *path, region_t *region, const struct dsm_fa
     return;
   }
   path->waits[path->wait_count++] = *wait;
-  if (is_missing(state, wait->write)) ask(path, region, GET, wait->page, 1, wait->write ? WRITE : 0, 0);
+  if (!is_missing(state, wait->write)) return; /* it is in flight */
+  path->hooks->missed(path, region, wait);
+  ask(path, region, GET, wait->page, 1, wait->write ? WRITE : 0, 0);
 }
 
-static bool has_writer(const struct dsm_fast *path, const struct dsm_fault_wait *wait) {
-  for (const struct dsm_fault_wait *other = path->waits; other < path->waits + path->wait_count; other++) {
+static bool has_writer(const struct dsm_fast *path, const struct dsm_fault *wait) {
+  for (const struct dsm_fault *other = path->waits; other < path->waits + path->wait_count; other++) {
     if (other->write && other->region == wait->region && other->page == wait->page) return true;
   }
   return false;
 }
 
 void dsm_serve_waiters(struct dsm_fast *path, region_t *region, const message_t *pages) {
-  for (struct dsm_fault_wait *wait = path->waits; wait < path->waits + path->wait_count;) {
+  for (struct dsm_fault *wait = path->waits; wait < path->waits + path->wait_count;) {
     uint64_t page = wait->page;
     if (wait->region != region->number || page < pages->page || page >= pages->page + pages->count) {
       wait++;
     } else if (permits(region->states[page], wait->write)) {
-      if (!region->homes) {
-        path->holds[path->hold_count++] = (struct dsm_hold){
-            wait->region, page, wait->waiter, wait->worker, path->now + path->unmapped_ns, false, false};
-      }
+      path->holds[path->hold_count++] = (struct dsm_hold){
+          wait->region, page, wait->waiter, wait->worker, path->now + path->unmapped_ns, false, false};
       perform(path, DSM_DO_WAKE, wait->waiter, region, NULL);
       path->faults++;
       REMOVE(path->waits, path->wait_count, wait);
@@ -109,10 +98,9 @@ void dsm_serve_waiters(struct dsm_fast *path, region_t *region, const message_t 
 /* ---- answers ---- */
 
 static bool is_expected(const region_t *region, const message_t *asked, uint32_t sender, const message_t *answer) {
-  if (region->homes) return answer->kind == DATA && answer->flags == 0 && answer->value == sender + 1;
   if (answer->value) return false;
   bool from_directory = sender == directory_of(region, answer->page);
-  uint32_t flags = answer->flags & ~(uint32_t)PLANNED, speculative = asked->kind == AHEAD ? SPECULATIVE : 0;
+  uint32_t flags = answer->flags, speculative = asked->kind == AHEAD ? SPECULATIVE : 0;
   if (answer->kind == DECLINE) return from_directory && speculative && !flags;
   if (answer->kind == DATA) {
     return flags == (speculative ? SPECULATIVE : (asked->flags & WRITE) | (from_directory ? 0 : MUST_CONFIRM));
@@ -142,31 +130,15 @@ static void close_pages(struct dsm_fast *path, struct dsm_request *request, cons
 }
 
 void dsm_take_answer(struct dsm_fast *path, region_t *region, struct dsm_request *request, const message_t *answer) {
-  message_t pages = *answer;
-  pages.flags = (answer->flags & ~(uint32_t)PLANNED) | (request->asked.flags & PLANNED);
-  uint64_t mark = request->mark - pages.page < pages.count ? request->mark : NO_MARK, window = request->window;
-  close_pages(path, request, answer);
+  uint64_t purpose = request->purpose;
+  const message_t pages = *answer;
+  close_pages(path, request, &pages);
   if (pages.kind == DECLINE) {
     transition(path, region, DSM_DECLINED, &pages);
-    if (!(pages.flags & PLANNED)) {
-      dsm_log(path, (struct dsm_fast_record){.kind = DSM_DID_MISS, .region = region->number, .page = pages.page});
-    }
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
-    if (pages.flags & PLANNED) {
-      path->pages_planned += pages.count;
-      if (is_relayed(path, &pages)) path->relay_until = path->now + path->relay_ns;
-      /* A plan must not hide false sharing from the page table. */
-      uint32_t avoided = pages.flags & WRITE ? DSM_COUNT_WRITES : DSM_COUNT_READS;
-      dsm_count(path, region, avoided, pages.page, pages.count);
-    }
-    if (window) perform(path, DSM_DO_WATCH, window, region, &pages);
-    perform(path, DSM_DO_RAISE, mark, region, &pages);
-  }
-  if (region->homes) {
-    region->homes[pages.page] = (uint16_t)pages.value;
-    dsm_log(path, (struct dsm_fast_record){.kind = DSM_DID_COPY, .region = region->number, .page = pages.page});
+    perform(path, DSM_DO_RAISE, path->hooks->arrived(path, region, &pages, purpose), region, &pages);
   }
   dsm_serve_waiters(path, region, &pages);
   if (pages.flags & MUST_CONFIRM) tell(path, region, directory_of(region, pages.page), CONFIRM, 0, &pages);

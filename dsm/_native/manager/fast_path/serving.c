@@ -1,6 +1,5 @@
 /* The serving side of the fast path, like dsm/protocol/coherence/sequential/serving.py: the directory assigns pages,
- * and the holder sends or drops them.  Under the home-based protocol, the holder also acts as the home of single
- * pages.
+ * and the holder sends or drops them.
  */
 #include "manager/fast_path/roles.h"
 
@@ -30,11 +29,11 @@ static void complete(struct dsm_fast *path, region_t *region, struct dsm_transac
 static void transfer(struct dsm_fast *path, region_t *region, struct dsm_transaction *transaction) {
   const message_t *asked = &transaction->asked;
   if (transaction->upgrade) {
-    tell(path, region, asked->node, GRANT, asked->flags & (WRITE | PLANNED), asked);
+    tell(path, region, asked->node, GRANT, asked->flags & WRITE, asked);
     complete(path, region, transaction);
   } else {
     transaction->source = region->owners[asked->page] - 1;
-    tell(path, region, (uint32_t)transaction->source, FETCH, asked->flags & (WRITE | PLANNED), asked);
+    tell(path, region, (uint32_t)transaction->source, FETCH, asked->flags & WRITE, asked);
   }
 }
 
@@ -47,10 +46,8 @@ static void begin_transaction(struct dsm_fast *path, region_t *region, const mes
     uint64_t spared = transaction->upgrade ? 0 : BIT(region->owners[get->page] - 1);
     transaction->awaiting = copyset & ~BIT(get->node) & ~spared;
   }
-  message_t about = *get;
-  if (!(get->flags & PLANNED)) about.value = 0; /* readers must not defer a fault's request */
   for (uint64_t nodes = transaction->awaiting; nodes; nodes &= nodes - 1) {
-    tell(path, region, (uint32_t)__builtin_ctzll(nodes), INVALIDATE, 0, &about);
+    tell(path, region, (uint32_t)__builtin_ctzll(nodes), INVALIDATE, 0, get);
   }
   if (!transaction->awaiting) transfer(path, region, transaction);
 }
@@ -107,7 +104,7 @@ static enum outcome split(struct dsm_fast *path, message_t *get, uint32_t busy) 
   return advance(get + 1, busy);
 }
 
-static enum outcome serve_as_directory(struct dsm_fast *path, region_t *region, message_t *request) {
+enum outcome dsm_serve_request(struct dsm_fast *path, region_t *region, message_t *request) {
   message_t run = *request;
   bool is_busy = cut_uniform(path, region, &run), is_ahead = run.kind == AHEAD;
   uint32_t owner = region->owners[run.page] - 1u;
@@ -115,7 +112,7 @@ static enum outcome serve_as_directory(struct dsm_fast *path, region_t *region, 
   bool is_fresh = !region->owners[run.page];
   if (is_busy && !is_ahead) return split(path, request, run.count);
   /* A copyset with bit 63 is a key that only the engine can read. */
-  if (has_note(region, &run, DSM_NOTE_BUSY) || copyset >> NODES || copyset & path->dead) return REFUSED;
+  if (is_reserved(region, &run, DSM_RESERVED_BUSY) || copyset >> NODES || copyset & path->dead) return REFUSED;
   if (!is_fresh && !is_usable(path, owner)) return REFUSED;
   if (is_fresh) {
     enter_copy(region, &run, true);
@@ -127,7 +124,7 @@ static enum outcome serve_as_directory(struct dsm_fast *path, region_t *region, 
     tell(path, region, run.node, DECLINE, 0, &run);
   } else {
     enter_copy(region, &run, false);
-    tell(path, region, owner, FETCH, SPECULATIVE | (run.flags & PLANNED), &run);
+    tell(path, region, owner, FETCH, SPECULATIVE, &run);
   }
   path->requests_served += run.node != path->node;
   return advance(request, run.count);
@@ -135,13 +132,9 @@ static enum outcome serve_as_directory(struct dsm_fast *path, region_t *region, 
 
 /* ---- the holder ---- */
 
-static bool takes_all(const message_t *asked) {
-  return asked->kind == INVALIDATE || (asked->kind == FETCH && asked->flags & WRITE);
-}
-
 static bool is_read_only(uint8_t state) { return state == SHARED || state == UPGRADING; }
 
-/* Holder._answer and Home._answer. */
+/* Holder._answer. */
 static void answer(struct dsm_fast *path, region_t *region, const message_t *asked) {
   message_t about = *asked;
   uint32_t directory = directory_of(region, asked->page);
@@ -150,10 +143,6 @@ static void answer(struct dsm_fast *path, region_t *region, const message_t *ask
     path->invalidations += asked->count;
     about.node = path->node;
     tell(path, region, directory, INVALIDATED, 0, &about);
-  } else if (region->homes) {
-    about.value = path->node + 1;
-    tell(path, region, asked->node, DATA, asked->flags, &about);
-    enter_copy(region, asked, false);
   } else if (asked->flags & SPECULATIVE) {
     tell(path, region, asked->node, DATA, asked->flags, asked);
   } else if (directory != path->node) {
@@ -179,12 +168,7 @@ void dsm_finish_revocation(struct dsm_fast *path, struct dsm_revocation *revocat
 
 static bool begin_revocation(struct dsm_fast *path, region_t *region, const message_t *asked) {
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
-  if (takes_all(asked) && path->timestamp) memset(region->taken + asked->page, path->timestamp, asked->count);
-  if (asked->value && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
-  /* Predict that the next request for this run takes as much access as this one (hints.c). */
-  if (asked->count > 1 && asked->kind == FETCH && asked->flags & PLANNED) {
-    dsm_fast_note(region, asked->page, asked->count, DSM_NOTE_MIGRATORY, takes_all(asked));
-  }
+  path->hooks->revoking(path, region, asked);
   uint64_t token = ++path->last_token;
   if (perform(path, DSM_DO_LOWER, takes_all(asked) ? DSM_NONE : DSM_READ, region, asked)) {
     end_revocation(path, region, asked);
@@ -205,37 +189,11 @@ static bool follows_revocation(const struct dsm_fast *path, const message_t *req
   return false;
 }
 
-/* True if the request is for a relayed span, and this node has the lead page.  The node does not defer requests for its
- * read-only copies, because its own upgrade would wait behind them. */
-static bool keeps_span(const struct dsm_fast *path, const region_t *region, const message_t *request) {
-  return is_relayed(path, request) && has_lead(path) && !memchr(region->states + request->page, SHARED, request->count);
-}
-
-/* True if a request must wait until this node's threads are done with its pages.  It does not wait past a deadline,
- * or if this node or another request here needs the pages first (ordering rule 78). */
+/* True if the predictor wants the pages to stay for now.  Sets the deadline for the next attempt (ordering rule 78). */
 static bool is_deferred(struct dsm_fast *path, const region_t *region, const message_t *request) {
-  /* A child that arrives first may already name the round after this node's next one. */
-  bool is_early = is_for_next_round(path, request) || request->value == path->next_round + 1;
-  uint64_t until = request->value == STANDING ? path->stand_until : is_early * path->defer_until;
-  if (path->now < path->relay_until && keeps_span(path, region, request)) until = MAX(until, path->relay_until);
-  path->was_asked_early |= is_for_next_round(path, request);
-  if (path->now >= until) return false;
-  for (uint64_t page = request->page; page < request->page + request->count; page++) {
-    if (region->states[page] != EXCLUSIVE && (region->states[page] != SHARED || !takes_all(request))) return false;
-  }
-  for (const message_t *other = path->inbox; other < path->inbox + path->inbox_count; other++) {
-    if (overlap(other, request) && other->value != request->value) return false;
-  }
-  path->deadline = dsm_earlier(path->deadline, until);
-  return true;
-}
-
-message_t *dsm_deferred_upgrade(struct dsm_fast *path, const region_t *region, uint64_t page) {
-  for (message_t *request = path->inbox; request < path->inbox + path->inbox_count; request++) {
-    bool is_page = request->region == region->number && request->page == page && request->count == 1;
-    if (is_page && request->kind == INVALIDATE && is_for_next_round(path, request)) return request;
-  }
-  return NULL;
+  uint64_t until = path->hooks->deferred_until(path, region, request);
+  if (until > path->now) path->deadline = dsm_earlier(path->deadline, until);
+  return until > path->now;
 }
 
 /* True if a hold time delays the revocation of these pages.  Sets the deadline for the next attempt.  An unmapped page
@@ -250,7 +208,7 @@ static bool is_held(struct dsm_fast *path, const message_t *pages) {
 }
 
 static bool is_for_engine(const region_t *region, const message_t *request) {
-  if (has_note(region, request, DSM_NOTE_BUSY | DSM_NOTE_PINNED | DSM_NOTE_HELD)) return true;
+  if (is_reserved(region, request, DSM_RESERVED_BUSY | DSM_RESERVED_PINNED | DSM_RESERVED_HELD)) return true;
   /* Only the engine can void a read-ahead (ordering rule 5). */
   return memchr(region->states + request->page, READING_AHEAD, request->count);
 }
@@ -271,27 +229,4 @@ enum outcome dsm_revoke_copy(struct dsm_fast *path, region_t *region, message_t 
     return REFUSED;
   }
   return advance(request, run.count);
-}
-
-/* ---- the home ---- */
-
-static enum outcome serve_as_home(struct dsm_fast *path, region_t *region, const message_t *get) {
-  uint64_t page = get->page;
-  uint8_t state = region->states[page];
-  bool is_unclaimed = region->first_touch && !region->homes[page];
-  if (get->node == path->node || is_unclaimed || region->twinned[page] || region->copysets[page] >> NODES) {
-    return REFUSED;
-  }
-  if ((state != SHARED && state != EXCLUSIVE) || is_for_engine(region, get)) return REFUSED;
-  if (state == EXCLUSIVE && !region->copysets[page]) {
-    begin_revocation(path, region, get); /* ordering rule 8 */
-  } else {
-    answer(path, region, get);
-  }
-  path->requests_served++;
-  return DONE;
-}
-
-enum outcome dsm_serve_request(struct dsm_fast *path, region_t *region, message_t *request) {
-  return region->homes ? serve_as_home(path, region, request) : serve_as_directory(path, region, request);
 }

@@ -214,7 +214,6 @@ static struct dsm_tree *find_tree(struct dsm_path *path, uint64_t object) {
 
 static void released(struct dsm_path *path, struct dsm_tree *tree) {
   dsm_tree_released(tree);
-  dsm_path_arrived(path, tree->object, tree->round, tree->parent < 0 ? tree->children : 0);
   advance(path, tree);
 }
 

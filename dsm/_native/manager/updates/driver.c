@@ -17,7 +17,6 @@
 struct dsm_update_driver {
   struct dsm_path path;
   updates_t *updates;
-  bool has_more;
   uint32_t epoch;       /* as of the latest pass; before that, Python may be between two deaths of one epoch */
   struct list withheld; /* worker * DSM_SLOTS + slot */
 };
@@ -44,7 +43,7 @@ static bool is_uninformed(updates_t *updates) {
 }
 
 static void grant(region_t *region, uint64_t page, uint64_t count, uint32_t level) {
-  dsm_raise(region->tables, page, count, level, UINT64_MAX);
+  dsm_raise(region->tables, page, count, level);
 }
 
 static void revoke_access(region_t *region, uint64_t page, uint64_t count, uint32_t level) {
@@ -180,13 +179,7 @@ static uint64_t on_pass(struct dsm_path *path) {
   if (updates->status.has_news && updates->status.is_watched) dsm_path_alert(path);
   if (updates->status.has_dropped && !has_dropped_much(updates)) updates->status.has_dropped = false;
   if (updates->status.has_dropped) dsm_path_alert(path);
-  driver->has_more = progress == DSM_HAS_MORE;
-  return progress == DSM_IDLE ? 0 : dsm_now() + (driver->has_more ? 0 : RECHECK_NS);
-}
-
-static bool on_idle(struct dsm_path *path, bool was_idle) {
-  (void)was_idle;
-  return ((struct dsm_update_driver *)path)->has_more;
+  return progress == DSM_IDLE ? 0 : dsm_now() + (progress == DSM_HAS_MORE ? 0 : RECHECK_NS);
 }
 
 struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links *links, bool is_fast,
@@ -199,7 +192,7 @@ struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links 
     free(driver);
     return NULL;
   }
-  driver->path = (struct dsm_path){.answer = on_answer, .pass = on_pass, .idle = on_idle};
+  driver->path = (struct dsm_path){.answer = on_answer, .pass = on_pass};
   if (is_fast) {
     driver->path.park = on_park;
     driver->path.event = on_event;

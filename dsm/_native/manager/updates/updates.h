@@ -11,6 +11,7 @@
 #include <stdint.h>
 
 struct dsm_links;
+struct dsm_read_ahead;
 struct dsm_tables;
 struct dsm_updates;
 struct dsm_twin;
@@ -46,19 +47,6 @@ struct dsm_copy {
   _Bool is_resetting;     /* in the directory: no node may join yet */
 };
 
-/* Faults that belong together (predictor.c). */
-struct dsm_stream {
-  uint64_t low, high;  /* the first and the last byte that have faulted, shifted to the latest row */
-  uint64_t start, end; /* the pages that it has requested in that row; none: the stream is unused */
-  uint64_t stride;     /* between its rows, or a guess at it if `rows` is 0 */
-  uint32_t rows;       /* that it has requested ahead */
-  uint32_t passed;     /* rows before the latest one */
-  uint32_t slack;      /* bytes beyond `high` that it requests as well */
-  uint32_t used_at;    /* the region's `faults` at its latest one */
-  _Bool write;
-  _Bool is_shared; /* it has lost access to a page of its window, so other nodes write along with it */
-};
-
 /* A set of nodes for each page.  Plane n has the bits of nodes 64 n to 64 n + 63, or is NULL if they are all 0. */
 struct dsm_page_sets {
   uint64_t *planes[DSM_NODE_WORDS];
@@ -74,11 +62,11 @@ struct dsm_update_region {
   _Bool has_homes;      /* the members take turns as the directory, which also gets the first copy of each page */
   uint32_t member_count;
   const uint16_t *members;
-  uint64_t strides[2]; /* of the array's outer axes, in bytes; 0: none */
   uint8_t *frames;
   uint8_t *states;  /* State in states.py */
   uint16_t *owners; /* as in table.py; every node that knows of a loss records it */
   struct dsm_copy *copies;
+  struct dsm_read_ahead *read_ahead;
   _Bool needs_filling; /* untouched pages are not zeros */
   _Bool is_gated;      /* frames count toward a limit, and those of closed sections may be shed or on disk */
   _Bool has_failed;    /* frames could not be filled */
@@ -89,9 +77,7 @@ struct dsm_update_region {
 
   struct dsm_page_sets receivers;            /* a writer's knowledge of the other subscribers */
   struct dsm_page_sets subscribers, writers; /* the directory */
-  struct dsm_stream streams[8];
-  uint32_t faults;
-  _Bool has_moved_in_vain; /* this node has needed a page that it had let move */
+  _Bool has_moved_in_vain;                   /* this node has needed a page that it had let move */
   uint64_t twin_count;
   uint64_t dropped; /* pages whose frames have become obsolete, until Python resets it */
   uint64_t invalidations;
@@ -149,7 +135,7 @@ enum dsm_progress { DSM_IDLE, DSM_AWAITS_WORKERS, DSM_HAS_MORE };
 /* Do a bounded amount of pending work.  Call this after any other function, and after workers have run commands. */
 enum dsm_progress dsm_updates_advance(struct dsm_updates *updates);
 
-/* ---- pages (subscriber.c, copies.c, predictor.c) ---- */
+/* ---- pages (subscriber.c, copies.c, faults.c) ---- */
 
 /* Request any missing access to these pages.  Returns the first page that still lacks it, or `end`. */
 uint64_t dsm_obtain(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end,

@@ -12,7 +12,7 @@ SIGNAL_SAFE static bool is_suitable(const struct dsm_batch *batch, uint64_t page
   if (level != batch->level || load_ordered(&region->refusal) || dsm_may_map_disk(region)) return false;
   if (level == DSM_NONE) return applied && !guard;
   if (level == DSM_WRITE && region->logs_writes) return false;
-  return !applied && guard == level && !(load_relaxed(&region->wanted[page]) & DSM_MARK);
+  return !applied && guard == level;
 }
 
 SIGNAL_SAFE void dsm_batch_add(struct dsm_batch *batch, uint64_t page, uint64_t end) {

@@ -70,7 +70,6 @@ SIGNAL_SAFE void dsm_reduce_access(struct dsm_region *region, uint64_t page, uin
 /* ---- running commands ---- */
 
 SIGNAL_SAFE static void run_and_leave(struct dsm_region *region, const struct dsm_command *command) {
-  dsm_widen_downgrade(region, command->page, command->count);
   dsm_reduce_access(region, command->page, command->count, dsm_now());
   dsm_region_leave(region);
 }

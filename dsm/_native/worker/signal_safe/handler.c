@@ -9,7 +9,7 @@
  *      grants the access: map_page maps the page, and the handler returns.
  *   3  Otherwise ask_manager posts the fault in a slot (slots.c) and waits.  The manager fetches the page into the
  *      region's frames, raises the page's wanted level, and answers.
- *   4  map_page maps the page as the wanted table now allows, together with adjacent pages of the same level.  The
+ *   4  map_page maps the page as the wanted table now allows, together with some neighbours (neighbours.c).  The
  *      handler returns, and the kernel runs the instruction again.
  *
  * If the manager answers with an error, the thread gets a poisoned page and an exception (poison.c).  So does a thread
@@ -18,21 +18,15 @@
  * Every function in this file is async-signal-safe.  The handler runs with every signal blocked, and on the thread's
  * alternate stack if it has one.
  */
-#include "common/signal_safe/huge.h"
 #include "worker/signal_safe/access.h"
 #include "worker/signal_safe/profile/timer.h"
 #include "worker/worker.h"
 
 #include <setjmp.h>
-#include <sys/mman.h>
 
 #if defined(__aarch64__)
 #include <asm/sigcontext.h>
 #endif
-
-#define RESIDENT_PAGES 16                   /* this many resident OS pages in a row indicate a scan */
-#define NEIGHBOUR_BYTES (UINT64_C(4) << 20) /* a fault maps at most this many bytes, in one mprotect */
-#define CACHED_BYTES (UINT64_C(512) << 10)  /* the limit for new frames, whose zeros should stay in the cache */
 
 struct fault {
   struct dsm_region *region;
@@ -142,65 +136,8 @@ SIGNAL_SAFE static void abandon_copy(void) {
 
 enum outcome { MAPPED, NOT_WANTED, RETIRED, CLOSED, NO_MAPS };
 
-enum scan { NO_SCAN, SCAN_OF_FRAMES, SCAN_OF_HOLES }; /* a hole has no frame yet */
-
-/* Find out whether a write to an unmapped page continues a scan.  The pages before it must have frames, and enough
- * pages after it must be granted for prepare_writes to help. */
-SIGNAL_SAFE static enum scan scan_at(const struct dsm_region *region, uint64_t page) {
-  uint64_t offset = page << region->page_shift, behind = RESIDENT_PAGES * dsm_worker.os_page;
-  uint64_t ahead = page + (behind >> region->page_shift);
-  if (dsm_is_on_disk(region, page) || offset < behind || ahead >= region->pages) return NO_SCAN;
-  if ((load_relaxed(&region->wanted[ahead]) & DSM_LEVEL) != DSM_WRITE) return NO_SCAN;
-  unsigned char is_resident[RESIDENT_PAGES + 1];
-  if (mincore((void *)(region->address + offset - behind), behind + dsm_worker.os_page, is_resident)) return NO_SCAN;
-  for (size_t i = 0; i < RESIDENT_PAGES; i++) {
-    if (!(is_resident[i] & 1)) return NO_SCAN;
-  }
-  return is_resident[RESIDENT_PAGES] & 1 ? SCAN_OF_FRAMES : SCAN_OF_HOLES;
-}
-
-/* The caller holds the page's lock.  That can delay a revocation, but keeps the manager from splitting the slab. */
-SIGNAL_SAFE static bool try_huge(const struct dsm_region *region, uint64_t page) {
-  _Atomic uint8_t *flags = dsm_slab_flags(region->gate, region->pages);
-  uint64_t slab = (page << region->page_shift) / DSM_SLAB_BYTES;
-  return flags && dsm_fill_slab(flags, region->shadow, region->end - region->address, slab);
-}
-
-/* A scan that got its access to a huge page in parts has mapped it in small pages.  After the last part, map it whole.
- * While `page` is locked and accessible, the manager cannot split the slab. */
-SIGNAL_SAFE static bool complete_huge(struct dsm_region *region, uint64_t page, uint64_t end) {
-  _Atomic uint8_t *flags = dsm_slab_flags(region->gate, region->pages);
-  uint64_t offset = page << region->page_shift, slab = offset / DSM_SLAB_BYTES;
-  if (!flags || offset % DSM_SLAB_BYTES == 0 || end << region->page_shift != (slab + 1) * DSM_SLAB_BYTES) return false;
-  uint8_t applied = dsm_page_lock(region, page);
-  bool is_huge = applied & DSM_LEVEL && load_ordered(&flags[slab]) && !load_relaxed(&region->has_guards) &&
-                 dsm_map_whole(region->address + slab * DSM_SLAB_BYTES);
-  dsm_page_unlock(region, page, applied);
-  return is_huge;
-}
-
-/* A scan stops at the end of each slab that may get a huge page, so that the next slab is still empty. */
-SIGNAL_SAFE static uint64_t most_bytes_for(const struct dsm_region *region, uint64_t page, enum scan scan) {
-  uint64_t most = scan == SCAN_OF_HOLES ? CACHED_BYTES : NEIGHBOUR_BYTES;
-  uint64_t rest = DSM_SLAB_BYTES - (page << region->page_shift) % DSM_SLAB_BYTES;
-  return scan != NO_SCAN && rest < most && dsm_slab_flags(region->gate, region->pages) ? rest : most;
-}
-
-/* The kernel maps the neighbours of a page that is read, but faults on each page that is written.  Spare a scan these
- * faults, except on the last pages: only real accesses to them show that the scan continues. */
-SIGNAL_SAFE static void prepare_writes(const struct dsm_region *region, uint64_t page, uint64_t end, enum scan scan) {
-  uint64_t bytes = (end - page) << region->page_shift, tail = RESIDENT_PAGES * dsm_worker.os_page;
-  if (bytes <= tail) return;
-  void *start = (void *)(region->address + (page << region->page_shift));
-  if (scan == SCAN_OF_HOLES) {
-    dsm_fill_small(start, bytes - tail);
-  } else {
-    dsm_populate(start, bytes - tail, false);
-  }
-}
-
-/* Map a page if its wanted level includes `need`.  Sets `marked` if the first use of the page must be reported. */
-SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t page, uint32_t need, bool *marked) {
+/* Map a page if its wanted level includes `need`. */
+SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t page, uint32_t need) {
   uint8_t applied = dsm_page_lock(region, page);
   uint64_t now = dsm_expiry_now(region);
   uint8_t level = dsm_wanted_level(region, page, now);
@@ -209,36 +146,21 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
     return dsm_is_retired(region, page) ? RETIRED : NOT_WANTED;
   }
   need |= applied & level & DSM_LEVEL; /* another thread may have pinned the page for writing meanwhile */
-  uint64_t first = page, end = page + 1;
-  uint8_t notes = load_relaxed(&region->wanted[page]) & (DSM_PROBE | DSM_RELEASE_HINTS);
-  if (need == DSM_WRITE) dsm_stop_widening(region, (applied & DSM_LEVEL) == DSM_READ && !notes);
-  bool may_scan = level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_RELEASE_HINTS);
-  enum scan scan = may_scan ? scan_at(region, page) : NO_SCAN;
-  uint64_t allocating = scan == SCAN_OF_HOLES && dsm_is_timing() ? dsm_now() : 0; /* private memory costs this too */
-  if (scan == SCAN_OF_HOLES && try_huge(region, page)) scan = SCAN_OF_FRAMES;
-  bool is_single = level == DSM_NONE || (notes & DSM_PROBE && dsm_is_sampled(region, page, need));
-  bool is_logged = region->logs_writes && need == DSM_WRITE;
-  uint64_t most = is_logged ? dsm_logged_fault_bytes() : most_bytes_for(region, page, scan);
-  if (!is_single) dsm_lock_neighbours(region, &first, &end, level | notes, most, now);
-  if (region->logs_writes && !is_logged) level &= DSM_READ; /* the log needs the line that writes */
-  if (level != DSM_NONE && notes & DSM_PROBE) level = dsm_use_piece(region, first, end, level, need);
+  struct dsm_mapping mapping = {.page = page, .first = page, .end = page + 1, .level = level};
+  if (level != DSM_NONE) dsm_add_neighbours(region, &mapping, need, now);
+  if (region->logs_writes && need != DSM_WRITE) mapping.level &= DSM_READ; /* the log needs the line that writes */
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
-  if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
-  dsm_timer_mapped(first, end);
-  bool is_delayed = level == DSM_READ && notes & DSM_LEAVES;
-  if (dsm_take_mark(region, page) && !(is_delayed && dsm_delay_mark(region, page))) *marked = true;
-  if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_mapped_planned(region, first, end);
-  if (scan == SCAN_OF_FRAMES && level == DSM_WRITE && complete_huge(region, page, end)) scan = NO_SCAN;
-  if (scan != NO_SCAN && level == DSM_WRITE) prepare_writes(region, page, end, scan);
-  if (allocating) dsm_timer_exclude(allocating);
+  if (dsm_change_access(region, mapping.first, mapping.end, mapping.level, -1) < 0) return NO_MAPS;
+  dsm_timer_mapped(mapping.first, mapping.end);
+  dsm_prepare_neighbours(region, &mapping);
   return MAPPED;
 }
 
-SIGNAL_SAFE static enum outcome map_page(struct dsm_region *region, uint64_t page, uint32_t need, bool *marked) {
+SIGNAL_SAFE static enum outcome map_page(struct dsm_region *region, uint64_t page, uint32_t need) {
   dsm_maps_check();
   for (uint32_t attempt = 0; attempt < DSM_MAP_ATTEMPTS; attempt++) {
     if (!dsm_region_enter(region, DSM_OPEN)) return CLOSED;
-    enum outcome outcome = map_entered(region, page, need, marked);
+    enum outcome outcome = map_entered(region, page, need);
     dsm_region_leave(region);
     if (outcome != NO_MAPS) return outcome;
     dsm_maps_free(attempt);
@@ -294,12 +216,11 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   }
   dsm_timer_asked();
   dsm_fault_wait((uint32_t)slot, generation, fault->mask, &status, &result);
-  bool marked = false;
   enum outcome outcome = MAPPED;
-  if (status == 0) outcome = map_page(fault->region, fault->page, fault->need, &marked);
+  if (status == 0) outcome = map_page(fault->region, fault->page, fault->need);
   /* The manager has revoked the page again since it answered.  DSM_NONE maps whatever is wanted now, and the
    * instruction faults again. */
-  if (outcome == NOT_WANTED) outcome = map_page(fault->region, fault->page, DSM_NONE, &marked);
+  if (outcome == NOT_WANTED) outcome = map_page(fault->region, fault->page, DSM_NONE);
   /* After a restart of the worker, the slot belongs to another thread.  Otherwise free it, but only after the page is
    * mapped: the manager calls dsm_unapplied to learn whether the thread has its page. */
   if (load_ordered(&dsm_worker.generation) == generation) {
@@ -310,7 +231,6 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
     dsm_subscripts_restore();
     dsm_report_use(fault->region, fault->page, fault->page + 1, fault->need == DSM_WRITE);
   }
-  if (marked) dsm_report_touched(fault->region->number, fault->page);
   if (status) {
     fail(fault, status, (uint32_t)result);
   } else {
@@ -327,14 +247,12 @@ SIGNAL_SAFE static void serve_fault(const struct fault *fault) {
     dsm_poison(fault->region, fault->address, DSM_NONE, refusal, 0, fault->context);
     return;
   }
-  bool marked = false;
-  enum outcome outcome = map_page(fault->region, fault->page, fault->need, &marked);
+  enum outcome outcome = map_page(fault->region, fault->page, fault->need);
   if (outcome == NOT_WANTED) {
     ask_manager(fault);
     return;
   }
   if (outcome == MAPPED) add_relaxed(&dsm_worker.control_block->faults_local, 1);
-  if (marked) dsm_report_touched(fault->region->number, fault->page);
   finish(fault, outcome);
 }
 

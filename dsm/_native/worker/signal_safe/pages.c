@@ -10,8 +10,7 @@
 
 #include <sys/mman.h>
 
-#define NEIGHBOUR_PAGES 1024 /* a fault maps at most this many pages of the same level */
-#define RUN_PAGES 4096       /* pages that dsm_lock_run locks in one call */
+#define RUN_PAGES 4096 /* pages that dsm_lock_run locks in one call */
 
 SIGNAL_SAFE uint8_t dsm_page_lock(struct dsm_region *region, uint64_t page) {
   uint8_t old;
@@ -33,11 +32,6 @@ SIGNAL_SAFE uint8_t dsm_wanted_level(struct dsm_region *region, uint64_t page, u
   return level;
 }
 
-SIGNAL_SAFE bool dsm_take_mark(struct dsm_region *region, uint64_t page) {
-  if (!(load_relaxed(&region->wanted[page]) & DSM_MARK)) return false;
-  return atomic_fetch_and(&region->wanted[page], (uint8_t)~DSM_MARK) & DSM_MARK;
-}
-
 SIGNAL_SAFE uint64_t dsm_next_mapped(struct dsm_region *region, uint64_t page, uint64_t end) {
   while ((page = dsm_skip_unused(region, page, end)) < end) {
     if (page % 8 == 0 && end - page >= 8) {
@@ -56,55 +50,6 @@ SIGNAL_SAFE uint64_t dsm_next_mapped(struct dsm_region *region, uint64_t page, u
 }
 
 /* ---- locking runs of pages with the same wanted level ---- */
-
-/* Try to lock another page with this byte in the wanted table, to raise it together with those that this thread has
- * locked.  A page with a mark or another probe does not join, because its first use must fault. */
-SIGNAL_SAFE static bool try_join(struct dsm_region *region, uint64_t page, uint8_t wanted, uint64_t now) {
-  uint8_t applied = load_relaxed(&region->applied[page]), level = wanted & DSM_LEVEL;
-  if ((applied & DSM_LOCKED) || (applied & DSM_LEVEL) >= level) return false;
-  if (load_relaxed(&region->wanted[page]) != wanted) return false;
-  if (!atomic_compare_exchange_strong(&region->applied[page], &applied, applied | DSM_LOCKED)) return false;
-  if (load_ordered(&region->wanted[page]) == wanted && dsm_wanted_level(region, page, now) == level) return true;
-  dsm_page_unlock(region, page, applied);
-  return false;
-}
-
-/* Lock the next page in the direction `step`, which comes at most `room` pages after `last`.  Random reads leave single
- * mapped pages among those that arrive later, so a page may be skipped.  Returns how many pages were locked. */
-SIGNAL_SAFE static uint64_t join_next(struct dsm_region *region, uint64_t last, uint64_t step, uint64_t room,
-                                      uint8_t wanted, uint64_t now) {
-  if (room && try_join(region, last + step, wanted, now)) return 1;
-  if (room < 2 || (wanted & DSM_LEVEL) != DSM_READ || !try_join(region, last + 2 * step, wanted, now)) return 0;
-  uint8_t applied = DSM_READ;
-  if (atomic_compare_exchange_strong(&region->applied[last + step], &applied, DSM_READ | DSM_LOCKED)) {
-    if (dsm_wanted_level(region, last + step, now) == DSM_READ) return 2;
-    dsm_page_unlock(region, last + step, DSM_READ);
-  }
-  dsm_page_unlock(region, last + 2 * step, load_relaxed(&region->applied[last + 2 * step]));
-  return 0;
-}
-
-/* How many pages before `page` a fault may map: none, unless they were planned or it continues a backward scan. */
-SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page, uint8_t wanted, uint64_t most) {
-  uint8_t next = page + 1 < region->pages ? load_relaxed(&region->applied[page + 1]) & DSM_LEVEL : DSM_NONE;
-  bool is_scan = next && next >= (wanted & DSM_LEVEL);
-  if (!is_scan && !(wanted & DSM_RELEASE_HINTS)) return 0;
-  if (dsm_is_on_disk(region, page)) return (page << region->page_shift) % DSM_SLAB_BYTES >> region->page_shift;
-  return page < most ? page : most - 1;
-}
-
-SIGNAL_SAFE void dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t wanted,
-                                     uint64_t most_bytes, uint64_t now) {
-  uint64_t page = *first, most = ((most_bytes - 1) >> region->page_shift) + 1;
-  if (most > NEIGHBOUR_PAGES) most = NEIGHBOUR_PAGES;
-  uint8_t probe = wanted >> DSM_PROBE_SHIFT;
-  if (probe) most = UINT64_C(1) << (probe - 1);
-  uint64_t low = page - (probe ? page % most : reach_back(region, page, wanted, most));
-  uint64_t high = (probe ? low : page) + most;
-  if (high > region->pages) high = region->pages;
-  for (uint64_t count; (count = join_next(region, *end - 1, 1, high - *end, wanted, now));) *end += count;
-  for (uint64_t count; (count = join_next(region, *first, UINT64_MAX, *first - low, wanted, now));) *first -= count;
-}
 
 SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, bool lower,
                                   uint64_t now) {

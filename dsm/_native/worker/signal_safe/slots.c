@@ -71,7 +71,6 @@ SIGNAL_SAFE static void fill_slot(uint32_t number, uint32_t op, uint32_t object,
   struct dsm_slot *slot = &dsm_worker.control_block->slots[number];
   store_relaxed(&slot->sleeping, 0);
   store_relaxed(&slot->since, 0);
-  store_relaxed(&slot->withheld_at, 0);
   slot->op = op;
   slot->object = object;
   slot->a = abc[0];
@@ -87,14 +86,6 @@ SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, co
   fill_slot(number, op, object, abc, ip);
   atomic_fetch_or(&dsm_worker.control_block->pending[number / 64], UINT64_C(1) << number % 64);
   dsm_ring();
-}
-
-/* The manager uses these reports only as hints, so one is dropped when no slot is free. */
-SIGNAL_SAFE void dsm_report_touched(uint32_t region, uint64_t page) {
-  int slot = take_free_slot();
-  if (slot < 0) return;
-  const uint64_t abc[3] = {page, 0, 0};
-  dsm_slot_post((uint32_t)slot, DSM_OP_TOUCHED, region, abc, 0);
 }
 
 /* ---- calls that wait in a local barrier (local_barrier.h) ---- */
@@ -306,7 +297,7 @@ static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], struc
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
   bool is_timed = dsm_is_timing() && dsm_time_call(op, object, abc);
-  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(op == DSM_OP_BARRIER_WAIT, mask);
+  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(mask);
   if (is_timed) dsm_timer_unmapped();
   int call = post_call(op, object, abc, mask);
   if (is_timed) dsm_timer_stop();
@@ -337,9 +328,7 @@ static int await_call(uint32_t call, int64_t timeout_ns, uint32_t *status, uint6
   bool is_timed = own && dsm_is_timing() && dsm_time_call(own->op, own->object, NULL);
   int outcome = wait_at_slot(slot, generation, timeout_ns, true, status, result, mask);
   if (!own) return outcome;
-  bool is_granted = outcome == 1 && !*status && dsm_is_among(own->op, DSM_WAITING_CALLS);
-  if (is_granted) dsm_map_passing(own->op == DSM_OP_BARRIER_WAIT, mask);
-  if (dsm_is_timing()) dsm_timer_answered(load_relaxed(&own->withheld_at), is_granted);
+  if (dsm_is_timing()) dsm_timer_answered(outcome == 1 && !*status && dsm_is_among(own->op, DSM_WAITING_CALLS));
   if (is_timed) dsm_timer_stop();
   return outcome;
 }

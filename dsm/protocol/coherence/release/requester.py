@@ -12,7 +12,6 @@ It differs from `dsm.protocol.coherence.sequential.requester` as follows:
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 
 import numpy as np
@@ -23,6 +22,7 @@ from dsm.protocol.coherence.messages import Fill, Flag, Kind, Level, Message, Ra
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import MESSAGE_MASK
 from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.prefetch.read_ahead import Guess
 from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.release.rehoming import RehomeRequests
 from dsm.protocol.coherence.release.runs import Pages, run_around, runs_of
@@ -91,15 +91,16 @@ class ReleaseRequester(Requester):
 
     # -- from a fault to a request -------------------------------------------------------------------------
 
-    def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> None:
-        """Request the pages that are likely to follow a fault."""
+    def look_ahead(self, page: int, write: bool) -> list[Guess]:
+        """Return the pages that are likely to follow a fault."""
         interval, declined = self._declined
         if declined and interval == self.region.engine.interval[0]:
             self._declined = interval, declined - 1
         elif self._unpredicted:
             self._unpredicted -= 1
         else:
-            super().look_ahead(page, worker, write, is_requested)
+            return super().look_ahead(page, write)
+        return []
 
     def expect_declined(self, pages: int) -> None:
         """Do not read ahead for this many faults, because remote access would also decline the new copies."""
@@ -151,14 +152,14 @@ class ReleaseRequester(Requester):
         self._work = 0
         self.serve_waiters(0, self.region.table.pages)
 
-    def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
+    def ask_ahead(self, guess: Guess, write: bool) -> None:
         """Fetch pages that no thread needs yet, or make them writable."""
         region = self.region
         if region.placement.phase:
             return
         if region.replica:
-            self._restore(start, start + count)
-        super().ask_ahead(start, count, write, mark)
+            self._restore(guess.page, guess.page + guess.pages)
+        super().ask_ahead(guess, write)
 
     def pull(self, page: int, count: int, write: bool = True) -> None:
         """Ask to become the home of pages.  They must have one home, and be all INVALID or all SHARED."""
@@ -212,7 +213,7 @@ class ReleaseRequester(Requester):
             table.transition("claim" if write else "receive", page, count)
             if write:
                 self._writer.made_writable(page, count)
-            self._raise(page, count, _WRITE_LEVEL if write else _READ_LEVEL)
+            region.effects.append(Raise(region.number, page, count, _WRITE_LEVEL if write else _READ_LEVEL))
             self.serve_waiters(page, count)
             return page + count
         self._unpredicted = _FAULTS_PER_BLOCK
@@ -232,8 +233,6 @@ class ReleaseRequester(Requester):
         if write and region.twins_all_pages:
             self._writer.made_writable(start, count)
         region.effects.append(Raise(region.number, start, count, _WRITE_LEVEL if writable else _READ_LEVEL))
-        while region.take_mark(start, count) >= 0:  # these pages were not read ahead
-            pass
         self.serve_waiters(start, count)
         return start + count
 
@@ -264,7 +263,7 @@ class ReleaseRequester(Requester):
                 self._writer.made_writable(page, count)
             else:
                 region.table.transition("install-shared", page, count)
-            self._raise(page, count, _WRITE_LEVEL if write else _READ_LEVEL)
+            region.effects.append(Raise(region.number, page, count, _WRITE_LEVEL if write else _READ_LEVEL))
             self.serve_waiters(page, count)
         self.rehomings.advance()
 
@@ -293,16 +292,6 @@ class ReleaseRequester(Requester):
             asked = pages[(pages >= request.page) & (pages < request.page + request.count)]
             self._forwarded_by.setdefault(number, set()).update(placement.directories(asked).tolist())
         placement.set_each(pages, message.node)
-
-    def _raise(self, page: int, count: int, level: int) -> None:
-        """Let workers use pages, starting a new `Raise` at each read-ahead mark."""
-        region = self.region
-        marks = sorted(mark for mark in region.marks if page <= mark < page + count)
-        region.marks.difference_update(marks)
-        edges = [page, *(mark for mark in marks if mark > page), page + count]
-        for low, high in itertools.pairwise(edges):
-            mark = low if low in marks else -1
-            region.effects.append(Raise(region.number, low, high - low, level, mark))
 
     def serve_pages(self, pages: Pages) -> None:
         """Call `serve_waiters` for the range of these pages (ascending), whose states have changed."""
@@ -333,12 +322,6 @@ class ReleaseRequester(Requester):
             if home in region.engine.dead:
                 self.directory_lost(home)
 
-    # -- faults that the fast path has served -------------------------------------------------------------
-
-    def note_copy(self, page: int) -> None:
-        """Do the bookkeeping of `install`."""
-        self.in_copyset[page] = True
-
     # -- data that is no longer wanted ---------------------------------------------------------------------
 
     def void_pages(self, pages: Pages) -> None:
@@ -354,7 +337,6 @@ class ReleaseRequester(Requester):
     def _abandon(self, number: int, request: Request, page: int) -> None:
         self._close(number, request, page, 1)
         self.region.table.transition("abandon", page, 1)
-        self.region.take_mark(page, 1)
 
     def _close(self, number: int, request: Request, page: int, count: int) -> None:
         super()._close(number, request, page, count)
@@ -399,7 +381,6 @@ class ReleaseRequester(Requester):
             for page, count in request.open_runs(request.page, request.count):
                 self._close(number, request, page, count)
                 self.region.table.transition("abandon", page, count)
-        self.region.marks.clear()
         for each in self.rehomings.active:
             each.requests = None
 

@@ -20,7 +20,7 @@ from dsm.protocol.coherence.sequential.eviction import CopyEvictor, CopyRemovals
 from dsm.protocol.coherence.sequential.requester import Requester
 from dsm.protocol.coherence.sequential.serving import Directory, Holder
 
-_UNKNOWN_FLAGS = ~int(Flag.WRITE | Flag.HAVE | Flag.FRESH | Flag.SPECULATIVE | Flag.CONFIRM | Flag.PLANNED)
+_UNKNOWN_FLAGS = ~int(Flag.WRITE | Flag.HAVE | Flag.FRESH | Flag.SPECULATIVE | Flag.CONFIRM)
 
 
 class SequentialRegion(RegionBase):

@@ -20,14 +20,14 @@ from dsm.errors import Status
 from dsm.protocol.coherence.base import Handlers, RegionBase
 from dsm.protocol.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Runs, Wake
 from dsm.protocol.coherence.page_table.states import PENDING, READABLE, State
-from dsm.protocol.coherence.prefetch.strides import ONLY_FRESH, Proposal
+from dsm.protocol.coherence.prefetch.read_ahead import Guess
 from dsm.protocol.coherence.sequential.bulk import BulkRequests
 
 # Plain integers: arithmetic with members of an IntEnum or IntFlag costs up to a microsecond.
 _INVALID, _SHARED, _EXCLUSIVE = int(State.INVALID), int(State.SHARED), int(State.EXCLUSIVE)
 _READABLE = frozenset(int(state) for state in READABLE)
 _PENDING = frozenset(int(state) for state in PENDING)
-_WRITE, _FRESH, _PLANNED = int(Flag.WRITE), int(Flag.FRESH), int(Flag.PLANNED)
+_WRITE, _FRESH = int(Flag.WRITE), int(Flag.FRESH)
 _CONFIRM_FLAG = int(Flag.CONFIRM)
 _WRITE_HAVE = int(Flag.WRITE | Flag.HAVE)
 _GET, _AHEAD, _CONFIRM, _ABSENT = int(Kind.GET), int(Kind.AHEAD), int(Kind.CONFIRM), int(Kind.ABSENT)
@@ -147,8 +147,10 @@ class Requester:
             return
         region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
         if state in (_INVALID, _SHARED):
+            guesses = self.look_ahead(page, write)
             self.ask(page, 1, write)
-        self.look_ahead(page, worker, write, state in _PENDING)
+            for guess in guesses:
+                self.ask_ahead(guess, write)
 
     def set_paused(self, is_paused: bool) -> None:
         """Let further faults wait, or serve those that are waiting."""
@@ -157,26 +159,9 @@ class Requester:
             for page in list(self.waiting):
                 self.serve_waiters(page, 1)
 
-    def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> None:
-        """Request the pages that are likely to follow a fault.
-
-        `is_requested` is True if the page was already in flight when the thread faulted.
-        """
-        if not write and self.region.read_ahead.moving_run.is_near(page):
-            return
-        runs = self.region.read_ahead.fault(page, worker, write, is_requested)
-        if runs:
-            self._ask_proposed(runs, write)
-
-    def touched(self, page: int, worker: int) -> None:
-        """Open the next read-ahead window, because a worker has used the first page of the last one."""
-        self._ask_proposed(self.region.read_ahead.touched(page, worker), False)
-
-    def _ask_proposed(self, runs: Proposal, write: bool) -> None:
-        for page, count, mark in runs:
-            start, end = max(0, page), min(page + count, self.region.table.pages)
-            if start < end:
-                self.ask_ahead(start, end - start, write, mark)
+    def look_ahead(self, page: int, write: bool) -> list[Guess]:
+        """Return the pages that are likely to follow a fault."""
+        return self.region.read_ahead.guess(page, write)
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Request pages that are all INVALID, or (for writing) all SHARED."""
@@ -214,34 +199,17 @@ class Requester:
             region.send(directory, message)
             page = stop
 
-    def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
-        """Request pages that no thread needs yet.  The first read of page `mark` is reported to `touched`.
-
-        With `ONLY_FRESH` as `mark`, request only untouched pages.
-        """
+    def ask_ahead(self, guess: Guess, write: bool) -> None:
+        """Request pages that no thread needs yet."""
         region = self.region
-        table = region.table
-        end = start + count
-        if mark == ONLY_FRESH and region.is_frugal:
-            return  # the unused end of a long window would take memory that cannot be evicted
-        if not region.engine.has_room(region.number, start, count, write):
+        if not region.engine.has_room(region.number, guess.page, guess.pages, write):
             return
-        if mark == ONLY_FRESH and region.has_one_writer:
-            for page, pages in table.missing_runs(start, end, False):
-                self.post(_AHEAD, "ask-ahead", page, pages, _FRESH)
-            return
-        if write:
-            # Only a transaction can take pages from their owner, so these are ordinary requests.
-            for page, pages in table.missing_runs(start, end, True):
-                self.ask(page, pages, True)
-            return
-        if mark >= 0 and table.state[mark] == _INVALID:
-            region.marks.add(mark)
-        for page, pages in table.missing_runs(start, end, False):
-            if count == 1 and mark < 0:  # a home's fast path serves a GET, but not an AHEAD
-                self.ask(page, 1, False)
+        is_taking = write and not guess.is_untouched
+        for page, count in region.table.missing_runs(guess.page, guess.page + guess.pages, is_taking):
+            if is_taking:  # only a transaction can take pages from their owner
+                self.ask(page, count, True)
             else:
-                self.post(_AHEAD, "ask-ahead", page, pages, 0)
+                self.post(_AHEAD, "ask-ahead", page, count, _FRESH * guess.is_untouched)
 
     # -- from an answer to the waiting thread ------------------------------------------------------------
 
@@ -265,11 +233,8 @@ class Requester:
             region.table.versions.run(page, count)
             if flags & _FRESH:
                 region.effects.append(Fill(region.number, page, count))
-            if flags & _PLANNED:
-                region.engine.pages_planned += count
-            mark = region.take_mark(page, count)
             level = self.exclusive_level if write else _LEVEL_READ
-            region.effects.append(Raise(region.number, page, count, level, mark))
+            region.effects.append(Raise(region.number, page, count, level))
             self.serve_waiters(page, count)
         if flags & _CONFIRM_FLAG:
             confirm = Message(
@@ -339,8 +304,6 @@ class Requester:
         region = self.region
         for page, count in runs:
             region.table.transition("declined", page, count)
-            region.read_ahead.declined(page)
-            region.take_mark(page, count)
             self.serve_waiters(page, count)
 
     def void_ahead(self, page: int, count: int) -> None:
@@ -371,7 +334,6 @@ class Requester:
         for page in list(self.waiting):
             self._keep(page, [wait for wait in self.waiting[page] if not owns(wait.waiter)])
         self.bulks.forget(owns)
-        self.region.read_ahead.forget(worker)
 
     def awaited_runs(self) -> list[tuple[int, int]]:
         """Return the ranges (page, count) that faults, prefetches and pins still need."""
@@ -431,7 +393,6 @@ class Requester:
                 for page in range(request.page, request.page + request.count):
                     if state[page] in _PENDING:
                         region.table.transition("abandon", page, 1)
-                        region.take_mark(page, 1)
                         self._report_lost(page, 1, node)
         for page in [page for page in self.waiting if directory(page) == node]:
             self._end(page, self.waiting[page], Status.PAGE_LOST, node)

@@ -41,7 +41,7 @@ from dsm.protocol.coherence.sequential.transactions import (
 _WRITE, _HAVE, _SPECULATIVE, _CONFIRM_FLAG = (
     int(flag) for flag in (Flag.WRITE, Flag.HAVE, Flag.SPECULATIVE, Flag.CONFIRM)
 )
-_FRESH, _PLANNED = int(Flag.FRESH), int(Flag.PLANNED)
+_FRESH = int(Flag.FRESH)
 _FRESH_GRANT = int(Flag.WRITE | Flag.FRESH)
 _GRANT, _DECLINE, _LOST, _VOID = int(Kind.GRANT), int(Kind.DECLINE), int(Kind.LOST), int(Kind.VOID)
 _FETCH, _INVALIDATE, _INVALIDATED = int(Kind.FETCH), int(Kind.INVALIDATE), int(Kind.INVALIDATED)
@@ -135,10 +135,7 @@ class Directory:
                 region.send(node, grant)
             else:
                 self._record(node, page, count, False)
-                flags = _SPECULATIVE | message.flags & _PLANNED
-                fetch = Message(
-                    _FETCH, region.number, page, count, message.request, node, flags, message.value
-                )
+                fetch = Message(_FETCH, region.number, page, count, message.request, node, _SPECULATIVE)
                 region.send(owner - 1, fetch)
 
     # -- a transaction -----------------------------------------------------------------------------------
@@ -201,11 +198,11 @@ class Directory:
         region = self.region
         asked = transaction.message
         page, count, number, node = transaction.page, transaction.count, asked.request, asked.node
-        dead, flags = region.engine.dead, _WRITE | asked.flags & _PLANNED
+        dead = region.engine.dead
         if dead and node in dead:
             self._abandon(transaction)
         elif transaction.upgrade:
-            region.send(node, Message(_GRANT, region.number, page, count, number, node, flags))
+            region.send(node, Message(_GRANT, region.number, page, count, number, node, _WRITE))
             self._complete(transaction)
         else:
             owner = region.table.owner[page] - 1
@@ -215,7 +212,7 @@ class Directory:
                 self._end(transaction)
                 return
             transaction.source = owner
-            region.send(owner, Message(_FETCH, region.number, page, count, number, node, flags))
+            region.send(owner, Message(_FETCH, region.number, page, count, number, node, _WRITE))
 
     def sent(self, page: int, count: int) -> None:
         """Complete a transaction for pages that this node owned and has sent itself."""
@@ -689,4 +686,3 @@ class Holder:
             if region.table.state[p] == _AHEAD:
                 self.requester.void_ahead(p, 1)
                 region.table.transition("declined", p, 1)
-                region.take_mark(p, 1)

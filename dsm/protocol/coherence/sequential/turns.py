@@ -16,6 +16,7 @@ from enum import Enum, auto
 from dsm.base.limits import TURN_MAX_NS, TURN_WAIT_MAX_NS
 from dsm.protocol.coherence.base import EngineBase, RegionBase
 from dsm.protocol.coherence.messages import NO_REGION, Kind, Message, Send
+from dsm.protocol.coherence.prefetch.read_ahead import Guess
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.thrashing import DenseBlock, ThrashingDetector
 
@@ -200,7 +201,7 @@ class Turns:
         regions = {region.number: region for region in self._regions()}
         for number, page, pages, write in self._blocks:
             if region := regions.get(number):
-                region.requester.ask_ahead(page, min(pages, region.table.pages - page), write)
+                region.requester.ask_ahead(Guess(page, min(pages, region.table.pages - page)), write)
         self._set_paused(False)
 
     def _enter(self, phase: TurnPhase, deadline: int | None) -> None:

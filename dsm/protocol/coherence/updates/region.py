@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm._native import ffi, lib
-from dsm.base.types import RegionInfo, RegionOptions
+from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase, RegionBase
 from dsm.protocol.coherence.messages import Discard, Evicted, Kind, Message
 from dsm.protocol.coherence.page_table import sparse
@@ -26,16 +26,6 @@ from dsm.protocol.coherence.updates.waits import UpdateWaits
 #: A region's only member claims this much at creation, and the rest on use.  Each page costs 60 bytes.
 _CLAIMED_BYTES = 256 << 20
 _KINDS = frozenset(map(int, (Kind.EVICT, Kind.PROBE, Kind.ABSENT)))
-
-
-def _outer_strides(options: RegionOptions) -> list[int]:
-    """Return the two longest strides of an array in bytes, or fewer if it has fewer outer axes."""
-    layout, stride, strides = options.layout, options.nbytes, []
-    if layout and stride:
-        for size in (layout.shape if layout.order == "C" else layout.shape[::-1])[:-1]:
-            if size > 1:
-                strides.append(stride := stride // size)
-    return strides[:2]
 
 
 class UpdateRegion(RegionBase):
@@ -64,7 +54,7 @@ class UpdateRegion(RegionBase):
             "states": ffi.from_buffer("uint8_t[]", table.states),
             "owners": ffi.from_buffer("uint16_t[]", table.owners),
             "copies": ffi.from_buffer("struct dsm_copy[]", table.copies.view(np.uint8)),
-            "strides": _outer_strides(info.options),
+            "read_ahead": self.read_ahead.native,
             "needs_filling": not info.options.starts_as_zeros,
         }
         #: The `struct dsm_update_region`.  Its destructor keeps the memory of its fields alive.

@@ -70,9 +70,6 @@ class UpdateWaits:
         lib.dsm_obtain_around(self._updates.native, self._native, page * self._region.page_size, write)
         self.begin(page, 1, write, waiter, False)
 
-    def touched(self, page: int, worker: int) -> None:
-        """Do nothing, because this protocol marks no pages."""
-
     def ask_runs(self, runs: Runs, write: bool) -> None:
         """Request the missing access to some runs, without waiting for it."""
         for page, count in runs.tolist():

@@ -104,8 +104,8 @@ class BackedUpRequester(Requester):
         region.hold.applied(waiter, engine.now)
         region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
         self.waiting.setdefault(page, []).append(FaultWait(waiter, True, engine.ages, engine.now))
-        for start, count, _ in region.read_ahead.fault(page, worker, True):
-            region.batcher.allow_writes(region, max(0, start), max(0, start + count))
+        for guess in self.look_ahead(page, True):
+            region.batcher.allow_writes(region, guess.page, guess.page + guess.pages)
         self._serve_page(page)
 
     def _serve_page(self, page: int) -> None:
@@ -151,7 +151,6 @@ class BackedUpRequester(Requester):
             for page, count in request.open_runs(request.page, request.count):
                 self.region.table.transition("abandon", page, count)
         self.requests.clear()
-        self.region.marks.clear()
 
 
 class BackedUpDirectory(Directory):

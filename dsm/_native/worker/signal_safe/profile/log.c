@@ -185,29 +185,16 @@ SIGNAL_SAFE static void add_to_round(struct dsm_wait_log *log, struct dsm_site *
 SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const uint64_t *rows, uint64_t count) {
   struct dsm_wait_log *log = lock_log();
   if (!log) return;
-  uint64_t end = timer->withheld_at && timer->withheld_at < now ? timer->withheld_at : now;
-  if (end < timer->start) end = timer->start;
-  uint64_t ns = end - timer->start;
+  uint64_t end = now < timer->start ? timer->start : now, ns = end - timer->start;
   struct dsm_site *site = find_site(log, timer->kind, timer->object);
-  if (timer->kind == DSM_WAIT_ACCESS) {
-    ns += log->planned_ns;
-    site->totals.planned_ns += log->planned_ns;
-    log->last_access = 1 + (uint32_t)(site - log->sites);
-    log->planned_ns = 0;
-  } else if (log->planned_ns && timer->is_request) { /* the step has used its pages without a fault */
-    charge_plan(log, log->planned_ns);
-    log->planned_ns = 0;
-  }
-  log->planned_ns += now - end;
-
+  if (timer->kind == DSM_WAIT_ACCESS) log->last_access = 1 + (uint32_t)(site - log->sites);
   charge(log, site, ns);
   site->totals.count += timer->is_request && !timer->is_counted;
   if (timer->is_main) log->unsampled_ns -= (int64_t)(now - timer->start);
-  if (timer->region) add_access(site, timer, end - timer->start, rows, count);
+  if (timer->region) add_access(site, timer, ns, rows, count);
   if (timer->kind == DSM_WAIT_BARRIER) add_to_round(log, site, timer, ns);
   add_to_bins(log, timer->kind, timer->start, end);
-  add_to_bins(log, DSM_WAIT_ACCESS, end, now);
-  keep_if_long(log, (struct dsm_long_wait){(uint64_t)(site - log->sites), end - ns, ns});
+  keep_if_long(log, (struct dsm_long_wait){(uint64_t)(site - log->sites), timer->start, ns});
   unlock_log();
 }
 

@@ -103,8 +103,7 @@ void dsm_timer_unmapped(void) {
   if (now - timer.start >= UNMAPPING_NS && dsm_log_unmapping(&timer, now)) timer.start = now;
 }
 
-void dsm_timer_answered(uint64_t withheld_at, bool is_over) {
+void dsm_timer_answered(bool is_over) {
   if (!timer.object) return; /* the call is a part of a longer operation in Python */
-  timer.withheld_at = withheld_at;
   timer.is_over = is_over;
 }

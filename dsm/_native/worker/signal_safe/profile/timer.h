@@ -13,7 +13,6 @@ SIGNAL_SAFE static inline bool dsm_is_timing(void) {
 /* The wait that a thread is in. */
 struct dsm_timer {
   uint64_t start;            /* 0: none */
-  uint64_t withheld_at;      /* from then on, a call has waited for the pages of a plan; 0: it has not */
   struct dsm_region *region; /* NULL unless the thread is accessing memory */
   uint64_t address;          /* of a fault */
   uint64_t page, end;        /* the pages that it has mapped */
@@ -43,7 +42,7 @@ SIGNAL_SAFE void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count);
 
 /* A call is timed in parts: its posting, which has the operands, and each wait for its answer. */
 bool dsm_time_call(uint32_t op, uint32_t object, const uint64_t *abc);
-void dsm_timer_unmapped(void); /* so far, the call has only unmapped pages (hints.c) */
-void dsm_timer_answered(uint64_t withheld_at, bool is_over);
+void dsm_timer_unmapped(void); /* so far, the call has only unmapped pages (self_invalidation.c) */
+void dsm_timer_answered(bool is_over);
 
 #endif

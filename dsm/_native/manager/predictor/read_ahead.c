@@ -1,0 +1,283 @@
+/* Guesses which pages a faulting thread needs next.  The caller requests them, so a wrong guess costs only time.
+ *
+ * A *stream* is a range of bytes that have faulted.  It grows if the next page faults, and moves if the same bytes
+ * of a later row do:
+ *
+ *     row n      . . . [low  high]---- . . . .      a scan: each window is twice as long as the last progress
+ *     row n + 1  . . . [         ] . . . . . .      rows: only the bytes that have faulted, in more and more rows
+ *     row n + 2  . . . [         ] . . . . . .
+ *
+ * The array's shape gives the exact distance of its rows.  Faults that continue no stream count as random, and enough
+ * of them fetch their whole chunk.
+ *
+ * A window ends where the pages stop looking like the one that faulted, because another node's part usually begins
+ * there.
+ */
+#include "manager/predictor/read_ahead.h"
+#include "shim.h"
+
+#include <stdbool.h>
+#include <stddef.h>
+
+#define WINDOW_BYTES (UINT64_C(4) << 20)
+#define TAKEN_BYTES (UINT64_C(1) << 20) /* a window for writing, unless it is untouched: it may take others' pages */
+#define SHARED_BYTES 131072             /* a window that other nodes also write to */
+#define MOST_ROWS 64
+#define STRIDE_PAGES 3   /* at least; a shorter stride is a scan */
+#define SKIPPED_PAGES 16 /* that a scan may pass over without a fault */
+#define GAP_PAGES 4      /* between rows; with one writer, reading them costs less than a further request */
+#define DENSE_FAULTS 16  /* in a chunk; its other pages then cost less together than the next few faults */
+
+enum { INVALID = 0, SHARED = 1, EXCLUSIVE = 2, DORMANT = 9 }; /* states.py */
+
+typedef struct dsm_stream stream_t;
+typedef struct dsm_read_ahead record_t;
+
+/* One call of dsm_read_ahead. */
+struct call {
+  record_t *record;
+  struct dsm_miss miss;
+  uint64_t page;
+  struct dsm_guess *guesses;
+  uint32_t count;
+};
+
+#define END_OF(array) ((array) + sizeof(array) / sizeof *(array))
+#define EACH_STREAM(it, call)                                                              \
+  for (stream_t *it = (call)->record->streams; it < END_OF((call)->record->streams); it++) \
+    if (it->end && it->write == (call)->miss.write)
+
+static uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
+
+static uint64_t page_bytes(const record_t *record) { return UINT64_C(1) << record->page_shift; }
+
+/* True if a wrong guess could cost memory that the node needs. */
+static bool is_frugal(const record_t *record) { return record->paths_off & DSM_PATH_READ_AHEAD; }
+
+static void guess(struct call *call, enum dsm_guess_kind kind, uint64_t page, uint64_t end) {
+  end = least(end, call->record->pages);
+  if (page < end && call->count < DSM_MOST_GUESSES) call->guesses[call->count++] = (struct dsm_guess){page, end, kind};
+}
+
+/* ---- scans ---- */
+
+static bool has_access(const struct call *call, uint64_t page) {
+  uint8_t state = call->record->states[page];
+  return state == EXCLUSIVE || (state == SHARED && !call->miss.write);
+}
+
+/* True if a window around the faulting page may grow to `other`. */
+static bool is_alike(const struct call *call, uint64_t other) {
+  const record_t *record = call->record;
+  if (other >= record->pages || record->notes[other] & ~record->notes[call->page] & DSM_NOTE_UNUSED) return false;
+  bool enters_chunk = (other + (other < call->page)) % record->chunk_pages == 0;
+  if (enters_chunk && record->paths_off & DSM_PATH_LONG_WINDOWS) return false;
+  uint8_t state = record->states[other];
+  return state == record->states[call->page] || state == (call->miss.write ? EXCLUSIVE : SHARED);
+}
+
+/* The end of the pages that are like the faulting one, but at most `limit`. */
+static uint64_t alike_end(const struct call *call, uint64_t limit) {
+  uint64_t end = call->page + 1;
+  while (end < limit && is_alike(call, end)) end++;
+  return end;
+}
+
+/* A worker that fills its part of a new array must not run on into its neighbour's.  But a fault inside such a window
+ * shows that the worker wants the pages that have an owner too. */
+static void choose_kind(const struct call *call, stream_t *stream) {
+  bool is_inside = stream->start <= call->page && call->page < stream->end;
+  if (stream->kind == DSM_GUESS_UNTOUCHED && (is_inside || !call->miss.may_be_untouched)) stream->kind = DSM_GUESS_SCAN;
+}
+
+static uint64_t window_of(const struct call *call, const stream_t *stream, uint64_t progress) {
+  const record_t *record = call->record;
+  uint64_t window = 2 * progress, most = stream->write && stream->kind == DSM_GUESS_SCAN ? TAKEN_BYTES : WINDOW_BYTES;
+  if (record->states[call->page] == DORMANT) {
+    window = ((stream->high - stream->low) >> record->page_shift) / 4; /* waking a page counts as using it */
+  } else if (stream->kind == DSM_GUESS_SHARED) {
+    most = SHARED_BYTES;
+  }
+  window = least(window, most >> record->page_shift);
+  return window ? window : 1;
+}
+
+/* True if a fault continues a scan that has to pass over some `missing` pages, `distance` bytes after its last one. */
+static bool is_short_step(const struct call *call, stream_t *stream, uint64_t missing, uint64_t distance) {
+  bool is_short = distance < STRIDE_PAGES * page_bytes(call->record) || (stream->skips && missing < STRIDE_PAGES);
+  stream->skips |= is_short;
+  return is_short;
+}
+
+/* A scan passes over the pages that the node has.  One that writes can lose its latest page to another writer. */
+static bool is_next(const struct call *call, stream_t *stream) {
+  uint64_t first = stream->low >> call->record->page_shift, last = stream->high >> call->record->page_shift;
+  if (call->page <= first || call->page < last + !stream->write || call->page > stream->end + SKIPPED_PAGES)
+    return false;
+  uint64_t next = stream->end;
+  while (next < call->page && has_access(call, next)) next++;
+  return next >= call->page || is_short_step(call, stream, call->page - next, call->miss.offset - stream->high);
+}
+
+static void scan_up(struct call *call, stream_t *stream) {
+  uint64_t progress = call->page - (stream->high >> call->record->page_shift);
+  bool is_lost = stream->write && call->page < stream->end && call->miss.was_here;
+  if (is_lost && call->record->has_one_writer) { /* the window was too long, so start again */
+    stream->high = call->miss.offset;
+    stream->end = call->page + 1;
+  } else if (is_lost) {
+    stream->kind = DSM_GUESS_SHARED;
+  } else {
+    choose_kind(call, stream);
+    stream->high = call->miss.offset;
+    stream->end = alike_end(call, call->page + window_of(call, stream, progress));
+  }
+  guess(call, stream->kind, call->page, alike_end(call, stream->end));
+}
+
+static bool is_previous(const struct call *call, stream_t *stream) {
+  if (call->page >= stream->low >> call->record->page_shift) return false;
+  return call->page + 1 >= stream->start ||
+         is_short_step(call, stream, stream->start - 1 - call->page, stream->low - call->miss.offset);
+}
+
+static void scan_down(struct call *call, stream_t *stream) {
+  uint64_t progress = (stream->low >> call->record->page_shift) - call->page;
+  choose_kind(call, stream);
+  stream->low = call->miss.offset;
+  uint64_t window = window_of(call, stream, progress);
+  stream->start = call->page;
+  while (call->page - stream->start + 1 < window && is_alike(call, stream->start - 1)) stream->start--;
+  guess(call, stream->kind, stream->start, call->page);
+}
+
+/* ---- rows ---- */
+
+/* How many strides after the stream's bytes the fault is, give or take a page; 0 if it is between two rows. */
+static uint64_t rows_after(const struct call *call, const stream_t *stream, uint64_t stride) {
+  uint64_t margin = page_bytes(call->record), width = stream->high - stream->low;
+  if (stride < STRIDE_PAGES * margin || width + margin >= stride || call->miss.offset < stream->low) return 0;
+  uint64_t distance = call->miss.offset + margin - stream->low;
+  return distance % stride <= width + 2 * margin ? distance / stride : 0;
+}
+
+/* Later rows that went unused before are probably still being written by other nodes. */
+static void guess_rows(struct call *call, const stream_t *stream) {
+  const record_t *record = call->record;
+  for (uint64_t row = 1; row <= stream->rows; row++) {
+    uint64_t page = (stream->low + row * stream->stride) >> record->page_shift;
+    uint64_t last = (stream->high + stream->slack + row * stream->stride) >> record->page_shift;
+    if (page >= record->pages || record->notes[page] & DSM_NOTE_UNUSED) continue;
+    bool is_close = record->has_one_writer && !stream->write && call->count &&
+                    page - call->guesses[call->count - 1].end <= GAP_PAGES;
+    guess(call, DSM_GUESS_ROW, is_close ? call->guesses[--call->count].page : page, last + 1);
+  }
+}
+
+static void move_down(const struct call *call, stream_t *stream, uint64_t distance) {
+  stream->low = least(stream->low + distance, call->miss.offset);
+  stream->high += distance;
+  if (stream->high < call->miss.offset) stream->high = call->miss.offset;
+  stream->start = stream->low >> call->record->page_shift;
+  stream->end = least((stream->high >> call->record->page_shift) + 1, call->record->pages);
+}
+
+static void next_row(struct call *call, stream_t *stream, uint64_t rows) {
+  /* Columns are often read one by one, so that each row's next page faults at another time. */
+  if (rows <= stream->rows && !stream->write)
+    stream->slack = (uint32_t)least(2 * stream->slack + 256, page_bytes(call->record) / 4);
+  move_down(call, stream, rows * stream->stride);
+  stream->passed += (uint32_t)rows;
+  if (rows > stream->rows) {
+    stream->rows = (uint32_t)least(stream->rows ? 4 * stream->rows : 2, MOST_ROWS);
+  } else if (stream->rows > MOST_ROWS) {
+    stream->rows -= (uint32_t)rows; /* it has returned to rows whose end it knows */
+  }
+  stream->rows = (uint32_t)least(stream->rows, WINDOW_BYTES / (stream->high - stream->low + 1) + 1);
+  guess(call, DSM_GUESS_ROW, stream->start, stream->end);
+}
+
+/* If a fault is in the next columns of a row that the stream has passed, move the stream to the row before that. */
+static void return_to_row(const struct call *call, stream_t *stream) {
+  uint64_t offset = call->miss.offset;
+  if (stream->write || offset >= stream->low || stream->rows + stream->passed < MOST_ROWS) return;
+  uint64_t back = (stream->low - offset - 1) / stream->stride + 2, distance = back * stream->stride;
+  if (back > stream->passed + 1 || distance > stream->low) return;
+  uint64_t column = offset + distance - stream->stride - stream->low;
+  if (column > stream->high - stream->low + stream->slack + page_bytes(call->record)) return;
+  stream->low = stream->high = offset - stream->stride;
+  stream->passed -= (uint32_t)back; /* the next row makes up for a wrap-around */
+  stream->rows += (uint32_t)back;
+}
+
+/* ---- other faults ---- */
+
+/* The next fault will show whether the distance from an earlier stream is a stride. */
+static stream_t new_stream(const struct call *call) {
+  const record_t *record = call->record;
+  uint64_t offset = call->miss.offset, fewest = MOST_ROWS;
+  stream_t stream = {.low = offset, .high = offset, .write = call->miss.write};
+  EACH_STREAM(it, call) {
+    if (it->used_at + 1 == record->faults && offset > it->low && !stream.stride) stream.stride = offset - it->low;
+    for (const uint64_t *stride = record->strides; stride < END_OF(record->strides); stride++) {
+      uint64_t rows = rows_after(call, it, *stride);
+      if (!rows || rows >= fewest) continue;
+      fewest = rows;
+      stream = (stream_t){.low = it->low, .high = it->high, .stride = rows * *stride, .write = it->write};
+      move_down(call, &stream, stream.stride);
+    }
+  }
+  stream.start = call->page;
+  stream.end = call->page + 1;
+  return stream;
+}
+
+static stream_t *oldest_stream(record_t *record) {
+  stream_t *oldest = record->streams;
+  for (stream_t *it = oldest; it < END_OF(record->streams); it++) {
+    if (record->faults - it->used_at > record->faults - oldest->used_at) oldest = it;
+  }
+  return oldest;
+}
+
+/* Each page counts once, so a few busy pages never fetch their chunk.  Nodes that write at random would keep taking
+ * chunks from each other. */
+static void guess_chunk(struct call *call) {
+  record_t *record = call->record;
+  if (is_frugal(record) || record->states[call->page] == SHARED || (call->miss.write && record->has_one_writer)) return;
+  uint64_t first = call->page - call->page % record->chunk_pages, faults = 0;
+  uint64_t end = least(first + record->chunk_pages, record->pages);
+  record->notes[call->page] |= DSM_NOTE_FAULTED;
+  for (uint64_t page = first; page < end; page++) faults += record->notes[page] & DSM_NOTE_FAULTED;
+  if (faults < DENSE_FAULTS) return;
+  for (uint64_t page = first; page < end; page++) record->notes[page] &= (uint8_t)~DSM_NOTE_FAULTED;
+  guess(call, DSM_GUESS_CHUNK, first, end);
+}
+
+/* Returns NULL if the fault continues no stream. */
+static stream_t *continue_stream(struct call *call) {
+  EACH_STREAM(it, call) {
+    if (is_next(call, it)) return scan_up(call, it), it;
+    if (is_previous(call, it)) return scan_down(call, it), it;
+  }
+  EACH_STREAM(it, call) {
+    return_to_row(call, it);
+    uint64_t rows = is_frugal(call->record) ? 0 : rows_after(call, it, it->stride);
+    if (rows && rows <= it->rows + 1) return next_row(call, it, rows), it;
+  }
+  return NULL;
+}
+
+uint32_t dsm_read_ahead(record_t *record, const struct dsm_miss *miss, struct dsm_guess *guesses) {
+  struct call call = {record, *miss, miss->offset >> record->page_shift, guesses, 0};
+  record->faults++;
+  stream_t *stream = continue_stream(&call);
+  if (!stream) {
+    const stream_t fresh = new_stream(&call);
+    *(stream = oldest_stream(record)) = fresh;
+    guess_chunk(&call);
+  }
+  stream->used_at = record->faults;
+  if (stream->high - stream->low + page_bytes(record) < stream->stride) guess_rows(&call, stream);
+  return call.count;
+}

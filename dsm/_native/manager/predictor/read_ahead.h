@@ -1,0 +1,71 @@
+/* Read-ahead: the pages that a faulting thread will probably need next (read_ahead.c).  Every protocol uses it.
+ * build_shim.py passes these declarations to cffi.
+ */
+#ifndef DSM_READ_AHEAD_H
+#define DSM_READ_AHEAD_H
+
+#include <stdint.h>
+
+/* The bits of a page's byte in `notes`. */
+enum {
+  DSM_NOTE_FAULTED = 1, /* at random, since its chunk was last fetched whole */
+  DSM_NOTE_UNUSED = 2,  /* it was fetched in advance, and lost again before a worker used it */
+  DSM_NOTE_PLANNED = 4, /* a plan has fetched it last */
+  DSM_NOTE_TAKEN = 8    /* its latest revocation was for another node's write */
+};
+
+/* Faults that belong together. */
+struct dsm_stream {
+  uint64_t low, high;  /* the first and the last byte that have faulted, shifted to the latest row */
+  uint64_t start, end; /* the pages that it has requested in that row; none: the stream is unused */
+  uint64_t stride;     /* between its rows, or a guess at it if `rows` is 0 */
+  uint32_t rows;       /* that it has requested ahead */
+  uint32_t passed;     /* rows before the latest one */
+  uint32_t slack;      /* bytes beyond `high` that it requests as well */
+  uint32_t used_at;    /* the region's `faults` at its latest one */
+  uint8_t kind;        /* of its latest window */
+  _Bool write;
+  _Bool skips; /* its steps pass over missing pages */
+};
+
+/* The record of one region on one node.  Python fills in the fields up to `notes`. */
+struct dsm_read_ahead {
+  uint64_t pages;
+  uint32_t page_shift, chunk_pages;
+  uint64_t strides[2];   /* of the array's outer axes, in bytes; 0: none */
+  uint16_t paths_off;    /* enum dsm_fast_path */
+  _Bool has_one_writer;  /* write access takes a page away from other nodes */
+  const uint8_t *states; /* State in states.py */
+  uint8_t *notes;
+  uint32_t faults;
+  struct dsm_stream streams[16];
+};
+
+/* A fault on a page that the node has not requested yet. */
+struct dsm_miss {
+  uint64_t offset; /* of its byte in the region */
+  _Bool write;
+  _Bool was_here;         /* the node has had the page before */
+  _Bool may_be_untouched; /* the next pages may have no owner yet */
+};
+
+enum dsm_guess_kind {
+  DSM_GUESS_UNTOUCHED, /* a window of a scan, to be taken only as far as no node has touched it */
+  DSM_GUESS_SCAN,      /* any other window ... */
+  DSM_GUESS_SHARED,    /* ... unless other nodes write along with the scan */
+  DSM_GUESS_ROW,       /* the same columns of another row */
+  DSM_GUESS_CHUNK      /* the surroundings of many random faults */
+};
+
+/* The pages [page, end), which may include some that the node has. */
+struct dsm_guess {
+  uint64_t page, end;
+  enum dsm_guess_kind kind;
+};
+
+enum { DSM_MOST_GUESSES = 256 };
+
+/* Record a miss, and store its guesses, the most urgent first.  Returns their number. */
+uint32_t dsm_read_ahead(struct dsm_read_ahead *record, const struct dsm_miss *miss, struct dsm_guess *guesses);
+
+#endif
