@@ -161,7 +161,7 @@ busy: setup  ## run a job with replicas beside 8 CPU-bound processes: BUSY_SECON
 
 old-kernel: setup  ## run the process, failure and launcher tests with only the system calls of Linux 4.18
 	@$(BIN)/python -P tests/helpers/old_kernel.py $(PARALLEL_PYTEST) tests/cluster/processes tests/cluster/failures \
-		tests/cli/launch tests/engines tests/testing $(PYTEST_ARGS)
+		tests/launch tests/engines tests/testing $(PYTEST_ARGS)
 
 histories: setup  ## check pages and transactions while processes are killed: HISTORY_RUNS=3 HISTORY_SEED=7
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
@@ -183,7 +183,7 @@ wheel: setup  ## build a manylinux wheel in dist/, and try it with glibc 2.28 an
 	@tests/packaging/wheel.sh
 
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
-	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/cli/dashboard/test_browser.py $(PYTEST_ARGS)
+	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/dashboard/test_browser.py $(PYTEST_ARGS)
 
 fuzz: setup $(VENV)/.fuzzer  ## fuzz every decoder of messages: FUZZ_SECONDS=60
 	@FUZZ_SECONDS=$(FUZZ_SECONDS) $(BIN)/python tests/fuzz/run.py

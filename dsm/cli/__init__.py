@@ -22,8 +22,8 @@ from dsm.cli.arguments import CommandParser
 
 #: Maps each verb to its location (a module, or ``module:object``) and its description.
 VERBS = {
-    "run": ("dsm.cli.launch.run", "run a program with several workers, on this machine or over ssh"),
-    "node": ("dsm.cli.launch.node", "run one node in the foreground; nodes on several hosts form a cluster"),
+    "run": ("dsm.cli.run", "run a program with several workers, on this machine or over ssh"),
+    "node": ("dsm.cli.node", "run one node in the foreground; nodes on several hosts form a cluster"),
     "serve": ("dsm.cli.serve", "run a lease server, which leases memory over TCP"),
     "lease": ("dsm.cli.leases:LEASE", "lease memory from a lease server and print its token"),
     "get": ("dsm.cli.leases:GET", "read from a lease"),
@@ -32,8 +32,8 @@ VERBS = {
     "release": ("dsm.cli.leases:RELEASE", "end a lease now"),
     "leases": ("dsm.cli.leases:LEASES", "list the leases of a lease server"),
     "bench": ("dsm.cli.bench", "measure how fast dsm is, compared with the best that this machine can do"),
-    "status": ("dsm.cli.status.command", "show the clusters on this machine and why a job is stuck"),
-    "dashboard": ("dsm.cli.dashboard.command", "watch and administer a cluster in a web browser"),
+    "status": ("dsm.cli.status", "show the clusters on this machine and why a job is stuck"),
+    "dashboard": ("dsm.cli.dashboard", "watch and administer a cluster in a web browser"),
     "pages": (
         "dsm.cli.sql.command:PAGES_VERB",
         "show the pages of an array: their owners, copies and faults",

@@ -24,9 +24,9 @@ from dsm.base.text import plural, seconds
 from dsm.base.units import show_bytes
 from dsm.cli.doctor.command import examine
 from dsm.cli.doctor.machine import read, userfaultfd
-from dsm.cli.status.command import describe_silent
-from dsm.cli.status.diagnosis import diagnose
+from dsm.cli.status import describe_silent
 from dsm.cli.version import versions
+from dsm.diagnosis.chains import diagnose
 from dsm.errors import DSMError
 from dsm.inspection import find_clusters
 from dsm.system.capacity import find_capacity, processor_count

@@ -18,9 +18,9 @@ from dsm.base.units import bytes_of, milliseconds_of
 from dsm.cli import VERBS
 from dsm.cli.arguments import CommandParser, duration
 from dsm.cli.doctor.command import variables
-from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
 from dsm.client.connection import checked_timeout
 from dsm.errors import UsageError
+from dsm.launch.hosts.host_list import parse_hosts, read_hostfile
 from dsm.system.secret import checked_secret, create_secret_file, read_secret
 from dsm.testing import Cluster
 

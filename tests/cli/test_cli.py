@@ -48,7 +48,7 @@ def test_version_lists_dsm_and_its_libraries():
 
 
 def test_importing_the_launcher_does_not_import_numpy():
-    loaded = "import sys, dsm.cli, dsm.cli.launch.run; print('numpy' in sys.modules, 'cffi' in sys.modules)"
+    loaded = "import sys, dsm.cli, dsm.cli.run; print('numpy' in sys.modules, 'cffi' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", loaded], capture_output=True, text=True, timeout=60)
     assert done.stdout == "False False\n"
 

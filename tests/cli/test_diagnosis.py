@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from dsm.base.text import join_words, seconds
-from dsm.cli.status.command import render
-from dsm.cli.status.diagnosis import diagnose
+from dsm.cli.status import render
+from dsm.diagnosis.chains import diagnose
 from dsm.protocol.wire.monitoring.status import (
     ClusterStatus,
     Fencing,

@@ -12,8 +12,8 @@ import pytest
 
 from dsm import inspection
 from dsm.base.types import RegionOptions
-from dsm.cli.status import command as status
-from dsm.cli.status.diagnosis import diagnose
+from dsm.cli import status
+from dsm.diagnosis.chains import diagnose
 from dsm.manager.peers.rpc import TIMEOUT_S
 from dsm.system.processes.proc import process_state
 from dsm.testing import Cluster

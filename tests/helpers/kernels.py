@@ -1,4 +1,4 @@
-"""Small runs of the programs in `dsm.cli.bench.kernels`."""
+"""Small runs of the programs in `dsm.bench.kernels`."""
 
 #: Size and number of steps.
 SMALL = {

@@ -24,13 +24,17 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 #: Runs in either version.  It sends an empty line when its turn ends, and a line for each result.
 _MEASURE = """
-import argparse, json, socket, sys
-try:
-    from dsm.cli import bench
-    from dsm.cli.bench.harness import rows
-except ImportError:  # before 0.2.0
-    from dsm import bench
-    from dsm.bench import rows
+import argparse, importlib, json, socket, sys
+for command, module in [  # the newest layout first
+    ("dsm.cli.bench", "dsm.bench.harness.rows"),
+    ("dsm.cli.bench", "dsm.cli.bench.harness.rows"),
+    ("dsm.bench", "dsm.bench.rows"),
+]:
+    try:
+        bench, rows = importlib.import_module(command), importlib.import_module(module)
+        break
+    except ImportError:
+        continue
 
 channel, combine = socket.socket(fileno=int(sys.argv[1])), rows.combine
 

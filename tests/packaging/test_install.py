@@ -32,7 +32,7 @@ PREBUILT = f'while [ "$1" != -o ]; do shift || exit; done; exec cp {shlex.quote(
 _TRY = """
 import dsm, dsm._native
 import dsm._native._shim as shim
-from dsm.cli.bench.jobs.programs import find_example
+from dsm.bench.jobs.programs import find_example
 from importlib.metadata import version
 from pathlib import Path
 print(Path(dsm.__file__).parent, Path(shim.__file__).parent, version("dsm"), find_example("kmeans"))
@@ -155,7 +155,7 @@ def test_a_wheel_builds_from_the_sdist_alone(sources, python, use_compiler, tmp_
     assert "dsm/py.typed" in names
     shipped = [sources / "README.md", *sources.glob("docs/**/*.md"), *sources.glob("examples/**/*.*")]
     assert {f"dsm/share/{path.relative_to(sources)}" for path in shipped} <= set(names)
-    assert {"dsm/cli/dashboard/static/index.html", "dsm/cli/dashboard/static/main.js"} <= set(names)
+    assert {"dsm/dashboard/static/index.html", "dsm/dashboard/static/main.js"} <= set(names)
     assert {"dsm/profiling/static/report.html", "dsm/profiling/static/theme.css"} <= set(names)
     assert not [
         name

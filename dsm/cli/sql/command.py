@@ -20,7 +20,7 @@ from dsm.base.units import seconds_of
 from dsm.cli import Verb
 from dsm.cli.sql.database import Database, describe
 from dsm.cli.sql.schema import PAGES, TABLES, object_kinds, rows
-from dsm.cli.status.diagnosis import resume_advice
+from dsm.diagnosis.chains import resume_advice
 from dsm.errors import DSMError, LimitError, NodeLostError, UnknownNameError, UsageError
 from dsm.inspection import ManagerConnection, default_address, failure_reason, find_clusters
 from dsm.manager.metadata.options import SYNC_KINDS

@@ -1,7 +1,7 @@
 """Lets pdb, and the debuggers that are derived from it, read the keyboard on any rank of `dsm run`.
 
 Every stop of pdb runs in `Pdb.interaction`, whether it comes from `breakpoint`, a step or a post-mortem.  The
-wrapper of that method waits until the launcher grants this process a turn (`dsm.cli.launch.debugging`).  If
+wrapper of that method waits until the launcher grants this process a turn (`dsm.launch.debugging`).  If
 standard input is /dev/null, the launcher also provides the lines during the turn.
 
 ``import dsm`` installs the wrapper.  PYTHONBREAKPOINT names this module, so `breakpoint` works before that.

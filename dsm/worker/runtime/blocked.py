@@ -1,4 +1,4 @@
-"""Tells `dsm run` when no thread of this process can continue by itself (`dsm.cli.launch.stuck`).
+"""Tells `dsm run` when no thread of this process can continue by itself (`dsm.launch.stuck`).
 
 A manager cannot see that: timeouts, and the threads that are outside dsm, are known only in the worker.  The
 waiting threads do the work, so a process that is not waiting pays nothing.  A thread counts as busy unless it

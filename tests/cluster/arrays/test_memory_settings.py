@@ -4,10 +4,9 @@ import os
 
 import pytest
 
+from dsm.cli import node as node_command
+from dsm.cli import run, status
 from dsm.cli.doctor import command as doctor
-from dsm.cli.launch import node as node_command
-from dsm.cli.launch import run
-from dsm.cli.status import command as status
 from dsm.errors import UsageError
 from dsm.inspection import ask_status
 from dsm.system.capacity import find_capacity

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import dsm
-from dsm.cli.status.command import render
+from dsm.cli.status import render
 from dsm.inspection import find_clusters
 from dsm.testing import Cluster
 from helpers.companies import kill_node, wait_protected

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dsm.cli.status import command as status
+from dsm.cli import status
 from dsm.inspection import ask_status
 from dsm.manager.storage.huge_pages import can_collapse
 from dsm.testing import Cluster

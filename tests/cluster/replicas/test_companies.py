@@ -5,7 +5,7 @@ import signal
 import pytest
 
 import dsm
-from dsm.cli.status.command import render
+from dsm.cli.status import render
 from dsm.inspection import ask_status
 from dsm.testing import Cluster
 from helpers.companies import kill_node, wait_protected

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 import dsm
-from dsm.cli.status.diagnosis import diagnose
+from dsm.diagnosis.chains import diagnose
 from dsm.inspection import ask_status
 from dsm.manager.metadata.journal import EtcdRequest
 from dsm.manager.metadata.keyspace import Keyspace

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 import dsm
-from dsm.cli.launch.node import describe_loss
 from dsm.inspection import ManagerConnection, ask_status
+from dsm.launch.node import describe_loss
 from dsm.manager.peers.link import Inbox, Traffic
 from dsm.manager.peers.membership import Membership
 from dsm.protocol.wire.monitoring.administration import Administer, DrainNode

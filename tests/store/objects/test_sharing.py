@@ -16,7 +16,7 @@ import pytest
 import dsm
 from dsm.base.limits import OBJECT_STREAM_BYTES
 from dsm.base.units import show_bytes
-from dsm.cli.status.command import render
+from dsm.cli.status import render
 from dsm.inspection import find_clusters
 from dsm.protocol.wire.memory import heaps
 from dsm.testing import Cluster

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import dsm
-from dsm.cli.status.command import render
+from dsm.cli.status import render
 from dsm.inspection import find_clusters
 from dsm.protocol.wire.address import parse_address
 from dsm.system.tls.connection import TlsSocket

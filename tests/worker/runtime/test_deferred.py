@@ -65,8 +65,8 @@ def test_a_manager_starts_without_the_slow_modules_of_rare_features(run):
 
 
 def test_a_launcher_starts_without_the_slow_modules_of_workers(run):
-    loaded = set(run("import sys, dsm.cli.launch.run; print(*sys.modules)").split())
-    assert "dsm.cli.launch.job" in loaded
+    loaded = set(run("import sys, dsm.cli.run; print(*sys.modules)").split())
+    assert "dsm.launch.job" in loaded
     assert loaded & {"inspect", "msgspec", "numpy"} == set()
 
 

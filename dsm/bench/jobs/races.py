@@ -1,0 +1,60 @@
+"""The `races` benchmark: each kernel under release consistency, with and without ``--check-races``.
+
+One row compares the whole jobs, which include start-up and the comparison with numpy.  Another compares only
+their steps.  Each rank runs this module.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterator
+
+from dsm.bench.harness.mpi import STEADY_ENVIRONMENT
+from dsm.bench.harness.processes import output_of
+from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.bench.kernels.programs import KERNELS
+from dsm.bench.kernels.running import run_shared
+from dsm.system.processes.interpreter import module_command, search_path
+from dsm.worker.attach import attach
+
+_NAMES = tuple(KERNELS)
+_ROUNDS = 3
+_TIMEOUT_S = 120.0
+
+
+def _races(progress: Progress) -> Iterator[BenchRow]:
+    for name in _NAMES:
+        times = [
+            (*_time(name, "on"), *_time(name, "off")) for _ in rounds(f"races, {name}", progress, _ROUNDS)
+        ]
+        checked_job, checked_steps, job, steps = zip(*times, strict=True)
+        yield combine(f"races, {name}, job", "s", checked_job, job, target=3)
+        yield combine(f"races, {name}, steps", "s", checked_steps, steps, target=3)
+
+
+ROWS = {"races": _races}
+
+
+def _time(name: str, check: str) -> tuple[float, float]:
+    """Return the seconds of a job and of its steps.  A race fails the job."""
+    program = "-m", __name__, name, str(KERNELS[name].size), str(KERNELS[name].steps)
+    command = module_command("dsm", "run", "-n", "2", "--nodes", "2", *program)
+    environment = dict(os.environ, PYTHONPATH=search_path(), PYTHONSAFEPATH="1", **STEADY_ENVIRONMENT)
+    environment.update(DSM_CHECK_RACES=check, DSM_DIRECT_COPY="off")
+    started = time.perf_counter()
+    output = output_of(command, environment, _TIMEOUT_S)
+    return time.perf_counter() - started, float(output)
+
+
+def _run_rank(name: str, size: int, steps: int) -> None:
+    node = attach()
+    run = run_shared(node, name, "release", size, steps)
+    if node.rank == 0:
+        run.check()
+        print(run.seconds)
+
+
+if __name__ == "__main__":
+    _run_rank(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))

@@ -1,0 +1,96 @@
+"""The ``dsm bench`` command.  This module parses its options; `dsm.bench.runner` measures the rows."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from pathlib import Path
+
+from dsm.base.parsers import spelled
+from dsm.bench import GROUPS, KERNEL_ROWS, ROWS
+
+#: Other names for rows.
+_ALIASES = {"jacobi": "stencil"}
+#: All nodes run on this machine, and `buckets` needs more memory with each one.
+_MAX_NODES = 64
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the options."""
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.epilog = "examples:\n  dsm bench fault lock --json rows.json\n  dsm bench kernels --nodes 4"
+    parser.add_argument(
+        "rows",
+        nargs="*",
+        metavar="ROW",
+        help=f"rows or groups of rows (default: basic). Groups: {', '.join(GROUPS)}. Rows: {_row_names()}",
+    )
+    parser.add_argument("--write", action="store_true", help="measure only write faults (with fault)")
+    parser.add_argument(
+        "--nodes",
+        type=int,
+        default=2,
+        metavar="N",
+        help="run the kernels on N nodes with one worker each, and on N ranks of MPI (default: 2)",
+    )
+    parser.add_argument("--json", type=_path, metavar="FILE", help="also write the rows to FILE")
+
+
+def _path(text: str) -> Path:
+    return Path(os.path.expanduser(text))
+
+
+def _row_names() -> str:
+    return ", ".join(row for row in ROWS if row != "fault --write")
+
+
+def _expand(name: str, write: bool) -> list[str]:
+    """Expand a name into row names.  Unless `write` is set, `fault` covers both read and write faults."""
+    if name == "fault":
+        return ["fault --write"] if write else ["fault", "fault --write"]
+    return GROUPS.get(name, [name])
+
+
+def _can_write(file: Path) -> bool:
+    if os.path.exists(file):
+        return not os.path.isdir(file) and os.access(file, os.W_OK)
+    return os.path.isdir(file.parent) and os.access(file.parent, os.W_OK | os.X_OK)
+
+
+def _nodes_error(nodes: int, names: list[str]) -> str | None:
+    """Return why these rows cannot run on this number of nodes; None if they can."""
+    if not 2 <= nodes <= _MAX_NODES:
+        return f"--nodes is {nodes}: pass a number from 2 to {_MAX_NODES}"
+    others = [name for name in names if name not in KERNEL_ROWS]
+    if nodes != 2 and others:
+        return (
+            f"cannot run {others[0]!r} on {nodes} nodes: --nodes applies only to the kernels. Omit --nodes, "
+            f"or run `dsm bench kernels --nodes {nodes}`"
+        )
+    return None
+
+
+def run(options: argparse.Namespace) -> int:
+    """Measure and print the rows; return the exit status."""
+    typed = (spelled(name, [*GROUPS, *ROWS, *_ALIASES]) for name in options.rows or ["basic"])
+    asked = [_ALIASES.get(name, name) for name in typed]
+    unknown = [name for name in asked if name not in GROUPS and name not in ROWS]
+    if unknown:
+        print(
+            f"dsm bench: unknown row {unknown[0]!r}. The groups are {', '.join(GROUPS)}; the rows are "
+            f"{_row_names()}",
+            file=sys.stderr,
+        )
+        return 2
+    if options.json is not None and not _can_write(options.json):
+        print(f"dsm bench: cannot write {options.json}: name a file in a writable directory", file=sys.stderr)
+        return 2
+    names = list(dict.fromkeys(row for name in asked for row in _expand(name, options.write)))
+    if refusal := _nodes_error(options.nodes, names):
+        print(f"dsm bench: {refusal}", file=sys.stderr)
+        return 2
+
+    from dsm.bench.runner import run_rows  # --help and usage errors need no numpy
+
+    return run_rows(names, options.nodes, options.json)

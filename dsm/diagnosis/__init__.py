@@ -1,0 +1,1 @@
+"""Finds out why a job is stuck, from the status of its cluster."""

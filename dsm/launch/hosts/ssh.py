@@ -1,0 +1,72 @@
+"""Builds the command and the environment with which an agent starts on a host.
+
+Only the path of Python and its search path pass through the remote shell.  The program's arguments, the
+settings and the secret go through ssh's standard input.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import socket
+import sys
+from collections.abc import Sequence
+
+from dsm.base.settings import JOB, settings
+from dsm.errors import UsageError
+from dsm.system.processes.manager_process import manager_environment
+
+_FORWARDED = re.compile(r"PYTHON(?!HOME)\w+|\w+_NUM_THREADS")
+#: ssh uses the first value of an option, so DSM_SSH can override these.  It may reuse a shared connection,
+#: but must not create one, which would end with the job.
+_OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=15", "-o", "ControlMaster=no")
+
+
+def remote_shell() -> list[str]:
+    """Return the user's ssh command."""
+    try:
+        program, *arguments = shlex.split(settings.ssh)
+        return [os.path.expanduser(program), *arguments]
+    except ValueError as error:
+        raise UsageError(f"cannot parse DSM_SSH: {error}. Write a command, like ssh -p 2222") from None
+
+
+def _python() -> str:
+    return settings.python or sys.executable
+
+
+def agent_command(host: str) -> list[str]:
+    """Return the command that starts the agent on `host`.  This host needs no ssh."""
+    command = [_python(), "-P", "-m", "dsm.launch.hosts.agent"]
+    environment = os.environ if settings.python else manager_environment()
+    if path := environment.get("PYTHONPATH"):
+        path = os.pathsep.join(map(os.path.abspath, path.split(os.pathsep)))
+        command = ["env", f"PYTHONPATH={path}", *command]
+    own = socket.gethostname()
+    if host in ("localhost", own, own.partition(".")[0]):
+        return [os.path.expanduser(word) for word in command]
+    words = ("~/" + shlex.quote(word[2:]) if word.startswith("~/") else shlex.quote(word) for word in command)
+    return [*remote_shell(), *_OPTIONS, host, f"exec {' '.join(words)}"]
+
+
+def forwarded_environment(exported: Sequence[str]) -> dict[str, str]:
+    """Return the variables to set on every host; `exported` names additional ones."""
+    variables = settings.forwarded(JOB) | {
+        name: value for name, value in os.environ.items() if name in exported or _FORWARDED.fullmatch(name)
+    }
+    variables["DSM_PROGRESS"] = "on" if settings.shows_progress else "off"
+    return variables
+
+
+def explain_exit(host: str, status: int | None) -> str:
+    """Explain why ssh exited with `status` before the agent had started."""
+    if status == 255:
+        check = shlex.join([*remote_shell(), host, "true"])
+        return f"ssh could not log in. Check that `{check}` works without a prompt"
+    if status in (126, 127):
+        return f"it cannot run {_python()}. Install Python there, or set DSM_PYTHON to its path on the hosts"
+    return (
+        f"{_python()} did not start dsm (status {status}). Install this version of dsm there, or set "
+        "DSM_PYTHON to a Python that has it"
+    )
