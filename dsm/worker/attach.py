@@ -155,9 +155,10 @@ def _start_checkpoints(node: Node) -> None:
         from dsm.worker.checkpoints.schedule import CheckpointSchedule  # other jobs start faster without it
         from dsm.worker.checkpoints.team import Team
 
-        size = 1 if node._attachment.place.private else node.size
+        is_alone = node._attachment.place.private or node.size == 1
+        collectives = None if is_alone else node._collectives()
         heaps = node._features.heaps
-        schedule = CheckpointSchedule(checkpoints, Team(heaps._context, node._objects, heaps, size))
+        schedule = CheckpointSchedule(checkpoints, Team(heaps._context, node._objects, heaps, collectives))
         node._step, _on_step = schedule.start(), schedule.reach
         for name in CHECKPOINT_VARIABLES:  # child processes are not ranks
             os.environ.pop(name, None)

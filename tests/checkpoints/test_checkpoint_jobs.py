@@ -131,7 +131,7 @@ def test_failed_steps_leave_the_previous_checkpoint(python, tmp_path):
     job = python(*RUN, "-n", "2", program=program)
     assert job.stderr.count("RuntimeWarning: cannot save step 2") == 1
     assert job.stdout.count("rank 0 assigned 0, but rank 1 assigned 1") == 2
-    assert "rank 1 called node.barrier() instead" in job.stdout
+    assert job.stdout.count("with DSM_CHECKPOINT; rank 1 called barrier()") == 2
     assert sorted(os.listdir(tmp_path / "saved")) == ["dsm-000001", "dsm.lock"]
     assert read_manifest(tmp_path / "saved/dsm-000001").step == 1
     assert np.array_equal(np.load(tmp_path / "saved/dsm-000001/region-0.npy"), np.ones(600_000))

@@ -1,30 +1,29 @@
 """Lets the ranks of a job do something together and all learn the outcome.
 
-In each round, every rank writes into its part of a shared region, passes the job's barrier, and reads all
-parts.  Rounds alternate between the halves of the region, so a fast rank cannot overwrite unread results.
+The outcomes travel through the collective operations.  The team adds one rule: an action fails if a rank has
+died since the previous one, because that rank's share of the work may be missing.
 """
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from dsm.base.types import RegionOptions
-from dsm.errors import DSMError, Status, UsageError, error_for, status_of
+from dsm.errors import DSMError, Status, error_for, status_of
+from dsm.worker.collectives.operations import Collectives
 from dsm.worker.heaps.heap import HeapTable
 from dsm.worker.heaps.memory import HeapContext
 from dsm.worker.runtime.calls import PeriodicCheck
-from dsm.worker.synchronization.objects import Barrier
 from dsm.worker.synchronization.table import ObjectTable
 
 REGION_PREFIX = "dsm.checkpoint."
 #: The region is the first of its cluster.  If it grew, it would take the addresses of saved heaps.
-_HALF_BYTES = 1024 * 1024
-#: The first round of a result: number of the round, length of the result, and its first bytes.
-_FIRST = struct.Struct("<QQ16s")
+_REGION_BYTES = 2 * 1024 * 1024
+#: Names the team's calls in the error that ranks get if they make different calls.
+_CALL = "node.step or attach() with DSM_CHECKPOINT"
 
 
 class TeamError(Exception):
@@ -36,20 +35,20 @@ class TeamError(Exception):
 
 
 class Team:
-    """One rank's connection to the other ranks of a job of `size` workers."""
+    """One rank's connection to the other ranks of its job.  Without `collectives`, the rank is alone."""
 
-    def __init__(self, context: HeapContext, objects: ObjectTable, heaps: HeapTable, size: int) -> None:
+    def __init__(
+        self, context: HeapContext, objects: ObjectTable, heaps: HeapTable, collectives: Collectives | None
+    ) -> None:
         self.context = context
         self.objects = objects
         self.heaps = heaps
-        self._size = size
-        self._rank = context.attachment.rank if size > 1 else 0
-        #: The ranks that took part in the last round.
+        self._collectives = collectives
+        self._rank, size = (collectives.rank, collectives.size) if collectives else (0, 1)
+        #: The ranks that took part in the last action.
         self.ranks = tuple(range(size))
-        self._round = 0
-        options = RegionOptions(2 * _HALF_BYTES, f"{REGION_PREFIX}{size}")
-        self.region, _ = context.regions.create(options)
-        self._memory = self.region.buffer
+        self._actions = 0
+        self.region, _ = context.regions.create(RegionOptions(_REGION_BYTES, f"{REGION_PREFIX}{size}"))
 
     @property
     def position(self) -> int:
@@ -86,39 +85,22 @@ class Team:
         return [result for _, result in outcomes]
 
     def is_lowest_waiter(self) -> bool:
-        """Return whether no lower rank has arrived in `each`.  Only valid in its periodic check."""
-        half = self._memory[self._round % 2 * _HALF_BYTES :]
-        return all(
-            _FIRST.unpack_from(half, rank * _FIRST.size)[0] != self._round for rank in range(self._rank)
-        )
+        """Return whether no lower rank has asked this during the current `each`, in its periodic check."""
+        waiting_in = self.region.buffer.cast("Q")
+        waiting_in[self._rank] = self._actions
+        return self._actions not in waiting_in[: self._rank]
 
-    def _gather(self, data: bytes, periodic: PeriodicCheck | None) -> list[bytearray]:
-        parts = self._exchange(_FIRST.pack(self._round + 1, len(data), data), _FIRST.size, periodic)
-        rounds, lengths, starts = zip(*map(_FIRST.unpack, parts), strict=True)
-        for rank, number in zip(self.ranks, rounds, strict=True):
-            if number != self._round:
-                raise UsageError(
-                    f"cannot coordinate checkpoints: rank {rank} called node.barrier() instead. Assign "
-                    "node.step on every rank at the same point, and give all ranks the same DSM_CHECKPOINT"
-                )
-        results = list(map(bytearray, starts))
-        width = min(max(lengths), _HALF_BYTES // self._size)
-        for start in range(len(starts[0]), max(lengths), width):
-            parts = self._exchange(data[start : start + width], width)
-            for result, length, part in zip(results, lengths, parts, strict=True):
-                result.extend(part[: max(0, length - start)])
-        return [result[:length] for result, length in zip(results, lengths, strict=True)]
-
-    def _exchange(self, data: bytes, width: int, periodic: PeriodicCheck | None = None) -> list[memoryview]:
-        self._round += 1
-        half = self._memory[self._round % 2 * _HALF_BYTES :]
-        half[self._rank * width :][: len(data)] = data
-        if self._size > 1:
-            Barrier.open(self.objects, self.context.attachment, None, None).wait(None, periodic)
-            before, self.ranks = self.ranks, self.objects.last_survivors or tuple(range(self._size))
-            if self.ranks != before:
-                raise TeamError(Status.NODE_LOST, "a node died during a checkpoint operation")
-        return [half[rank * width :][:width] for rank in self.ranks]
+    def _gather(self, data: bytes, periodic: PeriodicCheck | None) -> list[bytes]:
+        if self._collectives is None:
+            return [data]
+        self._actions += 1
+        if self.objects.failures:  # as after a plain barrier, earlier collective calls need not match
+            self.objects.serial = self.objects.failures = 0
+        gathered = self._collectives.gather(_CALL, data, None, periodic)
+        before, self.ranks = self.ranks, tuple(gathered)
+        if self.ranks != before:
+            raise TeamError(Status.NODE_LOST, "a node died during a checkpoint operation")
+        return list(gathered.values())
 
 
 def _printable(error: Exception) -> str:

@@ -23,6 +23,7 @@ from dsm.worker.collectives.encoding import decode, encode
 from dsm.worker.collectives.reductions import Reduction, describe, fold, operand_of, reduction_for, tree_dtype
 from dsm.worker.collectives.rounds import RanksLostError, Rounds
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
+from dsm.worker.runtime.calls import PeriodicCheck
 from dsm.worker.synchronization.contributions import Contribution, LargeArray, LargeObject, WholeObject
 from dsm.worker.synchronization.table import ObjectTable
 
@@ -102,9 +103,15 @@ class Collectives:
         """See `Node.allgather`."""
         return list(map(self.gather("allgather()", obj, timeout).get, range(self.size)))
 
-    def gather(self, call: str, obj: Any, timeout: Duration | None) -> dict[int, Any]:
-        """Return the objects of the surviving ranks, which must all pass the same `call`."""
-        objects = self._run(self._gather, call, obj, self._room, timeout)
+    def gather(
+        self, call: str, obj: Any, timeout: Duration | None, periodic: PeriodicCheck | None = None
+    ) -> dict[int, Any]:
+        """Return the objects of the surviving ranks, which must all pass the same `call`.
+
+        `periodic` runs until all ranks have arrived.
+        """
+        gather = self._gather if periodic is None else functools.partial(self._gather, periodic=periodic)
+        objects = self._run(gather, call, obj, self._room, timeout)
         return dict(zip(self._rounds.ranks, objects, strict=True))
 
     def refuse(self, call: str, error: Exception, timeout: Duration | None) -> NoReturn:
@@ -154,14 +161,16 @@ class Collectives:
     def _reduce_everywhere(self, call: str, value: Any, reduction: Reduction, deadline: float) -> Any:
         return fold(reduction, self._gather(call, value, self._room, deadline))
 
-    def _gather(self, call: str, obj: Any, room: int, deadline: float) -> list[Any]:
+    def _gather(
+        self, call: str, obj: Any, room: int, deadline: float, periodic: PeriodicCheck | None = None
+    ) -> list[Any]:
         """Return the objects of `Rounds.ranks`."""
         try:
             value, parts = encode(obj, room)
         except Exception as error:
             self._rounds.report(call, error, deadline)
             raise
-        first = self._rounds.meet(call, value, deadline)
+        first = self._rounds.meet(call, value, deadline, periodic)
         for each in first:
             if type(each.value) is LargeObject and len(first) > 1:
                 self._receive_large(first, parts, deadline)

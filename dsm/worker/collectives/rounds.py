@@ -22,6 +22,7 @@ from dsm.errors import BrokenBarrierError, DSMError, UsageError
 from dsm.worker.collectives.channels import NONCE_BYTES, Channels
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime.attachment import Attachment
+from dsm.worker.runtime.calls import PeriodicCheck
 from dsm.worker.runtime.timer import Timed
 from dsm.worker.synchronization.contributions import (
     Contribution,
@@ -31,7 +32,7 @@ from dsm.worker.synchronization.contributions import (
     Value,
     mismatch,
 )
-from dsm.worker.synchronization.objects import COLLECTIVE, wait_at_barrier
+from dsm.worker.synchronization.objects import COLLECTIVE, Barrier, wait_at_barrier
 from dsm.worker.synchronization.table import ObjectTable
 
 T = TypeVar("T")
@@ -59,8 +60,10 @@ class Rounds:
         self._round_buffer = RoundBuffer(size)
         self._channels: Channels | None = None
 
-    def meet(self, call: str, value: Value, deadline: float) -> list[Contribution]:
-        """Pass one round, and return its contributions by rank.
+    def meet(
+        self, call: str, value: Value, deadline: float, periodic: PeriodicCheck | None = None
+    ) -> list[Contribution]:
+        """Pass one round, and return its contributions by rank.  `periodic` runs while this rank waits.
 
         Raises
         ------
@@ -75,7 +78,10 @@ class Rounds:
         data = _encode((self._rank, self._node, serial, failures, self._channels is not None, call, value))
         timeout = None if deadline == math.inf else max(0, round(deadline - time.monotonic(), 3))
         _write_value(data, len(data))
-        wait_at_barrier(objects, self._attachment, COLLECTIVE, None, timeout)
+        if periodic is None:
+            wait_at_barrier(objects, self._attachment, COLLECTIVE, None, timeout)
+        else:
+            Barrier.open(objects, self._attachment, COLLECTIVE, None).wait(timeout, periodic)
         ranks = self.ranks = objects.last_survivors or self._all_ranks
         found = self._round_buffer.read(len(ranks))
         found.sort(key=_rank_of)
