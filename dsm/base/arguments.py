@@ -9,13 +9,12 @@ import operator
 from typing import Any, SupportsIndex
 
 from dsm.base import limits
+from dsm.base.limits import MAX_TIMEOUT_S
 from dsm.base.units import Duration, seconds_of
 from dsm.errors import UsageError
 
 #: Messages show at most this many characters of a value.
 _MAX_REPR = 120
-#: Timeouts longer than this (30 years) mean no limit, because their nanoseconds might not fit into 64 bits.
-_NO_LIMIT_S = 1e9
 
 
 def short_repr(value: object) -> str:
@@ -70,7 +69,7 @@ def check_timeout(timeout: Duration | None) -> float | None:
         raise UsageError(
             f"timeout is {timeout!r}. Pass a non-negative number of seconds, text such as '250ms', or None"
         )
-    return None if seconds > _NO_LIMIT_S else float(seconds)
+    return None if seconds > MAX_TIMEOUT_S else float(seconds)
 
 
 def check_count(value: SupportsIndex, name: str, lowest: int, highest: int) -> int:

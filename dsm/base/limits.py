@@ -16,6 +16,8 @@ MAX_NODES = 1024
 MAX_REPLICATED_NODES = 64
 #: The highest rank of a worker.
 MAX_RANK = 2**31 - 1
+#: Timeouts longer than this (30 years) mean no limit, because their nanoseconds might not fit into 64 bits.
+MAX_TIMEOUT_S = 1e9
 #: Maximum number of workers that can be attached to one node at the same time.
 MAX_WORKERS_PER_NODE = 256
 #: Maximum number of threads in one worker that can be waiting for page faults and calls at the same time.

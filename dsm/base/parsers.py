@@ -6,7 +6,6 @@ A parser takes a value and what to call it in messages.  It returns the typed va
 from __future__ import annotations
 
 import codecs
-import math
 import os
 import re
 from collections.abc import Callable, Iterable
@@ -100,22 +99,22 @@ def count_of(things: str, lowest: int, highest: int) -> Callable[[Any, str], int
     return number
 
 
-def timeout(value: str, what: str) -> float:
-    """Parse a duration into seconds; 0 means no limit."""
+def timeout(value: str, what: str) -> float | None:
+    """Parse a duration into seconds.  Users type 0 for no limit, which becomes None."""
     seconds = seconds_of(value, what)
     if not seconds >= 0:
         raise _invalid(value, what, "a number of seconds, a duration such as 1h30m, or 0 for no limit")
-    return 0.0 if seconds == math.inf else seconds
+    return seconds if 0 < seconds <= limits.MAX_TIMEOUT_S else None
 
 
 def join_timeout(value: str, what: str) -> float:
     """Parse a timeout that cannot exceed the lifetime of a rendezvous."""
-    return min(timeout(value, what) or math.inf, limits.MAX_RENDEZVOUS_S)
+    return min(timeout(value, what) or limits.MAX_RENDEZVOUS_S, limits.MAX_RENDEZVOUS_S)
 
 
-def failure_timeout(value: str, what: str) -> float:
+def failure_timeout(value: str, what: str) -> float | None:
     """Parse a timeout that is long enough for heartbeats."""
-    if 0 < (seconds := timeout(value, what)) < 0.5:
+    if (seconds := timeout(value, what)) is not None and seconds < 0.5:
         raise _invalid(seconds, what, "at least 0.5, or 0 for no limit")
     return seconds
 

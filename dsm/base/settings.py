@@ -84,8 +84,8 @@ class CheckpointSettings(NamedTuple):
     every_s: float
     resume: bool
     any_program: bool
-    #: Seconds for which all workers may be blocked during an assignment of the step; 0 means no limit.
-    deadlock_s: float
+    #: Seconds for which all workers may be blocked during an assignment of the step; None: no limit.
+    deadlock_s: float | None
 
 
 class Settings:

@@ -542,7 +542,7 @@ class _ProgramRun:
         verdicts: list[tuple[int, list[str]]] = []
         if asked := next((it for it in managers if not it.has_ended()), None):
             has_failed = self._status is not None or self._first_failed is not None
-            node_timeout_s = INTERRUPT_S if has_failed else race_report.node_timeout_s()
+            node_timeout_s = INTERRUPT_S if has_failed else settings.page_timeout
             asked.request_races(node_timeout_s, lambda status, messages: verdicts.append((status, messages)))
             timeout_s = race_report.answer_timeout_s(node_timeout_s)
             self._loop.run_until(lambda: bool(verdicts) or self._killed or asked.has_ended(), timeout_s)

@@ -171,7 +171,7 @@ class LaunchedManager(ChildProcess):
         """Tell the manager that a rank of the job has died."""
         self._tell(f"died {rank} {node}")
 
-    def request_races(self, timeout_s: float, then: Callable[[int, list[str]], None]) -> None:
+    def request_races(self, timeout_s: float | None, then: Callable[[int, list[str]], None]) -> None:
         """Finish the job's race check; call `then` with its exit status and messages."""
         from dsm.launch.races import request_verdict  # other jobs start faster without msgspec
 

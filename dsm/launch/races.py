@@ -28,7 +28,7 @@ def no_answer() -> tuple[int, list[str]]:
 
 
 def request_verdict(
-    loop: Loop, address: str, timeout_s: float, then: Callable[[int, list[str]], None]
+    loop: Loop, address: str, timeout_s: float | None, then: Callable[[int, list[str]], None]
 ) -> None:
     """Ask the manager at a local socket.  Call `then` with the verdict once it answers or exits."""
 

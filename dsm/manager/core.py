@@ -76,14 +76,14 @@ class Core:
         #: A request times out after `timeout_ticks` of these events; 0 means never.  Counting ticks instead
         #: of reading the clock ignores the time for which the node was suspended.
         self.on_tick: Event[[]] = Event()
-        self.timeout_ticks = PAGE_TIMEOUT_PARTS + 1 if settings.page_timeout else 0
+        self.timeout_ticks = 0 if settings.page_timeout is None else PAGE_TIMEOUT_PARTS + 1
 
     def start(self) -> None:
         """Start accepting nodes and workers, and timing their requests."""
         self.acceptor.start()
         self.sessions.accept_workers(cluster_address(self.members.cluster.hex()))
-        if self.timeout_ticks:
-            self._tick()
+        if (timeout_s := self.settings.page_timeout) is not None:
+            self._tick(timeout_s / PAGE_TIMEOUT_PARTS)
 
     def close(self) -> None:
         """Leave the cluster, then disconnect the workers."""
@@ -91,9 +91,9 @@ class Core:
         self.acceptor.close()
         self.sessions.close()
 
-    def _tick(self) -> None:
+    def _tick(self, period_s: float) -> None:
         self.on_tick()
-        self.loop.call_later(self.settings.page_timeout / PAGE_TIMEOUT_PARTS, self._tick)
+        self.loop.call_later(period_s, partial(self._tick, period_s))
 
     def _shut_down(self, reason: str) -> None:
         if reason:

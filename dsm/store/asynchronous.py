@@ -14,7 +14,7 @@ from dsm.errors import ClosedError, DSMError
 from dsm.protocol.store.cache import Steps
 from dsm.protocol.wire.store.framing import AnswerBody, StoreRequest, Withdraw, frame, value_of
 from dsm.protocol.wire.store.objects import AccessObject
-from dsm.store.session import SILENCE_STEP_S, StoreClient, StoreConnection, silence_timeout
+from dsm.store.session import SILENCE_STEP_S, StoreClient, StoreConnection, has_timed_out
 
 T = TypeVar("T")
 
@@ -72,7 +72,7 @@ class AsyncStoreConnection(asyncio.Protocol):
         silence = 0.0
         try:
             while not future.done():
-                if silence >= silence_timeout(request, link.timeout):
+                if has_timed_out(request, link.timeout, silence):
                     raise link.failure(TimeoutError())
                 arrivals = self._arrivals
                 await asyncio.wait((future,), timeout=SILENCE_STEP_S)

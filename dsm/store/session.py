@@ -57,10 +57,10 @@ class _StoreThread(threading.local):
 this_thread = _StoreThread()
 
 
-def silence_timeout(request: StoreRequest, timeout: float | None) -> float:
-    """Return how many seconds to wait for the store to respond to a request."""
+def has_timed_out(request: StoreRequest, timeout: float | None, silence: float) -> bool:
+    """Return whether the store has been silent for too many seconds after a request."""
     wait: float | None = getattr(request, "timeout", 0.0)
-    return float("inf") if wait is None or timeout is None else wait + timeout
+    return wait is not None and timeout is not None and silence >= wait + timeout
 
 
 def _closed() -> ClosedError:
@@ -110,7 +110,7 @@ class StoreConnection:
                     data = sock.recv(_RECEIVE_BYTES)
                 except BlockingIOError:
                     silence += SILENCE_STEP_S
-                    if silence >= silence_timeout(request, self.link.timeout):
+                    if has_timed_out(request, self.link.timeout, silence):
                         raise self.link.failure(TimeoutError()) from None
                     continue
                 if not data:

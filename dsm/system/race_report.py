@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 
-from dsm.base.settings import settings
 from dsm.base.text import printable
 from dsm.protocol.wire.races import Author, Race, RaceReport, WritePlace
 from dsm.system.files.source_text import source_text
@@ -27,14 +25,9 @@ def has_failed(report: RaceReport) -> bool:
     return report.has_races or bool(report.gaps and report.is_final)
 
 
-def node_timeout_s() -> float:
-    """Return `ReportRaces.timeout_s` for a successful job."""
-    return settings.page_timeout or math.inf
-
-
-def answer_timeout_s(timeout_s: float) -> float | None:
+def answer_timeout_s(timeout_s: float | None) -> float | None:
     """Return how long to wait for the answer to a `ReportRaces` with this timeout; None for no limit."""
-    return timeout_s + _GATHERING_S if timeout_s < math.inf else None
+    return None if timeout_s is None else timeout_s + _GATHERING_S
 
 
 def unanswered() -> RaceReport:

@@ -8,7 +8,8 @@ from dsm.errors import UsageError
 
 
 @pytest.mark.parametrize(
-    ("text", "seconds"), [(None, PAGE_TIMEOUT_S), ("", PAGE_TIMEOUT_S), ("2.5", 2.5), ("0", 0), ("inf", 0)]
+    ("text", "seconds"),
+    [(None, PAGE_TIMEOUT_S), ("", PAGE_TIMEOUT_S), ("2.5", 2.5), ("0", None), ("inf", None)],
 )
 def test_page_timeout(text, seconds):
     assert Settings({} if text is None else {"DSM_PAGE_TIMEOUT": text}).page_timeout == seconds

@@ -28,6 +28,6 @@ def _pause_at_gate(self, job):
     return _allocate_piece(self, job)
 
 
-rpc.TIMEOUT_S = 3600.0
+rpc.TIMEOUT_S = rpc.Fanout.ask.__kwdefaults__["timeout_s"] = 3600.0
 residency._MIN_LIMIT_FOR_HUGE_PAGES = 0
 Backing._piece = _pause_at_gate

@@ -161,7 +161,7 @@ def log() -> Iterator[Finding]:
 def page_timeout() -> Iterator[Finding]:
     """Check DSM_PAGE_TIMEOUT."""
     limit = settings.page_timeout
-    end = f"raises PageTimeoutError after {limit:g} s" if limit else "has no time limit"
+    end = "has no time limit" if limit is None else f"raises PageTimeoutError after {limit:g} s"
     yield Finding(OK, f"a thread that waits for a page {end} (DSM_PAGE_TIMEOUT)")
 
 

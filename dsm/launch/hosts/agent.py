@@ -24,7 +24,6 @@ they end as they do when a local launcher is killed.
 
 from __future__ import annotations
 
-import math
 import os
 import signal
 import subprocess
@@ -196,7 +195,7 @@ class _HostAgent:
         for manager in self._managers or ():
             manager.rank_died(rank, node)
 
-    def _request_races(self, timeout_s: float) -> None:
+    def _request_races(self, timeout_s: float | None) -> None:
         for manager in self._managers or ():
             manager.request_races(timeout_s, lambda *verdict: self._tunnel.send("races", *verdict))
 
@@ -207,7 +206,7 @@ class _HostAgent:
     def _signal(self, rank: int | None, number: int) -> None:
         if rank is None:
             # After Ctrl-Z, the launcher stops too and sends no heartbeats.
-            self._tunnel.set_timeout(math.inf if number == signal.SIGSTOP else SILENCE_S)
+            self._tunnel.set_timeout(None if number == signal.SIGSTOP else SILENCE_S)
             if self._managers:
                 self._managers.signal(number)
         elif rank in self._workers:

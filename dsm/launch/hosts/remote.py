@@ -189,7 +189,7 @@ class RemoteNode(ExitRecord):
         """Tell the manager that a rank of the job has died."""
         self._send("died", rank, node)
 
-    def request_races(self, timeout_s: float, then: Callable[[int, list[str]], None]) -> None:
+    def request_races(self, timeout_s: float | None, then: Callable[[int, list[str]], None]) -> None:
         """Finish the job's race check; call `then` with its exit status and messages."""
         self._races_reported = then
         self._send("races", timeout_s)

@@ -87,15 +87,15 @@ class Tunnel:
         #: Counted in heartbeats, so that the time during which this process is stopped does not count.
         self._silent_s = 0
         self._closed = False
-        #: The longest silence to accept.
-        self.timeout_s: float = SILENCE_S
+        #: The longest silence to accept; None: no limit.
+        self.timeout_s: float | None = SILENCE_S
         #: True once nothing more will arrive.
         self.at_end = False
         os.set_blocking(read_fd, False)
         loop.watch(read_fd, lambda _: self.receive(1))
         self._beat()
 
-    def set_timeout(self, seconds: float) -> None:
+    def set_timeout(self, seconds: float | None) -> None:
         """Change the longest silence to accept."""
         self.timeout_s = seconds
 
@@ -146,7 +146,7 @@ class Tunnel:
     def _beat(self) -> None:
         if self._closed:
             return
-        if self._silent_s >= self.timeout_s:
+        if self.timeout_s is not None and self._silent_s >= self.timeout_s:
             self._broken(f"it was silent for {self._silent_s} s. Check the host and the network")
             return
         self._silent_s += 1

@@ -92,7 +92,7 @@ class FileRequests:
             self._answer(body.question, finish)
         else:
             self._forwarded.ask_one(body.node, body.question, finish)
-        if self._timeout and not answered:
+        if self._timeout is not None and not answered:
             self._loop.call_later(self._timeout, finish)
 
     def _answer(self, question: files.FileQuestion, reply: Reply) -> None:

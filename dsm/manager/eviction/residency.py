@@ -68,7 +68,9 @@ class ResidencyDriver:
         self._pages = pages
         self.memory_limit = MemoryLimit(settings.memory_limit, find_capacity(), self._used)
         self._call_later = call_later
-        self.evictor = Evictor(pages, int(-(-settings.page_timeout // TICK_S)), self._schedule)
+        timeout_s = settings.page_timeout
+        timeout_ticks = 0 if timeout_s is None else int(-(-timeout_s // TICK_S))
+        self.evictor = Evictor(pages, timeout_ticks, self._schedule)
         self._budget, self._gated = self.evictor.budget, self.evictor.gated
         self._counts = pages.updates.status.counts
         self._allowance = Allowance(paths, self._counts, self._charge_opened)

@@ -74,7 +74,7 @@ class Heartbeats:
     call_later
         Schedules a callback on the event loop.
     timeout_s
-        Length of the silence after which a node is reported; 0 for never.
+        Length of the silence after which a node is reported; None for never.
     is_essential
         Returns whether the loss of a node would end the cluster.
     """
@@ -84,7 +84,7 @@ class Heartbeats:
         members: Messenger,
         watchdog: Watchdog,
         call_later: CallLater,
-        timeout_s: float,
+        timeout_s: float | None,
         is_essential: Callable[[int], bool],
     ) -> None:
         self._members = members
@@ -94,7 +94,7 @@ class Heartbeats:
         self._is_essential = is_essential
         # Other nodes may use the default timeout, so a longer one must not make heartbeats rarer.
         self._period_s = min(timeout_s or FAILURE_TIMEOUT_S, FAILURE_TIMEOUT_S) / TICKS
-        self._limit = round(timeout_s / self._period_s)
+        self._limit = None if timeout_s is None else round(timeout_s / self._period_s)
         self._silences: dict[int, _Silence] = {}
         members.on(MetaKind.HEARTBEAT, lambda link, request, body: None)
 
@@ -137,8 +137,10 @@ class Heartbeats:
     def _replaceable(self) -> list[int]:
         """Return the nodes at the limit, provided that the other nodes can take over all their data."""
         members, limit = self._members, self._limit
+        if limit is None:
+            return []
         silent = [node for node, silence in self._silences.items() if silence.weight >= limit]
-        if not limit or not silent:
+        if not silent:
             return []
         # Nodes that failed together reach the limit a few ticks apart, so half of it makes a node suspect.
         healthy = {members.node} | {
@@ -150,6 +152,7 @@ class Heartbeats:
         return silent
 
     def _probe_or_drop(self, node: int, silence: _Silence) -> None:
+        assert self._limit is not None and self._timeout_s is not None
         if silence.unexplained < self._limit:
             self._drop(node, f"stuck for {self._timeout_s * BUSY_TIMEOUTS:g}")
         elif not silence.may_be_outage or silence.probes >= PROBES:

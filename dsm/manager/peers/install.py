@@ -26,7 +26,7 @@ def install_peers(
     client: CoordinatorClient,
     watchdog: Watchdog,
     call_later: CallLater,
-    timeout_s: float,
+    timeout_s: float | None,
 ) -> Replicator:
     """Watch for silent peers, and return a replicator that uses the links.  `Heartbeats` uses `timeout_s`."""
 

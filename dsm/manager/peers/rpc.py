@@ -11,7 +11,6 @@ None of them waits for a node that is lost.
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -199,7 +198,8 @@ class Fanout(Generic[T]):
         body: object,
         then: Gathered[T],
         check: Callable[[T], None] = lambda answer: None,
-        timeout_s: float | None = None,
+        *,
+        timeout_s: float | None = TIMEOUT_S,
     ) -> None:
         """Ask several nodes, which may include this one.
 
@@ -215,18 +215,9 @@ class Fanout(Generic[T]):
         check
             Raises `WireError` if its argument does not answer this question.
         timeout_s
-            The longest wait: `TIMEOUT_S` by default.  It may be infinite.
+            The longest wait; None: no limit.
         """
-        number = self._begin(set(nodes), body, then, check)
-        if number in self._waiting and timeout_s != math.inf:
-            self._call_later(TIMEOUT_S if timeout_s is None else timeout_s, lambda: self._finish(number))
-
-    def ask_one(self, node: int, body: object, then: Callable[[T | None], None]) -> None:
-        """Ask one other node, and wait without a timeout.  Calls ``then(None)`` if the node is lost."""
-        asked = {node} - {self._members.node}
-        self._begin(asked, body, lambda answers, _: then(answers.get(node)), lambda answer: None)
-
-    def _begin(self, asked: set[int], body: object, then: Gathered[T], check: Callable[[T], None]) -> int:
+        asked = set(nodes)
         members = self._members
         number = self._numbers.take(self._waiting)
         question = _Question(asked, asked.intersection(members.nodes), then, check)
@@ -241,7 +232,12 @@ class Fanout(Generic[T]):
             self._answer(body, lambda answer: self._answered(number, members.node, answer))
         elif not question.missing:
             self._finish(number)
-        return number
+        if number in self._waiting and timeout_s is not None:
+            self._call_later(timeout_s, lambda: self._finish(number))
+
+    def ask_one(self, node: int, body: object, then: Callable[[T | None], None]) -> None:
+        """Ask one other node, and wait without a timeout.  Calls ``then(None)`` if the node is lost."""
+        self.ask({node} - {self._members.node}, body, lambda found, _: then(found.get(node)), timeout_s=None)
 
     def _node_lost(self, node: int) -> None:
         """Stop waiting for a node that is dead."""

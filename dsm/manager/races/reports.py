@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -54,6 +54,17 @@ class _JobResults:
         self.ended_ranks: set[int | None] = set()
 
 
+class _QueuedReport(NamedTuple):
+    steps: _Steps
+    timeout_s: float | None
+    began: float
+
+
+def _left_s(timeout_s: float | None, began: float, least_s: float) -> float | None:
+    """Return the rest of a timeout that began at a monotonic time, but at least `least_s`."""
+    return None if timeout_s is None else max(timeout_s - (time.monotonic() - began), least_s)
+
+
 class RaceReports:
     """Answers `ReportRaces`.
 
@@ -76,8 +87,8 @@ class RaceReports:
         self._loop = core.loop
         self._find_block = find_block
         self._job = _JobResults(False)
-        #: The reports with their monotonic deadlines.  The first one is in progress.
-        self._reports: deque[tuple[_Steps, float]] = deque()
+        #: The first report is in progress.
+        self._reports: deque[_QueuedReport] = deque()
         self._handlers: dict[type, Callable[[Any, _Reply], None]] = {
             ReportRaces: self._enqueue,
             FlushChanges: lambda _, reply: release.release(lambda _: reply(RaceReport())),
@@ -108,10 +119,10 @@ class RaceReports:
                 session.answer(number, report)
 
         def forward(*_: object) -> None:
-            left_s = max(deadline - time.monotonic(), 0.0)
+            left_s = _left_s(request.timeout_s, began, 0.0)
             self._ask(self._members.coordinator, replace(request, timeout_s=left_s), answered)
 
-        deadline = time.monotonic() + request.timeout_s
+        began = time.monotonic()
         self._fanout.ask([self._members.node], FlushChanges(), forward, timeout_s=request.timeout_s)
 
     # -- questions between nodes -------------------------------------------------------------------------
@@ -136,23 +147,23 @@ class RaceReports:
     # -- on the coordinator's node -----------------------------------------------------------------------
 
     def _enqueue(self, request: ReportRaces, reply: _Reply) -> None:
-        self._reports.append((self._report(request, reply), time.monotonic() + request.timeout_s))
+        self._reports.append(_QueuedReport(self._report(request, reply), request.timeout_s, time.monotonic()))
         if len(self._reports) == 1:
             self._begin_report()
 
     def _begin_report(self) -> None:
-        self._ask_all(*next(self._reports[0][0]))
+        self._ask_all(*next(self._reports[0].steps))
 
     def _ask_all(self, question: RaceQuestion, nodes: set[int]) -> None:
-        left_s = self._reports[0][1] - time.monotonic()
-        self._fanout.ask(nodes, question, self._continue, timeout_s=max(left_s, TIMEOUT_S))
+        _, timeout_s, began = self._reports[0]
+        self._fanout.ask(nodes, question, self._continue, timeout_s=_left_s(timeout_s, began, TIMEOUT_S))
 
     def _continue(self, answers: dict[int, RaceReport], silent: Sequence[SilentNode]) -> None:
         late = {it.node for it in silent}.intersection(self._members.nodes)
         if len(late) < len(silent):
             self._job.gaps.add(_NODE_LOST)
         try:
-            step = self._reports[0][0].send((list(answers.values()), late))
+            step = self._reports[0].steps.send((list(answers.values()), late))
         except StopIteration:
             self._reports.popleft()
             if self._reports:

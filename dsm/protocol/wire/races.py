@@ -1,11 +1,10 @@
 """The messages of the race check (docs/internals/races.md)."""
 
-import math
 from typing import Annotated
 
 import msgspec
 
-from dsm.base.limits import MAX_NODES
+from dsm.base.limits import MAX_NODES, MAX_TIMEOUT_S
 
 #: A report lists at most this many races, and an author has at most this many places.
 MAX_RACES, MAX_PLACES = 10, 3
@@ -74,8 +73,9 @@ class ReportRaces(msgspec.Struct, frozen=True, tag=True):
     rank: int | None = None
     #: The number of ranks after whose requests the job is over.
     size: int = 1
-    #: How long to wait for a silent node.  Gathering the races of the others then takes a few more seconds.
-    timeout_s: Annotated[float, msgspec.Meta(ge=0)] = math.inf
+    #: How long to wait for a silent node; None: no limit.  Gathering the races of the others then takes a few
+    #: more seconds.
+    timeout_s: Annotated[float, msgspec.Meta(ge=0, le=MAX_TIMEOUT_S)] | None = None
 
 
 class FlushChanges(msgspec.Struct, frozen=True, tag=True):

@@ -414,7 +414,7 @@ class RegionTable:
 
     def open(self, key: str | int, timeout_s: float | None = 0.0) -> Region:
         """Open a region by name or number.  Wait up to `timeout_s` for a name to appear; None: no limit."""
-        request, limit_s = control.OpenRegion(key, timeout_s), timeout_s + _ANSWER_S if timeout_s else -1
+        request, limit_s = control.OpenRegion(key, timeout_s), timeout_s + _ANSWER_S if timeout_s else None
         try:
             return self._found(self._ask(request, control.Opened, self._arrived, timeout_s=limit_s))
         except (UnknownNameError, TimeoutError):
@@ -438,7 +438,7 @@ class RegionTable:
         expect: type[R],
         arrived: Callable[[R, Descriptors], None],
         undo: Callable[[R], Any] | None = None,
-        timeout_s: float = -1,
+        timeout_s: float | None = None,
     ) -> R:
         """Request a region from the manager.  `arrived` maps the region when the answer arrives."""
         while True:

@@ -47,9 +47,9 @@ class CheckpointSchedule:
         self._has_steps = False
         self._assigning = threading.Lock()
         self._reminder: threading.Timer | None = None
-        self._periodic = (
-            PeriodicCheck(self._check_progress, options.deadlock_s / 4) if options.deadlock_s else None
-        )
+        self._periodic: PeriodicCheck | None = None
+        if (limit_s := options.deadlock_s) is not None:
+            self._periodic = PeriodicCheck(lambda: self._check_progress(limit_s), limit_s / 4)
 
     def start(self) -> int:
         """Lock the directory and resume if there is a checkpoint; return the step to continue with."""
@@ -155,12 +155,12 @@ class CheckpointSchedule:
                     f"saved step {step} in {self._directory.path} ({_describe_work(nbytes, started)})"
                 )
 
-    def _check_progress(self) -> None:
+    def _check_progress(self, timeout_s: float) -> None:
         from dsm.worker.checkpoints.deadlock import check_progress  # rarely needed, and slow to import
 
         with contextlib.suppress(PeerError):  # the barrier deals with dead and stopped nodes
             if self._team.is_lowest_waiter():  # each check queries all nodes
-                check_progress(self._team.context.attachment.address, self._settings.deadlock_s)
+                check_progress(self._team.context.attachment.address, timeout_s)
 
     def _remind(self, delay_s: float, problem: str) -> None:
         """Report a problem after a delay.  It is not an error, because the first step may just be slow."""

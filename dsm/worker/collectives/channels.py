@@ -55,7 +55,7 @@ class Channels:
                 )
 
     def _request(self, peer: int, request: control.OpenChannel | control.ClaimChannel) -> None:
-        left = -1 if self.deadline == math.inf else max(0, self.deadline - time.monotonic())
+        left = None if self.deadline == math.inf else max(0, self.deadline - time.monotonic())
         try:
             _, received = self._attachment.session.call(request, control.Done, timeout_s=left)
         except TimeoutError:

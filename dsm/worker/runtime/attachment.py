@@ -53,7 +53,9 @@ class Attachment:
         The manager exited while this process was attaching.
     """
 
-    def __init__(self, place: Place, raiser: Raiser, timeout_s: float | Callable[[], float] = -1) -> None:
+    def __init__(
+        self, place: Place, raiser: Raiser, timeout_s: float | Callable[[], float] | None = None
+    ) -> None:
         self.place = place
         self.address = place.address
         self.raiser = raiser
@@ -68,7 +70,7 @@ class Attachment:
         self._profile: WorkerProfile | None = None
         self._connect(forked=place.guest, timeout_s=timeout_s)
 
-    def _connect(self, forked: bool, timeout_s: float | Callable[[], float] = -1) -> None:
+    def _connect(self, forked: bool, timeout_s: float | Callable[[], float] | None = None) -> None:
         #: True for a forked child, and for other processes that hold no rank.
         self.is_guest = forked
         self.session = session.connect(self.address)

@@ -29,9 +29,9 @@ def report_races(attachment: Attachment, failed: bool) -> None:
     """Have this node's last writes checked, because the program is ending or closing its node."""
     if not lib.dsm_worker_checks_races() or attachment.session.lost or _leaves_report(attachment):
         return
-    node_timeout_s = _FAILED_TIMEOUT_S if failed else race_report.node_timeout_s()
+    node_timeout_s = _FAILED_TIMEOUT_S if failed else settings.page_timeout
     request = ReportRaces(attachment.rank, attachment.job_size or 1, node_timeout_s)
-    timeout_s = race_report.answer_timeout_s(node_timeout_s) or -1
+    timeout_s = race_report.answer_timeout_s(node_timeout_s)
     try:
         report, _ = attachment.session.call(request, RaceReport, timeout_s=timeout_s)
     except (DSMError, TimeoutError):

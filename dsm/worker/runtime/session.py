@@ -154,7 +154,7 @@ class ManagerSession:
         *,
         arrived: Callable[[R, Descriptors], None] | None = None,
         undo: Callable[[R], Any] | None = None,
-        timeout_s: float | Callable[[], float] = -1,
+        timeout_s: float | Callable[[], float] | None = None,
     ) -> tuple[R, Descriptors]:
         """Send a request and wait for its answer.
 
@@ -172,7 +172,7 @@ class ManagerSession:
             Called with a successful answer if this call has been interrupted.  Returns a request that undoes
             what the manager did, or None.
         timeout_s
-            Seconds after which the call raises `TimeoutError`; -1 means no limit.  A function returns the
+            Seconds after which the call raises `TimeoutError`; None means no limit.  A function returns the
             seconds that are left, and is asked again when they have passed.
 
         Returns
@@ -208,16 +208,16 @@ class ManagerSession:
             )
         return waiting.answer, waiting.descriptors
 
-    def _wait(self, waiting: _Waiting, timeout_s: float | Callable[[], float]) -> None:
+    def _wait(self, waiting: _Waiting, timeout_s: float | Callable[[], float] | None) -> None:
         """Wait for an answer.  If Python has stopped the watcher at shutdown, read the socket directly."""
         if callable(timeout_s):
             while not waiting.answered.acquire(timeout=max(timeout_s(), _SIGNAL_CHECK_S)):
                 if timeout_s() <= 0:
                     raise TimeoutError
             return
-        slice_s = timeout_s if timeout_s >= 0 else _SIGNAL_CHECK_S
+        slice_s = _SIGNAL_CHECK_S if timeout_s is None else timeout_s
         while not waiting.answered.acquire(timeout=0 if sys.is_finalizing() else slice_s):
-            if timeout_s >= 0:
+            if timeout_s is not None:
                 raise TimeoutError
             if not sys.is_finalizing():
                 lib.dsm_timer_lap()

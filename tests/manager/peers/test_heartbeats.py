@@ -51,7 +51,7 @@ def test_nodes_that_cannot_be_replaced_are_awaited(silent):
 
 
 def test_a_timeout_of_zero_drops_no_node():
-    assert dropped_by_node_1({2}, 5 * TICKS, timeout_s=0) == set()
+    assert dropped_by_node_1({2}, 5 * TICKS, timeout_s=None) == set()
 
 
 @pytest.mark.parametrize("state", [{"is_busy": True}, {"unreported": -1}], ids=["busy", "not yet watched"])

@@ -136,7 +136,7 @@ def test_saving_fails_if_a_huge_page_is_split_during_the_copy(monkeypatch, huge,
     engine.add_region(memory.region)
     engine.regions[7].table.states[:] = State.EXCLUSIVE
     pages = mock.Mock(frames={7: memory}, engine=engine)
-    requests = files.FileRequests(mock.Mock(loop=loop, settings=mock.Mock(page_timeout=0)), pages)
+    requests = files.FileRequests(mock.Mock(loop=loop, settings=mock.Mock(page_timeout=None)), pages)
     monkeypatch.setattr(files, "_write_stripes", lambda question, fd: None)
     requests._write(mock.Mock(region=7, start=0, stop=MIB), answers.append)
     if splits:
