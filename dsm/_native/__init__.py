@@ -40,9 +40,8 @@ LEVEL, LEAVES, MARK, PINNED, LOCKED = 0x03, 0x08, 0x10, 0x40, 0x80
 #: of up to this size, and a write needs disk space for the whole unit.
 SLAB_BYTES = 2 << 20
 
-#: Operations that a slot can request.  `OP_DONE` reports finished revocations.  Calls from Python begin at
-#: `OP_CALL`.
-OP_FAULT_READ, OP_FAULT_WRITE, OP_TOUCHED, OP_ANNOUNCE, OP_DONE, OP_CALL = 1, 2, 3, 5, 15, 16
+#: Operations that a slot can request.  `OP_DONE` reports finished revocations.
+OP_FAULT_READ, OP_FAULT_WRITE, OP_TOUCHED, OP_ANNOUNCE, OP_DONE = 1, 2, 3, 5, 15
 OP_REMOTE_LOAD, OP_REMOTE_STORE = 6, 7
 OP_TAKE_ROWS, OP_ADD_ROWS = 8, 9
 #: Flag of a call that gets no answer.
@@ -165,6 +164,11 @@ class ControlBlock:
         self._c_unapplied = lib.dsm_unapplied
         self._after_wait: Callable[[], None] | None = None
 
+    @property
+    def native(self) -> Any:
+        """The `struct dsm_control_block`, which is valid until `close`."""
+        return self._control_block
+
     def close(self) -> None:
         """Unmap the control blocks.  Do not use the `Tables` of this control block afterwards."""
         if self._control_block:
@@ -182,18 +186,6 @@ class ControlBlock:
     def call_after_wait(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, when the next `wait` ends and before it takes any work back."""
         self._after_wait = callback
-
-    def set_replicated(self) -> None:
-        """Tell all workers that the cluster has replicas."""
-        lib.dsm_control_block_set_replicated(self._control_block)
-
-    def count_destructions(self, number: int, more: int) -> int:
-        """Add to the counter of destructions that covers a synchronization object, and return the sum."""
-        return int(lib.dsm_control_block_destructions(self._control_block, number, more))
-
-    def set_vector_times(self, exist: bool) -> None:
-        """Tell all workers whether a region uses the home-based protocol."""
-        lib.dsm_control_block_set_vector_times(self._control_block, exist)
 
     def add(self, worker: int, worker_fd: int, nudge_fd: int) -> None:
         """Attach a worker, given the file of its control block and its service thread's eventfd."""
@@ -278,10 +270,6 @@ class ControlBlock:
         """Return a worker's `struct dsm_row_area`, which is NULL if the worker has left."""
         return lib.dsm_row_area(self._control_block, worker)
 
-    def open_write_log(self, worker: int) -> Any:
-        """Turn on the race check in an attaching worker, and return its `struct dsm_write_log`."""
-        return lib.dsm_write_log_open(self._control_block, worker)
-
     def waits(self, worker: int) -> list[SlotWait]:
         """Return the threads of a worker that are waiting for an answer."""
         words = ffi.new("uint64_t[]", WAIT_WORDS * SLOTS)
@@ -307,10 +295,6 @@ class ControlBlock:
             samples.append((region, page, bool(write), data[stack : stack + 4 * words]))
         return samples
 
-    def drain_log(self, worker: int, options: tuple[int, int, int], out: Any) -> bool:
-        """Move a worker's wait log to `out`, and set its ``struct dsm_log_options``; False if it is busy."""
-        return bool(lib.dsm_log_drain(self._control_block, worker, [options], out))
-
     def step(self, worker: int) -> int | None:
         """Return the latest value that a worker has assigned to `Node.step`."""
         step = ffi.new("int64_t *")
@@ -335,7 +319,7 @@ class Tables:
     def __init__(
         self, control_block: ControlBlock, region: int, pages: int, wanted_fd: int, expires: bool = False
     ) -> None:
-        self._tables = lib.dsm_tables_new(control_block._control_block, region, pages, wanted_fd, expires)
+        self._tables = lib.dsm_tables_new(control_block.native, region, pages, wanted_fd, expires)
         if not self._tables:
             check(-ffi.errno or -errno.EINVAL, f"map the wanted table of region {region}")
         self.region = region
@@ -404,21 +388,9 @@ class Tables:
         """Restrict workers to the open sections, whose size is a power of two; 0 lifts the restriction."""
         lib.dsm_set_gate(self._tables, section_pages.bit_length())
 
-    def allow_huge_pages(self) -> None:
-        """Let scans ask for huge pages."""
-        lib.dsm_allow_huge(self._tables)
-
     def set_paths_off(self, paths: int) -> None:
         """Tell the workers and the manager's C code which fast paths they must not take."""
         lib.dsm_set_paths_off(self._tables, paths)
-
-    def set_allowance(self, allowance: Any, page_size: int, spill_fd: int) -> None:
-        """Let C open sections within a `struct dsm_allowance`.  `spill_fd` is -1 without a spill file."""
-        lib.dsm_set_allowance(self._tables, allowance, page_size, spill_fd)
-
-    def set_on_disk(self, slab: int, is_on_disk: bool) -> None:
-        """Tell the workers which file has a slab, before opening its section."""
-        lib.dsm_set_on_disk(self._tables, slab, is_on_disk)
 
     def flag_open(self, pages: npt.NDArray[np.int64], flags: npt.NDArray[np.bool_]) -> None:
         """Set each flag to whether its page's section is open."""
@@ -429,10 +401,6 @@ class Tables:
     def set_section(self, section: int, is_open: bool) -> None:
         """Open or close a section.  Its pages stay mapped until `unmap`."""
         lib.dsm_set_section(self._tables, section, is_open)
-
-    def set_retired(self, page: int, count: int, is_retired: bool) -> None:
-        """Make the faults on some pages of an arena fail, or work again.  Pages stay mapped until `unmap`."""
-        lib.dsm_set_retired(self._tables, page, count, is_retired)
 
     def unmap(self, runs: npt.NDArray[np.int64]) -> list[tuple[int, int]]:
         """Revoke all access to runs of pages in closed sections.  Returns the same as `lower`."""
@@ -486,11 +454,6 @@ def worker_start(**options: int) -> None:
 def worker_stop() -> None:
     """Close every region and end the service thread.  The signal handler stays installed."""
     check(lib.dsm_worker_stop(), "stop the worker")
-
-
-def linger_at_exit(fd: int) -> None:
-    """When this process exits with status 0, send a byte to a socket and wait until its peer closes it."""
-    check(lib.dsm_linger_at_exit(fd), "register an exit function")
 
 
 def worker_refusal(number: int) -> str:
@@ -603,23 +566,8 @@ def call_wait(call: int, timeout_ns: int) -> tuple[int, int] | None:
     return None
 
 
-# ---- minimum costs for `dsm bench` -----------------------------------------------------------------
-
-
 def probe_fault(count: int) -> list[int]:
     """Measure `count` minimal page faults, in nanoseconds.  The calling process must not be a worker."""
     samples = ffi.new("uint64_t[]", count)
     check(lib.dsm_probe_fault(count, samples), "measure page faults")
     return list(_unpack(samples, count))
-
-
-def probe_ask(fd: int, count: int, request: int, reply: int) -> list[int]:
-    """Measure `count` requests over a connected blocking socket, in nanoseconds."""
-    samples = ffi.new("uint64_t[]", count)
-    check(lib.dsm_probe_ask(fd, count, request, reply, samples), "measure requests")
-    return list(_unpack(samples, count))
-
-
-def probe_answer(fd: int, request: int, reply: int) -> int:
-    """Answer `probe_ask` until the peer closes the connection, and return the number of answers."""
-    return check(lib.dsm_probe_answer(fd, request, reply), "answer requests")

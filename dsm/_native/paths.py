@@ -27,9 +27,9 @@ class FastPaths:
     def add(self, state: Any, is_essential: bool = False) -> None:
         """Add a path, given a pointer to C memory that begins with a `struct dsm_path`."""
         if self.enabled or is_essential:
-            check(lib.dsm_control_block_add_path(self.control_block._control_block, state), "add a fast path")
+            check(lib.dsm_control_block_add_path(self.control_block.native, state), "add a fast path")
             self._added.append(state)
 
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch that goes into the messages of all paths."""
-        lib.dsm_links_set_epoch(lib.dsm_control_block_links(self.control_block._control_block), epoch)
+        lib.dsm_links_set_epoch(self.control_block.links, epoch)

@@ -194,11 +194,14 @@ _Bool dsm_end_probe(struct dsm_tables *tables, uint64_t page);
 /* Change and read a region's struct dsm_gate. */
 void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);
+/* Make the faults on some pages of an arena fail, or work again.  Mapped pages stay mapped until dsm_revoke. */
 void dsm_set_retired(struct dsm_tables *tables, uint64_t page, uint64_t count, _Bool is_retired);
+/* Tell the workers which file has a slab, before opening its section. */
 void dsm_set_on_disk(struct dsm_tables *tables, uint64_t slab, _Bool is_on_disk);
 _Bool dsm_is_open(struct dsm_tables *tables, uint64_t page);
 /* Set the flags of those pages whose sections are open. */
 void dsm_flag_open(struct dsm_tables *tables, const int64_t *pages, uint64_t count, _Bool *flags);
+/* Let scans ask for huge pages. */
 void dsm_allow_huge(struct dsm_tables *tables);
 
 /* dsm.base.fast_paths.FastPath, as far as C must know. */
@@ -321,8 +324,6 @@ const char *dsm_worker_refusal(uint32_t number);
 int dsm_worker_replicated(void);
 /* See dsm_control_block_destructions. */
 uint32_t dsm_worker_destructions(uint32_t object);
-/* 1 in a forked child until it starts a worker. */
-int dsm_worker_forked(void);
 /* Set the statuses of faults and calls that fail because the manager has died, the region or worker is closed, or no
  * memory map is left. */
 void dsm_worker_statuses(uint32_t lost, uint32_t closed, uint32_t limit);

@@ -11,7 +11,6 @@ def test_a_child_cannot_access_the_memory_of_its_parent(run):
             manager.log()
             child = os.fork()
             if child == 0:
-                assert _native.lib.dsm_worker_forked()
                 assert _native.region_find(r.address) == (1, 0)
                 assert r.bytes[0] == 255 and (r.bytes == 255).all()
                 r.bytes[:] = 9
@@ -20,7 +19,6 @@ def test_a_child_cannot_access_the_memory_of_its_parent(run):
                 _native.error_raised(error)
                 os._exit(7)
             assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
-            assert not _native.lib.dsm_worker_forked()
             assert r.bytes[0] == 5 and (r.frames[1:] == 0).all()
             assert manager.log() == []
     """)
@@ -127,7 +125,6 @@ def test_a_process_can_stop_and_start_its_worker_repeatedly(run):
             assert r.bytes[0] == i
             r.bytes[0] = i + 1
             _native.worker_stop()
-            assert not _native.lib.dsm_worker_forked()
             assert r.bytes[5 * PAGE] == 255
             error = _native.error_take()
             assert error.status == CLOSED

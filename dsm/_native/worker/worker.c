@@ -216,8 +216,6 @@ void dsm_worker_statuses(uint32_t lost, uint32_t closed, uint32_t limit) {
   store_ordered(&dsm_worker.status_limit, limit);
 }
 
-int dsm_worker_forked(void) { return load_ordered(&dsm_worker.forked); }
-
 void dsm_publish_step(int64_t step) {
   if (!dsm_worker.control_block) return;
   store_relaxed(&dsm_worker.control_block->step, step);

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
 
-from dsm import _native
+from dsm._native import check, ffi, lib, probe_fault
 
 _CONTEXT = multiprocessing.get_context("spawn")
 _REQUEST_BYTES = 64
@@ -99,17 +99,19 @@ def _connect(port: int) -> socket.socket:
 def _answer(pipe: Connection, reply: int) -> None:
     sock = _accept(pipe)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    _native.probe_answer(sock.fileno(), _REQUEST_BYTES, reply)
+    check(lib.dsm_probe_answer(sock.fileno(), _REQUEST_BYTES, reply), "answer requests")
 
 
 def _ask(pipe: Connection, port: int, reply: int) -> None:
     sock = _connect(port)
     while count := pipe.recv():
-        pipe.send(_native.probe_ask(sock.fileno(), count, _REQUEST_BYTES, reply))
+        samples_ns = ffi.new("uint64_t[]", count)
+        check(lib.dsm_probe_ask(sock.fileno(), count, _REQUEST_BYTES, reply, samples_ns), "measure requests")
+        pipe.send(list(samples_ns))
 
 
 def _fault(pipe: Connection) -> None:
-    pipe.send(_native.probe_fault(_SAMPLES))
+    pipe.send(probe_fault(_SAMPLES))
 
 
 def _send(pipe: Connection, nbytes: int) -> None:

@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 
+from dsm._native import lib
 from dsm.base.types import RegionInfo
 from dsm.errors import Status
 from dsm.manager.arrays.retirement import RetirementDriver
@@ -74,7 +75,7 @@ class RegionRequests:
         if frames is None:
             return None
         page = (region.address - frames.region.address) // frames.page_size
-        self._pages.access.tables[region.arena].set_retired(page, region.pages, False)
+        lib.dsm_set_retired(self._pages.access.tables[region.arena].native, page, region.pages, False)
         return frames.region
 
     def send_region(

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from dsm._native import lib
 from dsm.base.limits import STALE_VIEW_CHECK_S
 from dsm.base.types import RetiredRegion
 from dsm.errors import WireError
@@ -71,7 +72,7 @@ class RetirementDriver:
         if not 0 <= offset <= frames.region.size - region.size:
             raise WireError(f"region {region.region} is outside its arena, {region.arena}")
         run = offset // frames.page_size, region.size // frames.page_size
-        self._pages.access.tables[region.arena].set_retired(*run, True)
+        lib.dsm_set_retired(self._pages.access.tables[region.arena].native, *run, True)
         self._pages.unmap(region.arena, np.array([run], np.int64), done)
 
     def _vacate(self, region: int, done: Callable[[], None]) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from dsm._native import SLAB_BYTES
+from dsm._native import SLAB_BYTES, lib
 from dsm._native.paths import FastPaths
 from dsm.base.limits import READ_AHEAD_MIN_BYTES
 from dsm.base.settings import Settings
@@ -120,8 +120,11 @@ class ResidencyDriver:
         self._review()
         if exists:
             self._regions[number] = sections
-            sections.tables.set_allowance(
-                self._allowance.native, info.options.page_size, sections.frames.spill_fd
+            lib.dsm_set_allowance(
+                sections.tables.native,
+                self._allowance.native,
+                info.options.page_size,
+                sections.frames.spill_fd,
             )
             if self._wants_huge:
                 sections.allow_huge_pages(self.memory_limit.limit < _MIN_LIMIT_FOR_HUGE_PAGES)

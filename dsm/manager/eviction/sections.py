@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from dsm._native import SLAB_BYTES
+from dsm._native import SLAB_BYTES, lib
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.storage.huge_pages import can_collapse
 from dsm.protocol.coherence.engine import AnyRegion
@@ -69,7 +69,7 @@ class RegionSections:
             return
         self.pages = SLAB_BYTES // frames.page_size  # only a closed slab can be split
         frames.allow_huge_pages()
-        self.tables.allow_huge_pages()
+        lib.dsm_allow_huge(self.tables.native)
 
     def keys(self, page: int, count: int) -> list[SectionKey]:
         """Return the sections that contain these pages."""
@@ -147,7 +147,7 @@ class RegionSections:
         frames.reserve(page, count)
         frames.restore(page, count)
         if frames.can_spill:
-            self.tables.set_on_disk(index, frames.is_on_disk(page))
+            lib.dsm_set_on_disk(self.tables.native, index, frames.is_on_disk(page))
         self.tables.set_section(index, not frames.failed)
 
     def measure(self, index: int, was_evicted: bool) -> tuple[int, EvictionCost]:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from msgspec.structs import replace
 
-from dsm._native import ControlBlock, ffi
+from dsm._native import ControlBlock, ffi, lib
 from dsm.base.limits import MAX_WORKERS_PER_NODE
 from dsm.manager.peers.messaging import ClusterView
 from dsm.manager.profile.sites import SiteTable
@@ -90,7 +90,7 @@ class Recorder:
         timelines = self._timelines
         timelines.extend_to(time.monotonic_ns())
         options = (0, 0, 0) if is_last else (timelines.origin, timelines.bin_ns, timelines.long_ns)
-        return self._control_block.drain_log(worker, options, self._log)
+        return bool(lib.dsm_log_drain(self._control_block.native, worker, [options], self._log))
 
     def _drain(self, worker: int, is_last: bool) -> None:
         if not self._take_log(worker, is_last):

@@ -71,7 +71,8 @@ class WritePlaces:
     def _open_logs(self) -> None:
         for worker, session in self._core.sessions.workers.items():
             if session not in self._logs:
-                self._logs[session] = _WorkerLog(self._core.control_block.open_write_log(worker), {})
+                log = lib.dsm_write_log_open(self._core.control_block.native, worker)
+                self._logs[session] = _WorkerLog(log, {})
 
     def update(self) -> None:
         """Read the workers' logs."""

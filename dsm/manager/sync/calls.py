@@ -131,10 +131,6 @@ class PendingCalls:
 
     # -- ending calls --------------------------------------------------------------------------------------
 
-    def finish(self, ticket: int) -> SlotCall | None:
-        """Remove a call that has received its reply; return it if its thread is still waiting."""
-        return self.waiting.pop(ticket, None)
-
     def withdraw(self, ticket: int) -> SlotCall | None:
         """Withdraw a call, so that its thread need not wait for the reply; return it if it was waiting."""
         call = self.waiting.pop(ticket, None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from dsm._native import OP_NO_REPLY
+from dsm._native import OP_NO_REPLY, lib
 from dsm.base.types import SyncObject
 from dsm.errors import Status
 from dsm.manager.coordinator.role import CoordinatorRole
@@ -72,7 +72,7 @@ def install_sync(
         done()
 
     def review_fence() -> None:
-        core.control_block.set_vector_times(bool(pages.engine.fence.regions))
+        lib.dsm_control_block_set_vector_times(core.control_block.native, bool(pages.engine.fence.regions))
         sync.barriers.review()
 
     for op in Op:
@@ -86,7 +86,9 @@ def install_sync(
     members.on_epoch.subscribe(lambda _: review_fence())
     members.on_node_lost.subscribe(sync.remove_node)
     pages.events.on_fence_changed.subscribe(review_fence)
-    pages.replicator.on_enabled.append(core.control_block.set_replicated)
+    pages.replicator.on_enabled.append(
+        lambda: lib.dsm_control_block_set_replicated(core.control_block.native)
+    )
     for event in (job.on_retired, core.sessions.on_gone):
         event.subscribe(lambda it: sync.remove_worker(it.worker, it.rank, died=not it.left))
     core.on_tick.subscribe(sync.expire_calls)
@@ -95,7 +97,7 @@ def install_sync(
 
 def _add_lifetimes(core: Core, sync: Sync) -> None:
     objects = OpenObjects(sync, core.coordinator.ask, core.loop.call_later)
-    destructions = core.control_block.count_destructions
+    destructions = partial(lib.dsm_control_block_destructions, core.control_block.native)
 
     def open_object(session: WorkerSession, number: int, body: control.OpenSync) -> None:
         def replied(reply: meta.Reply) -> None:

@@ -423,24 +423,20 @@ class Sync:
         self.delegation.reclaim(number)
         if time_there and (op in RELEASING or op == _RETURN) and self.home.state(number):
             self.ordering.times.join(number, time_there)
+
+        def execute() -> None:
+            now = time.monotonic_ns()
+            replies = self.home.request(op, number, node, ticket, (worker, a), a, b, now, value)
+            if op in _BARRIER_OPS:
+                self.barriers.offer(number)
+            self._deliver(replies)
+
         if op in _BARRIER_OPS:
-            self.barriers.admit(
-                op, number, b, partial(self._serve_barrier, op, number, node, ticket, worker, a, b, value)
-            )
+            self.barriers.admit(op, number, b, execute)
         elif op == _CANCEL:
-            self.barriers.admit_cancel(number, partial(self._execute, op, number, node, ticket, worker, a, b))
+            self.barriers.admit_cancel(number, execute)
         else:
-            self._execute(op, number, node, ticket, worker, a, b)
-
-    def _execute(self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int) -> None:
-        self._deliver(self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns()))
-
-    def _serve_barrier(
-        self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int, value: bytes
-    ) -> None:
-        replies = self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns(), value)
-        self.barriers.offer(number)
-        self._deliver(replies)
+            execute()
 
     def _deliver(self, replies: list[Reply]) -> None:
         """Send this home's replies to other nodes, and deliver local replies directly."""
@@ -485,7 +481,7 @@ class Sync:
 
     def _finish(self, ticket: int, status: int, result: int) -> None:
         """End a call: wake its thread, or undo the call if its thread has stopped waiting."""
-        call = self.calls.finish(ticket)
+        call = self.calls.waiting.pop(ticket, None)
         if call is not None:
             self.delegation.reclaim(call.number)  # this call may have kept the cell closed
             self._wake(call.waiter, status, result)
@@ -503,7 +499,7 @@ class Sync:
     def _finish_lost(self, ticket: int, home: int) -> None:
         """End a call whose object was lost along with its home."""
         self.calls.withdrawn.pop(ticket, None)
-        call = self.calls.finish(ticket)
+        call = self.calls.waiting.pop(ticket, None)
         if call is not None:
             status = Status.BROKEN if call.op in _BARRIER_OPS else Status.PAGE_LOST
             self._wake(call.waiter, status, cause_word(Cause.HOME_DIED, home))

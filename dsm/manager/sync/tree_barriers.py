@@ -416,8 +416,8 @@ class TreeBarriers:
         count, round = len(parties) // PARTY_BYTES, local_barrier.rounds - (kind == _PROCEED)
         deliveries = local_barrier.deliveries_for(node)
         number, payload = local_barrier.info.object, parties + values + notices + deliveries
-        flags = (_HAS_DELIVERIES,) if deliveries else ()
-        self._send(node, kind, number, count, len(values), local_barrier.loan, round, payload, *flags)
+        flags = _HAS_DELIVERIES if deliveries else 0
+        self._send(node, kind, number, count, len(values), local_barrier.loan, round, payload, flags)
 
     # -- status --------------------------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from collections.abc import Callable
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from dsm.base.limits import EXPIRY_GUARD_PART, READ_RETRY_NS
 from dsm.base.types import RegionInfo
@@ -75,10 +76,8 @@ class ExpiryTable(PageTable):
             return
         states = self.states[page:end]
         copies = (states == _SHARED) | (states == _UPGRADING)
-        expired = np.flatnonzero(copies & (self.expiries[page:end] <= np.uint64(now)))
-        if len(expired):
-            for run in np.split(expired, np.flatnonzero(np.diff(expired) != 1) + 1):
-                self.transition("expire", page + int(run[0]), len(run))
+        for first, count in true_runs(page, copies & (self.expiries[page:end] <= np.uint64(now))):
+            self.transition("expire", first, count)
 
     def missing_runs(self, page: int, end: int, write: bool) -> list[tuple[int, int]]:
         """Return the missing runs as `PageTable` does, counting expired copies as missing."""
@@ -238,21 +237,9 @@ class BoundedDirectory(Directory):
         if message.flags & _WRITE or owner == 0 or owner >= LOST:
             super()._start(message, page, count)
         elif owner != message.node + 1:
-            self._fetch_copy(message, page, count, owner - 1)
+            fetch = replace(message, kind=_FETCH, page=page, count=count, flags=_SPECULATIVE)
+            self.region.send(owner - 1, fetch)
         # Otherwise, the node has repeated a request whose first answer made it the owner.
-
-    def _fetch_copy(self, message: Message, page: int, count: int, owner: int) -> None:
-        fetch = Message(
-            _FETCH,
-            self.region.number,
-            page,
-            count,
-            message.request,
-            message.node,
-            _SPECULATIVE,
-            message.value,
-        )
-        self.region.send(owner, fetch)
 
     def _record(self, node: int, page: int, count: int, exclusive: bool) -> None:
         if exclusive:
@@ -288,12 +275,9 @@ class BoundedHolder(Holder):
         if owned < page + count:
             text = f"node {message.node} requested a copy of page {owned}, which this node does not own"
             raise region.error(owned, text)
-        data = Message(
-            _DATA, region.number, page, count, message.request, message.node, message.flags, message.value
-        )
         if message.node == region.node:
             raise region.error(page, f"this node requested a copy of page {page} from itself")
-        self._send_copy(data)
+        self._send_copy(replace(message, kind=_DATA))
 
     def _send_copy(self, data: Message) -> None:
         self.region.effects.append(SendPages(data.node, data, live=True))

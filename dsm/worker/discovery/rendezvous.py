@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from dsm import _native
+from dsm._native import check, lib
 from dsm.base.limits import MAX_CONTROL_BYTES
 from dsm.base.settings import settings
 from dsm.errors import DSMError, NodeLostError, UsageError, error_for, status_of
@@ -125,7 +125,8 @@ class Rendezvous:
             self._deadline.close()
         if launchers.may_kill_idle_hosts(job) and not self._place.guest:
             try:
-                _native.linger_at_exit(*found.session.call(control.Linger(), control.Done)[1].take(1))
+                (fd,) = found.session.call(control.Linger(), control.Done)[1].take(1)
+                check(lib.dsm_linger_at_exit(fd), "register an exit function")
             except BaseException:
                 found.close(failed=True)
                 raise

@@ -20,6 +20,7 @@ from functools import partial
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from dsm.protocol.coherence.base import Handlers
 from dsm.protocol.coherence.messages import (
@@ -52,13 +53,6 @@ _GRANT, _DATA, _LOST, _MOVED, _REFUSED, _DIFFED = (
 )
 _HOLDERS = int(Kind.HOLDERS)
 _READ_LEVEL = int(Level.READ)
-
-
-def _part_of(message: Message, page: int, count: int) -> Message:
-    """Return a copy of a request that covers only the given pages."""
-    return Message(
-        message.kind, message.region, page, count, message.request, message.node, message.flags, message.value
-    )
 
 
 class Home:
@@ -94,7 +88,7 @@ class Home:
         # This node sent the request to itself, or it sent the request twice and the first answer made it the
         # home.
         for page, count in self.requester.live_runs(message):
-            self._request(_part_of(message, page, count))
+            self._request(replace(message, page=page, count=count))
 
     def _request(self, message: Message) -> None:
         placement = self.region.placement
@@ -126,7 +120,7 @@ class Home:
         if requester not in (home, region.node):
             moved = Message(_MOVED, region.number, page, count, message.request, requester, 0, home)
             region.send(requester, moved)
-        region.send(home, _part_of(message, page, count))
+        region.send(home, replace(message, page=page, count=count))
 
     def _serve(self, message: Message, page: int, count: int) -> None:
         """Serve pages whose home is this node, in runs of pages with the same state."""
@@ -135,7 +129,7 @@ class Home:
             replica.restore(np.arange(page, page + count))
             is_move = message.flags & _HOME and message.node != self.region.node
             if is_move and not replica.offer(
-                page, count, partial(self.request, _part_of(message, page, count))
+                page, count, partial(self.request, replace(message, page=page, count=count))
             ):
                 return
         states, end = bytes(self.region.table.state[page : page + count]), page + count
@@ -204,7 +198,7 @@ class Home:
         self.requester.serve_waiters(page, count)
 
     def _enqueue(self, message: Message, page: int, count: int) -> None:
-        self.queue.setdefault(page, []).append(_part_of(message, page, count))
+        self.queue.setdefault(page, []).append(replace(message, page=page, count=count))
 
     def resume(self, pages: Pages) -> None:
         """Serve the requests that are waiting for pages between the first and last of `pages` (ascending)."""

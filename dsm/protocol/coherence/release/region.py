@@ -55,7 +55,6 @@ class ReleaseRegion(ReleaseBase):
         "_advance_fence",
         "_evictions",
         "_evictor",
-        "_page_size",
         "acquirer",
         "home",
         "is_paused",
@@ -80,7 +79,6 @@ class ReleaseRegion(ReleaseBase):
         self.acquirer = Acquirer(self, self.requester, self.writer)
         self._evictor = ReleaseEvictor(self.home, self.acquirer)
         self._evictions = evictions
-        self._page_size = info.options.page_size
         #: True while a round must not start another batch.
         self.is_paused = False
         self.handlers = self.requester.handlers() | self.home.handlers()
@@ -172,7 +170,7 @@ class ReleaseRegion(ReleaseBase):
 
     def limit_diffs(self, nbytes: int) -> None:
         """Flush at most `nbytes` of pages at a time, but at least one page."""
-        self.writer.batch_pages = min(self.writer.batch_pages, max(1, nbytes // self._page_size))
+        self.writer.batch_pages = min(self.writer.batch_pages, max(1, nbytes // self.page_size))
 
     def sole_runs(self, page: int, count: int) -> list[tuple[int, int]]:
         """Return the idle master copies in a range, as (page, count)."""
