@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from dsm._native import SLAB_BYTES
+from dsm._native import SLAB_BYTES, lib
 from dsm._native.paths import FastPaths
 from dsm.base.settings import Settings
 from dsm.base.units import show_bytes
@@ -69,7 +69,9 @@ class ResidencyDriver:
         self._pages = pages
         self.memory_limit = MemoryLimit(settings.memory_limit, find_capacity(), self._used)
         self._call_later = call_later
-        self.evictor = Evictor(pages, int(-(-settings.page_timeout // TICK_S)), self._schedule)
+        timeout_s = settings.page_timeout
+        timeout_ticks = 0 if timeout_s is None else int(-(-timeout_s // TICK_S))
+        self.evictor = Evictor(pages, timeout_ticks, self._schedule)
         self._budget, self._gated = self.evictor.budget, self.evictor.gated
         self._counts = pages.updates.status.counts
         self._allowance = Allowance(paths, self._counts, self._charge_opened)
@@ -119,8 +121,11 @@ class ResidencyDriver:
         self._review()
         if exists:
             self._regions[number] = sections
-            sections.tables.set_allowance(
-                self._allowance.native, info.options.page_size, sections.frames.spill_fd
+            lib.dsm_set_allowance(
+                sections.tables.native,
+                self._allowance.native,
+                info.options.page_size,
+                sections.frames.spill_fd,
             )
             if self._wants_huge:
                 sections.allow_huge_pages(self.memory_limit.limit < _MIN_LIMIT_FOR_HUGE_PAGES)
