@@ -1,4 +1,4 @@
-/* Continues a TLS connection whose handshake Python's `ssl` module has performed (docs/internals/tls.md).
+/* Continues a TLS connection whose handshake Python's `ssl` module has performed (docs/internals/links.md).
  *
  * OpenSSL encrypts and decrypts.  It writes to and reads from a BIO pair, whose other half this file connects to the
  * socket, so one system call moves many records.  To links.c, the connection behaves like a plain socket:

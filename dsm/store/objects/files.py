@@ -1,4 +1,4 @@
-"""The file format of data objects, which docs/internals/objects.md specifies."""
+"""The file format of data objects, which docs/internals/store.md specifies."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""TLS between hosts; see docs/internals/tls.md.  Clusters without TLS import only `settings`."""
+"""TLS between hosts; see docs/internals/links.md.  Clusters without TLS import only `settings`."""

@@ -1,1 +1,1 @@
-"""Operations in which all ranks of a job take part; see docs/internals/collectives.md."""
+"""Operations in which all ranks of a job take part; see docs/internals/synchronization.md."""

@@ -1,4 +1,4 @@
-/* Maps the pages of a region from its spill file (docs/internals/spilling.md).
+/* Maps the pages of a region from its spill file (docs/internals/eviction.md).
  *
  * With a spill directory, each slab is either in the region's memory file or in its spill file.  The manager moves a
  * slab only while no worker has access to it.  So inaccessible pages always map the memory file, and a page maps the
