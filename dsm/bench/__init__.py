@@ -46,7 +46,6 @@ ROWS = {
     "races": "jobs.races",
     "pages": "services.store",
     "get": "services.store",
-    "direct": "faults.transports",
     "tls": "faults.transports",
     "limit": "arrays.memory_limit",
     "spill": "arrays.spill",

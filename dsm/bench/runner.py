@@ -34,7 +34,7 @@ def run_rows(names: list[str], nodes: int, json: Path | None) -> int:
             measure = partial(measure, nodes=nodes)
         try:
             # The baselines use TCP too, and some rows share pages on purpose.
-            with patch.dict(os.environ, DSM_DIRECT_COPY="off", DSM_HINTS="off"):
+            with patch.dict(os.environ, DSM_HINTS="off"):
                 rows.extend(measure(partial(_show_progress, position=position)))
         except (DSMError, TimeoutExpired) as error:
             _show_progress("")

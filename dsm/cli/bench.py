@@ -11,7 +11,7 @@ from dsm.base.parsers import spelled
 from dsm.bench import GROUPS, KERNEL_ROWS, ROWS
 
 #: Other names for rows.
-_ALIASES = {"jacobi": "stencil"}
+_ALIASES = {"jacobi": "stencil", "direct": "scan"}
 #: All nodes run on this machine, and `buckets` needs more memory with each one.
 _MAX_NODES = 64
 

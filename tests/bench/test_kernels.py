@@ -166,7 +166,7 @@ def test_an_unusable_number_of_nodes_is_refused_before_any_measurement(words, te
 
 @pytest.fixture(scope="module", params=[2, 3, 4, 8])
 def separate_nodes(request):
-    with Cluster(nodes=request.param, direct_copy=False) as cluster:
+    with Cluster(nodes=request.param) as cluster:
         yield cluster
 
 

@@ -11,7 +11,7 @@ PREAMBLE = "import os, signal, sys, threading, time, dsm, numpy as np\n"
 
 class ProfiledJob(CommandProcess):
     def __init__(self, command, directory, environment):
-        super().__init__(command, directory, {"DSM_DIRECT_COPY": "off", **environment})
+        super().__init__(command, directory, environment)
         self.directory = directory / "profile"
 
     def summary(self, status=0):

@@ -96,7 +96,7 @@ def _used_bytes() -> int:
 
 
 def _run(command: list[str], size: int, directory: str) -> _Run:
-    environment = dict(os.environ, PYTHONPATH=search_path(), DSM_DIRECT_COPY="off", **STEADY_ENVIRONMENT)
+    environment = dict(os.environ, PYTHONPATH=search_path(), **STEADY_ENVIRONMENT)
     environment.pop("DSM_SPILL", None)
     with (
         tempfile.TemporaryDirectory(prefix="dsm-bench-", dir=directory) as folder,

@@ -1,4 +1,4 @@
-"""Compares direct copies between the nodes of one host, and TLS, with the same work over plain TCP."""
+"""Compares TLS with the same work over plain TCP."""
 
 from __future__ import annotations
 
@@ -8,22 +8,10 @@ from functools import partial
 
 from dsm.bench.basic import scan_ms
 from dsm.bench.faults.latency import remote_pages
-from dsm.bench.harness.rows import BenchRow, Progress, alternate, combine, placements
+from dsm.bench.harness.rows import BenchRow, Progress, alternate, combine
 from dsm.testing import Cluster
 
 _BYTES = 128 << 20
-
-
-def _direct(progress: Progress) -> Iterator[BenchRow]:
-    name = "scan with direct copies, against TCP"
-    for placement, cpus in placements():
-        with (
-            Cluster(nodes=2, cpus=cpus, direct_copy=True) as direct,
-            Cluster(nodes=2, cpus=cpus, direct_copy=False) as tcp,
-        ):
-            ours, theirs = partial(scan_ms, direct, _BYTES), partial(scan_ms, tcp, _BYTES)
-            values, bases = alternate(f"direct, {placement}", progress, ours, theirs)
-        yield combine(name, "ms", values, bases, target=1.0, placement=placement, fabric="direct copy")
 
 
 def _fault_us(cluster: Cluster) -> float:
@@ -34,12 +22,12 @@ def _fault_us(cluster: Cluster) -> float:
 def _tls(progress: Progress) -> Iterator[BenchRow]:
     scan = partial(scan_ms, nbytes=_BYTES)
     with (
-        Cluster(nodes=2, direct_copy=False, tls=True) as encrypted,
-        Cluster(nodes=2, direct_copy=False, tls=False) as plain,
+        Cluster(nodes=2, tls=True) as encrypted,
+        Cluster(nodes=2, tls=False) as plain,
     ):
         for name, unit, measure in (("fault", "us", _fault_us), ("scan of 128 MiB", "ms", scan)):
             times = alternate(f"tls: {name}", progress, partial(measure, encrypted), partial(measure, plain))
             yield combine(f"{name} with TLS, against TCP", unit, *times, fabric="tls loopback")
 
 
-ROWS = {"direct": _direct, "tls": _tls}
+ROWS = {"tls": _tls}

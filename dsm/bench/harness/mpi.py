@@ -54,7 +54,7 @@ def find_mpi() -> tuple[str | None, str]:
 
 def run_with_dsm(function: Callable[..., Any], *arguments: Any, ranks: int = 2) -> Any:
     """Return rank 0's result.  The cluster is new, so its managers have learned nothing from earlier runs."""
-    with mock.patch.dict(os.environ, STEADY_ENVIRONMENT), Cluster(nodes=ranks, direct_copy=False) as cluster:
+    with mock.patch.dict(os.environ, STEADY_ENVIRONMENT), Cluster(nodes=ranks) as cluster:
         dealt = [range(rank, rank + 1) for rank in range(ranks)]
         shares = cpu_binding.deal_processors(cpu_binding.usable_processors(), dealt)
         for node, processors in shares.items():  # as under `dsm run`

@@ -42,7 +42,7 @@ def _time(name: str, check: str) -> tuple[float, float]:
     program = "-m", __name__, name, str(KERNELS[name].size), str(KERNELS[name].steps)
     command = module_command("dsm", "run", "-n", "2", "--nodes", "2", *program)
     environment = dict(os.environ, PYTHONPATH=search_path(), PYTHONSAFEPATH="1", **STEADY_ENVIRONMENT)
-    environment.update(DSM_CHECK_RACES=check, DSM_DIRECT_COPY="off")
+    environment.update(DSM_CHECK_RACES=check)
     started = time.perf_counter()
     output = output_of(command, environment, _TIMEOUT_S)
     return time.perf_counter() - started, float(output)

@@ -76,14 +76,14 @@ def test_pages_in_flight_from_a_dead_node_are_requested_again():
     cluster = ConnectedEngines()
     for page in range(8):
         cluster.access(1, page, write=True)
-    cluster.access(3, 4)  # page 4 has a second copy
+    cluster.access(3, 2)  # page 2 has a second copy
     cluster.fault(2, 0, waiter=1)
     cluster.deliver(2, 0), cluster.deliver(0, 1), cluster.deliver(1, 2), cluster.deliver(2, 0)
     cluster.fault(2, 1, waiter=1, ip=2)  # the second neighbouring fault starts read-ahead
     cluster.deliver(2, 0)
     cluster.deliver(0, 1)
-    assert cluster.state(2, 4) == State.AHEAD
-    cluster.fault(2, 4, waiter=5, ip=3)  # waits for a page in flight
+    assert cluster.state(2, 2) == State.AHEAD
+    cluster.fault(2, 2, waiter=5, ip=3)  # waits for a page in flight
     cluster.wakes.clear()
     for node in (0, 2, 3):
         cluster.declare_dead(node, 1)
