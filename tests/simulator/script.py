@@ -8,6 +8,7 @@ payload between ``header`` and ``end``, a `Lower` until ``lowered``, and the clo
 ========================================  =========================================================
 ``cluster nodes=3 pages=4 home=0``         start; also ``page_size=``, ``fill=``, ``timeout_ticks=``
 ``fault n1 p0 read w7 [worker=1 ip=5]``    a thread of n1 faults and waits as waiter 7
+``ahead n1 p2+4``                          n1 reads these pages ahead; no heuristic makes guesses here
 ``prefetch n1 p0+4 read w8``               also ``pin``; ``unpin n1 p0+4 read``; ``cancel n1 w8``
 ``applied n1 w7``                          the woken thread has mapped its page
 ``deliver n1 n0``                          the next message on that link arrives; ``all`` for all of them
@@ -41,6 +42,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import numpy as np
 
@@ -61,6 +63,7 @@ from dsm.protocol.coherence.messages import (
 )
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.prefetch.read_ahead import Guess
 from dsm.protocol.coherence.release.intervals import Log
 from simulator.trace import effect_text, message_text, runs_text, time_text
 
@@ -170,6 +173,7 @@ class Script:
             engine.nodes = region.members
             engine.add_region(region)
             engine.regions[REGION].table.taken = self.coverage
+            engine.regions[REGION].read_ahead = SimpleNamespace(guess=lambda page, write: [])
             self.engines.append(engine)
             self.lowering[node] = deque()
 
@@ -181,6 +185,10 @@ class Script:
         engine.fault(
             REGION, number_of(page, "p"), access == "write", number_of(waiter, "w"), worker, ip, self.now
         )
+
+    def do_ahead(self, words: list[str]) -> None:
+        engine, guess = self.engines[number_of(words[0], "n")], Guess(*range_of(words[1]))
+        engine.run(lambda: engine.regions[REGION].requester.ask_ahead(guess, write=False), self.now)
 
     def do_prefetch(self, words: list[str]) -> None:
         node, pages, access, waiter = words

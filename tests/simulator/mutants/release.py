@@ -25,7 +25,7 @@ from dsm.protocol.wire.calls import Op
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 from simulator.release.backups import SimulatedPageMemory
-from simulator.release.cluster import BackedShape, OnePage, SlowSteps, SmallPages
+from simulator.release.cluster import BackedShape, OnePage, SlowSteps
 from simulator.release.frames import TwinningNode, changes_of
 from simulator.release.lending import LendingNode
 from simulator.release.node import TimedNode
@@ -175,14 +175,6 @@ def own_writes_unnoticed(end_round, writer):
     """Pages that their own home has written are missing from the write notices."""
     pages = pages_of(end_round(writer))
     return runs_of(pages[~writer.region.placement.mine(pages)])
-
-
-@mutant(breaks=Writer._compare_lingering, shape=SmallPages)
-def lingering_untracked(compare_lingering, writer, runs):
-    """A page that stays writable at its home is left out of the next round."""
-    others = compare_lingering(writer, runs)
-    writer._written.clear()
-    return others
 
 
 @mutant(breaks=Writer.end_round)

@@ -16,9 +16,8 @@ becomes the new twin.
 In a replicated region, the home makes twins of all pages it writes, and sends the diffs to its backups.
 The race check needs the same twins.
 
-Pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which saves a fault
-and a revocation in each interval.  Without replicas, this applies only to rounds of a few pages, such as
-the border rows of a grid, and not under the race check, which learns source lines from faults.
+With replicas, pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which
+saves a fault and a revocation in each interval.
 """
 
 from __future__ import annotations
@@ -38,7 +37,6 @@ from dsm.protocol.coherence.release.runs import (
     NO_PAGES,
     NONE,
     Pages,
-    count_of,
     pages_of,
     run_around,
     runs_of,
@@ -52,10 +50,6 @@ _DECREMENTED = np.array([0, *range(255)], np.uint8)
 _MAX_RUNS = 4096
 #: Maximum number of rounds for which an unchanged page lingers.
 _MAX_LINGER = 8
-#: The limit without replicas.  It is enough for a program that writes two arrays in turn.
-_SHORT_LINGER = 2
-#: Without replicas, pages linger only if the round has at most this fraction of a bulk window.
-_LINGER_SHARE = 32
 #: A page with several writers counts as *contested* until a single one has changed it this many times.
 _CONTEST_MEMORY = 8
 #: A home does not move if more than this many runs of contested pages are nearby.
@@ -131,11 +125,6 @@ class Writer:
         """True until the last batch of a round has begun."""
         return len(self._backlog) > 0
 
-    @property
-    def home_twins(self) -> memoryview:
-        """One byte for each page, which is 1 if the page has a twin although this node is its home."""
-        return self._twinned.data
-
     # -- pages become writable -----------------------------------------------------------------------------
 
     def wanted_homes(self, page: int) -> list[list[int]]:
@@ -176,7 +165,8 @@ class Writer:
         if region.twins_all_pages:  # ordering rules 32 and 87
             if region.replica:
                 self._twinned[span] = True
-                self._count_opening(span, _MAX_LINGER)
+                self._opened[span] = np.minimum(self._opened[span], _MAX_LINGER) + 1
+                self._idle[span] = 0
             else:
                 self._twinned[span] = region.placement.mine(np.arange(page, page + count))
             region.effects.append(Twin(region.number, page, count))
@@ -189,7 +179,6 @@ class Writer:
                 return
             self.track(page, 1)
             return
-        self._count_opening(span, _SHORT_LINGER)
         pages = np.arange(page, page + count)
         mine = region.placement.mine(pages)
         tracked = ~mine | (region.table.copysets.words[pages] != 0)
@@ -198,10 +187,6 @@ class Writer:
         for low, number in runs_of(pages[tracked]).tolist():
             region.effects.append(Twin(region.number, low, number))
             self.track(low, number)
-
-    def _count_opening(self, span: slice, most: int) -> None:
-        self._opened[span] = np.minimum(self._opened[span], most) + 1
-        self._idle[span] = 0
 
     def track(self, page: int, count: int) -> None:
         """Include these writable pages in the next round."""
@@ -229,41 +214,16 @@ class Writer:
         runs = self._take_written()
         if not len(runs):
             return NONE
-        if not self.region.twins_all_pages and count_of(runs) * _LINGER_SHARE <= self.region.bulk_pages:
-            runs = self._compare_lingering(runs)
         pages = pages_of(runs)
         if self.region.replica:
             self._backlog = pages
             return self.continue_round()
         if len(pages) <= self.batch_pages:
-            return self._flush_batch(pages) if len(pages) else NONE
+            return self._flush_batch(pages)
         # The home's own pages need no diffs.  In the backlog, they could move away without a write notice.
         mine = self.region.placement.mine(pages)
         self._backlog = pages[~mine]
         return union([self._flush_batch(pages[mine]), self.continue_round()])
-
-    def _compare_lingering(self, runs: Runs) -> Runs:
-        """Compare the pages that linger with their twins, and return the other runs.
-
-        For a handful of pages, plain Python is several times faster than numpy.
-        """
-        table = self.region.table
-        twinned, idle, opened = self._twinned.data, self._idle.data, self._opened.data
-        lingering: list[int] = []
-        others: list[int] = []
-        for first, count in runs.tolist():
-            for page in range(first, first + count):
-                is_watched = twinned[page] and table.copysets.word[page] and table.state[page] == _EXCLUSIVE
-                if is_watched and idle[page] + 1 < opened[page]:
-                    idle[page] += 1
-                    lingering.append(page)
-                    self.track(page, 1)
-                else:
-                    others.append(page)
-        if not lingering:
-            return runs
-        self._send_diff(self.region.node, runs_of(np.array(lingering)) if others else runs, True, True)
-        return runs_of(np.array(others)) if others else NONE
 
     def continue_round(self) -> Runs:
         """Start the next batch if the last one is stored; return the pages that are losing write access."""
