@@ -200,7 +200,6 @@ void dsm_allow_huge(struct dsm_tables *tables);
 /* dsm.base.fast_paths.FastPath, as far as C must know. */
 enum dsm_fast_path {
   DSM_PATH_LONG_WINDOWS = 1,
-  DSM_PATH_PLANS = 2,
   DSM_PATH_ANNOUNCEMENTS = 4,
   DSM_PATH_READ_AHEAD = 8,
   DSM_PATH_HUGE_PAGES = 16,

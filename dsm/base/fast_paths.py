@@ -21,7 +21,7 @@ class FastPath(IntFlag):
 
     #: A scan's window may exceed 1 MiB.
     LONG_WINDOWS = 1
-    #: C moves runs of pages, and prefetches those that a step needs.
+    #: C moves runs of pages, and prefetches those that a step needs.  Only for reports.
     PLANS = 2
     #: A fancy index fetches its pages together.
     ANNOUNCEMENTS = 4

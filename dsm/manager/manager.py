@@ -122,7 +122,7 @@ class Manager:
         members.on_group_config.subscribe(replicator.update)
         sessions.on_workers_changed.subscribe(self._check_empty)
         loop.before_wait.append(partial(core.inbox.route_pending_messages, members.reach))
-        pages.fast.start(core.paths, loop)
+        pages.fast.start(loop)
 
     def _install_race_check(self, parts: Parts, release: ReleaseDriver, regions: RegionRequests) -> None:
         core = self.core

@@ -180,7 +180,7 @@ def test_without_a_detailed_log_faults_have_no_overhead(level):
     log.redirect(lambda line: None)
     manager = Manager(Core(Settings({}), "@dsm-" + os.urandom(8).hex()))
     pages, inbox = manager.pages, manager.core.inbox
-    on_the_way = [pages.fault, inbox.families[Family.COHERENCE], inbox.pages, pages.effects[Send]]
+    on_the_way = [pages.fault, inbox.families[Family.COHERENCE], inbox.pages, pages._effects[Send]]
     traced = [function.__func__ not in vars(PageDriver).values() for function in on_the_way]
     assert traced == [level == "debug"] * 4
     manager.core.sessions.close()

@@ -32,7 +32,7 @@ class RangeCalls:
         self._residency = residency
         #: The pins of each worker, each with the monotonic time in nanoseconds at which it was granted.
         self.held: dict[int, list[tuple[Pin, int]]] = {}
-        pages.calls.update(
+        pages.handle_calls(
             {
                 Op.PREFETCH: self._fetch,
                 Op.PIN: self._pin,
@@ -84,7 +84,7 @@ class RangeCalls:
             elif not pages.engine.rehome(region, page, part, waiter, time.monotonic_ns()):
                 pages.waiters.wake(waiter, Status.USAGE)
                 return
-            pages.waiters.instead_of_wake[waiter] = fetched
+            pages.waiters.redirect(waiter, fetched)
             pages.perform()
 
         self._residency.admit(region, page, part, bool(write), waiter, begin)
@@ -94,12 +94,14 @@ class RangeCalls:
             return
         pin = (region, page, count, bool(write))
 
-        def granted() -> None:
-            self.held.setdefault(worker, []).append((pin, time.monotonic_ns()))
+        def ended(status: int, result: int) -> None:
+            if status == Status.OK:
+                self.held.setdefault(worker, []).append((pin, time.monotonic_ns()))
+            self._pages.waiters.wake(waiter, status, result)
 
         def begin() -> None:
             if not self._refuse(region, page, count, waiter):
-                self._pages.waiters.on_success[waiter] = granted
+                self._pages.waiters.redirect(waiter, ended)
                 self._pages.engine.pin(*pin, waiter, time.monotonic_ns())
                 self._pages.perform()
 

@@ -63,7 +63,7 @@ class RemoteDriver:
         self._pages = pages
         self._memory_limit = memory_limit
         self.access = RemoteAccess(pages.engine, self._memory, self._room, self._send, pages.waiters.wake)
-        pages.calls[OP_REMOTE_LOAD] = pages.calls[OP_REMOTE_STORE] = self._called
+        pages.handle_calls({OP_REMOTE_LOAD: self._called, OP_REMOTE_STORE: self._called})
         core.members.on(MetaKind.ASK_REMOTE, self._asked)
         core.members.on(MetaKind.REMOTE, self._answered)
 

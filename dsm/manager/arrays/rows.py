@@ -52,7 +52,7 @@ class RowDriver:
         self._release = release
         self._residency = residency
         self.service = RowService(pages.engine, self)
-        pages.calls[OP_TAKE_ROWS] = pages.calls[OP_ADD_ROWS] = self._called
+        pages.handle_calls({OP_TAKE_ROWS: self._called, OP_ADD_ROWS: self._called})
         core.members.on(MetaKind.ASK_ROWS, self._asked)
         core.members.on(MetaKind.ROWS, self._answered)
         core.loop.before_wait.append(self._schedule)

@@ -50,7 +50,7 @@ class Evictor:
         self._evicting: dict[int, tuple[int, Callable[[], None]]] = {}
         #: Bytes evicted, evicted bytes that moved to other nodes, and bytes paged out to disk.
         self.evicted_bytes = self.moved_bytes = self.spilled_bytes = 0
-        pages.effects[Evicted] = lambda effect: self._evicted(effect.ticket)
+        pages.handle_effects({Evicted: lambda effect: self._evicted(effect.ticket)})
 
     def keys(self, region: int, page: int, count: int) -> list[SectionKey]:
         """Return the sections that must be open before these pages can be used."""
@@ -119,7 +119,7 @@ class Evictor:
 
     def close(self, batch: SectionBatch) -> None:
         """Unmap sections from all workers (ordering rule 68)."""
-        self._pages.twin_memory.trim()
+        self._pages.twins.trim()
         for region, index in batch.keys:
             self.gated[region].tables.set_section(index, False)
         runs = self._runs(batch.keys)

@@ -333,12 +333,12 @@ class ResidencyDriver:
 
     def _saw(self, region: int, keys: list[SectionKey]) -> None:
         self._stale.update(key for key in keys if key not in self._budget.opened)
-        if self._stale or region in self._pages.twins:
+        if self._stale or self._pages.twins.get(region):
             self._schedule()
 
     def _overhead(self) -> int:
         pages = self._pages
-        twins: int = pages.twin_memory.resident_bytes + self._counts.twin_bytes
+        twins: int = pages.twins.resident_bytes + self._counts.twin_bytes
         return twins + pages.backup_bytes + sum(link.unread for link in pages.links.values())
 
     # -- running the budget ------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Protocol
 
@@ -48,7 +48,7 @@ from dsm.manager.storage.backup_pages import BackupPages
 from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.source_file import SourceReader
 from dsm.manager.storage.spill_maps import SpillDisk
-from dsm.manager.storage.twins import TwinMemory, Twins
+from dsm.manager.storage.twins import NodeTwins
 from dsm.protocol.coherence.base import NodeQueries
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import (
@@ -137,9 +137,7 @@ class PageDriver:
         self.replicator = replicator
         #: Number of worker events and coherence messages that no fast path has handled.
         self.python_events = 0
-        #: The twins of `release` regions, which `ReleaseDriver` maintains.
-        self.twins: dict[int, Twins] = {}
-        self.twin_memory = TwinMemory()
+        self.twins = NodeTwins()
         #: Callbacks that are due once the effects have been performed.
         self._due: list[Callable[[], None]] = []
         self.access = WorkerAccess(control_block, self._lowered)
@@ -160,8 +158,7 @@ class PageDriver:
         self.reach = core.members.reach
         self._control_block = control_block
         self._payloads = Payloads(self.engine, self.frames)
-        self.fast = FastPages(self.engine, self.access, links, self.perform)
-        self._has_fast_paths = core.paths.enabled
+        self.fast = FastPages(self.engine, self.access, links, self.perform, core.paths)
         self.updates = self.engine.updates = start_updates(
             self.engine.node, core.paths, self.frames, self.access, self._observe_frames
         )
@@ -175,12 +172,10 @@ class PageDriver:
         self.waiters = Waiters(control_block)
         self.events = RegionEvents()
         self._performing = False
-        #: Handlers of the workers' calls by operation.  Other parts of the manager add their own handlers.
-        self.calls: dict[int, CallHandler] = {}
+        self._calls: dict[int, CallHandler] = {}
         self._past_invalidations = 0
         self.pages_in = self.pages_out = self.bytes_in = self.bytes_out = 0
-        #: How to carry out each type of effect.  `ReleaseDriver` adds the effects of release consistency.
-        self.effects: dict[type, Callable[[Any], None]] = {
+        self._effects: dict[type, Callable[[Any], None]] = {
             Send: self._send,
             SendPages: self._send_pages,
             Lower: self._lower,
@@ -191,6 +186,14 @@ class PageDriver:
             Discard: self._reclaimer.discard,
             WhenSafe: self._when_safe,
         }
+
+    def handle_calls(self, handlers: Mapping[int, CallHandler]) -> None:
+        """Set the handlers of some operations that workers call."""
+        self._calls.update(handlers)
+
+    def handle_effects(self, handlers: Mapping[type, Callable[[Any], None]]) -> None:
+        """Set the functions that carry out some types of effects."""
+        self._effects.update(handlers)
 
     def set_epoch(self, epoch: int) -> None:
         """Put a new epoch into all later messages."""
@@ -256,7 +259,7 @@ class PageDriver:
                     region, self.engine.node, len(self.frames), error, self.spill
                 )
                 raise LimitError(reason) from None
-            self.set_obstacle(region.region, "disabled", not self._has_fast_paths)
+            self.set_obstacle(region.region, "disabled", not self.fast.is_on)
             self.set_obstacle(region.region, "spilled", frames.on_disk)
             self.describe_to_c(region.region)
             if frames.source:
@@ -278,6 +281,7 @@ class PageDriver:
         self.fast.drop_region(number)
         self.engine.drop_region(number)
         self.perform()
+        self.twins.drop_region(number)
         self.events.on_dropped(number)
         self.backups.drop_region(number)
 
@@ -315,8 +319,8 @@ class PageDriver:
                 self.waiters.wake(
                     worker << SLOT_BITS | slot, Status.OK if self.fast.is_on else Status.CANCELLED
                 )
-            elif op in self.calls:
-                self.calls[op](op, number, a, b, c, worker << SLOT_BITS | slot, worker)
+            elif op in self._calls:
+                self._calls[op](op, number, a, b, c, worker << SLOT_BITS | slot, worker)
             elif not op & OP_NO_REPLY:  # a worker can write any number to its control block
                 self.waiters.wake(worker << SLOT_BITS | slot, Status.USAGE)
 
@@ -515,7 +519,7 @@ class PageDriver:
         if self._performing:
             return
         engine = self.engine
-        perform = self.effects
+        perform = self._effects
         self._performing = True
         try:
             while engine.effects:

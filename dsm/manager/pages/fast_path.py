@@ -26,6 +26,8 @@ class FastPages(Handover):
         The node's engine, access tables and open links.
     perform
         Carries out the engine's effects.
+    paths
+        The fast paths of the node.
     """
 
     def __init__(
@@ -34,6 +36,7 @@ class FastPages(Handover):
         access: WorkerAccess,
         links: Mapping[int, Link],
         perform: Callable[[], None],
+        paths: FastPaths,
     ) -> None:
         super().__init__(engine)
         self._access = access
@@ -41,10 +44,14 @@ class FastPages(Handover):
         self._perform = perform
         self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
         self._hooks: Any = None
+        self._paths = paths
+        #: False if fast paths are turned off.
+        self.is_on = paths.enabled
 
-    def start(self, paths: FastPaths, loop: Loop) -> None:
+    def start(self, loop: Loop) -> None:
         """Let C serve pages while the loop waits, unless fast paths are turned off."""
-        if paths.enabled:
+        paths = self._paths
+        if self.is_on:
             hooks = lib.dsm_fast_io_new(self.predictor.native, self._discards)
             if not hooks:
                 raise MemoryError("cannot allocate the fast path for pages")
@@ -52,11 +59,6 @@ class FastPages(Handover):
             paths.add(self._hooks)
             paths.control_block.register_handover(self._after_wait, lambda: self.advise(time.monotonic_ns()))
             loop.before_wait.append(self._before_wait)
-
-    @property
-    def is_on(self) -> bool:
-        """False if fast paths are turned off."""
-        return self._hooks is not None
 
     def add_frames(self, frames: Frames) -> None:
         """Let C serve a new region if it can."""

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import Protocol
 
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.storage.twins import Twins
 from dsm.protocol.coherence.messages import (
     Acquired,
     Apply,
@@ -55,13 +54,12 @@ class ReleaseDriver:
 
     def __init__(self, pages: PageDriver) -> None:
         self._pages = pages
-        self._twins = pages.twins
         self._tickets = 0
         self._observer: ChangeObserver | None = None
         #: What to call when a release or an acquire is complete, by its ticket.
         self._releases: dict[int, Callable[[Time], None]] = {}
         self._acquires: dict[int, Callable[[], None]] = {}
-        pages.effects.update(
+        pages.handle_effects(
             {
                 LowerRuns: self._lower_runs,
                 Twin: self._twin,
@@ -72,7 +70,6 @@ class ReleaseDriver:
                 Acquired: self._acquired,
             }
         )
-        pages.events.on_dropped.subscribe(self._drop_region)
 
     def set_observer(self, observer: ChangeObserver) -> None:
         """Show all later changes to an observer."""
@@ -100,36 +97,22 @@ class ReleaseDriver:
         self._pages.engine.fence.acquire(self._tickets, target, time.monotonic_ns())
         self._pages.perform()
 
-    # -- regions -----------------------------------------------------------------------------------------
-
-    def _drop_region(self, number: int) -> None:
-        """Free the twins of a region that was destroyed."""
-        twins = self._twins.pop(number, None)
-        if twins is not None:
-            twins.close()
-
-    def twins_of(self, region: int) -> Twins:
-        """Return the twins of a region."""
-        twins = self._twins.get(region)
-        if twins is None:
-            twins = self._twins[region] = Twins(self._pages.frames[region], self._pages.twin_memory)
-        return twins
-
     # -- effects -----------------------------------------------------------------------------------------
 
     def _lower_runs(self, effect: LowerRuns) -> None:
         self._pages.access.lower_runs(effect.region, effect.runs, effect.level, effect.token)
 
     def _twin(self, effect: Twin) -> None:
+        frames = self._pages.frames[effect.region]
         for link in self._pages.links.values():
             if link.sending:  # ordering rule 8
-                link.copy_queued(self._pages.frames[effect.region].view(0, 0).obj)
-        self.twins_of(effect.region).make(effect.page, effect.count)
+                link.copy_queued(frames.view(0, 0).obj)
+        self._pages.twins.of(frames).make(effect.page, effect.count)
 
     def _diff(self, effect: SendDiff) -> None:
         pages = self._pages
         frames = pages.frames[effect.region]
-        twins, node = self.twins_of(effect.region), pages.engine.node
+        twins, node = pages.twins.of(frames), pages.engine.node
         if effect.node != node or frames.region.options.replicas:
             payloads, changed = twins.diff(effect.runs, effect.keep)
         elif self._observer:
@@ -145,12 +128,13 @@ class ReleaseDriver:
 
     def _apply(self, effect: Apply) -> None:
         assert isinstance(effect.payload, memoryview)
-        if self._observer and effect.region in self._twins:
+        twins = self._pages.twins.get(effect.region)
+        if self._observer and twins:
             self._observer.apply(effect.region, effect.runs, effect.payload)
             return
         self._pages.frames[effect.region].apply(effect.payload, effect.runs)
-        if effect.region in self._twins:
-            self._twins[effect.region].patch(effect.payload, effect.runs)
+        if twins:
+            twins.patch(effect.payload, effect.runs)
 
     def _send_payload(self, effect: SendPayload) -> None:
         assert isinstance(effect.payload, memoryview)

@@ -33,7 +33,7 @@ def connect_home_recovery(members: Membership, pages: PageDriver, release: Relea
         MetaKind.HOME_CLAIMS,
         lambda link, _, report: pages.run(partial(home_recovery.receive, link.node, report)),
     )
-    pages.effects[Replicate] = lambda effect: effect.action(memory(effect.region))
+    pages.handle_effects({Replicate: lambda effect: effect.action(memory(effect.region))})
     pages.replicator.register(Topic.RELEASE_PAGES, home_recovery)
     members.on_group_config.subscribe(take_epoch)
 
@@ -67,7 +67,7 @@ class ReplicaMemory:
 
     def settled(self, page: int, count: int) -> bytearray:
         """Return a copy of pages without their unflushed writes."""
-        return self._release.twins_of(self._region).settled(page, count)
+        return self._pages.twins.of(self._pages.frames[self._region]).settled(page, count)
 
     def send(self, node: int, message: Message) -> None:
         """Send a `DATA` message with the `settled` pages."""
@@ -76,7 +76,7 @@ class ReplicaMemory:
 
     def merge(self, page: int, data: bytes) -> None:
         """Make `data` the `settled` pages."""
-        self._release.twins_of(self._region).merge(page, data)
+        self._pages.twins.of(self._pages.frames[self._region]).merge(page, data)
 
     def encode(self, payload: object, runs: Runs) -> Buffer:
         """Return the part of a diff that changes the pages in `runs`."""

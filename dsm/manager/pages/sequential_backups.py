@@ -12,12 +12,14 @@ from dsm.protocol.wire.page_backups import REPORT_KIND
 
 def connect_backup_batches(pages: PageDriver) -> None:
     """Register the effects with the driver."""
-    pages.effects |= {
-        ReadFrames: partial(_read_frames, pages),
-        WriteFrames: partial(_write_frames, pages),
-        SendContents: lambda effect: pages.send_data(effect.node, effect.message, effect.contents),
-        SendPageReport: partial(_send_report, pages),
-    }
+    pages.handle_effects(
+        {
+            ReadFrames: partial(_read_frames, pages),
+            WriteFrames: partial(_write_frames, pages),
+            SendContents: lambda effect: pages.send_data(effect.node, effect.message, effect.contents),
+            SendPageReport: partial(_send_report, pages),
+        }
+    )
 
 
 def _read_frames(pages: PageDriver, effect: ReadFrames) -> None:

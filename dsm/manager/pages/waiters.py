@@ -26,26 +26,24 @@ class Waiters:
         self._numbers = itertools.count(1)
         self._refusals = 0
         #: Waiter -> what to call with the status and result, instead of waking a thread.
-        self.instead_of_wake: dict[int, Callable[[int, int], None]] = {}
-        #: What to do when a waiter's call succeeds, just before its thread is woken.
-        self.on_success: dict[int, Callable[[], None]] = {}
+        self._redirected: dict[int, Callable[[int, int], None]] = {}
 
     def own_waiter(self, then: Callable[[int, int], None]) -> int:
         """Return a waiter for a request to the engine that ends with ``then(status, result)``."""
         waiter = _OWN_WAITERS + next(self._numbers) % (1 << 30)
-        self.instead_of_wake[waiter] = then
+        self.redirect(waiter, then)
         return waiter
+
+    def redirect(self, waiter: int, then: Callable[[int, int], None]) -> None:
+        """End the waiter's request to the engine with ``then(status, result)`` instead of a wake-up."""
+        self._redirected[waiter] = then
 
     def finish(self, effect: Wake) -> None:
         """End a request to the engine."""
-        if effect.waiter in self.instead_of_wake:
-            self.instead_of_wake.pop(effect.waiter)(effect.status, effect.peer + 1)
-            return
-        if self.on_success:
-            then = self.on_success.pop(effect.waiter, None)
-            if then is not None and effect.status == Status.OK:
-                then()
-        self.wake(effect.waiter, effect.status, effect.peer + 1)
+        if then := self._redirected.pop(effect.waiter, None):
+            then(effect.status, effect.peer + 1)
+        else:
+            self.wake(effect.waiter, effect.status, effect.peer + 1)
 
     def wake(self, waiter: int, status: int, result: int = 0) -> None:
         """Wake a thread that is waiting in a page fault or a call."""
@@ -59,5 +57,4 @@ class Waiters:
 
     def remove_worker(self, worker: int) -> None:
         """Drop the callbacks for a worker that has exited."""
-        self.on_success = {w: then for w, then in self.on_success.items() if w >> SLOT_BITS != worker}
-        self.instead_of_wake = {w: f for w, f in self.instead_of_wake.items() if w >> SLOT_BITS != worker}
+        self._redirected = {w: then for w, then in self._redirected.items() if w >> SLOT_BITS != worker}

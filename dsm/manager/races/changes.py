@@ -12,6 +12,7 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.races.places import WritePlaces
+from dsm.manager.storage.twins import Twins
 from dsm.protocol.coherence.messages import Runs, SendDiff
 from dsm.protocol.coherence.release.runs import count_of, pages_of, runs_of
 from dsm.protocol.coherence.remote_access import Numbers, RowCall
@@ -69,8 +70,11 @@ class ChangeFinder:
         """Like `Twins.compare`, and record the changes."""
         changed = self._scan(effect.region, effect.runs, effect.keep)
         if not effect.keep:
-            self._pages.twins[effect.region].drop(effect.runs)
+            self._twins(effect.region).drop(effect.runs)
         return changed
+
+    def _twins(self, region: int) -> Twins:
+        return self._pages.twins.of(self._pages.frames[region])
 
     def before_acquire(self) -> None:
         """Record the unflushed changes, which the acquire does not order."""
@@ -83,7 +87,7 @@ class ChangeFinder:
 
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
         """Store another node's diff, and record the unflushed changes that it overwrites."""
-        table = self._pages.twins[region].table
+        table = self._twins(region).table
         if not table.has(runs):
             pages = pages_of(runs)
             others = runs_of(pages[table.state_array[pages] != lib.DSM_TWIN_LIVE])
@@ -113,7 +117,7 @@ class ChangeFinder:
         """Bring the places of all pages up to date, and return the region's structure."""
         self._places.update()
         if region not in self._regions:
-            frames, table = self._pages.frames[region], self._pages.twins[region].table
+            frames, table = self._pages.frames[region], self._twins(region).table
             places = ffi.from_buffer("uint16_t[]", self._places.table(region))
             fields = frames.address, table.twins, table.states, places, frames.page_size.bit_length() - 1
             self._regions[region] = ffi.new("struct dsm_checked_region *", fields)

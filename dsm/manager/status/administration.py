@@ -7,7 +7,6 @@ concerns.  Requests from other nodes need no key, because those nodes have prove
 from __future__ import annotations
 
 import hmac
-import itertools
 import time
 from collections.abc import Callable
 
@@ -17,7 +16,7 @@ from dsm.base.types import RegionInfo
 from dsm.errors import AuthenticationError, Status, UsageError
 from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.pages.waiters import SLOT_BITS
+from dsm.manager.pages.waiters import NO_WAITER
 from dsm.manager.peers.rpc import Fanout
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.release.region import ReleaseRegion
@@ -37,8 +36,6 @@ Report = Callable[[wire.Administered | Failed], None]
 _STEP_BYTES = 8 << 20
 _STEP_PAUSE_S = 0.001
 _STEP_TIMEOUT_S = 20.0
-#: Moves wait for their pages under a worker number that no worker has.
-_FIRST_WAITER = 0xFFFE << SLOT_BITS
 _DECIDED = {
     wire.EndLease: "lease {0.id} has ended",
     wire.AddBackup: "node {0.node} is becoming a backup of company {0.company}",
@@ -160,8 +157,6 @@ class _HomeMove:
         The pages do not exist, or their homes cannot move.
     """
 
-    _numbers = itertools.count()
-
     def __init__(
         self, action: wire.MoveHomes, pages: PageDriver, call_later: CallLater, report: Report
     ) -> None:
@@ -181,7 +176,7 @@ class _HomeMove:
         self._pages = pages
         self._call_later = call_later
         self._report = report
-        self._waiter = _FIRST_WAITER | next(self._numbers) % (1 << SLOT_BITS)
+        self._waiter = NO_WAITER
         self._moved = 0
 
     def step(self) -> None:
@@ -196,12 +191,14 @@ class _HomeMove:
             self._report(Failed(Status.CLOSED, f"{self._failure}: it was destroyed"))
         else:
             stop = min(self._end, page + _STEP_BYTES // info.options.page_size)
-            pages.waiters.on_success[self._waiter] = lambda: self._arrived(stop)
+            self._waiter = pages.waiters.own_waiter(lambda status, _: self._arrived(stop, status))
             self._call_later(_STEP_TIMEOUT_S, lambda: self._expire(page))
             pages.engine.rehome(info.region, page, stop - page, self._waiter, time.monotonic_ns())
             pages.perform()
 
-    def _arrived(self, stop: int) -> None:
+    def _arrived(self, stop: int, status: int) -> None:
+        if status != Status.OK:
+            return  # `_expire` reports the failure
         region = self._pages.engine.regions.get(self._info.region)
         if isinstance(region, ReleaseRegion):
             self._moved += int(region.placement.mine(np.arange(self._next, stop)).sum())

@@ -38,14 +38,30 @@ SMALL_BYTES = 256 * 1024
 _SPARE_BUFFERS = 4
 
 
-class TwinMemory:
-    """The memory of the twins of all regions.  Its methods visit only the regions that have changed."""
+class NodeTwins:
+    """The twins of all regions.  Counting and trimming visit only the regions that have changed."""
 
     def __init__(self) -> None:
+        self._regions: dict[int, Twins] = {}
         self._sizes: dict[Twins, int] = {}
         self._total = 0
         self._unmeasured: set[Twins] = set()
         self._untrimmed: set[Twins] = set()
+
+    def get(self, region: int) -> Twins | None:
+        """Return the twins of a region; None if it has never had one."""
+        return self._regions.get(region)
+
+    def of(self, frames: Frames) -> Twins:
+        """Return the twins that belong to the frames of a region."""
+        if frames.region.region not in self._regions:
+            self._regions[frames.region.region] = Twins(frames, self)
+        return self._regions[frames.region.region]
+
+    def drop_region(self, region: int) -> None:
+        """Free the twins of a destroyed region."""
+        if twins := self._regions.pop(region, None):
+            twins.close()
 
     def changed(self, twins: Twins) -> None:
         """Record that the memory of a region's twins has changed."""
@@ -86,8 +102,8 @@ class Twins:
         Counts the twins of all regions.
     """
 
-    def __init__(self, frames: Frames, memory: TwinMemory | None = None) -> None:
-        self._memory = memory or TwinMemory()
+    def __init__(self, frames: Frames, memory: NodeTwins | None = None) -> None:
+        self._memory = memory or NodeTwins()
         self._frames = frames
         self._map: mmap.mmap | None = None
         self._free_advice = mmap.MADV_DONTNEED

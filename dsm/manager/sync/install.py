@@ -77,8 +77,8 @@ def install_sync(
 
     for op in Op:
         if op >= Op.LOCK_ACQUIRE and op != Op.CANCEL:
-            pages.calls.update({op: sync.call, op | OP_NO_REPLY: sync.post})
-    pages.calls.update({Op.CANCEL: cancel, OP_GATHERED: sync.barriers.gathered})
+            pages.handle_calls({op: sync.call, op | OP_NO_REPLY: sync.post})
+    pages.handle_calls({Op.CANCEL: cancel, OP_GATHERED: sync.barriers.gathered})
     core.inbox.families[Family.SYNC] = sync.message
     members.on_announcement(MetaKind.SYNC_ADD, add_object)
     members.on_announcement(MetaKind.RANKS, ranks_missing)
