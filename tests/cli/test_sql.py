@@ -46,6 +46,8 @@ def _here(*words):
 
 def _create(node, name, pages=8):
     array = node.array(name, (pages, 512), "i8")
+    for page in range(node.node_id, pages, 2):
+        node.prefetch(array[page], write=True)  # a fault could also take the next pages
     array[node.node_id :: 2] = node.node_id
 
 

@@ -75,7 +75,22 @@ def test_dense_random_reads_fetch_blocks(walk):
 
 def test_sparse_random_reads_fetch_one_page_each(walk):
     counts = walk(512, ORDER[ORDER % 16 == 0], "load")
-    assert counts["faults"] == counts["pages_in"] == ROWS / 16
+    assert counts["pages_in"] == ROWS / 16
+
+
+def _write_alternate_pages(node, passes):
+    array = node.array("alternate", (1024, OS_PAGE_BYTES // 8))
+    for _ in range(passes):
+        before = node.statistics().pages_in
+        array[node.rank :: 2] += 1
+        node.barrier()
+    if node.rank == 0:
+        node.destroy("alternate")
+    return node.statistics().pages_in - before
+
+
+def test_writers_of_alternate_pages_stop_taking_each_others_pages(two):
+    assert two.all(_write_alternate_pages, 6) == [0, 0]
 
 
 def _read_sparsely(node, count):

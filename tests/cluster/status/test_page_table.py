@@ -23,6 +23,8 @@ ITEMS = OS_PAGE_BYTES // 8
 def _write_own_pages(node, name, pages):
     """Write pages n, n + 2, ... on node n; return the address of the array."""
     array = node.array(name, (pages, ITEMS), "i8")
+    for page in range(node.node_id, pages, 2):
+        node.prefetch(array[page], write=True)  # a fault could also take the next pages
     array[node.node_id :: 2] = node.node_id + 1
     return array.__array_interface__["data"][0]
 

@@ -102,8 +102,10 @@ static uint64_t window_of(const struct call *call, const stream_t *stream, uint6
   return window ? window : 1;
 }
 
-/* True if a fault continues a scan that has to pass over some `missing` pages, `distance` bytes after its last one. */
+/* True if a fault continues a scan that has to pass over some `missing` pages, `distance` bytes after its last one.
+ * Writers try this once: in `a[rank::2] += 1`, they would keep taking each other's pages. */
 static bool is_short_step(const struct call *call, stream_t *stream, uint64_t missing, uint64_t distance) {
+  if (stream->write && call->miss.was_here && call->record->has_one_writer) return false;
   bool is_short = distance < STRIDE_PAGES * page_bytes(call->record) || (stream->skips && missing < STRIDE_PAGES);
   stream->skips |= is_short;
   return is_short;

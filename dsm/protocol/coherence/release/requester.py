@@ -33,8 +33,6 @@ _INVALID, _SHARED = int(State.INVALID), int(State.SHARED)
 _WRITE, _FRESH, _HOME = int(Flag.WRITE), int(Flag.FRESH), int(Flag.HOME)
 _GET, _AHEAD = int(Kind.GET), int(Kind.AHEAD)
 _FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
-#: Upper bound for the faults in an untouched block, including those that wait for its arbiter.
-_FAULTS_PER_BLOCK = 4
 _READ_LEVEL, _WRITE_LEVEL = int(Level.READ), int(Level.WRITE)
 
 
@@ -45,7 +43,6 @@ class ReleaseRequester(Requester):
         "_declined",
         "_forwarded_by",
         "_pulled",
-        "_unpredicted",
         "_work",
         "_writer",
         "in_copyset",
@@ -64,9 +61,6 @@ class ReleaseRequester(Requester):
         self.pulls: set[int] = set()
         #: True for pages whose home this node has ever requested.
         self._pulled = sparse.zeros(region.table.pages, np.bool_)
-        #: Number of further faults to hide from read-ahead.  A worker that initializes its part of an array
-        #: faults once per block.  Following that stride would claim the blocks of the next node.
-        self._unpredicted = 0
         #: The engine's interval when remote access last declined pages, and how many have yet to fault.
         self._declined = 0, 0
         #: With replicas: the number of pages asked for since the last pause.
@@ -96,8 +90,6 @@ class ReleaseRequester(Requester):
         interval, declined = self._declined
         if declined and interval == self.region.engine.interval[0]:
             self._declined = interval, declined - 1
-        elif self._unpredicted:
-            self._unpredicted -= 1
         else:
             return super().look_ahead(page, write)
         return []
@@ -216,7 +208,6 @@ class ReleaseRequester(Requester):
             region.effects.append(Raise(region.number, page, count, _WRITE_LEVEL if write else _READ_LEVEL))
             self.serve_waiters(page, count)
             return page + count
-        self._unpredicted = _FAULTS_PER_BLOCK
         first, last = region.placement.block(page)
         last = max(last, min(end, page + region.placement.chunk_pages))
         pages = np.arange(first, min(last, table.pages))

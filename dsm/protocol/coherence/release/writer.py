@@ -45,15 +45,10 @@ from dsm.protocol.coherence.release.runs import (
 
 _SHARED, _EXCLUSIVE, _DOWNGRADING = int(State.SHARED), int(State.EXCLUSIVE), int(State.DOWNGRADING)
 _READ_LEVEL = int(Level.READ)
-_DECREMENTED = np.array([0, *range(255)], np.uint8)
 #: Number of runs of written pages to collect before merging them.
 _MAX_RUNS = 4096
 #: Maximum number of rounds for which an unchanged page lingers.
 _MAX_LINGER = 8
-#: A page with several writers counts as *contested* until a single one has changed it this many times.
-_CONTEST_MEMORY = 8
-#: A home does not move if more than this many runs of contested pages are nearby.
-_MAX_CONTESTED_RUNS = 4
 
 
 class Writer:
@@ -71,7 +66,6 @@ class Writer:
         "_backlog",
         "_changed",
         "_closing",
-        "_contested",
         "_idle",
         "_opened",
         "_twinned",
@@ -107,8 +101,6 @@ class Writer:
         self.flushes = Flushes(region, on_stored)
         #: Number of consecutive releases in which only this node has changed each page.
         self.streaks = sparse.zeros(region.table.pages, np.uint8)
-        #: Nonzero if another node has recently ended a page's streak.  Further write notices count down.
-        self._contested = sparse.zeros(region.table.pages, np.uint8)
 
     @property
     def is_busy(self) -> bool:
@@ -148,12 +140,6 @@ class Writer:
         home = region.placement.directory(page)
         # The home must not move while a diff is in flight to it.
         if self.flushes or home in region.engine.dead:
-            return []
-        # Pages with several writers keep moving.  Alternating homes would split them into many messages.
-        reach = region.placement.chunk_pages
-        near = slice(max(0, page - reach), page + reach)
-        contested = (self._contested[near] > 0) & (self.streaks[near] < _CONTEST_MEMORY)
-        if len(runs_of(np.flatnonzero(contested))) > _MAX_CONTESTED_RUNS:
             return []
         runs: list[list[int]] = runs_of(pages[region.placement.directories(pages) == home]).tolist()
         return runs
@@ -334,7 +320,4 @@ class Writer:
 
     def end_streaks(self, pages: Pages) -> None:
         """Record that other nodes have changed these pages."""
-        self._contested[pages] = _DECREMENTED.take(self._contested[pages])
-        ended = pages[self.streaks[pages].nonzero()]
-        self._contested[ended] = _CONTEST_MEMORY
-        self.streaks[ended] = 0
+        self.streaks[pages] = 0

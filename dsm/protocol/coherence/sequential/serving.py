@@ -135,7 +135,8 @@ class Directory:
                 region.send(node, grant)
             else:
                 self._record(node, page, count, False)
-                fetch = Message(_FETCH, region.number, page, count, message.request, node, _SPECULATIVE)
+                # Keep the value: under bounded staleness, it is the time of the request.
+                fetch = replace(message, kind=_FETCH, page=page, count=count, flags=_SPECULATIVE)
                 region.send(owner - 1, fetch)
 
     # -- a transaction -----------------------------------------------------------------------------------
