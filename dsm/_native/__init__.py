@@ -42,8 +42,7 @@ SLAB_BYTES = 2 << 20
 
 #: Operations that a slot can request.  `OP_DONE` reports finished revocations.
 OP_FAULT_READ, OP_FAULT_WRITE, OP_ANNOUNCE, OP_DONE = 1, 2, 5, 15
-OP_REMOTE_LOAD, OP_REMOTE_STORE = 6, 7
-OP_TAKE_ROWS, OP_ADD_ROWS = 8, 9
+OP_LOAD_ROWS, OP_WRITE_ROWS = 6, 7
 #: Flag of a call that gets no answer.
 OP_NO_REPLY = 0x40000000
 
@@ -260,10 +259,6 @@ class ControlBlock:
         )
         numbers = _unpack(values, len(values))
         return dict(zip(COUNTERS, numbers, strict=False)), numbers[len(COUNTERS) :]
-
-    def remote_area(self, worker: int) -> Any:
-        """Return a pointer to a worker's rows for remote access, which is valid until `remove`, or NULL."""
-        return lib.dsm_remote_area(self._control_block, worker)
 
     def row_area(self, worker: int) -> Any:
         """Return a worker's `struct dsm_row_area`, which is NULL if the worker has left."""

@@ -229,12 +229,10 @@ _Bool dsm_can_collapse(void);
  * whole.  The shared address must be a multiple of eight.  An incomplete last word is not copied. */
 void dsm_words_load(void *to, const void *shared, uint64_t bytes);
 void dsm_words_store(void *shared, const void *from, uint64_t bytes);
-/* Copy between packed `rows` and shared ones, except the `skipped` ones if that is not NULL.  Each aligned item of up
- * to eight bytes is copied whole. */
-void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store,
-                   const uint8_t *skipped);
-/* Set a flag for each row that can be accessed without allocating memory. */
-void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *out);
+/* Like these, at any address.  Each aligned item of up to eight bytes is copied whole. */
+void dsm_items_copy(uint64_t shared, char *own, uint64_t bytes, int is_store);
+/* Set a flag for each address that can be accessed without allocating memory. */
+void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint8_t *out);
 /* memset and memmove on addresses. */
 void dsm_zero(uint64_t address, uint64_t nbytes);
 void dsm_copy(uint64_t to, uint64_t from, uint64_t nbytes);
@@ -521,32 +519,7 @@ struct dsm_subscript_abi {
 
 /* Wrap the two subscript slots of ndarray's type, once. */
 void dsm_subscripts_wrap(const struct dsm_subscript_abi *abi, void **load_slot, void **store_slot);
-/* Try to fetch and map the pages of ranges of `bytes` bytes in one region.  `starts` must ascend.
- * Returns whether enough pages were missing for an announcement. */
-int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write);
-
-/* ---- remote access (remote.c) ------------------------------------------------------------------------ */
-
-/* The part of a worker's control block through which the rows pass. */
-struct dsm_remote_area {
-  uint8_t rows[1048576];
-  uint64_t offsets[16384];   /* in the region */
-  uint64_t positions[16384]; /* in the thread's own list of rows */
-  uint8_t served[16384];     /* set by the manager */
-  _Bool may_be_stale;        /* set by the manager: loads need to see only the writes that this node has acquired */
-  struct dsm_remote_load {
-    uint64_t region, count, bytes, write_events;
-  } loaded; /* describes `rows` if they can serve one more load; otherwise zeros */
-};
-
-/* For the manager.  NULL if the worker has left. */
-struct dsm_remote_area *dsm_remote_area(struct dsm_control_block *control_block, uint32_t worker);
-/* True if accessing these rows remotely is probably faster than fetching their pages.  `starts` must ascend. */
-int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, int is_update);
-/* Let other nodes load or store as many of the `rows` as possible, and mark these in `served`.
- * For a store, `rows` must be private memory.  The store expires `expiry_ns` after it is requested.
- * Returns a status, and sets the `node` that caused it. */
-uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, void *rows, uint8_t *served,
-                           int is_store, uint64_t expiry_ns, uint64_t *node);
+/* Try to fetch and map the pages of ranges of `bytes` bytes in one region.  `starts` must ascend. */
+void dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write);
 
 #endif

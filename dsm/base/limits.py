@@ -101,8 +101,6 @@ UNAPPLIED_MAX_NS = 50_000_000
 #: this long per 4 MiB after their arrival, and at most 25 times as long.
 PREFETCH_PATIENCE_NS = 20_000_000
 
-#: The rows of one remote access have at most this size (`struct dsm_remote_area`).
-MAX_REMOTE_BYTES = 1024 * 1024
 #: An owner declines a remote store that has taken longer than this to arrive.
 REMOTE_STORE_NS = 250_000_000
 #: The requester treats a store as expired after this long.  The margin covers clock drift.

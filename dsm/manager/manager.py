@@ -105,14 +105,12 @@ class Manager:
         )
         pages, release = install_pages(core, replicator)
         residency, memory = install_eviction(core, pages)
-        regions, pins, remote, rows = install_arrays(core, job, pages, release, residency)
+        regions, pins, rows = install_arrays(core, job, pages, release, residency)
         sync = install_sync(core, self.role, job, pages, release, residency)
         heaps = install_heaps(core, pages, residency, regions)
         store = install_store(core, pages, heaps, join)
         profiler = self.profiler = NodeProfiler(core, pages, residency.evictor, sync, ranks)
-        parts = Parts(
-            core, self.role, pages, residency, pins, remote, rows, sync, heaps, store, profiler, ranks
-        )
+        parts = Parts(core, self.role, pages, residency, pins, rows, sync, heaps, store, profiler, ranks)
         self.administration = install_status(parts, memory)
         self._install_race_check(parts, release, regions)
         self.job, self.pages, self._store = job, pages, store
@@ -133,7 +131,7 @@ class Manager:
         from dsm.manager.races.driver import RaceDriver  # other managers start faster without these
         from dsm.manager.races.reports import RaceReports
 
-        driver = RaceDriver(core, parts.pages, release, regions, parts.remote)
+        driver = RaceDriver(core, parts.pages, release, regions, parts.rows)
         reports = RaceReports(core, parts.pages, release, driver.take, parts.heaps.find_block)
         regions.before_destroying.append(reports.flush_all)
 

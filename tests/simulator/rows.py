@@ -1,8 +1,11 @@
-"""Nodes that call `take` and `add_at` while the threads of another model move the same pages.
+"""Nodes that call `take` and `add_at`, and access rows remotely, while the threads of a model move the pages.
 
-The callers are imaginary threads, and each piece is the last word of a page.  An addition replaces that word
-with a higher, unique number.  It must find the latest value there, happen exactly once if its call succeeds,
-and then be visible on the caller's node.  Under release consistency, threads leave the last word alone.
+The callers are imaginary threads, and each piece is the last word of a page.  An addition or store replaces
+that word with a higher, unique number.  It must find the latest value there, happen exactly once if its call
+reports it as served, and then be visible on the caller's node.  A store must not happen after its call has
+ended.  The nodes' clocks differ, and often run so fast that stores expire.
+
+Under release consistency, threads leave the last word alone.
 """
 
 from __future__ import annotations
@@ -17,7 +20,16 @@ import numpy as np
 
 from dsm.errors import Status
 from dsm.protocol.coherence.messages import Acquired, Released, RowAnswer, RowRequest, Wake
-from dsm.protocol.coherence.rows.base import PIECE, Batch, RowError, parse_operation
+from dsm.protocol.coherence.rows.base import (
+    LOAD,
+    PIECE,
+    SERVED,
+    STORE,
+    TAKE,
+    Batch,
+    RowError,
+    parse_operation,
+)
 from dsm.protocol.coherence.rows.service import RowService
 from simulator.backup_batches import WriteHistory
 from simulator.bounded import BoundedTruth
@@ -30,13 +42,12 @@ from simulator.truth import READ, WRITE
 from simulator.worker import LEVEL
 from simulator.world import Violation
 
-#: A simulated load has words as its items too.
 _ADD = parse_operation("<u8 <u8")
-_LOAD = _ADD._replace(types="", adds=False)
+_OPERATIONS = _ADD, _ADD, TAKE, STORE, STORE, LOAD
 
 
 class Ledger:
-    """The additions of all nodes."""
+    """The writes of all nodes."""
 
     def __init__(self) -> None:
         #: The unique value of a piece -> the sum that its addition has stored.
@@ -44,6 +55,8 @@ class Ledger:
         #: (region, page) -> the latest sum with its node, and the latest sum of a successful call.
         self.latest: dict[tuple[int, int], tuple[int, int]] = {}
         self.confirmed: dict[tuple[int, int], int] = {}
+        #: The value of a piece whose store has ended -> the caller's node.
+        self.ended: dict[int, RowNode] = {}
 
 
 def _words(batch: Batch) -> Any:
@@ -59,10 +72,17 @@ class SimulatedHost:
         self._node = node
         self.random = Random(f"rows {node.world.seed} {node.number}")
         self.service = RowService(node.engine, self)
+        self._speed = Random(f"clocks {node.world.seed}").choice((1, 1000, 5000))
+        self._boot = self.random.randrange(10**12)
         self._numbers = itertools.count(1 << 30)
         #: Waiter or ticket -> what to call with its effect.
         self.callbacks: dict[int, Callable[[Any], None]] = {}
-        self._calls: dict[int, tuple[Batch, list[int], Any]] = {}
+        self._calls: dict[int, tuple[list[int], Any]] = {}
+
+    def maybe_begin(self) -> None:
+        """Sometimes start a call soon."""
+        if len(self.service.waiting) < 2 and self.random.random() < 0.25:
+            self._node.post((self.begin, self.random.choice(list(self._node.regions)[-2:])))
 
     def begin(self, region: int) -> None:
         """Start a call for random pages."""
@@ -71,31 +91,45 @@ class SimulatedHost:
         size = node.options[region].page_size
         pieces = np.array([(page * size, at, 8, 0) for at, page in enumerate(pages)], PIECE)
         words = np.array([node.world.fresh_value() for _ in pages])
-        batch = Batch(region, random.choice((_ADD, _ADD, _LOAD)), pieces, words.data.cast("B"), waiter)
-        self._calls[waiter] = batch, pages, words
+        batch = Batch(region, random.choice(_OPERATIONS), pieces, words.data.cast("B"), waiter)
+        self._calls[waiter] = pages, words
         self.service.call(batch)
+        if random.random() < 0.2:
+            node.post((self._abandon, batch))
+
+    def _abandon(self, batch: Batch) -> None:
+        if not batch.is_over:
+            self.service.abandon(batch)
 
     def asked(self, sender: int, request: RowRequest) -> None:
         """Start to serve a request."""
+        self.service.serve(sender, request.number, request.time, self.batch_for(request))
+
+    def batch_for(self, request: RowRequest) -> Batch:
+        """Convert a request."""
         pieces = np.frombuffer(request.pieces, PIECE).copy()
         pieces["at"] = range(len(pieces))
         data = request.data or memoryview(bytearray(8 * len(pieces)))
-        batch = Batch(request.region, _ADD if request.types else _LOAD, pieces, data)
-        self.service.serve(sender, request.number, request.time, batch)
+        return Batch(
+            request.region, parse_operation(request.operation), pieces, data, expires=request.deadline
+        )
 
     # -- checks --------------------------------------------------------------------------------------------
 
     def access(self, batch: Batch, pieces: Any) -> None:
-        node, adds = self._node, batch.operation.adds
+        node, writes = self._node, batch.operation.writes
         home = node.live(batch.region, batch)
         for offset, at, *_ in pieces.tolist():
             page = offset // node.options[batch.region].page_size
-            if home.wanted[page] & LEVEL < (WRITE if adds else READ):
+            if home.wanted[page] & LEVEL < (WRITE if writes else READ):
                 raise Violation(f"node {node.number} serves p{page}, which its workers may not access")
-            if adds or not isinstance(home.truth, ReleaseTruth):
+            if batch.operation.may_decline and any(each.pins.get(page) for each in home.workers):
+                raise Violation(f"node {node.number} serves p{page}, which is pinned")
+            node.losses.tally[f"rows: {batch.operation.name}"] += 1
+            if writes or not isinstance(home.truth, ReleaseTruth):
                 self._check_latest(home, page)
-            if adds:
-                self._add(home, page, int(_words(batch)[at]))
+            if writes:
+                self._write(home, page, int(_words(batch)[at]))
             else:
                 _words(batch)[at] = home.frames[page][-1]
 
@@ -109,10 +143,12 @@ class SimulatedHost:
         if found != latest and not is_undone and not is_excused:
             raise Violation(f"node {node.number} finds {found} in r{home.number} p{page}, not {latest}")
 
-    def _add(self, home: NodeRegion, page: int, value: int) -> None:
+    def _write(self, home: NodeRegion, page: int, value: int) -> None:
         node, frame, word = self._node, home.frames[page], home.words - 1
         if value in self.ledger.sums:
-            raise Violation(f"node {node.number} adds {value} to p{page} again")
+            raise Violation(f"node {node.number} writes {value} to p{page} again")
+        if value in self.ledger.ended and node.number not in self.ledger.ended[value].closed:
+            raise Violation(f"node {node.number} stores {value} after the end of its call")
         old = frame[word]
         frame[word] = self.ledger.sums[value] = node.world.fresh_value()
         home.changed(page)
@@ -125,23 +161,29 @@ class SimulatedHost:
         if isinstance(node.losses, WriteHistory):
             node.losses.wrote(node.number, (home.number, page, word), old, frame[word], False)
 
-    def wake(self, waiter: int, error: RowError | None) -> None:
-        node, (batch, pages, words) = self._node, self._calls.pop(waiter)
+    def wake(self, batch: Batch, error: RowError | None) -> None:
+        node, (pages, words) = self._node, self._calls.pop(batch.waiter)
+        if batch.operation is STORE:
+            self.ledger.ended |= dict.fromkeys(words.tolist(), node)
         node.losses.tally[f"rows: {Status(error.status if error else 0).name}"] += 1
         if error and error.status == Status.PAGE_LOST and not node.losses.gone:
             raise Violation(f"node {node.number} has lost rows, but no node has died")
         if error or node.losses.is_gone(node.number):
             return
-        home, adds = node.regions[batch.region], batch.operation.adds
-        for page, word in zip(pages, words.tolist(), strict=True):
-            if adds and word not in self.ledger.sums:
-                raise Violation(f"a call of node {node.number} has ended without adding {word}")
-            seen = self.ledger.sums[word] if adds else word
+        home, writes = node.regions.get(batch.region), batch.operation.writes
+        for page, word, route in zip(pages, words.tolist(), batch.routes.tolist(), strict=True):
+            if route != SERVED and not batch.operation.may_decline:
+                raise Violation(f"a call of node {node.number} has ended without serving {word}")
+            if writes and (word in self.ledger.sums) != (route == SERVED):
+                raise Violation(f"a call of node {node.number} reports the wrong route {route} for {word}")
+            if route != SERVED:
+                continue
+            seen = self.ledger.sums[word] if writes else word
             if isinstance(node.losses, WriteHistory):
                 node.losses.sees(node.number, seen)
             if isinstance(home.truth, BoundedTruth) and not node.losses.gone:
                 home.truth.seen(node.number, page, home.words - 1, seen)
-            elif isinstance(home.truth, ReleaseTruth) and adds and page not in home.truth.tainted:
+            elif isinstance(home.truth, ReleaseTruth) and writes and page not in home.truth.tainted:
                 key = batch.region, page
                 self.ledger.confirmed[key] = max(seen, self.ledger.confirmed.get(key, 0))
                 is_readable = (home.truth.wanted_read[page] | home.truth.mapped_read[page]) >> node.number & 1
@@ -150,8 +192,8 @@ class SimulatedHost:
 
     # -- the rest of `RowBackend` --------------------------------------------------------------------------
 
-    def count_items(self, pieces: Any) -> int:
-        return int(pieces["count"].sum())
+    def clock(self) -> int:
+        return self._boot + self._node.world.now * self._speed
 
     def pack(self, batch: Batch, pieces: Any) -> memoryview:
         return memoryview(_words(batch)[pieces["at"]].tobytes())
@@ -194,9 +236,11 @@ class SimulatedHost:
 class RowNode(SimulatedNode):
     """A mixin for a node that often starts a call when one of its threads waits."""
 
+    host_class = SimulatedHost
+
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        host = self.row_host = SimulatedHost(self)
+        host = self.row_host = self.host_class(self)
         self.rows = host.service
         self.receivers |= {RowRequest: host.asked, RowAnswer: self.rows.requester.answered}
         for kind, field in (Wake, "waiter"), (Released, "ticket"), (Acquired, "ticket"):
@@ -212,9 +256,7 @@ class RowNode(SimulatedNode):
         self.actions[kind] = perform
 
     def allocate(self, thread: Thread) -> int:
-        random = self.row_host.random
-        if len(self.rows.waiting) < 2 and random.random() < 0.15:
-            self.post((self.row_host.begin, random.choice(list(self.regions)[-2:])))
+        self.row_host.maybe_begin()
         return super().allocate(thread)
 
     def _continue(self, _: Any) -> None:

@@ -42,7 +42,6 @@ from simulator.mutants import (
     races,
     release,
     release_eviction,
-    remote,
     rows,
     sequential,
     turns,
@@ -54,7 +53,6 @@ from simulator.plans import PLANS_PARTS
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
 from simulator.release.races import CHECKED_PARTS, CHECKED_REMOTE_PARTS, CheckedCluster
-from simulator.remote import REMOTE_PARTS, RemoteAccessCluster
 from simulator.rows import with_rows
 from simulator.turns import TURNS_PARTS, TurnsCluster
 from simulator.updates.cluster import UpdateCluster
@@ -111,7 +109,6 @@ MODELS = {
     "short": Model(FastCluster, FAST_PARTS, fast_path.mutant, 3_000, frozenset(TRANSITIONS)),
     "plans": Model(FastCluster, PLANS_PARTS, fast_path.plans_mutant, 3_000, frozenset(TRANSITIONS)),
     "turns": Model(TurnsCluster, TURNS_PARTS, turns.mutant, 3_000, frozenset(TRANSITIONS)),
-    "remote": Model(RemoteAccessCluster, REMOTE_PARTS, remote.mutant, 3_000, frozenset(TRANSITIONS)),
     "updates": Model(UpdateCluster, Parts(), updates.mutant, 1_500, frozenset(TRANSITIONS)),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
     "metadata": Model(MetadataCluster, Parts(), metadata.mutant, 1_500, frozenset(TRANSITIONS)),
@@ -123,8 +120,8 @@ MODELS |= {
     f"wide_{name}": MODELS[name]._replace(parts=replace(MODELS[name].parts, is_wide=True), mutants=Mutants())
     for name in WIDE
 }
-#: Models that also run with calls of `take` and `add_at`, as ``rows_sequential`` and so on.
-WITH_ROWS = (*rows.BY_MODEL, "release_eviction", "sequential", "bounded_savepoints", "plans")
+#: Models that also run with operations on rows, as ``rows_sequential`` and so on.
+WITH_ROWS = (*rows.BY_MODEL, "release_eviction", "bounded_savepoints", "plans")
 MODELS |= {
     f"rows_{name}": Model(
         *with_rows(*MODELS[name][:2]), rows.BY_MODEL.get(name, Mutants()), 2_000, frozenset(TRANSITIONS)

@@ -38,7 +38,7 @@ void dsm_words_store(void *shared, const void *from, uint64_t bytes) {
   } while (0)
 
 /* Copy the aligned words at the start of a range, or else its widest aligned item.  Returns their size. */
-static uint64_t copy_front(uint64_t shared, uint8_t *own, uint64_t bytes, bool is_store) {
+static uint64_t copy_front(uint64_t shared, char *own, uint64_t bytes, bool is_store) {
   uint64_t width = 8;
   while (width > bytes || shared & (width - 1)) width /= 2;
   switch (width) {
@@ -54,30 +54,15 @@ static uint64_t copy_front(uint64_t shared, uint8_t *own, uint64_t bytes, bool i
   return bytes / 8 * 8;
 }
 
-/* Each row misses the cache and the TLB, so the first bytes of the following rows are loaded meanwhile. */
-#define PREFETCHED_ROWS 8
-#define PREFETCHED_BYTES 512
-
-void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store,
-                   const uint8_t *skipped) {
-  fence_release(); /* local workers must see the remote accesses of a thread in its program order */
-  for (uint64_t i = 0, ahead = PREFETCHED_ROWS; i < count; i++, ahead++, rows += bytes) {
-    uint64_t prefetched = ahead >= count || (skipped && skipped[ahead]) ? 0 : bytes;
-    for (uint64_t at = 0; at < prefetched && at < PREFETCHED_BYTES; at += 64)
-      __builtin_prefetch((const void *)(starts[ahead] + at));
-    if (skipped && skipped[i]) continue;
-    for (uint64_t at = 0; at < bytes;) at += copy_front(starts[i] + at, rows + at, bytes - at, is_store);
-  }
+void dsm_items_copy(uint64_t shared, char *own, uint64_t bytes, int is_store) {
+  for (uint64_t at = 0; at < bytes;) at += copy_front(shared + at, own + at, bytes - at, is_store);
 }
 
-void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *out) {
+void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint8_t *out) {
   uint64_t os_page = (uint64_t)sysconf(_SC_PAGESIZE);
   for (uint64_t i = 0; i < count; i++) {
-    out[i] = true;
-    for (uint64_t at = starts[i] - starts[i] % os_page; at < starts[i] + bytes && out[i]; at += os_page) {
-      unsigned char flags;
-      out[i] = mincore((void *)at, os_page, &flags) == 0 && flags & 1;
-    }
+    unsigned char flags;
+    out[i] = mincore((void *)(starts[i] - starts[i] % os_page), os_page, &flags) == 0 && flags & 1;
   }
 }
 

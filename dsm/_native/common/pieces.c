@@ -1,5 +1,6 @@
 /* Loops over pieces: checking, copying and adding them. */
 #include "common/rows.h"
+#include "common/signal_safe/os.h"
 #include "shim.h"
 
 #include <stdbool.h>
@@ -9,12 +10,6 @@
 #define PREFETCH_DISTANCE 8 /* in pieces */
 #define WALK_PIECES 16      /* prefetches of different pages in a row let their page table walks overlap */
 #define PREFETCH_BYTES 512  /* the processor continues a longer piece by itself */
-
-uint64_t dsm_pieces_items(const struct dsm_piece *pieces, uint64_t count) {
-  uint64_t items = 0;
-  for (uint64_t i = 0; i < count; i++) items += pieces[i].count;
-  return items;
-}
 
 uint64_t dsm_pieces_renumber(struct dsm_piece *pieces, uint64_t count) {
   uint64_t items = 0;
@@ -57,24 +52,24 @@ static inline uint64_t locate(const struct dsm_piece *pieces, uint64_t count, ui
   return frames + pieces[i].offset;
 }
 
-/* An aligned load of a vector tears none of its words. */
+/* An aligned load or store of a vector tears none of its words. */
 typedef uint64_t vector __attribute__((vector_size(16)));
+typedef vector unaligned_vector __attribute__((aligned(1)));
 
-static void load_vectors(char *to, const volatile vector *from, uint64_t count) {
-#pragma GCC unroll 4
-  for (uint64_t i = 0; i < count; i++) {
-    vector loaded = from[i];
-    memcpy(to + i * sizeof loaded, &loaded, sizeof loaded);
-  }
-}
-
-void dsm_pieces_load(const struct dsm_piece *pieces, uint64_t count, uint64_t frames, char *data) {
+void dsm_pieces_copy(const struct dsm_piece *pieces, uint64_t count, uint64_t frames, char *data, int is_store) {
+  fence_release(); /* local workers must see the remote accesses of a thread in its program order */
   for (uint64_t i = 0; i < count; i++) {
     uint64_t start = locate(pieces, count, i, frames, 1), bytes = pieces[i].count;
+    volatile vector *shared = (vector *)start;
+    unaligned_vector *own = (unaligned_vector *)(data + pieces[i].at);
     if ((start | bytes) % sizeof(vector)) {
-      dsm_rows_copy(&start, 1, bytes, (uint8_t *)data + pieces[i].at, false, NULL);
+      dsm_items_copy(start, data + pieces[i].at, bytes, is_store);
+    } else if (is_store) {
+#pragma GCC unroll 4
+      for (uint64_t k = 0; k < bytes / sizeof(vector); k++) shared[k] = own[k];
     } else {
-      load_vectors(data + pieces[i].at, (const vector *)start, bytes / sizeof(vector));
+#pragma GCC unroll 4
+      for (uint64_t k = 0; k < bytes / sizeof(vector); k++) own[k] = shared[k];
     }
   }
 }

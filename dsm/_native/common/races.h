@@ -32,9 +32,9 @@ uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const ui
  * overwrites. */
 uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
                                  const uint8_t *payload, uint64_t length, struct dsm_change *out);
-/* List all bytes of `count` rows with ascending offsets. */
-uint64_t dsm_changes_in_rows(const uint64_t *offsets, uint64_t count, uint64_t bytes, uint32_t places,
-                             struct dsm_change *out);
+/* List all bytes of a store's pieces, whose offsets ascend. */
+struct dsm_piece;
+uint64_t dsm_changes_in_rows(const struct dsm_piece *pieces, uint64_t count, uint32_t places, struct dsm_change *out);
 /* Update the places of pages after a flush.  With `keep`, the pages stay writable. */
 void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep);
 

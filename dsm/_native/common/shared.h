@@ -138,12 +138,10 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate,
 
 #define DSM_OP_FAULT_READ 1u
 #define DSM_OP_FAULT_WRITE 2u
-#define DSM_OP_GATHERED 4u    /* a local barrier is full; the manager frees the slot without an answer */
-#define DSM_OP_ANNOUNCE 5u    /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
-#define DSM_OP_REMOTE_LOAD 6u /* access b rows of c bytes in `remote`; the first is on page a (remote.c) */
-#define DSM_OP_REMOTE_STORE 7u
-#define DSM_OP_TAKE_ROWS 8u /* serve b pieces with c items in `rows`; the first is on page a (call.c) */
-#define DSM_OP_ADD_ROWS 9u
+#define DSM_OP_GATHERED 4u  /* a local barrier is full; the manager frees the slot without an answer */
+#define DSM_OP_ANNOUNCE 5u  /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
+#define DSM_OP_LOAD_ROWS 6u /* serve b pieces with c items in `rows`; the first is on page a (rows.c) */
+#define DSM_OP_WRITE_ROWS 7u
 #define DSM_OP_DONE 15u             /* never in a slot: dsm_control_block_wait reports commands_done */
 #define DSM_OP_CALL 16u             /* this and above: calls from Python, which defines their meaning */
 #define DSM_OP_SYNC 32u             /* this and above: calls of synchronization objects */
@@ -268,7 +266,7 @@ struct dsm_node_control_block {
   _Atomic uint64_t room;                  /* bytes that a gated node has recently had free (allowance.c) */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
-  /* Counts the answers and messages through which this node could learn of a write (remote.c). */
+  /* Counts the answers and messages through which this node could learn of a write (rows.c). */
   _Alignas(64) _Atomic uint64_t write_events;
   _Alignas(64) struct dsm_cell cells[DSM_CELLS];
   struct dsm_local_barriers local_barriers;
@@ -309,8 +307,7 @@ struct dsm_worker_control_block {
   struct dsm_sample samples[DSM_SAMPLES];
   _Atomic uint32_t announced_locked; /* guards `announced`; if it is taken, other threads announce nothing */
   struct dsm_page_run announced[DSM_ANNOUNCED_RUNS];
-  _Atomic uint32_t remote_locked; /* guards `remote` and `rows`; other threads wait on this futex */
-  _Alignas(64) struct dsm_remote_area remote;
+  _Atomic uint32_t rows_locked; /* guards `rows`; other threads wait on this futex */
   _Alignas(64) struct dsm_row_area rows;
   _Alignas(64) _Atomic bool is_timing; /* set by the manager: fill the log */
   _Atomic bool is_main_waiting, has_step;

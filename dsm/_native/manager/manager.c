@@ -152,14 +152,9 @@ struct dsm_node_control_block *dsm_control_block_node(struct dsm_control_block *
   return control_block->node;
 }
 
-struct dsm_remote_area *dsm_remote_area(struct dsm_control_block *control_block, uint32_t worker) {
-  return worker < DSM_WORKERS && control_block->members[worker].control_block
-             ? &control_block->members[worker].control_block->remote
-             : NULL;
-}
-
 struct dsm_row_area *dsm_row_area(struct dsm_control_block *control_block, uint32_t worker) {
-  return dsm_remote_area(control_block, worker) ? &control_block->members[worker].control_block->rows : NULL;
+  struct dsm_worker_control_block *block = worker < DSM_WORKERS ? control_block->members[worker].control_block : NULL;
+  return block ? &block->rows : NULL;
 }
 
 struct dsm_write_log *dsm_write_log_open(struct dsm_control_block *control_block, uint32_t worker) {
@@ -505,7 +500,7 @@ void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint
                   uint64_t result) {
   struct dsm_slot *to = slot_of(control_block, worker, slot);
   if (!to || load_acquire(&to->state) != DSM_SLOT_POSTED || to->is_withheld) return;
-  if (to->op != DSM_OP_REMOTE_LOAD) add_relaxed(&control_block->node->write_events, 1);
+  if (to->op != DSM_OP_LOAD_ROWS) add_relaxed(&control_block->node->write_events, 1);
   to->status = status;
   to->result = result;
   bool may_acquire = to->op >= DSM_OP_SYNC && to->op != DSM_OP_CANCEL && status != DSM_STATUS_CANCELLED;

@@ -7,13 +7,7 @@
 #include "worker/signal_safe/profile/timer.h"
 #include "worker/worker.h"
 
-#define REFUSED_SUBSCRIPTS 64 /* after a refusal, so many subscripts must fault before the next attempt */
-#define MOST_STALLS 4         /* answers in a row without progress */
-
-/* A *large* index has more than LARGE_RANGES ranges for each page of its region.  Only LARGE_READS of them are
- * announced for reading in a row, because a plan costs less. */
-#define LARGE_RANGES 4
-#define LARGE_READS 2
+#define MOST_STALLS 4 /* answers in a row without progress */
 
 /* A position in ranges of addresses. */
 struct cursor {
@@ -60,7 +54,7 @@ static uint32_t await_runs(struct dsm_region *region, uint32_t count, bool write
     done += (uint32_t)requested;
     stalls = requested ? 0 : stalls + 1;
   }
-  store_relaxed(&region->idle_subscripts, status ? DSM_MOST_IDLE_SUBSCRIPTS + REFUSED_SUBSCRIPTS : 0);
+  if (done) store_relaxed(&region->idle_subscripts, 0);
   add_relaxed(&dsm_worker.control_block->fault_ns, dsm_now() - start);
   return done;
 }
@@ -87,34 +81,21 @@ static void map_runs(struct dsm_region *region, uint32_t count, bool write) {
   }
 }
 
-/* A large index counts as several idle subscripts.  `idle` is the count before its announcement. */
-static void count_large(struct dsm_region *region, uint32_t idle) {
-  if (load_relaxed(&region->idle_subscripts) > DSM_MOST_IDLE_SUBSCRIPTS) return; /* it was refused */
-  idle += DSM_MOST_IDLE_SUBSCRIPTS / LARGE_READS;
-  store_relaxed(&region->idle_subscripts, idle < DSM_MOST_IDLE_SUBSCRIPTS ? idle : DSM_MOST_IDLE_SUBSCRIPTS);
-}
-
-int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write) {
+void dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write) {
   struct dsm_region *region = count && bytes ? dsm_registry_find(starts[0]) : NULL;
   uint32_t generation = load_ordered(&dsm_worker.generation);
-  if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.control_block->announced_locked, 1)) return false;
+  if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.control_block->announced_locked, 1)) return;
   write = write && !load_relaxed(&region->refusal);
   bool is_timed = dsm_time_access(DSM_WAIT_ACCESS, region, 0, write);
-  uint32_t idle = load_relaxed(&region->idle_subscripts);
   struct cursor at = {starts, starts + count, bytes, 0};
   uint64_t pages = 0;
   sigset_t mask;
   for (uint32_t runs = 0; dsm_block_and_enter(region, &mask);) {
     map_runs(region, runs, write);
-    /* The manager would refuse, and the penalty would also prevent remote access. */
-    bool is_futile =
-        dsm_is_off(region->gate, DSM_PATH_ANNOUNCEMENTS) && !dsm_is_off(region->gate, DSM_PATH_REMOTE_ACCESS);
-    runs = is_futile ? 0 : list_missing(region, &at, write, &pages);
+    runs = dsm_is_off(region->gate, DSM_PATH_ANNOUNCEMENTS) ? 0 : list_missing(region, &at, write, &pages);
     dsm_leave_and_unblock(region, &mask);
     if (pages < DSM_FEWEST_ANNOUNCED || !runs || !(runs = await_runs(region, runs, write, generation))) break;
   }
-  if (!write && count > LARGE_RANGES * (region->end - region->address) / dsm_worker.os_page) count_large(region, idle);
   if (load_ordered(&dsm_worker.generation) == generation) store_release(&dsm_worker.control_block->announced_locked, 0);
   if (is_timed) dsm_timer_stop_rows(starts, count);
-  return pages >= DSM_FEWEST_ANNOUNCED;
 }

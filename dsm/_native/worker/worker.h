@@ -38,10 +38,9 @@
  *   redirect.c      making other libraries call the replacements
  *   region.c        mapping and closing regions
  *   announce.c      fetching many scattered pages together
- *   remote.c        accessing scattered rows without their pages
+ *   rows.c          node.take, node.add_at and remote access
  *   copy.c          copying memory that other processes write
  *   pieces.c        copying and adding pieces of rows
- *   rows.c          node.take and node.add_at
  *   priority.c      shorter time slices
  *   service.c       the thread that revokes access
  *   worker.c        start, stop and fork
@@ -73,16 +72,6 @@ enum dsm_region_state {
 
 #define DSM_RECENT_REGIONS 1024
 #define DSM_MAPS_OF_A_REGION 4 /* the region, its shadow and two tables; a table of guards comes out of the reserve */
-
-#define DSM_REMOTE_SAMPLES 8
-
-/* A worker's recent sparse updates of a region.  Races between threads only change a guess. */
-struct dsm_remote_history {
-  _Atomic uint32_t releases;                    /* the worker's count at the latest one ... */
-  _Atomic uint32_t accesses;                    /* ... and how many have seen that count */
-  _Atomic uint32_t pause;                       /* how many will still fetch their pages */
-  _Atomic uint64_t samples[DSM_REMOTE_SAMPLES]; /* 0, or 1 + a page of the latest remote rows */
-};
 
 /* A region of this process.  Threads read records without a lock, so they are recycled but never freed (region.c). */
 struct dsm_region {
@@ -120,9 +109,7 @@ struct dsm_region {
   _Atomic uint64_t poisonings;     /* how often a page was poisoned */
   _Atomic uint64_t unrestored;     /* OS pages that could not be restored yet: first | end << 32; 0: none */
 
-  _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages, plus penalties */
-  bool has_announced_load;          /* the latest index that ran Python was a load; under the interpreter's lock */
-  struct dsm_remote_history remote; /* remote.c */
+  _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages */
 
   bool has_tail;           /* a spare page follows it, see region.c; under dsm_lock */
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
@@ -505,22 +492,11 @@ int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int
 
 /* ---- announce.c and subscripts.c ---- */
 
-#define DSM_FEWEST_ANNOUNCED 8     /* fewer missing pages are left to faults */
-#define DSM_MOST_IDLE_SUBSCRIPTS 8 /* after so many in a row that fetched nothing, wait for one that faults */
-
-SIGNAL_SAFE void dsm_subscripts_restore(void); /* after a fault: wrap the slots again, if the wrappers have left */
+#define DSM_FEWEST_ANNOUNCED 8 /* fewer missing pages are left to faults */
 
 /* ---- service.c ---- */
 
 int dsm_service_start(void); /* under dsm_lock */
 void dsm_service_stop(void);
-
-/* ---- remote.c ---- */
-
-/* True if the worker still has the manager that it had in `generation`. */
-bool dsm_is_attached(uint32_t generation);
-/* Wait for the control block's areas for rows.  Returns false if the worker is no longer attached. */
-bool dsm_remote_lock(uint32_t generation);
-void dsm_remote_unlock(uint32_t generation);
 
 #endif

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import time
-
 from dsm.manager.arrays.files import FileRequests
 from dsm.manager.arrays.leases import LeaseRequests
 from dsm.manager.arrays.pins import RangeCalls
 from dsm.manager.arrays.regions import RegionRequests
-from dsm.manager.arrays.remote_access import RemoteDriver
 from dsm.manager.arrays.retirement import RetirementDriver
 from dsm.manager.arrays.rows import RowDriver
 from dsm.manager.core import Core
@@ -16,8 +13,7 @@ from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.workers.job import Job
-from dsm.protocol.coherence.remote_access import RemoteAccess
-from dsm.protocol.coherence.rows.requester import RowRequester
+from dsm.protocol.coherence.rows.service import RowService
 
 #: How often to check whether the last batch of a dead worker has ended.
 _RECHECK_S = 0.005
@@ -25,7 +21,7 @@ _RECHECK_S = 0.005
 
 def install_arrays(
     core: Core, job: Job, pages: PageDriver, release: ReleaseDriver, residency: ResidencyDriver
-) -> tuple[RegionRequests, RangeCalls, RemoteAccess, RowRequester]:
+) -> tuple[RegionRequests, RangeCalls, RowService]:
     """Answer the requests, and return the parts that other features use."""
     sessions, members = core.sessions, core.members
     retirement = RetirementDriver(core, pages)
@@ -40,17 +36,11 @@ def install_arrays(
     for event in (job.on_finished, sessions.on_gone):
         event.subscribe(lambda session: pins.remove_worker(session.worker))
 
-    remote = RemoteDriver(core, pages, residency.memory_limit)
-    pages.events.on_ending.subscribe(remote.access.drop_region)
-    members.on_node_lost.subscribe(remote.access.node_lost)
-    sessions.removal_delays.append(remote.abandon)
-    core.on_tick.subscribe(lambda: remote.access.age(time.monotonic_ns()))
-
     rows = RowDriver(core, pages, release, residency)
 
     def finish_rows(worker: int) -> float:
-        """Delay the report of a worker's death until its batch has ended (ordering rule 86)."""
-        if not rows.is_serving(worker):
+        """Delay the report of a worker's death until its batch has ended (ordering rules 85 and 86)."""
+        if rows.abandon(worker):
             return 0
         pages.remove_worker(worker)  # the batch must not wait for the worker's acknowledgements or pins
         pins.remove_worker(worker)
@@ -61,4 +51,4 @@ def install_arrays(
     sessions.removal_delays.append(finish_rows)
     retirement.delays.append(rows.service.requester.has_late_additions)  # they could reach a reused bin
     core.on_tick.subscribe(rows.service.age)
-    return regions, pins, remote.access, rows.service.requester
+    return regions, pins, rows.service

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from dsm._native import OP_ADD_ROWS, OP_TAKE_ROWS, ffi, lib
+from dsm._native import OP_LOAD_ROWS, OP_WRITE_ROWS, ffi, lib
 from dsm.errors import Status, WireError
 from dsm.manager.core import Core
 from dsm.manager.eviction.residency import ResidencyDriver
@@ -17,8 +17,19 @@ from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.link import Link
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
-from dsm.protocol.coherence.rows.base import PIECE, Batch, Flags, Pieces, RowError, parse_operation
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.rows.base import (
+    PIECE,
+    SERVED,
+    Batch,
+    Flags,
+    Pieces,
+    RowError,
+    count_items,
+    parse_operation,
+)
 from dsm.protocol.coherence.rows.service import RowService
+from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.membership import MetaKind
 
@@ -32,7 +43,7 @@ def _native(pieces: Pieces) -> tuple[Any, int]:
 
 def _add_with_numpy(frames: Any, batch: Batch, pieces: Pieces) -> None:
     """Add values for whose dtypes C has no loop."""
-    item, value = map(np.dtype, batch.operation.types.split())
+    item, value = map(np.dtype, batch.operation.name.split())
     counts = pieces["count"].astype(np.int64)
     within = np.arange(counts.sum()) - np.repeat(counts.cumsum() - counts, counts)
     by_offset = np.ndarray(len(frames) - item.itemsize + 1, item, frames, strides=(1,))
@@ -52,20 +63,24 @@ class RowDriver:
         self._release = release
         self._residency = residency
         self.service = RowService(pages.engine, self)
-        pages.handle_calls({OP_TAKE_ROWS: self._called, OP_ADD_ROWS: self._called})
+        pages.handle_calls({OP_LOAD_ROWS: self._called, OP_WRITE_ROWS: self._called})
         core.members.on(MetaKind.ASK_ROWS, self._asked)
         core.members.on(MetaKind.ROWS, self._answered)
         core.loop.before_wait.append(self._schedule)
 
-    def is_serving(self, worker: int) -> bool:
-        """Return whether a call is using a worker's control block."""
-        return any(it.waiter is not None and it.waiter >> SLOT_BITS == worker for it in self.service.waiting)
+    def abandon(self, worker: int) -> bool:
+        """End a dead worker's batch if that is safe; return whether it has ended."""
+        for batch in list(self.service.waiting):
+            if batch.waiter is not None and batch.waiter >> SLOT_BITS == worker:
+                self.service.abandon(batch)
+                return batch.is_over
+        return True
 
     # -- events --------------------------------------------------------------------------------------------
 
     def _called(self, op: int, region: int, _: int, count: int, size: int, waiter: int, worker: int) -> None:
         area = self._core.control_block.row_area(worker)
-        operation = parse_operation(ffi.string(area.types).decode("latin-1")) if area else None
+        operation = parse_operation(ffi.string(area.operation).decode("latin-1")) if area else None
         if operation and count <= lib.DSM_BATCH_PIECES and size * operation.value_bytes <= len(area.data):
             pieces = np.frombuffer(bytearray(ffi.buffer(area.pieces, count * PIECE.itemsize)), PIECE)
             data = memoryview(ffi.buffer(area.data, size * operation.value_bytes))
@@ -76,13 +91,14 @@ class RowDriver:
         self._pages.waiters.wake(waiter, Status.USAGE)
 
     def _asked(self, link: Link, _number: int, request: RowRequest) -> None:
-        operation = parse_operation(request.types)
+        operation = parse_operation(request.operation)
         if operation and len(request.pieces) % PIECE.itemsize == 0:
             pieces = np.frombuffer(bytearray(request.pieces), PIECE)
             nbytes = lib.dsm_pieces_renumber(*_native(pieces)) * operation.value_bytes
-            if nbytes <= lib.DSM_BATCH_BYTES and len(request.data) == nbytes * operation.adds:
-                data = request.data if operation.adds else np.empty(nbytes, np.uint8).data
-                if self._is_valid(batch := Batch(request.region, operation, pieces, data)):
+            if nbytes <= lib.DSM_BATCH_BYTES and len(request.data) == nbytes * operation.writes:
+                data = request.data if operation.writes else np.empty(nbytes, np.uint8).data
+                batch = Batch(request.region, operation, pieces, data, expires=request.deadline)
+                if self._is_valid(batch):
                     self.service.serve(link.node, request.number, request.time, batch)
                     return
         raise WireError(f"node {link.node} asked for invalid rows of region {request.region}")
@@ -106,23 +122,19 @@ class RowDriver:
     # -- memory --------------------------------------------------------------------------------------------
 
     def access(self, batch: Batch, pieces: Pieces) -> None:
-        """Load pieces from their frames into the batch's data, or add its values to them."""
+        """Perform the batch's operation on the frames of some pieces."""
         frames, data = self._pages.frames[batch.region], ffi.from_buffer(batch.data)
         if frames.on_disk:
             for page in set((pieces["offset"] // frames.page_size).tolist()):
                 frames.view(page, 1)  # prepares the frame
         if not batch.operation.adds:
-            lib.dsm_pieces_load(*_native(pieces), frames.address, data)
-        elif not lib.dsm_pieces_add(*_native(pieces), frames.address, data, batch.operation.types.encode()):
+            lib.dsm_pieces_copy(*_native(pieces), frames.address, data, batch.operation.writes)
+        elif not lib.dsm_pieces_add(*_native(pieces), frames.address, data, batch.operation.name.encode()):
             _add_with_numpy(ffi.buffer(ffi.cast("char *", frames.address), frames.region.size), batch, pieces)
-
-    def count_items(self, pieces: Pieces) -> int:
-        """Return the number of items in some pieces."""
-        return int(lib.dsm_pieces_items(*_native(pieces)))
 
     def pack(self, batch: Batch, pieces: Pieces) -> memoryview:
         """Return the data of some pieces without gaps, for the next message."""
-        size, items = batch.operation.value_bytes, self.count_items(pieces)
+        size, items = batch.operation.value_bytes, count_items(pieces)
         if items:
             (_, first, _, _), (_, last, count, _) = pieces.item(0), pieces.item(-1)
             if last + count - first == items:  # there are no gaps, as with a sorted index
@@ -146,7 +158,7 @@ class RowDriver:
             starts = frames.address + pieces["offset"][~flags]
             resident = np.empty(len(starts), np.bool_)
             addresses = ffi.from_buffer("uint64_t[]", starts)
-            lib.dsm_rows_resident(addresses, len(starts), 1, ffi.from_buffer("uint8_t[]", resident))
+            lib.dsm_rows_resident(addresses, len(starts), ffi.from_buffer("uint8_t[]", resident))
             flags[~flags] = resident
         return flags & ~frames.is_shed[pages] if frames.sheddings else flags
 
@@ -159,6 +171,10 @@ class RowDriver:
         self._residency.open_section(region, page, write, lambda: then(None), refused)
 
     # -- the engine ----------------------------------------------------------------------------------------
+
+    def clock(self) -> int:
+        """Return this node's monotonic time in nanoseconds."""
+        return time.monotonic_ns()
 
     def fetch(self, region: int, page: int, write: bool, then: Callable[[RowError | None], None]) -> None:
         """Prefetch a page."""
@@ -194,11 +210,24 @@ class RowDriver:
             self._core.members.send_data(link, _KINDS[type(message)], message)
         return link is not None
 
-    def wake(self, waiter: int, error: RowError | None) -> None:
+    def wake(self, batch: Batch, error: RowError | None) -> None:
         """End the call of a thread."""
+        waiter = batch.waiter
+        assert waiter is not None
         if error is None:
+            if batch.operation.may_decline:
+                self._report_declined(batch, waiter >> SLOT_BITS)
             self._pages.waiters.wake(waiter, Status.OK)
         elif error.status == Status.LIMIT:
             self._pages.waiters.refuse(waiter, error.reason)
         else:
             self._pages.waiters.wake(waiter, error.status, error.node)
+
+    def _report_declined(self, batch: Batch, worker: int) -> None:
+        area, is_served = self._core.control_block.row_area(worker), batch.routes == SERVED
+        region = self._pages.engine.regions.get(batch.region)
+        ffi.memmove(area.served, is_served, len(is_served))
+        area.may_be_stale = isinstance(region, UpdateRegion)
+        if isinstance(region, ReleaseRegion) and 2 * np.count_nonzero(is_served) > len(is_served):
+            pages = batch.pieces["offset"][~is_served] // region.page_size
+            region.requester.expect_declined(len(set(pages.tolist())))

@@ -15,7 +15,7 @@ from dsm.manager.races.places import WritePlaces
 from dsm.manager.storage.twins import Twins
 from dsm.protocol.coherence.messages import Runs, SendDiff
 from dsm.protocol.coherence.release.runs import count_of, pages_of, runs_of
-from dsm.protocol.coherence.remote_access import Numbers, RowCall
+from dsm.protocol.coherence.rows.base import Batch, Pieces
 from dsm.protocol.races.recorder import BATCH_BLOCKS, BLOCK_BYTES, CHANGE, ChangeRecorder
 
 #: No entry of a diff is shorter (``diff.c``).
@@ -98,12 +98,15 @@ class ChangeFinder:
         arguments = self._update(region), words(runs), len(runs), *_native(payload)
         self._record(region, room, lib.dsm_changes_overwritten(*arguments, room))
 
-    def stored(self, call: RowCall, offsets: Numbers) -> None:
-        """Record all bytes of rows that were stored by remote access, which has no twins."""
-        size, places = call.rows.itemsize, self._places.of_remote_store(call.waiter >> SLOT_BITS)
-        room = self._room_for(len(offsets) * (size // BLOCK_BYTES + 2))
-        count = lib.dsm_changes_in_rows(words(np.sort(offsets)), len(offsets), size, places, room)
-        self._record(call.region, room, count)
+    def stored(self, batch: Batch, pieces: Pieces) -> None:
+        """Record all bytes of pieces that were stored by remote access, which has no twins."""
+        assert batch.waiter is not None
+        places = self._places.of_remote_store(batch.waiter >> SLOT_BITS)
+        room = self._room_for(len(batch.data) // BLOCK_BYTES + 2 * len(pieces))
+        count = lib.dsm_changes_in_rows(
+            ffi.from_buffer("struct dsm_piece[]", pieces), len(pieces), places, room
+        )
+        self._record(batch.region, room, count)
 
     def _scan(self, region: int, runs: Runs, keep: bool) -> Runs:
         """Compare pages with their twins, record the changes, and return the changed pages."""

@@ -13,7 +13,7 @@ from dsm.manager.peers.link import Link
 from dsm.manager.races.changes import ChangeFinder
 from dsm.manager.races.history import WriteHistory
 from dsm.manager.races.places import WritePlaces
-from dsm.protocol.coherence.remote_access import RemoteAccess
+from dsm.protocol.coherence.rows.service import RowService
 from dsm.protocol.races.checker import Checker
 from dsm.protocol.races.findings import Findings, describe
 from dsm.protocol.races.recorder import ChangeRecorder
@@ -30,7 +30,7 @@ class RaceDriver:
         pages: PageDriver,
         release: ReleaseDriver,
         regions: RegionRequests,
-        remote: RemoteAccess,
+        rows: RowService,
     ) -> None:
         members = self._members = core.members
         self._frames = pages.frames
@@ -44,7 +44,7 @@ class RaceDriver:
         finder = ChangeFinder(pages, release, recorder, places)
         pages.engine.enable_race_check()
         release.set_observer(finder)
-        remote.set_recorder(finder.stored)
+        rows.recorders.append(finder.stored)
         regions.on_filling.subscribe(finder.begin_filling)
         regions.finishers.append(finder.end_filling)
         pages.events.on_dropped.subscribe(self._drop_region)

@@ -13,8 +13,7 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.profile.profiler import NodeProfiler
 from dsm.manager.store.driver import StoreDriver
 from dsm.manager.sync.router import Sync
-from dsm.protocol.coherence.remote_access import RemoteAccess
-from dsm.protocol.coherence.rows.requester import RowRequester
+from dsm.protocol.coherence.rows.service import RowService
 
 
 class Parts(NamedTuple):
@@ -25,8 +24,7 @@ class Parts(NamedTuple):
     pages: PageDriver
     residency: ResidencyDriver
     pins: RangeCalls
-    remote: RemoteAccess
-    rows: RowRequester
+    rows: RowService
     sync: Sync
     heaps: HeapRequests
     #: None if the store cannot run on this node.

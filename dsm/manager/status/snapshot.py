@@ -14,12 +14,10 @@ from typing import TypeVar
 import numpy as np
 
 from dsm._native import (
-    OP_ADD_ROWS,
     OP_FAULT_READ,
     OP_FAULT_WRITE,
-    OP_REMOTE_LOAD,
-    OP_REMOTE_STORE,
-    OP_TAKE_ROWS,
+    OP_LOAD_ROWS,
+    OP_WRITE_ROWS,
     SlotWait,
 )
 from dsm.base.fast_paths import by_cost
@@ -70,10 +68,8 @@ COUNTED_PAGES = 1 << 22
 _PAGE_OPS = {
     OP_FAULT_READ: "read",
     OP_FAULT_WRITE: "write",
-    OP_REMOTE_LOAD: "read",
-    OP_REMOTE_STORE: "write",
-    OP_TAKE_ROWS: "read",
-    OP_ADD_ROWS: "write",
+    OP_LOAD_ROWS: "read",
+    OP_WRITE_ROWS: "write",
     int(Op.PREFETCH): "prefetch",
     int(Op.PIN): "pin",
 }
@@ -178,8 +174,7 @@ class _Lists:
         self._control_block = parts.core.control_block
         pages = self._pages = parts.pages
         self._pins = parts.pins
-        self._remote = parts.remote
-        self._rows = parts.rows
+        self._rows = parts.rows.requester
         sync = self._sync = parts.sync
         self._coordinator = parts.role.coordinator
         self._engine = pages.engine
@@ -254,7 +249,7 @@ class _Lists:
             if region is not None:
                 name = self._pages.frames[slot.object].region.options.name
                 waiter = worker << SLOT_BITS | slot.slot
-                asked = self._remote.awaited(waiter) or self._rows.awaited(waiter)
+                asked = self._rows.awaited(waiter)
                 asked = asked or tuple(sorted(region.requester.asked_nodes(slot.a, slot.a + count)))
             return WaitStatus(
                 kind, slot.object, name, since_s, slot.thread, page=slot.a, count=count, asked=asked

@@ -53,7 +53,7 @@ class StatisticsRequests:
             "short_requests": fast.requests_served + updates.joins_served,
             "pages_planned": predictor.pages_planned,
             "pages_announced": predictor.pages_announced + updates.pages_announced,
-            "rows_remote": parts.remote.rows_served + parts.rows.pieces_served,
+            "rows_remote": parts.rows.requester.pieces_served,
             "turns": pages.engine.turns.count,
             "python_events": pages.python_events + pages.fast.python_events + parts.sync.python_events,
             "bytes_evicted": evictor.evicted_bytes,

@@ -147,47 +147,24 @@ class HomeClaimReport(msgspec.Struct, frozen=True, rename={"home_recovery": "cen
     rows: list[tuple[int, int, int, int]] = []
 
 
-class RemoteRequest(msgspec.Struct, array_like=True):
-    """Asks a node to load or store rows of `size` bytes in the pages that it owns."""
-
-    number: int
-    region: int
-    size: int
-    #: An int64 for each row.
-    offsets: memoryview
-    #: From this time on, by the receiver's clock, it must not store the rows.
-    deadline: int = 0
-    #: The rows to store; empty for a load.
-    data: memoryview = memoryview(b"")
-
-
-class RemoteAnswer(msgspec.Struct, array_like=True):
-    """Answers the `RemoteRequest` with the same number."""
-
-    number: int
-    clock: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
-    #: An int16 for each row: `SERVED`, `NOWHERE`, or the node to ask next.
-    nodes: memoryview
-    #: The served rows of a load.
-    data: memoryview
-
-
 _VectorTime = Annotated[
     tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)], ...], msgspec.Meta(max_length=MAX_NODES)
 ]
 
 
 class RowRequest(msgspec.Struct, array_like=True):
-    """Asks a node to load pieces of rows, or to add values to them (`rows.base`)."""
+    """Asks a node to load or store pieces of rows, or to add values to them (`rows.base`)."""
 
     number: int
     region: int
-    #: `Operation.types`.
-    types: str
+    #: `Operation.name`.
+    operation: str
     pieces: bytes
     #: The sender has the write notices up to this time.
     time: _VectorTime
-    #: The values to add.
+    #: From this time on, by the receiver's clock, it must not perform a store.
+    deadline: int
+    #: The values to write.
     data: memoryview
 
 
@@ -204,6 +181,8 @@ class RowAnswer(msgspec.Struct, array_like=True):
     status: Annotated[int, msgspec.Meta(ge=0, lt=256)] = 0
     culprit: Annotated[int, msgspec.Meta(ge=0, lt=MAX_NODES)] = 0
     reason: str = ""
+    #: The sender's monotonic time in nanoseconds.
+    clock: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)] = 0
     #: The served pieces of a load.
     data: memoryview = memoryview(b"")
 

@@ -15,8 +15,6 @@ from dsm.base.types import RegionInfo, RetiredRegion, SyncObject
 from dsm.base.version import RELEASE
 from dsm.protocol.coherence.messages import (
     HomeClaimReport,
-    RemoteAnswer,
-    RemoteRequest,
     RowAnswer,
     RowRequest,
 )
@@ -137,10 +135,6 @@ class MetaKind(IntEnum):
     MEMORY_SHARERS = 51
     #: Member to coordinator: `SharingHint`.
     HINT = 52
-    #: Node to node: `RemoteRequest`, answered by REMOTE.
-    ASK_REMOTE = 53
-    #: The answer: `RemoteAnswer`.
-    REMOTE = 54
     #: Node to node: `RowRequest`, answered by ROWS.
     ASK_ROWS = 55
     #: The answer: `RowAnswer`.
@@ -430,8 +424,6 @@ PAYLOADS: dict[int, object] = {
     MetaKind.PROFILE: ProfileText,
     MetaKind.ASK_RECORDING: RecordingQuestion,
     MetaKind.RECORDING: RecordingAnswer,
-    MetaKind.ASK_REMOTE: RemoteRequest,
-    MetaKind.REMOTE: RemoteAnswer,
     MetaKind.ASK_ROWS: RowRequest,
     MetaKind.ROWS: RowAnswer,
     MetaKind.ASK_BLOCKER: PageTableQuestion,
@@ -456,7 +448,7 @@ def _decoder(kind: int) -> msgspec.msgpack.Decoder[object] | None:
     return None if payload is None else msgspec.msgpack.Decoder(payload)
 
 
-WithData: TypeAlias = RemoteRequest | RemoteAnswer | RowRequest | RowAnswer
+WithData: TypeAlias = RowRequest | RowAnswer
 
 
 def encode_before_data(body: WithData) -> bytes:

@@ -16,6 +16,7 @@ import numpy as np
 from dsm import _native
 from dsm._native import ffi, lib
 from dsm.base.dtypes import is_extension
+from dsm.base.limits import REMOTE_EXPIRY_NS
 from dsm.base.masks import unmasked_array
 from dsm.errors import (
     LimitError,
@@ -28,7 +29,7 @@ from dsm.errors import (
 )
 from dsm.worker.arrays.readonly import ReadOnlyArray
 from dsm.worker.arrays.regions import RegionTable
-from dsm.worker.arrays.selection import Array, Selection, address_of, select
+from dsm.worker.arrays.selection import Array, Runs, address_of, locate
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime import calls, region_labels
 
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
 _LOCK_NAME = "dsm.add_at"
 _NO_MEMORY = 0xFFFFFFFF
 _FIRST = np.zeros(1, np.intp)
+#: For error messages: what an operation does, and what its failure leaves behind.
+_WORDS = {"take": ("read", ""), "load": ("read", ""), "store": ("write", ". Some rows may have been written")}
+_WORDS_OF_ADDITIONS = "add to", ". Each value is added at most once, so do not simply repeat the call"
 _FAILURES = {
     Status.PAGE_TIMEOUT: (PageTimeoutError, "did not serve them in time (see `dsm status`)"),
     Status.PAGE_LOST: (PageLostError, "has died (see docs/failures.md)"),
@@ -51,7 +55,7 @@ def take(array: Array, index: Any) -> Any:
         if _region_number(array, "take") is None or type(array) not in (np.ndarray, ReadOnlyArray):
             result = array[index]
             return result.copy() if isinstance(result, np.ndarray | np.void) else result
-        result = _load(select(array, index), array.dtype)
+        result = _load(*_select(array, index), array.dtype)
         if result.ndim or any(item is ... for item in (index if isinstance(index, tuple) else (index,))):
             return result
         return result[()]
@@ -73,23 +77,33 @@ def add_at(regions: RegionTable, lock: Callable[[str], Lock], array: Array, inde
     if region and region.options.consistency == "release":
         calls.check_unpinned("cannot call add_at")
     with numpy_allocator.private():
-        selection = select(array, index)
+        shape, runs = _select(array, index)
         values, types = _convert(array.dtype, unmasked_array(values, "add the array"))
-        values = _broadcast(values, selection.shape)
+        values = _broadcast(values, shape)
         if not values.size:
             return
         if not types:
-            _add_under_lock(lock(_LOCK_NAME), array.dtype, selection.addresses(array.itemsize), values)
+            _add_under_lock(lock(_LOCK_NAME), array.dtype, runs.addresses(array.itemsize), values)
             return
         if _may_straddle(array):
-            starts = selection.addresses(array.itemsize)
+            starts = runs.addresses(array.itemsize)
             is_split = starts % lib.DSM_PIECE_BYTES + array.itemsize > lib.DSM_PIECE_BYTES
             if is_split.any():
                 _add_under_lock(lock(_LOCK_NAME), array.dtype, starts[is_split], values[is_split])
-            selection, values = Selection((), starts[~is_split], 1), values[~is_split]
-        elif values.dtype == array.dtype and array.dtype.kind in "iu" and selection.run_items == 1:
-            selection, values = _combine(selection, values)
-        _call(selection.starts, selection.run_items, array.itemsize, values, types)
+            runs, values = Runs(starts[~is_split], 1), values[~is_split]
+        elif values.dtype == array.dtype and array.dtype.kind in "iu" and runs.items == 1:
+            runs, values = _combine(runs, values)
+        call(types, runs, array.itemsize, values)
+
+
+def _select(array: Array, index: Any) -> tuple[tuple[int, ...], Runs]:
+    """Return the shape and the items of ``array[index]``, or raise numpy's own error for the index."""
+    if selection := locate(array, index):
+        return selection.shape, selection.runs(array.itemsize)
+    result = np.broadcast_to(np.False_, array.shape)[index]
+    if result.size:
+        raise IndexError("the index has changed during the call")
+    return result.shape, Runs(np.zeros(0, np.int64), 1)
 
 
 def _region_number(array: object, method: str) -> int | None:
@@ -153,17 +167,17 @@ def _may_straddle(array: Array) -> bool:
     return bool(math.gcd(lib.DSM_PIECE_BYTES, address_of(array), *array.strides) % array.itemsize)
 
 
-def _combine(selection: Selection, values: Array) -> tuple[Selection, Array]:
+def _combine(runs: Runs, values: Array) -> tuple[Runs, Array]:
     """Sum the integers for each item first, if items repeat as in a histogram.  Floats would round."""
-    lowest, size = selection.starts.min(), values.itemsize
-    span = (selection.starts.max() - lowest) // size + 1
+    lowest, size = runs.starts.min(), values.itemsize
+    span = (runs.starts.max() - lowest) // size + 1
     if span >= len(values):
-        return selection, values
-    sums, places = np.zeros(span, values.dtype), selection.starts - lowest
+        return runs, values
+    sums, places = np.zeros(span, values.dtype), runs.starts - lowest
     places //= size
     np.add.at(sums, places, values)
     changed = np.flatnonzero(sums)
-    return Selection((), lowest + changed * size, 1), sums[changed]
+    return Runs(lowest + changed * size, 1), sums[changed]
 
 
 def _add_under_lock(lock: Lock, dtype: np.dtype[Any], addresses: Array, values: Array) -> None:
@@ -175,10 +189,10 @@ def _add_under_lock(lock: Lock, dtype: np.dtype[Any], addresses: Array, values: 
         except OwnerDiedError:  # its manager has finished its last batch, so there is nothing to repair
             lock.consistent()
         try:
-            old = _load(Selection(starts.shape, starts, 1), dtype)
+            old = _load(starts.shape, Runs(starts, 1), dtype)
             new = old.copy()
             np.add.at(new, places, values)
-            _call(starts, dtype.itemsize, 1, new.view(np.uint8) - old.view(np.uint8), "|u1 |u1")
+            call("|u1 |u1", Runs(starts, dtype.itemsize), 1, new.view(np.uint8) - old.view(np.uint8))
         finally:
             lock.release()
     except UsageError:  # in a signal handler, the lock may belong to the interrupted call
@@ -192,26 +206,36 @@ def _add_under_lock(lock: Lock, dtype: np.dtype[Any], addresses: Array, values: 
 # -- calls -------------------------------------------------------------------------------------------------
 
 
-def _load(selection: Selection, dtype: np.dtype[Any]) -> Array:
-    result = np.empty(selection.shape, dtype)
-    _call(selection.starts, selection.run_items * dtype.itemsize, 1, result, "")
+def _load(shape: tuple[int, ...], runs: Runs, dtype: np.dtype[Any]) -> Array:
+    result = np.empty(shape, dtype)
+    call("take", Runs(runs.starts, runs.items * dtype.itemsize), 1, result)
     return result
 
 
-def _call(starts: Array, row_items: int, item_bytes: int, data: Array, types: str) -> None:
-    """Add `data` to rows or, without `types`, load them into it.  See `struct dsm_row_call`."""
-    addresses, memory = ffi.from_buffer("uint64_t[]", starts), ffi.from_buffer(data)
-    sizes = len(starts), row_items, item_bytes, data.itemsize if types else 1
-    call = ffi.new("struct dsm_row_call *", (addresses, *sizes, memory, types.encode()))
-    while call.done < len(starts) * row_items:
-        if status := lib.dsm_rows_continue(call):
-            raise _failure(status, call.result, int(starts[0]), bool(types))
+def call(
+    operation: str,
+    runs: Runs,
+    item_bytes: int,
+    data: Array,
+    is_remote: Array | None = None,
+    wants_write: bool = True,
+) -> None:
+    """Perform an operation on rows.  See `struct dsm_row_call`."""
+    verb, outcome = _WORDS.get(operation, _WORDS_OF_ADDITIONS)
+    starts, memory = ffi.from_buffer("uint64_t[]", runs.starts), ffi.from_buffer(data)
+    sizes = len(starts), runs.items, item_bytes, 1 if operation in _WORDS else data.itemsize
+    flags = ffi.NULL if is_remote is None else ffi.from_buffer("_Bool[]", is_remote)
+    writes, expiry_ns = operation not in ("take", "load"), REMOTE_EXPIRY_NS * (operation == "store")
+    fields = starts, *sizes, memory, operation.encode(), writes, flags, wants_write, expiry_ns
+    native = ffi.new("struct dsm_row_call *", fields)
+    while native.done < len(starts) * runs.items:
+        if status := lib.dsm_rows_continue(native):
+            raise _failure(status, native.result, starts[0], verb, outcome)
 
 
-def _failure(status: Status, result: int, address: int, adds: bool) -> Exception:
+def _failure(status: Status, result: int, address: int, verb: str, outcome: str) -> Exception:
     number, _ = region_labels.find(address) or (0, 0)
-    what = f"cannot {'add to' if adds else 'read'} rows of {region_labels.label(number)}"
-    outcome = ". Each value is added at most once, so do not simply repeat the call" * adds
+    what = f"cannot {verb} rows of {region_labels.label(number)}"
     if status == _NO_MEMORY:
         return MemoryError(f"{what}: out of memory{outcome}")
     if status == Status.LIMIT and result:

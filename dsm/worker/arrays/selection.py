@@ -1,34 +1,67 @@
 """Converts an index to the addresses of the items that it selects, without reading the array.
 
-The memory that this needs depends on the index and the result, never on the size of the array.
+`locate` does that for announcements, remote access, `Node.take` and `Node.add_at`.  The memory that it needs
+depends on the index, never on the size of the array.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
+import itertools
 import operator
+from collections.abc import Iterator
 from types import EllipsisType
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
 Array: TypeAlias = np.ndarray[Any, Any]
+#: A length, and a stride in bytes.
+Axis: TypeAlias = tuple[int, int]
 
 _BASIC = slice | EllipsisType | None
 
 
-class Selection(NamedTuple):
-    """The items of ``array[index]`` in C order, as runs of consecutive items."""
+class Runs(NamedTuple):
+    """Runs of consecutive items that all have the same length."""
 
-    shape: tuple[int, ...]
     #: The address of each run.
     starts: Array
-    run_items: int
+    items: int
 
     def addresses(self, itemsize: int) -> Array:
         """Return the address of each item."""
-        return np.add.outer(self.starts, np.arange(self.run_items) * itemsize).ravel()
+        return np.add.outer(self.starts, np.arange(self.items) * itemsize).ravel()
+
+
+class Selection(NamedTuple):
+    """The items of ``array[index]``: a strided view at each position of the index's arrays."""
+
+    #: The address of each view.  It has the shape to which the index's arrays broadcast.
+    starts: Array
+    #: The axes of one view.
+    axes: list[Axis]
+    #: How many of them come before the axes of `starts` in the result.
+    place: int
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of the result."""
+        lengths = [length for length, _ in self.axes]
+        return (*lengths[: self.place], *self.starts.shape, *lengths[self.place :])
+
+    def runs(self, itemsize: int) -> Runs:
+        """Return the items in the C order of the result."""
+        starts, inner, items = self.starts.ravel(), self.axes[self.place :], 1
+        if 0 in self.shape:
+            return Runs(starts[:0], 1)
+        while inner and (inner[-1][0] == 1 or inner[-1][1] == items * itemsize):
+            items *= inner.pop()[0]
+        for length, stride in inner:
+            starts = np.add.outer(starts, np.arange(length) * stride).ravel()
+        for length, stride in reversed(self.axes[: self.place]):
+            starts = np.add.outer(np.arange(length) * stride, starts).ravel()
+        return Runs(starts, items)
 
 
 def address_of(array: Array) -> int:
@@ -36,91 +69,69 @@ def address_of(array: Array) -> int:
     return int(array.__array_interface__["data"][0])
 
 
-def select(array: Array, index: Any) -> Selection:
-    """Return the items of ``array[index]``, or raise numpy's own error for the index."""
-    items = index if isinstance(index, tuple) else (index,)
-    starts = _row_starts(array, items)
-    if starts is None:
-        return _select_sliced(array, items) or _select_items(array, items)
-    shape, run_items = starts.shape + array.shape[len(items) :], 1
-    if 0 in shape:
-        return Selection(shape, np.zeros(0, np.int64), 1)
-    axes = list(zip(array.shape, array.strides, strict=True))[len(items) :]
-    while axes and (axes[-1][0] == 1 or axes[-1][1] == run_items * array.itemsize):
-        run_items *= axes.pop()[0]
-    for length, stride in axes:
-        starts = np.add.outer(starts.ravel(), np.arange(length) * stride)
-    return Selection(shape, starts.ravel(), run_items)
-
-
-def _row_starts(array: Array, items: tuple[Any, ...]) -> Array | None:
-    """Return the addresses that valid integers for the first axes select; None for any other index."""
-    if not 0 < len(items) <= array.ndim:
+def locate(array: Array, index: Any) -> Selection | None:
+    """Return the items of ``array[index]``; None for an invalid index, and for some empty ones."""
+    try:
+        return _locate(array, index if isinstance(index, tuple) else (index,))
+    except (IndexError, ValueError, TypeError, OverflowError):
         return None
+
+
+def _locate(array: Array, items: tuple[Any, ...]) -> Selection:
+    advanced = {at: _convert(item) for at, item in enumerate(items) if not isinstance(item, _BASIC)}
+    named, ellipses = 0, 0
+    for at, item in enumerate(items):
+        is_mask = at in advanced and advanced[at].dtype.kind == "b"
+        named += advanced[at].ndim if is_mask else item is not None and item is not ...
+        ellipses += item is ...
+    if named > array.ndim or ellipses > 1:
+        raise IndexError
+    remaining = zip(array.shape, array.strides, strict=True)
     starts: Any = address_of(array)
-    for item, length, stride in zip(items, array.shape, array.strides, strict=False):
-        given = np.asarray(item)
-        if given.dtype.kind not in "iu" or not given.size or not (given.ndim or int(given) < length):
-            return None
-        positions = given.astype(np.int64)  # a copy, because another worker may be changing the index
-        unsigned = positions.view(np.uint64)
-        if unsigned.item(unsigned.argmax()) >= length:  # or negative
-            if positions.min() < -length or positions.max() >= length:
-                return None
-            positions %= length
-        positions *= stride
-        try:
-            starts = starts + positions
-        except ValueError:
-            return None
-    return np.asarray(starts)
-
-
-def _select_sliced(array: Array, items: tuple[Any, ...]) -> Selection | None:
-    """Select rows of a view, if only slices follow the integers; return None for any other index."""
-    count = len(items)
-    while count and isinstance(items[count - 1], _BASIC):
-        count -= 1
-    if count == len(items) or (count and _row_starts(array, items[:count]) is None):
-        return None
-    view = np.asarray(array)[(slice(None),) * count + items[count:]]
-    return select(view, items[:count]) if count else select(view[None], 0)
-
-
-def _select_items(array: Array, items: tuple[Any, ...]) -> Selection:
-    """Select single items, by numpy's rules for any mix of slices, masks and arrays of integers."""
-    shape = np.broadcast_to(np.False_, array.shape)[items].shape  # numpy checks the index
-    if 0 in shape:
-        return Selection(shape, np.zeros(0, np.int64), 1)
-    advanced = {at: _positions(item) for at, item in enumerate(items) if not isinstance(item, _BASIC)}
-    named = sum(isinstance(item, slice) for item in items) + sum(map(len, advanced.values()))
-    axes = zip(array.shape, array.strides, strict=True)
-    # The advanced indices broadcast together into `picked`.  Each other axis of the result has its offsets.
-    picked, place = np.asarray(address_of(array), np.int64), 0
-    offsets: list[Array] = []
-    for at, item in enumerate((*items, ...)):
+    axes: list[Axis] = []
+    place = 0
+    for at, item in enumerate(items):
         if at in advanced:
-            place = len(offsets)
-            for positions, (length, stride) in zip(advanced[at], axes, strict=False):
-                picked = picked + positions % length * stride
+            starts, place = starts + _offsets(advanced[at], remaining), len(axes)
         elif item is None:
-            offsets.append(np.zeros(1, np.int64))
+            axes.append((1, 0))
+        elif item is ...:
+            axes += itertools.islice(remaining, array.ndim - named)
         else:
-            slices = [slice(None)] * (array.ndim - named) if item is ... else [item]
-            for part, (length, stride) in zip(slices, axes, strict=False):
-                offsets.append(np.arange(*part.indices(length), dtype=np.int64) * stride)
-    is_adjacent = not advanced or max(advanced) - min(advanced) < len(advanced)
-    offsets.insert(place if is_adjacent else 0, picked)
-    starts = functools.reduce(np.add.outer, offsets)
-    return Selection(shape, np.reshape(starts, shape).ravel(), 1)
+            length, stride = next(remaining)
+            chosen = range(length)[item]
+            starts = starts + chosen.start * stride if chosen.start else starts
+            axes.append((len(chosen), chosen.step * stride if len(chosen) > 1 else 0))
+    # numpy moves the axes of the index's arrays to the front if other items separate these arrays.
+    is_adjacent = place and max(advanced) - min(advanced) < len(advanced)
+    return Selection(np.asarray(starts), [*axes, *remaining], place if is_adjacent else 0)
 
 
-def _positions(item: Any) -> tuple[Array, ...]:
-    """Return the positions that a valid advanced index selects on each axis that it covers."""
-    if not isinstance(item, np.ndarray | bool | np.bool_):
+def _convert(item: Any) -> Array:
+    """Return a mask, or a private copy of positions.  Another worker may be changing the original."""
+    if not isinstance(item, bool | np.bool_) and not getattr(item, "ndim", 0):
         with contextlib.suppress(TypeError):
-            item = operator.index(item)
+            return np.array(operator.index(item), np.int64)
     given = np.asarray(item)
-    if given.dtype.kind != "b":
-        return (given.astype(np.int64),)
-    return given.nonzero() if given.ndim else ()
+    if given.dtype.kind not in "biu":
+        raise IndexError
+    return given if given.dtype.kind == "b" else given.astype(np.int64, order="C")
+
+
+def _offsets(item: Array, axes: Iterator[Axis]) -> Any:
+    """Return the offsets in bytes that a mask or positions select, and consume their axes."""
+    if item.dtype.kind == "b":
+        covered = list(itertools.islice(axes, item.ndim))
+        if item.shape != tuple(length for length, _ in covered):
+            raise IndexError
+        if not covered:
+            return np.zeros(int(item), np.int64)
+        return sum(positions * stride for positions, (_, stride) in zip(item.nonzero(), covered, strict=True))
+    length, stride = next(axes)
+    unsigned = item.view(np.uint64)
+    if unsigned.item(unsigned.argmax()) >= length:  # or negative
+        if item.min() < -length or item.max() >= length:
+            raise IndexError
+        item %= length
+    item *= stride
+    return item

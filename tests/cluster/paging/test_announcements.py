@@ -13,7 +13,6 @@ from dsm.base.settings import settings
 from dsm.errors import PageTimeoutError, UsageError
 from dsm.testing import Cluster
 from dsm.worker.arrays import indices
-from dsm.worker.compat import numpy_subscripts
 
 pytestmark = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 
@@ -86,11 +85,11 @@ def test_an_augmented_assignment_fetches_its_pages_for_writing_at_once(pair):
 
 def _count_python_calls(node, rows):
     table = _table(node)
-    with mock.patch.object(indices, "ranges_of", wraps=indices.ranges_of) as ranges_of:
+    with mock.patch.object(indices, "select", wraps=indices.select) as select:
         for _ in range(100):
             table[rows]
             np.arange(SHAPE[0])[rows]
-    return ranges_of.call_count
+    return select.call_count
 
 
 def test_present_pages_and_private_arrays_cost_no_python_until_pages_are_missing_again(pair):
@@ -99,28 +98,6 @@ def test_present_pages_and_private_arrays_cost_no_python_until_pages_are_missing
     first, second = _rows(200).reshape(2, 100)
     assert pair[0].call(_read, first)[2] == 0
     assert pair[0].call(_read, second)[2] > 0
-
-
-def _alternate(node, batches):
-    """Return whether a long loop ends without the wrappers, and the announced pages of each batch."""
-    private, announced = np.zeros(1), []
-    for rows in batches:
-        for _ in range(20_000):
-            private[0]
-        if not announced:
-            is_unwrapped = numpy_subscripts.find_slots()[0] != node.wrapper
-        announced.append(_read(node, rows)[2])
-    return is_unwrapped, announced
-
-
-def _remember_wrapper(node):
-    node.wrapper = numpy_subscripts.find_slots()[0]
-
-
-def test_the_wrappers_leave_a_loop_over_items_and_return_for_fancy_indices(pair):
-    pair[0].call(_remember_wrapper)
-    is_unwrapped, announced = pair[0].call(_alternate, _rows(150).reshape(3, 50))
-    assert is_unwrapped and announced[0] == 0 and announced[-1] > 0
 
 
 def _errors(node):
@@ -143,7 +120,7 @@ def test_invalid_indices_raise_the_errors_of_numpy(pair):
 
 def _interrupt(node):
     table = _table(node)
-    interrupting = mock.patch.object(indices, "ranges_of", side_effect=KeyboardInterrupt)
+    interrupting = mock.patch.object(indices, "select", side_effect=KeyboardInterrupt)
     with interrupting, pytest.raises(KeyboardInterrupt):
         table[[1, 2]] = -1
     return table[1:3, 0].tolist()
@@ -154,24 +131,12 @@ def test_an_interrupt_during_an_announcement_is_raised_before_the_store(pair):
 
 
 def _run_out_of_memory(node):
-    with mock.patch.object(indices, "ranges_of", side_effect=MemoryError):
+    with mock.patch.object(indices, "select", side_effect=MemoryError):
         return _table(node)[[1, 2], 0].tolist()
 
 
 def test_a_subscript_works_if_its_announcement_lacks_memory(pair):
     assert pair[0].call(_run_out_of_memory) == [1, 2]
-
-
-def _count_refusals(node):
-    table = node.array("bounded", SHAPE, consistency="bounded", max_staleness=60)
-    with mock.patch.object(indices, "ranges_of", wraps=indices.ranges_of) as ranges_of:
-        for rows in _rows(100).reshape(5, 20):
-            table[rows]
-    return ranges_of.call_count
-
-
-def test_a_worker_stops_announcing_after_a_refusal(pair):
-    assert pair[0].call(_count_refusals) <= 2
 
 
 def test_the_switch_turns_announcements_off(monkeypatch):
@@ -248,7 +213,7 @@ def test_pages_whose_guards_change_in_batches_are_never_stale():
 
 def _list_announcements(node, rows):
     table = _table(node)
-    with mock.patch.object(indices, "_announce", return_value=True) as announce:
+    with mock.patch.object(indices, "_announce") as announce:
         for _ in range(2):
             announce.reset_mock()
             table[rows] += table[rows]
@@ -256,53 +221,15 @@ def _list_announcements(node, rows):
 
 
 def test_an_update_asks_for_write_access_only_once_before_its_store(pair):
-    assert pair[0].call(_list_announcements, _rows(50)) == [True, False, False, True]
-
-
-def _prefetch(node, rows):
-    node.prefetch(_table(node)[:rows], write=True)
-
-
-@pytest.mark.parametrize("rows", [SHAPE[0], SHAPE[0] - 1])
-def test_an_index_runs_no_python_if_the_node_may_write_every_page(pair, rows):
-    pair[0].call(_prefetch, rows)
-    assert (pair[0].call(_count_python_calls, _rows(50)) == 0) == (rows == SHAPE[0])
-
-
-def _update_the_last_rows(node, is_augmented):
-    """Return how many subscripts ran Python."""
-    table, other, rows = _table(node), node.array("other", SHAPE), np.arange(SHAPE[0] - 50, SHAPE[0])
-    with mock.patch.object(indices, "_fingerprint", wraps=indices._fingerprint) as fingerprint:
-        if is_augmented:
-            table[rows] += 1
-        else:
-            other[rows] = table[rows]
-            table[rows] = 1
-    return fingerprint.call_count
-
-
-@pytest.mark.parametrize(("is_augmented", "calls"), [(True, 2), (False, 3)])
-def test_python_sees_the_store_after_a_load_that_fetched_the_last_missing_pages(pair, is_augmented, calls):
-    pair[0].call(_prefetch, SHAPE[0] - 50)
-    assert pair[0].call(_update_the_last_rows, is_augmented) == calls
+    assert pair[0].call(_list_announcements, _rows(50)) == [True, False, True]
 
 
 def _gather_densely(node):
-    """Return the pages that five gathers announced, and how many of the gathers ran Python."""
     column, before = _table(node)[:, 0], _counts(node)
     rows = np.random.default_rng(0).integers(0, SHAPE[0], 50 * SHAPE[0])
-    with mock.patch.object(indices, "ranges_of", wraps=indices.ranges_of) as ranges_of:
-        for _ in range(5):
-            assert (column[rows] == rows).all()
-    return (_counts(node) - before)[2], ranges_of.call_count
+    assert (column[rows] == rows).all()
+    return (_counts(node) - before)[2]
 
 
 def test_a_sample_of_a_dense_index_is_announced(pair):
-    announced, _ = pair[0].call(_gather_densely)
-    assert announced > SHAPE[0] // 2  # on a busy machine, a thread may stop waiting
-
-
-def test_a_dense_index_runs_python_only_twice_if_its_pages_are_present(pair):
-    pair[0].call(_read, _rows(1))  # so that the second node may not write every page
-    _, calls = pair[1].call(_gather_densely)
-    assert calls == 2
+    assert pair[0].call(_gather_densely) > SHAPE[0] // 2  # on a busy machine, a thread may stop waiting

@@ -15,7 +15,7 @@ import pytest
 from dsm.base.settings import settings
 from dsm.errors import ClosedError, OwnerDiedError, PageLostError, PageTimeoutError
 from dsm.testing import Cluster
-from dsm.worker.arrays import indices
+from dsm.worker.arrays import rows as row_calls
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
@@ -85,6 +85,7 @@ def _compare(node, statement):
     [
         ("a[i] += (x := a[i]) * 2", 900),
         ("a[i] = 7", 300),
+        ("a.reshape(-1)[32:-32].reshape(-1, 64)[i[i > 0] - 1] += 1", 1200),  # each row lies on two pages
         ("a[i - len(a)] = np.arange(64, dtype='i2')", 300),
         ("j = i.astype('u2').reshape(3, 100); a[j] -= (x := a[j])", 900),
         ("a[i, 5] *= (x := a[i, 5])", 900),
@@ -93,7 +94,7 @@ def _compare(node, statement):
         ("a[np.r_[i, i[:50]]] = np.arange(350)[:, None]", 300),
         ("a.view('>m8[s]')[i] += 1", 600),
         ("a.view('u1')[i, 1:23] += 9", 600),
-        ("a[np.arange(0, len(a), 8)] += 1", 10_000),  # more than the control block holds
+        ("a[np.arange(0, len(a), 8)] += 1", 10_000),  # the store needs several batches
     ],
 )
 def test_a_sparse_update_moves_rows_and_no_pages(user, statement, rows):
@@ -123,30 +124,30 @@ def test_other_subscripts_and_errors_are_left_to_numpy(user, statement):
 
 
 def _add(node, steps, synchronizes=True):
-    """Return the remote rows and the fetched pages of each step."""
-    table, counter, counts = _table(node), node.atomic("steps"), [_counts(node)]
+    """Return the remote rows of each step."""
+    table, counter, counts = _table(node), node.atomic("steps"), [_counts(node)[0]]
     for _ in range(steps):
         table[ROWS] += 1
         if synchronizes:
             counter.store(0)
-        counts.append(_counts(node))
-    return np.diff(counts, axis=0)
+        counts.append(_counts(node)[0])
+    return np.diff(counts)
 
 
 def _added(node):
     return set((_table(node)[ROWS] - _initial()[ROWS]).flat)
 
 
-@pytest.mark.parametrize(("synchronizes", "remote_steps"), [(True, 9), (False, 4)])
-def test_pages_move_to_a_node_that_keeps_updating_them(user, synchronizes, remote_steps):
-    counts = user.call(_add, 12, synchronizes)
-    assert list(counts[:, 0]) == [600] * remote_steps + [0] * (12 - remote_steps)
-    assert user.call(_added) == {12}
+@pytest.mark.parametrize(("synchronizes", "steps"), [(True, 20), (False, 6)])
+def test_pages_move_to_a_node_that_keeps_updating_them(user, synchronizes, steps):
+    counts = user.call(_add, steps, synchronizes)
+    assert (counts[0], counts[-1]) == (600, 0)
+    assert user.call(_added) == {steps}
 
 
 def _evaluate_after_training(node):
     table, counter, before = _table(node), node.atomic("steps"), _counts(node)
-    for step in range(30):
+    for step in range(50):
         rows = ROWS if step else ROWS[:1]
         values = table[rows]
         if not step:
@@ -156,21 +157,7 @@ def _evaluate_after_training(node):
 
 
 def test_pages_are_cached_even_if_a_load_is_mistaken_for_an_update(user):
-    assert 0 < user.call(_evaluate_after_training) <= 18 * len(ROWS)
-
-
-def _update_and_take(node):
-    """Return the remote rows of each step."""
-    table, counts = _table(node), [_counts(node)[0]]
-    for rows in np.sort(ROWS)[:130] + np.array([[0], [SHAPE[0] // 2]]):
-        table[rows] += 1
-        table.take(rows, 0)
-        counts.append(_counts(node)[0])
-    return list(np.diff(counts))
-
-
-def test_updates_fetch_their_pages_if_the_program_needs_them_anyway(user):
-    assert user.call(_update_and_take) == [260, 0]
+    assert 0 < user.call(_evaluate_after_training) <= 30 * len(ROWS)
 
 
 def _update_under_signals(node):
@@ -194,7 +181,7 @@ def test_a_signal_handler_may_wait_for_another_update(user):
 
 
 def _store_without_memory(node):
-    with mock.patch.object(indices, "_announce", side_effect=MemoryError), pytest.raises(MemoryError):
+    with mock.patch.object(row_calls, "call", side_effect=MemoryError), pytest.raises(MemoryError):
         _table(node)[ROWS] = 0
 
 
@@ -354,5 +341,5 @@ def test_a_store_has_no_effect_after_its_node_is_closed():
 def test_a_store_fails_if_the_owner_dies():
     with Cluster(nodes=2, workers=2) as cluster, _store_in_flight(cluster) as stored:
         os.kill(cluster.managers[1].pid, signal.SIGKILL)
-        with pytest.raises(PageLostError, match="node 1 died"):
+        with pytest.raises(PageLostError, match="node 1 has died"):
             stored.result()

@@ -6,7 +6,9 @@ from unittest import mock
 
 from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.release.fence import Fence
-from dsm.protocol.coherence.remote_access import RemoteAccess
+from dsm.protocol.coherence.rows.base import LOAD
+from dsm.protocol.coherence.rows.service import RowService
+from dsm.protocol.coherence.rows.serving import RowServer
 from simulator.mutants import Mutants
 from simulator.release.frames import TwinningNode
 from simulator.release.races import CheckedNode
@@ -55,20 +57,20 @@ def no_interval_without_notices(note_changes, fence):
 # -- remote access ---------------------------------------------------------------------------------------
 
 
-@remote_mutant(84, breaks=RemoteAccess._owned)
-def copies_ignored(owned, access, region, *arguments):
+@remote_mutant(84, breaks=RowServer._permitted)
+def copies_ignored(permitted, server, region, batch, pages):
     """A home serves rows of a page that other nodes have copied."""
     with mock.patch.object(region.table.copysets, "words", region.table.copysets.words * 0):
-        return owned(access, region, *arguments)
+        return permitted(server, region, batch, pages)
 
 
-@remote_mutant(84, breaks=RemoteAccess._owned)
-def stored_beside_twin(owned, access, region, offsets, size, is_store):
+@remote_mutant(84, breaks=RowServer._permitted)
+def stored_beside_twin(permitted, server, region, batch, pages):
     """A home stores rows in a page that has a twin."""
-    return owned(access, region, offsets, size, False)
+    with mock.patch.object(batch, "operation", LOAD):
+        return permitted(server, region, batch, pages)
 
 
-@remote_mutant(87, breaks=RemoteAccess._note_served)
-def remote_store_unrecorded(note_served, access, call, served):
+@remote_mutant(87, breaks=RowService._record)
+def remote_store_unrecorded(record, service, batch):
     """A node does not record the rows that it has stored remotely."""
-    call.served[served] = True

@@ -1,11 +1,15 @@
-"""Deliberate bugs in `take` and `add_at`."""
+"""Deliberate bugs in `take`, `add_at` and remote access."""
 
 from __future__ import annotations
+
+from unittest import mock
 
 from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.protocol.coherence.bounded import BoundedRegion, BoundedRequester
+from dsm.protocol.coherence.rows.base import LOAD
 from dsm.protocol.coherence.rows.requester import RowRequester
+from dsm.protocol.coherence.rows.service import RowService
 from dsm.protocol.coherence.rows.serving import RowServer
 from dsm.protocol.coherence.sequential.bulk import BulkRequests
 from simulator.bounded import BoundedShape
@@ -14,8 +18,8 @@ from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 
 #: By the model to which the callers are added.
-BY_MODEL = {name: Mutants() for name in ("savepoints", "release", "bounded")}
-savepoints, release, bounded = BY_MODEL.values()
+BY_MODEL = {name: Mutants() for name in ("sequential", "savepoints", "release", "bounded")}
+sequential, savepoints, release, bounded = BY_MODEL.values()
 
 
 class HotPages(BoundedShape):
@@ -38,7 +42,7 @@ def added_to_a_copy(permitted, server, region, batch, pages):
 def unanswered_addition_repeated(node_lost, requester, node):
     """A node sends an addition again if it does not know whether a dead owner has done it."""
     for asked in requester.asked.values():
-        asked.is_sent = False
+        asked.may_write = False
     node_lost(requester, node)
 
 
@@ -67,3 +71,48 @@ def copy_outlives_call(expire_now, region, pages, then):
 def copy_in_flight_ignored(reads_of, requester, pages):
     """A copy from before a call arrives after it."""
     return set()
+
+
+# -- remote access -----------------------------------------------------------------------------------------
+
+
+@sequential(84, breaks=RowServer._permitted)
+def copy_served(permitted, server, region, batch, pages):
+    """A node stores rows in a read-only copy."""
+    with mock.patch.object(batch, "operation", LOAD if batch.operation.may_decline else batch.operation):
+        return permitted(server, region, batch, pages)
+
+
+@sequential(84, breaks=RowServer._blocked)
+def pinned_row_served(blocked, server, region, batch, pages):
+    """A node serves remote access from a pinned page."""
+    return not batch.operation.may_decline and blocked(server, region, batch, pages)
+
+
+@sequential(85, breaks=RowRequester._deadline)
+def store_never_expires(deadline, requester, batch, node):
+    """A store has no deadline."""
+    deadline(requester, batch, node)
+    return 1 << 62
+
+
+@sequential(85, breaks=RowService.abandon)
+def death_reported_early(abandon, service, batch):
+    """A node reports the death of a worker whose store is still in flight."""
+    batch.expires = 0
+    abandon(service, batch)
+
+
+@sequential(85, breaks=RowService.age, faults=AlwaysFaults)
+def timeout_before_expiry(age, service):
+    """A thread times out while its store can still take effect."""
+    with mock.patch.object(service, "_has_expired", return_value=True):
+        age(service)
+
+
+@sequential(85, breaks=RowRequester.node_lost, faults=AlwaysFaults)
+def unanswered_store_repeated(node_lost, requester, node):
+    """A node stores rows again if it does not know whether a dead owner has done so."""
+    for asked in requester.asked.values():
+        asked.may_write &= asked.round.batch.operation.adds
+    node_lost(requester, node)

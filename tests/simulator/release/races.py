@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from dsm.errors import Status
 from dsm.manager.races.history import WriteHistory
-from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
+from dsm.protocol.coherence.messages import RowAnswer, RowRequest
 from dsm.protocol.coherence.release.fence import _INTERNAL
-from dsm.protocol.coherence.remote_access import RemoteAccess, RowCall
+from dsm.protocol.coherence.rows.base import LOAD, PIECE, SERVED, STORE, Batch, RowError
 from dsm.protocol.races.checker import Checker
 from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, ChangeRecorder
 from dsm.protocol.sync.home import SyncHome
@@ -29,6 +29,7 @@ from simulator.release.frames import Byte, touched_pages
 from simulator.release.node import Pending, ReleaseThread
 from simulator.release.program import ReleaseStyle, releases
 from simulator.release.truth import PAGE_BYTES, ReleaseTruth, Write
+from simulator.rows import RowNode, SimulatedHost
 from simulator.world import Violation
 
 #: The distance between the simulated bytes in a real block.  Some of them share a 64-bit mask.
@@ -169,85 +170,87 @@ class CheckedNode(CrampedNode):
         super()._send(pending, time)
 
 
-class _ThreadRows(NamedTuple):
-    """The `RowMemory` for a thread's access to one cell, in the frames of the serving node."""
+class _ThreadHost(SimulatedHost):
+    """Accesses a thread's cell remotely.  One piece stands for the cell."""
 
-    node: RemoteCheckedNode
-    thread: ReleaseThread
+    def __init__(self, node: RemoteCheckedNode) -> None:
+        super().__init__(node)
+        #: The thread of each batch, and the arguments of the fault that a call replaces.
+        self.threads: dict[Batch, ReleaseThread] = {}
+        self._faults: dict[Batch, tuple] = {}
+        self.service.recorders.append(self._stored)
 
-    def accessible(self, offsets):
-        return np.ones(len(offsets), np.bool_)
+    def maybe_begin(self) -> None:
+        """Start no calls of imaginary threads."""
 
-    def load(self, offsets):
-        for truth, frame, page, offset in self._bytes(offsets):
-            truth.found(self.thread, page, offset, frame[offset])
-        return np.zeros(len(offsets), "V1")
+    def try_remote(self, what: tuple, offset: int) -> None:
+        thread, region, _, write = what
+        pieces = np.array([(offset, 0, 8, 0)], PIECE)
+        batch = Batch(region, STORE if write else LOAD, pieces, memoryview(bytearray(8)), thread.waiter)
+        self.threads[batch], self._faults[batch] = thread, what
+        self.service.call(batch)
 
-    def store(self, offsets, rows) -> None:
-        number = self.node.world.fresh_value()
-        for truth, frame, page, offset in self._bytes(offsets):
-            truth.wrote(self.thread, page, offset, number)
-            frame[offset] = number
-            self.node.losses.tally["bytes stored remotely"] += 1
+    def asked(self, sender: int, request: RowRequest) -> None:
+        requester, batch = self._node.network.node(sender), self.batch_for(request)
+        self.threads[batch] = requester.row_host.threads[
+            requester.rows.requester.asked[request.number].round.batch
+        ]
+        self.service.serve(sender, request.number, request.time, batch)
 
-    def _bytes(self, offsets):
-        word = self.thread.program[self.thread.position]
-        home, [(page, first, _)] = self.node.regions[word.region], word.accesses
-        for offset in range(first, first + word.width) if len(offsets) else ():
-            yield home.truth, home.frames[page], page, offset
+    def _cell(self, batch: Batch) -> tuple[int, range]:
+        word = self.threads[batch].program[self.threads[batch].position]
+        [(page, first, _)] = word.accesses
+        return page, range(first, first + word.width)
+
+    def access(self, batch: Batch, pieces: Any) -> None:
+        node, thread, (page, offsets) = self._node, self.threads[batch], self._cell(batch)
+        home, number = node.regions[batch.region], node.world.fresh_value()
+        for offset in offsets:
+            if batch.operation is LOAD:
+                home.truth.found(thread, page, offset, home.frames[page][offset])
+                continue
+            home.truth.wrote(thread, page, offset, number)
+            home.frames[page][offset] = number
+            node.losses.tally["bytes stored remotely"] += 1
+
+    def _stored(self, batch: Batch, pieces: Any) -> None:
+        page, offsets = self._cell(batch)
+        self._node._record(batch.region, [(page, offset, 0) for offset in offsets])
+
+    def wake(self, batch: Batch, error: RowError | None) -> None:
+        node, thread, what = self._node, self.threads.pop(batch), self._faults.pop(batch)
+        if batch.routes[0] != SERVED:
+            node.post((partial(CheckedNode.fault, node), what))
+            return
+        node.release(batch.waiter)
+        thread.waiting, thread.waiter = False, 0
+        thread._next()
 
 
-class RemoteCheckedNode(CheckedNode):
-    """Usually tries remote access instead of a fault.  A row of one byte stands for the thread's cell."""
+class RemoteCheckedNode(RowNode, CheckedNode):
+    """Usually tries remote access instead of a fault."""
+
+    host_class = _ThreadHost
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.remote = RemoteAccess(self.engine, self._rows, lambda: 0, self.tell, self._ended)
-        self.remote.set_recorder(self._stored)
-        #: Waiter -> its call, and the arguments of its fault.
-        self._calls: dict[int, tuple[RowCall, tuple]] = {}
-        self.receivers[RemoteRequest] = self._serve
-        self.receivers[RemoteAnswer] = lambda sender, it: self.remote.answered(sender, it, self.world.now)
+        self.receivers[RowAnswer] = self._answered
+
+    def _answered(self, sender: int, answer: RowAnswer) -> None:
+        self.rows.requester.answered(sender, answer)
+        self.rows.advance()
 
     def fault(self, what) -> None:
-        thread, region, page, write = what
+        thread, region, page, _ = what
         is_one_cell = not thread.worker.dead and len(thread.program[thread.position].accesses) == 1
-        if not is_one_cell or self.world.random.random() < 0.1:
+        if is_one_cell and self.world.random.random() < 0.9:
+            self.row_host.try_remote(what, page * self._infos[region].options.page_size)
+        else:
             super().fault(what)
-            return
-        offsets = np.array([page * self._infos[region].options.page_size])
-        call = RowCall(thread.waiter, region, write, offsets, np.zeros(1, "V1"), np.zeros(1, np.bool_))
-        self._calls[thread.waiter], self._served_thread = (replace(call), what), thread
-        self.engine.nodes = tuple(node.number for node in self.network.nodes)
-        self.remote.begin(call, self.world.now)
 
-    def lost(self, number: int) -> None:
-        super().lost(number)
-        self.remote.node_lost(number)
-
-    def _serve(self, sender: int, request: RemoteRequest) -> None:
-        requester = self.network.node(sender)
-        self._served_thread = requester.slots[requester.remote.asked[request.number].call.waiter]
-        self.remote.serve(sender, request, self.world.now)
-
-    def _rows(self, region: int, size: int) -> _ThreadRows:
-        return _ThreadRows(self, self._served_thread)
-
-    def _stored(self, call: RowCall, offsets) -> None:
-        thread = self.slots[call.waiter]
-        word = thread.program[thread.position]
-        [(page, first, _)] = word.accesses
-        self._record(call.region, [(page, offset, 0) for offset in range(first, first + word.width)])
-
-    def _ended(self, waiter: int, status: int, node: int) -> None:
-        call, what = self._calls.pop(waiter)
-        if not call.served[0]:
-            self.post((super().fault, what))
-            return
-        thread = what[0]
-        self.release(waiter)
-        thread.waiting, thread.waiter = False, 0
-        thread._next()
+    def age(self, _: Any) -> None:
+        """Time out no remote access, whose thread must stay at its cell until the owner has answered."""
+        CheckedNode.age(self, None)
 
 
 class MostlyLoneThreads(ReleaseShape):

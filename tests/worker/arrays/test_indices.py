@@ -3,12 +3,17 @@
 import numpy as np
 import pytest
 
-from dsm.worker.arrays.indices import ranges_of
+from dsm.worker.arrays import indices
 
 PAGE = 4096
 BASE = np.zeros((60, 50, 700), "i8")
 BASE.flat = BASE.ctypes.data + 8 * np.arange(BASE.size)  # each item is its own address
 VIEWS = [BASE, BASE[::-1, 3:, ::2], BASE.T, BASE[5], BASE[:, ::-3, 9], BASE.reshape(-1)]
+
+
+def ranges_of(array, index):
+    selection = indices.select(array, index)
+    return selection and indices.ranges_of(array, selection)
 
 
 def _draw_item(random, length, count):
@@ -71,7 +76,6 @@ ROWS = np.arange(3)
         np.array([1.0]),
         np.array([], int),
         np.array(["a"]),
-        np.array(True),
         *([np.zeros((1,) * 33, int)] if np.__version__ >= "2" else []),
         [],
         [2**70],

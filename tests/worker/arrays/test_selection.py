@@ -1,4 +1,4 @@
-"""`select` finds the items that numpy selects, with memory that does not depend on the array's size."""
+"""`locate` finds the items that numpy selects, with memory that does not depend on the array's size."""
 
 import tracemalloc
 
@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsm.worker.arrays.selection import address_of, select
+from dsm.worker.arrays.selection import address_of, locate
 
 
 class One:
@@ -32,12 +32,13 @@ def test_any_index_selects_what_numpy_selects(items, ndim, step):
     try:
         expected = array[items]
     except IndexError:
-        with pytest.raises(IndexError):
-            select(array, items)
+        assert locate(array, items) is None
         return
-    selection = select(array, items)
+    if not (selection := locate(array, items)):
+        assert not expected.size
+        return
     assert selection.shape == expected.shape
-    assert ((selection.addresses(8) - address_of(numbers)) // 8).tolist() == expected.ravel().tolist()
+    assert ((selection.runs(8).addresses(8) - address_of(numbers)) // 8).tolist() == expected.ravel().tolist()
 
 
 @pytest.mark.parametrize("index", [np.s_[..., [5]], np.s_[..., 5], np.s_[None, [5]], np.s_[5, True]], ids=str)
@@ -45,7 +46,7 @@ def test_one_item_of_a_long_vector_needs_little_memory(index):
     vector = np.empty(1 << 23, "u1")
     tracemalloc.start()
     try:
-        assert select(vector, index).starts.tolist() == [address_of(vector) + 5]
+        assert locate(vector, index).runs(1).starts.tolist() == [address_of(vector) + 5]
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()

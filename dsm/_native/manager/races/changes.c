@@ -1,5 +1,6 @@
 /* Finds the bytes that this node's workers have changed, as one mask for each block. */
 #include "common/races.h"
+#include "common/rows.h"
 #include "manager/diffs/diff.h"
 #include "manager/diffs/lines.h"
 #include "manager/diffs/runs.h"
@@ -41,11 +42,10 @@ uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const ui
   return found;
 }
 
-uint64_t dsm_changes_in_rows(const uint64_t *offsets, uint64_t count, uint64_t bytes, uint32_t places,
-                             struct dsm_change *out) {
+uint64_t dsm_changes_in_rows(const struct dsm_piece *pieces, uint64_t count, uint32_t places, struct dsm_change *out) {
   uint64_t found = 0;
-  for (const uint64_t *offset = offsets; offset < offsets + count; offset++) {
-    for (uint64_t at = *offset, end = at + bytes; at < end; at = (at | 63) + 1) {
+  for (const struct dsm_piece *piece = pieces; piece < pieces + count; piece++) {
+    for (uint64_t at = piece->offset, end = at + piece->count; at < end; at = (at | 63) + 1) {
       uint32_t block = (uint32_t)(at >> DSM_BLOCK_SHIFT);
       if (!found || out[found - 1].block != block) out[found++] = (struct dsm_change){.block = block, .places = places};
       uint64_t ones = end - at < 64 ? (UINT64_C(1) << (end - at)) - 1 : UINT64_MAX;

@@ -228,7 +228,6 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
     store_relaxed(&dsm_worker.control_block->slots[slot].mapped_at, end);
     dsm_slot_free((uint32_t)slot);
     count_fault(fault->need, end - start);
-    dsm_subscripts_restore();
     dsm_report_use(fault->region, fault->page, fault->page + 1, fault->need == DSM_WRITE);
   }
   if (status) {

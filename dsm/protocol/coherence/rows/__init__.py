@@ -1,1 +1,1 @@
-"""`Node.take` and `Node.add_at` between managers (docs/internals/rows.md)."""
+"""Moves rows between managers, for `Node.take`, `Node.add_at` and remote access (docs/internals/rows.md)."""

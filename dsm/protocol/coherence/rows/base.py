@@ -26,38 +26,49 @@ Steps: TypeAlias = Generator[Condition, None, None]
 
 #: A *piece* is the part of a row that lies on one page of 4 KiB; see `struct dsm_piece`.
 PIECE = np.dtype([("offset", "<i8"), ("at", "<u4"), ("count", "<u2"), ("is_final", "<u2")])
-#: The *route* of a piece is `SERVED`, or the node to ask next.  A directory adds `FINAL` to the owner.
-SERVED, FINAL = -1, 1 << 14
+#: The *route* of a piece is `SERVED`, `DECLINED`, or the node to ask next.  A directory adds `FINAL` to the
+#: owner.
+SERVED, DECLINED, FINAL = -1, -2, 1 << 14
 
+_NO_ROUTES: Numbers = np.zeros(0, np.int64)
 _NUMPY_TYPES = re.compile(r"([<>|][biufcmM]\d{1,2}(\[\w+\])?( |$)){2}")
 _BFLOAT16_VALUE_BYTES = {"bfloat16 bfloat16": 2, "bfloat16 <f4": 4, "bfloat16 <f8": 8}
 
 
 class Operation(NamedTuple):
-    """A load of bytes, or an addition of values to items."""
+    """A load or store of bytes, or an addition of values to items."""
 
-    #: The dtypes of the items and the values, such as ``<f4 <f8``; empty for a load.
-    types: str
-    adds: bool
-    item_bytes: int
-    value_bytes: int
+    #: "take", "load", "store", or the dtypes of an addition's items and values, such as ``<f4 <f8``.
+    name: str
+    item_bytes: int = 1
+    value_bytes: int = 1
+    writes: bool = False
+    adds: bool = False
+    #: True for remote access: no node fetches a page for it, and the thread handles the declined pieces.
+    may_decline: bool = False
+
+
+TAKE = Operation("take")
+LOAD = Operation("load", may_decline=True)
+STORE = Operation("store", writes=True, may_decline=True)
+_COPIES = {each.name: each for each in (TAKE, LOAD, STORE)}
 
 
 @functools.lru_cache(256)
-def parse_operation(types: str) -> Operation | None:
-    """Return the operation for `Operation.types`, or None if a manager cannot perform it."""
-    if not types:
-        return Operation(types, False, 1, 1)
-    if types in _BFLOAT16_VALUE_BYTES:
-        return Operation(types, True, 2, _BFLOAT16_VALUE_BYTES[types])
-    if not _NUMPY_TYPES.fullmatch(types):
+def parse_operation(name: str) -> Operation | None:
+    """Return the operation with a name, or None if a manager cannot perform it."""
+    if name in _COPIES:
+        return _COPIES[name]
+    if name in _BFLOAT16_VALUE_BYTES:
+        return Operation(name, 2, _BFLOAT16_VALUE_BYTES[name], writes=True, adds=True)
+    if not _NUMPY_TYPES.fullmatch(name):
         return None
     try:
-        item, value = (np.zeros(1, name) for name in types.split())
+        item, value = (np.zeros(1, dtype) for dtype in name.split())
         np.add.at(item, [0], value)
     except (TypeError, ValueError, OverflowError):
         return None
-    return Operation(types, True, item.itemsize, value.itemsize)
+    return Operation(name, item.itemsize, value.itemsize, writes=True, adds=True)
 
 
 class Batch(msgspec.Struct, eq=False):
@@ -66,10 +77,14 @@ class Batch(msgspec.Struct, eq=False):
     region: int
     operation: Operation
     pieces: Pieces
-    #: The values to add, or room for the loaded bytes.
+    #: The values to write, or room for the loaded bytes.
     data: memoryview
     #: The thread that waits for a call; None for a request.
     waiter: int | None = None
+    #: One for each piece.
+    routes: Numbers = _NO_ROUTES
+    #: From this time on, by this node's clock, none of the pieces can be stored.
+    expires: int = 0
     #: `Engine.ages` at the latest progress.
     age: int = 0
     #: The number of unfinished releases that the batch has started.
@@ -91,11 +106,11 @@ class RowError(Exception):
 class RowBackend(Protocol):
     """The manager or the simulator.  Callbacks run in order with the engine's effects."""
 
-    def access(self, batch: Batch, pieces: Pieces) -> None:
-        """Load pieces from their frames into the batch's data, or add its values to them."""
+    def clock(self) -> int:
+        """Return this node's monotonic time in nanoseconds."""
 
-    def count_items(self, pieces: Pieces) -> int:
-        """Return the number of items in some pieces."""
+    def access(self, batch: Batch, pieces: Pieces) -> None:
+        """Perform the batch's operation on the frames of some pieces."""
 
     def pack(self, batch: Batch, pieces: Pieces) -> memoryview:
         """Return the data of some pieces without gaps, for the next message."""
@@ -127,8 +142,13 @@ class RowBackend(Protocol):
     def send(self, node: int, message: RowRequest | RowAnswer) -> bool:
         """Send a message; return False if the link has closed."""
 
-    def wake(self, waiter: int, error: RowError | None) -> None:
+    def wake(self, batch: Batch, error: RowError | None) -> None:
         """End the call of a thread."""
+
+
+def count_items(pieces: Pieces) -> int:
+    """Return the number of items in some pieces."""
+    return int(np.add.reduce(pieces["count"], dtype=np.int64))
 
 
 def wait_for(start: Callable[..., None], *arguments: object) -> Steps:

@@ -1,18 +1,19 @@
 """Carries out a worker's call: sends its pieces to their owners, in rounds of one request for each node.
 
 A piece is in at most one request at a time, and moves on only if the answer shows that it was not served.  So
-no value is added twice.
+no value is added or stored twice.
 """
 
 from __future__ import annotations
 
+import itertools
 from functools import partial
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from dsm.base.limits import MAX_NODES, MAX_UNREAD_BYTES
+from dsm.base.limits import MAX_NODES, MAX_UNREAD_BYTES, REMOTE_EXPIRY_NS, REMOTE_STORE_NS
 from dsm.errors import Status, WireError
 from dsm.protocol.coherence.bounded import BoundedRegion
 from dsm.protocol.coherence.engine import AnyRegion, Engine
@@ -21,13 +22,16 @@ from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.release import intervals
 from dsm.protocol.coherence.rows.base import (
+    DECLINED,
     FINAL,
     SERVED,
+    STORE,
     Batch,
     Numbers,
     RowBackend,
     RowError,
     Steps,
+    count_items,
     wait_for,
 )
 from dsm.protocol.coherence.rows.serving import RowServer, pages_of
@@ -36,11 +40,14 @@ from dsm.protocol.vector_time import covers, join
 _INVALID, _EXCLUSIVE = int(State.INVALID), int(State.EXCLUSIVE)
 #: The size of the unanswered requests to one node.  A link closes if its queue grows too long.
 _MAX_UNANSWERED_BYTES = MAX_UNREAD_BYTES // 8
+#: For remote access: enough for a stale guess, the directory, the owner, and some stores that expire.
+_MAX_ROUNDS = 8
+#: A sample of another node's clock is used for this long.  `REMOTE_EXPIRY_NS` allows a drift of 0.25 %.
+_CLOCK_SAMPLE_NS = 10_000_000_000
 
 
 class _Round(msgspec.Struct, eq=False):
     batch: Batch
-    routes: Numbers
     #: True if all routes to other nodes are guesses, so none is final or worth learning.
     is_guessed: bool
     unanswered: int = 0
@@ -55,8 +62,8 @@ class _Asked(msgspec.Struct):
     #: Positions in the batch's pieces.
     chosen: Numbers
     data_bytes: int
-    #: False if the link had already closed.
-    is_sent: bool
+    #: False for a load, if the link had already closed, or if the store had expired from the start.
+    may_write: bool
 
 
 class RowRequester:
@@ -70,17 +77,21 @@ class RowRequester:
         self._last_number = 0
         #: By region, block and page: 1 + the node that last served the page or one of its block, or 0.
         self._guesses: dict[int, npt.NDArray[np.int16]] = {}
+        #: Node -> its clock in its latest answer, and this node's clock when that answer arrived.
+        self._clocks: dict[int, tuple[int, int]] = {}
         #: The pieces that other nodes have served for this one.
         self.pieces_served = 0
 
     def call(self, batch: Batch) -> Steps:
-        """Serve all pieces, in program order with the thread's loads and stores (ordering rule 86)."""
+        """Serve or decline all pieces, in the thread's program order (ordering rule 86)."""
         if batch.operation.adds and self._server.region_of(batch).needs_releases:
             yield from wait_for(self._host.release)
-        routes, is_guessed = self._first_routes(self._server.region_of(batch), batch)
-        yield from self._run_round(_Round(batch, routes, is_guessed))
-        while np.count_nonzero(routes != SERVED):
-            yield from self._run_round(_Round(batch, routes, False))
+        batch.routes, is_guessed = self._first_routes(self._server.region_of(batch), batch)
+        for rounds in itertools.count(1):
+            yield from self._run_round(_Round(batch, is_guessed and rounds == 1))
+            is_last = batch.operation.may_decline and rounds == _MAX_ROUNDS
+            if is_last or not np.count_nonzero(batch.routes >= 0):
+                break
         yield from self._drop_stale_copies(batch)
 
     def _first_routes(self, region: AnyRegion, batch: Batch) -> tuple[Numbers, bool]:
@@ -109,11 +120,11 @@ class RowRequester:
         guesses.put(pages, node + 1)
 
     def _run_round(self, this: _Round) -> Steps:
-        batch, routes, engine = this.batch, this.routes, self._engine
+        batch, routes, engine = this.batch, this.batch.routes, self._engine
         if not this.is_guessed:
             batch.pieces["is_final"] = is_final = routes >= FINAL
             routes -= is_final * FINAL
-        shares, is_left = {}, routes != SERVED
+        shares, is_left = {}, routes >= 0
         while is_left[first := is_left.argmax()]:
             is_alike = routes == routes[first]
             shares[routes.item(first)] = is_alike.nonzero()[0]
@@ -125,7 +136,7 @@ class RowRequester:
             self._ask(this, node, chosen)
         if own is not None:
             try:
-                yield from self._server.serve(batch, own, routes)
+                yield from self._server.serve(batch, own)
             except RowError as error:
                 if error.status == Status.PAGE_TIMEOUT:
                     raise
@@ -139,18 +150,25 @@ class RowRequester:
         return sum(each.data_bytes + 2 * each.chosen.nbytes for each in earlier) < _MAX_UNANSWERED_BYTES
 
     def _ask(self, this: _Round, node: int, chosen: Numbers) -> None:
-        if node in self._engine.dead:
-            this.routes[chosen] = self._engine.node
-            return
         batch = this.batch
+        if node in self._engine.dead:
+            batch.routes[chosen] = self._engine.node
+            return
         operation, pieces = batch.operation, batch.pieces.take(chosen)
-        values = self._host.pack(batch, pieces) if operation.adds else memoryview(b"")
+        values = self._host.pack(batch, pieces) if operation.writes else memoryview(b"")
         self._last_number = number = self._last_number + 1
-        time = self._engine.fence.time
-        request = RowRequest(number, batch.region, operation.types, pieces.tobytes(), time, values)
-        data_bytes = len(values) or self._host.count_items(pieces)
-        self.asked[number] = _Asked(this, node, chosen, data_bytes, self._host.send(node, request))
+        time, deadline = self._engine.fence.time, self._deadline(batch, node) if operation is STORE else 0
+        request = RowRequest(number, batch.region, operation.name, pieces.tobytes(), time, deadline, values)
+        may_write = self._host.send(node, request) and (operation.adds or deadline > 0)
+        self.asked[number] = _Asked(this, node, chosen, len(values) or count_items(pieces), may_write)
         this.unanswered += 1
+
+    def _deadline(self, batch: Batch, node: int) -> int:
+        """Return a time that the node's clock will reach before the batch expires (ordering rule 85)."""
+        now = self._host.clock()
+        batch.expires = now + REMOTE_EXPIRY_NS
+        theirs, ours = self._clocks.get(node, (0, -_CLOCK_SAMPLE_NS))
+        return theirs + now - ours + REMOTE_STORE_NS if now - ours < _CLOCK_SAMPLE_NS else 0
 
     def answered(self, node: int, answer: RowAnswer) -> None:
         """Take the results of a request.  Raises `WireError` for an invalid answer."""
@@ -162,6 +180,7 @@ class RowRequester:
             this.error = RowError(answer.status, answer.culprit, answer.reason)
         elif not batch.is_over:
             self._take_results(asked, answer)
+        self._clocks[node] = answer.clock, self._host.clock()
         del self.asked[answer.number]
         this.unanswered -= 1
 
@@ -170,17 +189,18 @@ class RowRequester:
         routes = np.frombuffer(answer.routes, np.int16)
         if len(routes):
             served = served[routes == SERVED]
-            nbytes = self._host.count_items(batch.pieces.take(served))
-            if routes.min() < SERVED or (routes[routes != SERVED] % FINAL >= MAX_NODES).any():
+            nbytes = count_items(batch.pieces.take(served))
+            lowest = DECLINED if batch.operation.may_decline else SERVED
+            if routes.min() < lowest or (routes[routes >= 0] % FINAL >= MAX_NODES).any():
                 raise WireError(f"node {asked.node} sent invalid routes for rows")
-        if answer.data.nbytes != (0 if batch.operation.adds else nbytes):
+        if answer.data.nbytes != (0 if batch.operation.writes else nbytes):
             raise WireError(f"node {asked.node} sent {answer.data.nbytes} bytes for {len(served)} rows")
         if answer.time:
             self._engine.fence.log.learn(intervals.decode(memoryview(answer.notices)))
             batch.time = join(batch.time, answer.time)
-        if not batch.operation.adds:
+        if not batch.operation.writes:
             self._host.unpack(batch, batch.pieces.take(served), answer.data)
-        asked.round.routes[asked.chosen] = routes if len(routes) else SERVED
+        batch.routes[asked.chosen] = routes if len(routes) else SERVED
         self.pieces_served += len(served)
         if len(served):
             batch.age = self._engine.ages
@@ -212,13 +232,14 @@ class RowRequester:
         return any(batch.is_over and batch.operation.adds for batch in batches)
 
     def node_lost(self, node: int) -> None:
-        """Find new routes for the requests to a dead node.  An addition that it may have received fails."""
+        """Find new routes for the requests to a dead node.  A write that it may have done fails."""
         self._guesses.clear()
+        self._clocks.pop(node, None)
         for number in [number for number, asked in self.asked.items() if asked.node == node]:
             asked = self.asked.pop(number)
             asked.round.unanswered -= 1
-            asked.round.routes[asked.chosen] = self._engine.node
-            if asked.is_sent and asked.round.batch.operation.adds:
+            asked.round.batch.routes[asked.chosen] = self._engine.node
+            if asked.may_write:
                 asked.round.error = RowError(Status.PAGE_LOST, node)
 
     def forget_guesses(self, number: int) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
 from dsm.base.limits import MAX_NOTICE_BYTES
@@ -9,14 +11,24 @@ from dsm.errors import Status
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import RowAnswer
 from dsm.protocol.coherence.release import intervals
-from dsm.protocol.coherence.rows.base import SERVED, Batch, Condition, RowBackend, RowError, Steps
+from dsm.protocol.coherence.rows.base import (
+    DECLINED,
+    SERVED,
+    STORE,
+    Batch,
+    Condition,
+    Pieces,
+    RowBackend,
+    RowError,
+    Steps,
+)
 from dsm.protocol.coherence.rows.requester import RowRequester
 from dsm.protocol.coherence.rows.serving import RowServer
 from dsm.protocol.vector_time import Time
 
 
 class RowService:
-    """Both sides of `Node.take` and `Node.add_at`.  The driver must check the pieces of each batch."""
+    """Both sides of all operations on rows.  The driver must check the pieces of each batch."""
 
     def __init__(self, engine: Engine, host: RowBackend) -> None:
         self._engine = engine
@@ -25,6 +37,8 @@ class RowService:
         self.requester = RowRequester(engine, host, self._server)
         #: The unfinished batches, each with the condition for its next step.
         self.waiting: dict[Batch, tuple[Steps, Condition]] = {}
+        #: For the race check: called with a thread's remote store, and the pieces that have taken effect.
+        self.recorders: list[Callable[[Batch, Pieces], None]] = []
 
     def call(self, batch: Batch) -> None:
         """Start the call of a worker.  It ends with `RowBackend.wake`."""
@@ -39,31 +53,43 @@ class RowService:
             batch.data = memoryview(bytearray(batch.data))
 
     def _call(self, batch: Batch) -> Steps:
-        assert batch.waiter is not None
+        batch.routes, failure = np.full(len(batch.pieces), DECLINED), None
         try:
-            yield from self.requester.call(batch)
+            if self._server.accepts(batch):
+                yield from self.requester.call(batch)
         except RowError as error:
-            self._host.wake(batch.waiter, error)
-        else:
-            self._host.wake(batch.waiter, None)
+            failure = error
+        if batch.operation is STORE and batch.region in self._engine.fence.regions:
+            self._record(batch)
+        self._host.wake(batch, failure)
+
+    def _record(self, batch: Batch) -> None:
+        """Show a store to the race check, which has no twins of its pages (ordering rule 87)."""
+        if len(stored := batch.pieces.compress(batch.routes == SERVED)):
+            for record in self.recorders:
+                record(batch, stored)
 
     def _answer(self, node: int, number: int, time: Time, batch: Batch) -> Steps:
-        routes, fence = np.empty(len(batch.pieces), np.int64), self._engine.fence
-        answer = RowAnswer(number)
+        routes = batch.routes = np.full(len(batch.pieces), DECLINED)
+        answer, fence = RowAnswer(number), self._engine.fence
         try:
-            yield from self._server.serve(batch, np.arange(len(routes)), routes)
+            if batch.operation is STORE and self._has_expired(batch):
+                routes[:] = self._engine.node  # the answer's clock allows another attempt
+            elif self._server.accepts(batch):
+                yield from self._server.serve(batch, np.arange(len(routes)))
         except RowError as error:
             answer.status, answer.culprit, answer.reason = int(error.status), error.node, error.reason
         else:
             if np.count_nonzero(routes != SERVED):
                 answer.routes = routes.astype(np.int16).tobytes()
-            if not batch.operation.adds:
+            if not batch.operation.writes:
                 served = batch.pieces.compress(routes == SERVED) if answer.routes else None
                 answer.data = batch.data if served is None else self._host.pack(batch, served)
-            elif batch.region in fence.regions:
+            elif batch.operation.adds and batch.region in fence.regions:
                 notices = intervals.encode(fence.log.since(time, fence.time))
                 # A receiver without the notices invalidates all its copies.
                 answer.time, answer.notices = fence.time, notices if len(notices) <= MAX_NOTICE_BYTES else b""
+        answer.clock = self._host.clock()
         self._host.send(node, answer)
 
     # -- steps ---------------------------------------------------------------------------------------------
@@ -97,7 +123,16 @@ class RowService:
         """Time out the batches that have made no progress.  Call this after `Engine.age`."""
         engine = self._engine
         for batch, (steps, _) in list(self.waiting.items()):
-            if 0 < engine.timeout_ticks <= engine.ages - batch.age:
+            if 0 < engine.timeout_ticks <= engine.ages - batch.age and self._has_expired(batch):
                 culprit = min(self.requester.awaited(batch.waiter), default=engine.node)
                 self.requester.forget_guesses(batch.region)  # they may lead to a stopped node
                 self._resume(batch, steps, RowError(Status.PAGE_TIMEOUT, culprit))
+
+    def abandon(self, batch: Batch) -> None:
+        """End the remote access of a dead thread, unless it can still store something."""
+        if batch.operation.may_decline and self._has_expired(batch):
+            self._resume(batch, self.waiting[batch][0], RowError(Status.CANCELLED, self._engine.node))
+
+    def _has_expired(self, batch: Batch) -> bool:
+        """A store must not take effect after its thread has moved on (ordering rule 85)."""
+        return self._host.clock() >= batch.expires

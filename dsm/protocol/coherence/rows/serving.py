@@ -1,8 +1,10 @@
-"""Loads and adds the pieces whose pages this node owns, and finds the routes of the others.
+"""Serves the pieces whose pages this node owns, and finds the routes of the others.
 
 Only the manager of a page's owner or home adds to it, so additions need no lock.  It acts like one of its own
 workers: it gets access from the engine, and releases its writes if the region needs that.  So twins, write
 notices, backups and invalidations need no special cases (ordering rule 90).
+
+For remote access, the manager declines a piece instead of asking the engine for anything (ordering rule 84).
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from dsm.protocol.coherence.page_table.states import READABLE, State
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.runs import runs_of
 from dsm.protocol.coherence.rows.base import (
+    DECLINED,
     FINAL,
     SERVED,
     Batch,
@@ -30,9 +33,10 @@ from dsm.protocol.coherence.rows.base import (
     Steps,
     wait_for,
 )
+from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.updates.region import UpdateRegion
 
-_INVALID, _EXCLUSIVE = int(State.INVALID), int(State.EXCLUSIVE)
+_INVALID, _SHARED, _EXCLUSIVE = int(State.INVALID), int(State.SHARED), int(State.EXCLUSIVE)
 _IS_READABLE = np.array([state in READABLE for state in State])
 #: One step requests at most this much, because a manager that stays busy for too long is declared dead.
 _GROUP_BYTES = 2 << 20
@@ -46,16 +50,29 @@ def pages_of(region: AnyRegion, pieces: Pieces) -> Numbers:
 
 def _needs_write(region: AnyRegion, batch: Batch) -> bool:
     """A load needs write access too if copies can be stale."""
-    return batch.operation.adds or region.pins_for_writing
+    return batch.operation.writes or region.pins_for_writing
 
 
-def _stays_at_subscriber(region: UpdateRegion, batch: Batch, pieces: Pieces) -> Flags:
-    """Under the update protocol, any copy serves loads.  Only the owner adds (ordering rule 90)."""
-    pages = pages_of(region, pieces)
-    if batch.operation.adds:
-        return region.owned(pages)
-    stays: Flags = region.table.states.take(pages) != _INVALID
-    return stays
+def _stays(region: AnyRegion, batch: Batch, pieces: Pieces, pages: Numbers) -> Flags:
+    """Return the pieces that this node must not pass on to the directory or the owner."""
+    states, is_final = region.table.states.take(pages), pieces["is_final"] != 0
+    if batch.operation.may_decline:  # no other node has a better copy than a valid one
+        return np.asarray((states != _INVALID) | is_final)
+    if isinstance(region, UpdateRegion):  # any subscriber serves loads, but only the owner adds
+        return region.owned(pages) if batch.operation.adds else np.not_equal(states, _INVALID)
+    has_access = states == _EXCLUSIVE if _needs_write(region, batch) else _IS_READABLE.take(states)
+    return np.asarray(has_access | is_final)
+
+
+def _has_only_copy(region: AnyRegion, batch: Batch, pages: Numbers) -> Flags:
+    """Return the pages of a `release` region that no other node has.  A copy would miss a remote store."""
+    if isinstance(region, UpdateRegion):
+        return region.private(pages)
+    assert isinstance(region, ReleaseRegion)
+    states = region.table.states.take(pages)
+    # A writable page has a twin, which would show a store as the home's own.
+    has_frame = states == _SHARED if batch.operation.writes else _IS_READABLE.take(states)
+    return np.asarray(has_frame & region.placement.mine(pages) & (region.table.copysets.words[pages] == 0))
 
 
 class RowServer:
@@ -72,6 +89,15 @@ class RowServer:
             raise RowError(Status.CLOSED, self._engine.node)
         return region
 
+    def accepts(self, batch: Batch) -> bool:
+        """Return False for remote access to a region that needs backups, write notices or expiry."""
+        if not batch.operation.may_decline:
+            return True
+        region = self._engine.regions.get(batch.region)
+        if isinstance(region, ReleaseRegion):
+            return self._engine.checks_races and not (region.replica or region.is_frugal)
+        return type(region) in (SequentialRegion, UpdateRegion)
+
     # -- routes --------------------------------------------------------------------------------------------
 
     def routes(self, region: AnyRegion, batch: Batch, pieces: Pieces) -> Numbers:
@@ -80,18 +106,14 @@ class RowServer:
         pages, is_own = pages_of(region, pieces), batch.waiter is not None
         if region.withholds_requests:
             return np.full(len(pages), here)
-        nodes, states = region.placement.directories(pages), region.table.states.take(pages)
+        nodes = region.placement.directories(pages)
         if isinstance(region, ReleaseRegion):
             if is_own and not batch.operation.adds:  # a copy may have writes that the home lacks
-                nodes[states != _INVALID] = here
+                nodes[region.table.states.take(pages) != _INVALID] = here
             if dead and (is_lost := np.isin(nodes, list(dead))).any():
                 raise RowError(Status.PAGE_LOST, int(nodes[is_lost][0]))
             return nodes
-        if isinstance(region, UpdateRegion):
-            stays = _stays_at_subscriber(region, batch, pieces)
-        else:
-            stays = states == _EXCLUSIVE if _needs_write(region, batch) else _IS_READABLE.take(states)
-            stays |= pieces["is_final"] != 0
+        stays = _stays(region, batch, pieces, pages)
         if is_own and region.pins and region.has_one_writer:  # the owner would wait for this node's pin
             stays |= region.pinned(pages)
         (listed,) = ((nodes == here) & ~stays).nonzero()  # in this node's directory
@@ -108,22 +130,25 @@ class RowServer:
 
     # -- serving -------------------------------------------------------------------------------------------
 
-    def serve(self, batch: Batch, chosen: Numbers, routes: Numbers) -> Steps:
-        """Serve the `chosen` pieces, as far as they belong here, and set their `routes`."""
-        left = self._serve_ready(batch, chosen, routes)
-        if len(left):
-            routes[left] = self._engine.node
-            for group in self._groups(batch, self._reroute(batch, left, routes)):
-                while len(group := self._reroute(batch, group, routes)):
-                    yield from self._obtain(batch, group, routes)
+    def serve(self, batch: Batch, chosen: Numbers) -> Steps:
+        """Serve the `chosen` pieces, as far as they belong here, and set their routes."""
+        if len(left := self._serve_ready(batch, chosen)):
+            batch.routes[left] = self._engine.node
+            left = self._reroute(batch, left)
+        if batch.operation.may_decline:
+            batch.routes[left] = DECLINED
+        elif len(left):
+            for group in self._groups(batch, left):
+                while len(group := self._reroute(batch, group)):
+                    yield from self._obtain(batch, group)
         if batch.releases:
             yield lambda: not batch.releases
 
-    def _reroute(self, batch: Batch, chosen: Numbers, routes: Numbers) -> Numbers:
+    def _reroute(self, batch: Batch, chosen: Numbers) -> Numbers:
         """Update the routes of unserved pieces, and return those that stay here."""
-        chosen = chosen[routes[chosen] != SERVED]
-        routes[chosen] = self.routes(self.region_of(batch), batch, batch.pieces.take(chosen))
-        staying: Numbers = chosen[routes[chosen] == self._engine.node]
+        chosen = chosen[batch.routes[chosen] != SERVED]
+        batch.routes[chosen] = self.routes(self.region_of(batch), batch, batch.pieces.take(chosen))
+        staying: Numbers = chosen[batch.routes[chosen] == self._engine.node]
         return staying
 
     def _groups(self, batch: Batch, chosen: Numbers) -> Iterator[Numbers]:
@@ -137,7 +162,7 @@ class RowServer:
             keys = np.cumsum(np.diff(pages[order], prepend=-1) > 0) * region.page_size // _GROUP_BYTES
         return iter(np.split(chosen[order], np.flatnonzero(np.diff(keys)) + 1))
 
-    def _obtain(self, batch: Batch, group: Numbers, routes: Numbers) -> Steps:
+    def _obtain(self, batch: Batch, group: Numbers) -> Steps:
         """Request access to the pages of a group, and serve the pieces that get it."""
         host, region = self._host, self.region_of(batch)
         write, pages = _needs_write(region, batch), pages_of(region, batch.pieces.take(group))
@@ -145,23 +170,18 @@ class RowServer:
         yield lambda: is_replaced() or not np.any(self._blocked(region, batch, pages))
         if self._engine.is_gated(batch.region):
             yield from wait_for(host.admit, batch.region, pages.item(-1), write)
-        if is_replaced() or len(self._reroute(batch, group, routes)) < len(group):
+        if is_replaced() or len(self._reroute(batch, group)) < len(group):
             return
         host.run(partial(region.requester.ask_runs, runs_of(pages[np.diff(pages, prepend=-1) > 0]), write))
         if not host.is_settled():
             yield host.is_settled
-        left = self._reroute(batch, self._serve_ready(batch, group, routes), routes)
+        left = self._reroute(batch, self._serve_ready(batch, group))
         if len(left) and not is_replaced():
-            yield from wait_for(self._fetch_last, region, batch, left, routes)
-            self._serve_ready(batch, left[routes[left] != SERVED], routes)
+            yield from wait_for(self._fetch_last, region, batch, left)
+            self._serve_ready(batch, left[batch.routes[left] != SERVED])
 
     def _fetch_last(
-        self,
-        region: AnyRegion,
-        batch: Batch,
-        group: Numbers,
-        routes: Numbers,
-        then: Callable[[RowError | None], None],
+        self, region: AnyRegion, batch: Batch, group: Numbers, then: Callable[[RowError | None], None]
     ) -> None:
         """Wait for a group's last page.  Serve it as it arrives, before another writer can take it away."""
         pages = pages_of(region, batch.pieces.take(group))
@@ -172,7 +192,7 @@ class RowServer:
                 pieces = batch.pieces.take(chosen)
                 is_blocked = np.any(self._blocked(region, batch, pages[-1:]))
                 if not is_blocked and np.all(self._host.has_memory(batch.region, pieces)):
-                    routes[chosen] = SERVED
+                    batch.routes[chosen] = SERVED
                     self._access(region, batch, pieces)
             then(error)
 
@@ -185,6 +205,8 @@ class RowServer:
         """Return which pages must wait, whatever their state."""
         if region.withholds_requests:
             return True
+        if region.pins and batch.operation.may_decline:
+            return region.pinned(pages)
         if isinstance(region, ReleaseRegion | UpdateRegion):
             return False
         if region.pins and batch.waiter is None and (batch.operation.adds or not region.pins_for_writing):
@@ -192,8 +214,10 @@ class RowServer:
         return False
 
     def _permitted(self, region: AnyRegion, batch: Batch, pages: Numbers) -> Flags:
-        """Return which pages this node may serve in their current states (ordering rule 90)."""
-        if batch.operation.adds:
+        """Return which pages this node may serve in their current states (ordering rules 84 and 90)."""
+        if batch.operation.may_decline and not region.has_one_writer:
+            return _has_only_copy(region, batch, pages)
+        if batch.operation.writes:
             permitted = region.writable(pages)
         elif region.pins_for_writing:
             permitted = region.table.states.take(pages) == _EXCLUSIVE
@@ -205,7 +229,7 @@ class RowServer:
             permitted &= region.owned(pages)
         return permitted
 
-    def _serve_ready(self, batch: Batch, chosen: Numbers, routes: Numbers) -> Numbers:
+    def _serve_ready(self, batch: Batch, chosen: Numbers) -> Numbers:
         """Serve the pieces that need not wait, and return the others."""
         region, pieces = self.region_of(batch), batch.pieces.take(chosen)
         pages = pages_of(region, pieces)
@@ -218,7 +242,7 @@ class RowServer:
         if np.count_nonzero(is_ready) < len(chosen):
             left, chosen, pieces = chosen[~is_ready], chosen[is_ready], pieces.compress(is_ready)
         if len(chosen):
-            routes[chosen] = SERVED
+            batch.routes[chosen] = SERVED
             self._access(region, batch, pieces)
         return left
 
@@ -233,6 +257,9 @@ class RowServer:
                 self._release(batch, lambda: None)
         elif batch.operation.adds:
             self._release(batch, region.note_additions(pages_of(region, pieces)))
+        elif batch.operation.writes:  # no state shows that these pages change
+            pages = np.sort(pages_of(region, pieces))
+            region.table.versions.each(pages[np.diff(pages, prepend=-1) > 0])
 
     def _release(self, batch: Batch, then: Callable[[], None]) -> None:
         def released() -> None:
