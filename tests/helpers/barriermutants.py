@@ -30,7 +30,7 @@ def woken_before_acquire(proceed, barriers, local_barrier, target):
     proceed(barriers, local_barrier, ())
 
 
-@mutant(89, breaks=TreeBarriers._released)
+@mutant(77, breaks=TreeBarriers._released)
 def own_time_taken_as_common(released, barriers, local_barrier):
     """A node omits a time that only it has reached."""
     local_barrier.common_time = barriers._ordering.time

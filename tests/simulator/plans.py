@@ -190,4 +190,4 @@ class GatedNode(PlanningNode):
 
 PLANS_PARTS = replace(FAST_PARTS, node=PlanningNode)
 #: For tests that bring their own programs.
-FAST_VARIANTS = {"short": FAST_PARTS, "plans": PLANS_PARTS, "gated": replace(FAST_PARTS, node=GatedNode)}
+FAST_VARIANTS = {"fast_path": FAST_PARTS, "plans": PLANS_PARTS, "gated": replace(FAST_PARTS, node=GatedNode)}

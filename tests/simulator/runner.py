@@ -96,17 +96,17 @@ MODELS = {
         3_000,
         RELEASE_ONLY | {"downgrade", "downgraded", "invalidate", "invalidated"},
     ),
-    "savepoints": Model(
+    "backup_batches": Model(
         BackupBatchCluster, BACKUP_BATCH_PARTS, backup_batches.mutant, 4_000, frozenset(TRANSITIONS)
     ),
-    "bounded_savepoints": Model(
+    "bounded_backup_batches": Model(
         BoundedBackupBatchCluster,
         BOUNDED_BACKUP_BATCH_PARTS,
         backup_batches.bounded_mutant,
         4_000,
         frozenset(TRANSITIONS),
     ),
-    "short": Model(FastCluster, FAST_PARTS, fast_path.mutant, 3_000, frozenset(TRANSITIONS)),
+    "fast_path": Model(FastCluster, FAST_PARTS, fast_path.mutant, 3_000, frozenset(TRANSITIONS)),
     "plans": Model(FastCluster, PLANS_PARTS, fast_path.plans_mutant, 3_000, frozenset(TRANSITIONS)),
     "turns": Model(TurnsCluster, TURNS_PARTS, turns.mutant, 3_000, frozenset(TRANSITIONS)),
     "updates": Model(UpdateCluster, Parts(), updates.mutant, 1_500, frozenset(TRANSITIONS)),
@@ -115,13 +115,13 @@ MODELS = {
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),
 }
 #: Models that also run with high node numbers, as ``wide_sequential`` and so on.
-WIDE = ("sequential", "release", "release_eviction", "bounded", "short", "plans")
+WIDE = ("sequential", "release", "release_eviction", "bounded", "fast_path", "plans")
 MODELS |= {
     f"wide_{name}": MODELS[name]._replace(parts=replace(MODELS[name].parts, is_wide=True), mutants=Mutants())
     for name in WIDE
 }
 #: Models that also run with operations on rows, as ``rows_sequential`` and so on.
-WITH_ROWS = (*rows.BY_MODEL, "release_eviction", "bounded_savepoints", "plans")
+WITH_ROWS = (*rows.BY_MODEL, "release_eviction", "bounded_backup_batches", "plans")
 MODELS |= {
     f"rows_{name}": Model(
         *with_rows(*MODELS[name][:2]), rows.BY_MODEL.get(name, Mutants()), 2_000, frozenset(TRANSITIONS)

@@ -7,7 +7,7 @@ import pytest
 from simulator import report, run_seed
 
 
-@pytest.mark.parametrize("model", ["savepoints", "bounded_savepoints"])
+@pytest.mark.parametrize("model", ["backup_batches", "bounded_backup_batches"])
 def test_a_death_undoes_only_writes_that_were_neither_seen_nor_released(model):
     tally = Counter()
     for seed in range(8):

@@ -23,7 +23,9 @@ def simulate(model, **parts):
     return set(tally)
 
 
-@pytest.mark.parametrize("model", ["sequential", "bounded", "savepoints", "bounded_savepoints", "short"])
+@pytest.mark.parametrize(
+    "model", ["sequential", "bounded", "backup_batches", "bounded_backup_batches", "fast_path"]
+)
 def test_consistency_holds_while_nodes_evict_and_die(model):
     assert {"evictions of a run", "hand-overs"} <= simulate(model, evictions=AlwaysEvictions)
 

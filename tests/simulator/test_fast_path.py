@@ -27,7 +27,7 @@ _PLANS = {
 @pytest.mark.parametrize(
     ("model", "expected"),
     [
-        ("short", _WORK),
+        ("fast_path", _WORK),
         ("plans", _WORK | _PLANS),
     ],
 )
@@ -42,7 +42,7 @@ def test_the_rules_hold_with_every_kind_of_work_in_c(model, expected):
     assert {what for what in expected if not tally[what]} == set()
 
 
-@pytest.mark.parametrize("model", ["short", "plans"])
+@pytest.mark.parametrize("model", ["fast_path", "plans"])
 def test_the_rules_hold_with_crashes_and_evictions(model):
     for seed in range(FIRST_EVICTING_SEED, FIRST_EVICTING_SEED + repeats(30)):
         outcome = run_seed(seed, model=model, faults="all")

@@ -322,7 +322,7 @@ class TreeBarriers:
                 self.close(number)
 
     def serve_quiet(self) -> None:
-        """Let C run the fenced rounds that have nothing to release and no new time (ordering rule 89)."""
+        """Let C run the fenced rounds that have nothing to release and no new time (ordering rule 77)."""
         for it in self._open.values():
             if it.plan.is_fenced:
                 is_quiet = self._ordering.is_quiet and covers(it.common_time, self._ordering.time)

@@ -132,7 +132,6 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: Depends on the kind.  `DATA` and `GRANT` under `release`: 1 + the home, or with `HOME` the copyset.
     #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
-    #: Other requests of the single-writer protocol: a hint that the holder may defer them (plans.md).
     #: Other `DATA` of a region with backup batches: at least the timestamp of its pages.
     #: `EVICT`, `PROBE`, `KEEPER` and `DROP`: a bit mask of pages in the range, or 0 for all.
     value: int = 0

@@ -22,7 +22,7 @@ SHAPE = 12_000, 512  # each row is one page
 @pytest.fixture
 def pair():
     """Two workers on two nodes.  The second one has written the table."""
-    with Cluster(nodes=2, direct_copy=False) as cluster:
+    with Cluster(nodes=2) as cluster:
         cluster.workers[1].call(_fill)
         yield cluster.workers
 

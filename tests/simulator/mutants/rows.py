@@ -18,8 +18,8 @@ from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 
 #: By the model to which the callers are added.
-BY_MODEL = {name: Mutants() for name in ("sequential", "savepoints", "release", "bounded")}
-sequential, savepoints, release, bounded = BY_MODEL.values()
+BY_MODEL = {name: Mutants() for name in ("sequential", "backup_batches", "release", "bounded")}
+sequential, backup_batches, release, bounded = BY_MODEL.values()
 
 
 class HotPages(BoundedShape):
@@ -32,13 +32,13 @@ class HotPages(BoundedShape):
         return cls(4, 2, 1, [bounded_region(random, region)])
 
 
-@release(90, breaks=RowServer._permitted)
+@release(61, breaks=RowServer._permitted)
 def added_to_a_copy(permitted, server, region, batch, pages):
     """A former home adds to its writable copy."""
     return region.writable(pages) | permitted(server, region, batch, pages)
 
 
-@savepoints(90, breaks=RowRequester.node_lost, faults=AlwaysFaults)
+@backup_batches(61, breaks=RowRequester.node_lost, faults=AlwaysFaults)
 def unanswered_addition_repeated(node_lost, requester, node):
     """A node sends an addition again if it does not know whether a dead owner has done it."""
     for asked in requester.asked.values():
@@ -46,7 +46,7 @@ def unanswered_addition_repeated(node_lost, requester, node):
     node_lost(requester, node)
 
 
-@bounded(90, breaks=BulkRequests.skip, shape=HotPages)
+@bounded(61, breaks=BulkRequests.skip, shape=HotPages)
 def expired_copy_counts_as_writable(skip, bulks, page, count):
     """A prefetch for writing ends when an expired copy of its page arrives."""
     for bulk in list(bulks.active):

@@ -2,7 +2,7 @@
 
 Only the manager of a page's owner or home adds to it, so additions need no lock.  It acts like one of its own
 workers: it gets access from the engine, and releases its writes if the region needs that.  So twins, write
-notices, backups and invalidations need no special cases (ordering rule 90).
+notices, backups and invalidations need no special cases (ordering rule 61).
 
 For remote access, the manager declines a piece instead of asking the engine for anything (ordering rule 84).
 """
@@ -214,7 +214,7 @@ class RowServer:
         return False
 
     def _permitted(self, region: AnyRegion, batch: Batch, pages: Numbers) -> Flags:
-        """Return which pages this node may serve in their current states (ordering rules 84 and 90)."""
+        """Return which pages this node may serve in their current states (ordering rules 61 and 84)."""
         if batch.operation.may_decline and not region.has_one_writer:
             return _has_only_copy(region, batch, pages)
         if batch.operation.writes:
