@@ -37,13 +37,13 @@ plugins:
             show_source: false
 nav:
   - index.md
-  - Getting started: [tutorial.md, recipes.md, works-with.md]
+  - Getting started: [tutorial.md, fast-programs.md, recipes.md, works-with.md]
   - Running on hosts: [clusters.md, dask-and-ray.md, discovery.md, security.md]
   - Coordinating workers: [collectives.md, synchronization.md]
   - Sharing data: [consistency.md, races.md, rows.md, sharing.md, read-only.md]
   - Large and long jobs: [large-arrays.md, long-jobs.md, failures.md]
   - Diagnosis: [troubleshooting.md, profiling.md, page-table.md, dashboard.md]
   - Memory services: [heaps.md, leases.md, pages.md, objects.md]
-  - Reference: [api.md, command-line.md, configuration.md, errors.md, limits.md, edge-cases.md, heuristics.md,
+  - Reference: [api.md, command-line.md, configuration.md, errors.md, limits.md, edge-cases.md,
                 platforms.md, benchmarks.md, CHANGELOG.md]
   - Internals: [ARCHITECTURE.md, PROTOCOL.md, internals/index.md]

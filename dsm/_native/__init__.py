@@ -234,9 +234,9 @@ class ControlBlock:
         return lib.dsm_control_block_links(self._control_block)
 
     @property
-    def interval(self) -> memoryview:
+    def sync_count(self) -> memoryview:
         """A view of one number: the synchronization calls that `wait` has collected, modulo 2**32."""
-        return memoryview(ffi.buffer(lib.dsm_control_block_interval(self._control_block))).cast("I")
+        return memoryview(ffi.buffer(lib.dsm_control_block_sync_count(self._control_block))).cast("I")
 
     def complete(self, worker: int, slot: int, status: int = 0, result: int = 0) -> None:
         """Reply to the request in a slot; `result` is an unsigned 64-bit number."""

@@ -53,7 +53,7 @@ int dsm_control_block_add_path(struct dsm_control_block *control_block, void *pa
 /* The links that the wait serves.  Close them before freeing the control block. */
 struct dsm_links *dsm_control_block_links(struct dsm_control_block *control_block);
 /* A counter that increases whenever the wait collects a worker's synchronization call. */
-uint32_t *dsm_control_block_interval(struct dsm_control_block *control_block);
+uint32_t *dsm_control_block_sync_count(struct dsm_control_block *control_block);
 /* Answer the question in a slot and wake its thread, unless a fast path withholds the answer for now. */
 void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot, uint32_t status,
                   uint64_t result);

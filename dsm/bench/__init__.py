@@ -39,6 +39,7 @@ ROWS = {
     "rows": "arrays.rows",
     **dict.fromkeys(("indices", "maps"), "arrays.indices"),
     **dict.fromkeys(("sharing", "dirty", "fill"), "arrays.release"),
+    "advice": "jobs.advice",
     "replicas": "jobs.replicas",
     "watched": "arrays.watched",
     "dashboard": "jobs.dashboard",

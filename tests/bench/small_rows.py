@@ -27,7 +27,7 @@ def shrink():
     from dsm.bench.arrays import rows as indexed_rows
     from dsm.bench.faults import latency, steps, topology, transports
     from dsm.bench.harness import rows
-    from dsm.bench.jobs import dashboard, profile, programs, races, replicas, starting
+    from dsm.bench.jobs import advice, dashboard, profile, programs, races, replicas, starting
     from dsm.bench.kernels.programs import KERNELS
     from dsm.bench.services import memory, store
     from helpers.kernels import SMALL
@@ -39,6 +39,7 @@ def shrink():
     basic._METADATA_PAGES, synchronization._OPERATIONS = 1 << 14, 50
     system_calls._SAVE_BYTES, system_calls._CALLS = 1 << 20, 10
     replicas._GRID = 64, 3
+    advice._SIDE, advice._STEPS = 50, 4
     for name, (size, count) in SMALL.items():
         KERNELS[name] = KERNELS[name]._replace(size=size, steps=count)
     profile._NAMES = races._NAMES = ("stencil",)

@@ -50,7 +50,7 @@ def loan_survives_departure(close_all, barriers):
 
 @mutant(59, breaks=TreeBarriers._take)
 def early_arrival_dropped(take, barriers, number, message):
-    """An ARRIVE that overtakes the plan is lost."""
+    """An ARRIVE that overtakes the branch is lost."""
     return message.loan > barriers._loans.get(number, 0) or take(barriers, number, message)
 
 

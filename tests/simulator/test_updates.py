@@ -95,8 +95,8 @@ def steady_step(nodes):
             cluster.traffic.clear()
             cluster.run_steps({it: stencil_step(it, nodes, step) for it in numbers})
         assert not any(node.unfinished() for node in cluster.nodes.values())
-        plans = {number: node.barrier.plan for number, node in cluster.nodes.items()}
-    tree = {number: {parent, *children} & set(numbers) for number, (parent, children, _) in plans.items()}
+        branches = {number: node.barrier.branch for number, node in cluster.nodes.items()}
+    tree = {number: {parent, *children} & set(numbers) for number, (parent, children, _) in branches.items()}
     return cluster.traffic, tree
 
 

@@ -35,7 +35,7 @@ class TurnsNode(FastNode):
         engine, now = self.engine, self.world.now
         engine.nodes = tuple(node.number for node in self.network.nodes)
         if self.random.random() < self._synchronization_chance:
-            engine.interval[0] += 1
+            engine.sync_count[0] += 1
         if engine.turns.phase is not self._phase:
             self.losses.tally[f"turns: {self._phase.name} to {engine.turns.phase.name}"] += 1
             self._phase, self._since = engine.turns.phase, now

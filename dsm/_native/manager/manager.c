@@ -35,9 +35,9 @@ struct dsm_control_block {
   int epoll_fd;    /* where both are registered */
   uint64_t timer_at;
   uint32_t doorbell_seen;
-  uint32_t interval; /* counts the workers' synchronization calls */
-  bool unfinished;   /* the last collection ran out of room */
-  uint32_t unpolled; /* passes since all sockets were last polled */
+  uint32_t sync_count; /* counts the workers' synchronization calls */
+  bool unfinished;     /* the last collection ran out of room */
+  uint32_t unpolled;   /* passes since all sockets were last polled */
   struct {
     int fd;
     bool is_steady; /* epoll has reported it twice in a row */
@@ -133,7 +133,7 @@ int dsm_control_block_remove(struct dsm_control_block *control_block, uint32_t w
 
 struct dsm_links *dsm_control_block_links(struct dsm_control_block *control_block) { return &control_block->links; }
 
-uint32_t *dsm_control_block_interval(struct dsm_control_block *control_block) { return &control_block->interval; }
+uint32_t *dsm_control_block_sync_count(struct dsm_control_block *control_block) { return &control_block->sync_count; }
 
 int dsm_control_block_add_path(struct dsm_control_block *control_block, void *state) {
   if (control_block->paths.count == DSM_PATHS) return -ENOSPC;
@@ -213,7 +213,7 @@ static uint32_t collect(struct dsm_control_block *control_block, uint64_t *event
   }
   for (uint32_t i = 0; i < found; i++) {
     uint64_t op = events[8 * (size_t)i + 2];
-    control_block->interval += op == DSM_OP_GATHERED || op >= DSM_OP_SYNC;
+    control_block->sync_count += op == DSM_OP_GATHERED || op >= DSM_OP_SYNC;
   }
   control_block->first++; /* so that no worker is always the last one */
   control_block->unfinished = found == room;

@@ -140,7 +140,7 @@ class EtcdJournal:
         """Write everything again, after etcd refused a write because the cluster's keys had expired."""
         serial, self._head = self._head.serial + 1, Head()
         self._steps.clear()
-        self._plan(dict(self.data))
+        self._schedule(dict(self.data))
         self._write(serial + 1)
 
     def _recover(self, staged: Changes) -> None:
@@ -164,10 +164,10 @@ class EtcdJournal:
         self.members, changes = self.collect()
         changes = {key: value for key, value in changes.items() if value != self.data.get(key)}
         self._apply(changes)
-        self._plan(changes)
+        self._schedule(changes)
         self._write(self._head.serial + 1)
 
-    def _plan(self, changes: Changes) -> None:
+    def _schedule(self, changes: Changes) -> None:
         parts = list(_slices(changes))
         if len(parts) <= 1:
             self._steps.append((self.members, False, _prefixed(DATA, changes)))

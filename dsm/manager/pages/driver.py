@@ -102,7 +102,7 @@ class MemoryGate(Protocol):
 class RegionEvents:
     """Changes to this node's regions.  An integer argument is the region's number.
 
-    The driver reports its own steps.  The handlers of the coordinator's announcements call `on_ending` and
+    The driver reports its own changes.  The handlers of the coordinator's announcements call `on_ending` and
     `on_fence_changed`.
     """
 
@@ -133,7 +133,7 @@ class PageDriver:
     def __init__(self, core: Core, replicator: Replicator) -> None:
         control_block, links = core.control_block, core.members.links
         queries = NodeQueries(replicator.leader, replicator.is_lost, self._time_in_faults)
-        self.engine = Engine(core.members.node, core.timeout_ticks, queries, control_block.interval)
+        self.engine = Engine(core.members.node, core.timeout_ticks, queries, control_block.sync_count)
         self.replicator = replicator
         #: Number of worker events and coherence messages that no fast path has handled.
         self.python_events = 0
@@ -594,14 +594,14 @@ class PageDriver:
     def _when_safe(self, effect: WhenSafe) -> None:
         self.replicator.when_safe(effect.company, lambda: self.run(effect.then))
 
-    def run(self, step: Callable[[], None]) -> None:
-        """Run a step of replication in the engine, and carry out its effects."""
-        self.engine.run(step, time.monotonic_ns())
+    def run(self, action: Callable[[], None]) -> None:
+        """Run an action of replication in the engine, and carry out its effects."""
+        self.engine.run(action, time.monotonic_ns())
         self.perform()
 
-    def soon(self, step: Callable[[], None]) -> None:
+    def soon(self, action: Callable[[], None]) -> None:
         """Like `run`, but after the loop has handled other events."""
-        self._call_later(0, partial(self.run, step))
+        self._call_later(0, partial(self.run, action))
 
     def limit_backup_batches(self, memory_limit: int) -> None:
         """Fit a spilling node's backup batches to its limit: they stay in memory until they commit."""

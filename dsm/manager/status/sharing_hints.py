@@ -51,8 +51,8 @@ class SharingHints:
         self._engine = engine
         self._frames = frames
         self._is_on = core.settings.hints
-        #: At the last check: the time, each worker's time in faults, and the node's interval.
-        self._checked = self._interval = 0
+        #: At the last check: the time, each worker's time in faults, and the node's `sync_count`.
+        self._checked = self._sync_count = 0
         self._fault_ns: dict[int, int] = {}
         self._samples: list[_SampledFault] = []
         #: True from this node's hint until all its workers have left.
@@ -68,7 +68,7 @@ class SharingHints:
             return
         engine, now = self._engine, time.monotonic_ns()
         fault_ns = {worker: self._control_block.statistics(worker)[0]["fault_ns"] for worker in self._workers}
-        calls = (engine.interval[0] - self._interval) % 2**32
+        calls = (engine.sync_count[0] - self._sync_count) % 2**32
         takes_turns = not calls and engine.turns.phase is not TurnPhase.OFF  # a stray turn means little
         slow = [
             worker
@@ -78,7 +78,7 @@ class SharingHints:
         contended = [it for it in self._samples if takes_turns or self._is_contended(it, calls)]
         if slow and 2 * len(contended) > len(self._samples):
             self._report(contended)
-        self._checked, self._fault_ns, self._interval = now, fault_ns, engine.interval[0]
+        self._checked, self._fault_ns, self._sync_count = now, fault_ns, engine.sync_count[0]
         self._samples = [
             _SampledFault(region, page, *program_line(stack), counts)
             for worker in slow

@@ -9,7 +9,7 @@ from dsm._native import SLOTS, check, ffi, lib
 from dsm.base.limits import MAX_NODES, MAX_ROUND_BYTES, MAX_VALUE_BYTES, MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
 from dsm.protocol.coherence.updates.node import Updates, node_set
-from dsm.protocol.sync.barrier_tree import BarrierPlan, Route
+from dsm.protocol.sync.barrier_tree import Branch, Route
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.calls import HAS_VALUES
 
@@ -66,15 +66,15 @@ class LocalBarrier:
     """An open local barrier, with this node's part of the tree.  Call `close` before dropping it."""
 
     def __init__(
-        self, local_barriers: LocalBarriers, node: int, info: SyncObject, loan: int, plan: BarrierPlan
+        self, local_barriers: LocalBarriers, node: int, info: SyncObject, loan: int, branch: Branch
     ) -> None:
-        self.info, self.loan, self.plan = info, loan, plan
+        self.info, self.loan, self.branch = info, loan, branch
         #: The joined vector times of the nodes in the subtree that have arrived.
         self.time: Time = ()
         #: The time that the last round has brought to all nodes.  Messages omit the times that it covers.
         self.common_time: Time = ()
         self._local_barriers = local_barriers
-        self._first = list(accumulate((plan.quota, *plan.children.values())))
+        self._first = list(accumulate((branch.quota, *branch.children.values())))
         tree = self._tree = ffi.new("struct dsm_tree *")
         tree.local_barriers, tree.object, tree.parties, tree.loan = (
             local_barriers.shared,
@@ -82,27 +82,27 @@ class LocalBarrier:
             info.value,
             loan,
         )
-        tree.node, tree.parent, tree.first = node, plan.parent, self._first
-        tree.children, tree.child = len(plan.children), list(plan.children)
-        tree.seated = self._seated = ffi.new("struct dsm_seated[]", plan.quota)
-        tree.times = self._times = ffi.new("uint64_t[]", plan.total)
-        tree.indices = self._indices = ffi.new("uint64_t[]", plan.total)
+        tree.node, tree.parent, tree.first = node, branch.parent, self._first
+        tree.children, tree.child = len(branch.children), list(branch.children)
+        tree.seated = self._seated = ffi.new("struct dsm_seated[]", branch.quota)
+        tree.times = self._times = ffi.new("uint64_t[]", branch.total)
+        tree.indices = self._indices = ffi.new("uint64_t[]", branch.total)
         tree.values_room = min(MAX_ROUND_BYTES, info.value * MAX_VALUE_BYTES)
-        if plan.routes and local_barriers.updates:
+        if branch.routes and local_barriers.updates:
             self._count_rounds(local_barriers.updates)
-        room = plan.total * PARTY_BYTES + tree.values_room + tree.delivery_room * _DELIVERY_BYTES
+        room = branch.total * PARTY_BYTES + tree.values_room + tree.delivery_room * _DELIVERY_BYTES
         self._payload = _new_untouched("uint8_t[]", room)
-        tree.values = self._payload + plan.total * PARTY_BYTES
-        tree.stage = lib.DSM_GATHERING if plan.quota else lib.DSM_RELEASED
-        kinds = bytes(plan.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
-        lib.dsm_local_barrier_open(local_barriers.shared, info.object, plan.quota, kinds, plan.is_local)
-        tree.is_fenced = plan.is_fenced
-        self.serve(not plan.is_fenced)
+        tree.values = self._payload + branch.total * PARTY_BYTES
+        tree.stage = lib.DSM_GATHERING if branch.quota else lib.DSM_RELEASED
+        kinds = bytes(branch.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
+        lib.dsm_local_barrier_open(local_barriers.shared, info.object, branch.quota, kinds, branch.is_local)
+        tree.is_fenced = branch.is_fenced
+        self.serve(not branch.is_fenced)
 
     def _count_rounds(self, updates: Updates) -> None:
-        tree, parties = self._tree, [node for node, route in enumerate(self.plan.routes) if route]
+        tree, parties = self._tree, [node for node, route in enumerate(self.branch.routes) if route]
         tree.updates, tree.latest_round = updates.native, updates.latest_round
-        tree.routes = self._routes = ffi.new("uint8_t[]", self.plan.routes.ljust(MAX_NODES, b"\0"))
+        tree.routes = self._routes = ffi.new("uint8_t[]", self.branch.routes.ljust(MAX_NODES, b"\0"))
         tree.party_nodes = self._party_nodes = node_set(parties)
         tree.delivery_room = len(parties) * lib.DSM_MOST_COUNTED
         tree.deliveries = self._deliveries = _new_untouched("struct dsm_delivery[]", tree.delivery_room)
@@ -115,7 +115,7 @@ class LocalBarrier:
         """Return the end of the message to the parent or a child."""
         if not self._tree.delivery_count:
             return b""
-        children = list(self.plan.children)
+        children = list(self.branch.children)
         route = Route.CHILD + children.index(node) if node in children else Route.PARENT
         found = _new_untouched("char[]", self._tree.delivery_count * _DELIVERY_BYTES)
         return bytes(ffi.buffer(found, lib.dsm_tree_deliveries(self._tree, route, found)))
@@ -195,13 +195,13 @@ class LocalBarrier:
     def seated(self) -> list[SeatedThread]:
         """Return the waiting threads in order of arrival."""
         shared, number = self._local_barriers.shared, self.info.object
-        return self._threads(lib.dsm_local_barrier_list(shared, number, self._seated, self.plan.quota))
+        return self._threads(lib.dsm_local_barrier_list(shared, number, self._seated, self.branch.quota))
 
     def close(self) -> list[SeatedThread]:
         """Admit no more threads; return the seated ones, which now wait for answers in their slots."""
         shared, number = self._local_barriers.shared, self.info.object
         self.serve(False)
-        return self._threads(lib.dsm_local_barrier_close(shared, number, self._seated, self.plan.quota))
+        return self._threads(lib.dsm_local_barrier_close(shared, number, self._seated, self.branch.quota))
 
     def _threads(self, count: int) -> list[SeatedThread]:
         threads = []

@@ -1,6 +1,6 @@
 """Tree barriers: threads combine in their node's shared memory, and nodes combine in a tree.
 
-When the same workers keep arriving at a barrier, its home lends it by sending each of their nodes a plan
+When the same workers keep arriving at a barrier, its home lends it by sending each of their nodes a branch
 (`dsm.protocol.sync.barrier_tree`).  A tree barrier can only complete rounds.  For anything else, a node
 closes its local barrier and
 *resubmits* the waiting threads as ordinary calls.  Any call makes the home recall the loan, so
@@ -28,7 +28,7 @@ from dsm.manager.sync.calls import SlotCall
 from dsm.manager.sync.local_barriers import LOCAL_BARRIERS, PARTY_BYTES, LocalBarrier, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.protocol.sync.barrier import BarrierState
-from dsm.protocol.sync.barrier_tree import BarrierPlan, add_routes, make_plans
+from dsm.protocol.sync.barrier_tree import Branch, add_routes, make_branches
 from dsm.protocol.sync.queue import NO_NODE, Party
 from dsm.protocol.sync.state import Description
 from dsm.protocol.vector_time import Time, covers, join
@@ -44,7 +44,7 @@ _CANCEL_DELAY_S = 0.1
 #: A flag of ARRIVE and PROCEED: deliveries follow the values, instead of a vector time.
 _HAS_DELIVERIES = 1
 _ARRIVE, _PROCEED = int(SyncKind.ARRIVE), int(SyncKind.PROCEED)
-_decode_plan = msgspec.msgpack.Decoder(BarrierPlan).decode
+_decode_branch = msgspec.msgpack.Decoder(Branch).decode
 
 
 class _TreeMessage(msgspec.Struct, gc=False):
@@ -97,11 +97,11 @@ class TreeBarriers:
         #: While this is None, the node neither lends nor borrows barriers.
         self.local_barriers: LocalBarriers | None = None
         self._open: dict[int, LocalBarrier] = {}
-        #: The number of each barrier's latest known loan, and the messages that overtook the next plan.
+        #: The number of each barrier's latest known loan, and the messages that overtook the next branch.
         self._loans: dict[int, int] = {}
         self._early: dict[int, list[_TreeMessage]] = {}
-        #: At the home: the plans of each tree barrier, and the nodes that have yet to confirm a recall.
-        self._lent: dict[int, dict[int, BarrierPlan]] = {}
+        #: At the home: the branches of each tree barrier, and the nodes that have yet to confirm a recall.
+        self._lent: dict[int, dict[int, Branch]] = {}
         self._unconfirmed: dict[int, set[int]] = {}
         #: The barrier whose rounds this node last counted as its home, and the loans with such rounds.
         self._counting: int | None = None
@@ -110,11 +110,11 @@ class TreeBarriers:
         self._resets: dict[int, list[Callable[[], None]]] = {}
         self._cancels: dict[int, list[Callable[[], None]]] = {}
         self.handlers: dict[int, Callable[[int, Fields, memoryview], None]] = {
-            SyncKind.PLAN: self._receive_plan,
+            SyncKind.BRANCH: self._receive_branch,
             SyncKind.ARRIVE: self._receive_round,
             SyncKind.PROCEED: self._receive_round,
-            SyncKind.PLAN_CLOSED: self._receive_closing,
-            SyncKind.PLAN_ENDED: self._receive_confirmation,
+            SyncKind.BRANCH_CLOSED: self._receive_closing,
+            SyncKind.BRANCH_ENDED: self._receive_confirmation,
         }
 
     @property
@@ -163,14 +163,14 @@ class TreeBarriers:
         if self._is_recalling(number) or self._is_taken(number):
             return
         loan = self._loans[number] = self._loans.get(number, 0) + 1
-        plans = self._lent[number] = make_plans(self._node, parties, self._needs_fence)
-        if len(plans) > 1 and self._begin_counting(state.info):
-            add_routes(plans)
-        for node, plan in plans.items():
+        branches = self._lent[number] = make_branches(self._node, parties, self._needs_fence)
+        if len(branches) > 1 and self._begin_counting(state.info):
+            add_routes(branches)
+        for node, branch in branches.items():
             if node == self._node:
-                self._open[number] = LocalBarrier(self.local_barriers, node, state.info, loan, plan)
+                self._open[number] = LocalBarrier(self.local_barriers, node, state.info, loan, branch)
             else:
-                self._send(node, SyncKind.PLAN, number, 0, 0, loan, 0, msgspec.msgpack.encode(plan))
+                self._send(node, SyncKind.BRANCH, number, 0, 0, loan, 0, msgspec.msgpack.encode(branch))
 
     def _begin_counting(self, info: SyncObject) -> bool:
         """Let a job's barrier replace the acknowledgements of updates, unless another one does that."""
@@ -193,18 +193,18 @@ class TreeBarriers:
 
     def recall(self, number: int) -> None:
         """End the loan of a barrier whose home is this node, if there is one (ordering rule 59)."""
-        plans = self._lent.pop(number, None)
-        if plans is None:
+        branches = self._lent.pop(number, None)
+        if branches is None:
             return
         root = self._open.get(number)
         indices = iter(root.indices() if root else ())
-        last = {node: tuple(islice(indices, plan.quota)) for node, plan in plans.items()}
-        is_outdated = any(plan.is_fenced != self._needs_fence for plan in plans.values())
+        last = {node: tuple(islice(indices, branch.quota)) for node, branch in branches.items()}
+        is_outdated = any(branch.is_fenced != self._needs_fence for branch in branches.values())
         rounds, values = (root.rounds, root.completed_values()) if root else (0, b"")
         self._states[number].end_loan(rounds, last, values, keeps_streak=is_outdated)
-        self._unconfirmed[number] = set(plans)
-        for node in plans.keys() - {self._node}:
-            self._send(node, SyncKind.PLAN, number, 0, 0, self._loans[number], 0, b"")
+        self._unconfirmed[number] = set(branches)
+        for node in branches.keys() - {self._node}:
+            self._send(node, SyncKind.BRANCH, number, 0, 0, self._loans[number], 0, b"")
         self.close(number)
         if root:
             self._after_loan(number, partial(self._confirm, number, self._node))
@@ -235,7 +235,7 @@ class TreeBarriers:
 
     # -- opening and closing local barriers ----------------------------------------------------------------
 
-    def _receive_plan(self, node: int, fields: Fields, payload: memoryview) -> None:
+    def _receive_branch(self, node: int, fields: Fields, payload: memoryview) -> None:
         number, loan = fields[8], fields[11]
         info = self._objects.get(number)
         if info is not None and (info.kind != "barrier" or info.home != node):
@@ -243,23 +243,23 @@ class TreeBarriers:
         self.close(number)
         if not len(payload):
             self._after_loan(
-                number, partial(self._send, node, SyncKind.PLAN_ENDED, number, 0, 0, loan, 0, b"")
+                number, partial(self._send, node, SyncKind.BRANCH_ENDED, number, 0, 0, loan, 0, b"")
             )
             return
         if info is None:  # this node has closed the barrier
             return
         try:
-            plan = _decode_plan(payload)
+            branch = _decode_branch(payload)
         except msgspec.DecodeError as error:
-            raise WireError(f"malformed plan for barrier {number}: {error}") from None
-        if not 0 < plan.quota <= plan.total <= info.value or NO_NODE in plan.children:
-            raise WireError(f"malformed plan for barrier {number} of {info.value} parties: {plan}")
+            raise WireError(f"malformed branch for barrier {number}: {error}") from None
+        if not 0 < branch.quota <= branch.total <= info.value or NO_NODE in branch.children:
+            raise WireError(f"malformed branch for barrier {number} of {info.value} parties: {branch}")
         self._loans[number] = loan
-        if plan.routes:
+        if branch.routes:
             self._counted.add(number)
-        # If this node declines the plan, its next call ends the loan.
-        if self.local_barriers and plan.is_fenced == self._needs_fence and not self._is_taken(number):
-            self._open[number] = LocalBarrier(self.local_barriers, self._node, info, loan, plan)
+        # If this node declines the branch, its next call ends the loan.
+        if self.local_barriers and branch.is_fenced == self._needs_fence and not self._is_taken(number):
+            self._open[number] = LocalBarrier(self.local_barriers, self._node, info, loan, branch)
         for message in self._early.pop(number, ()):
             if not self._take(number, message):  # an error here would blame the home
                 self.close(number)
@@ -278,17 +278,17 @@ class TreeBarriers:
         if local_barrier is None:
             return
         updates, home = self._ordering.updates, local_barrier.info.home
-        if local_barrier.plan.routes and updates and updates.status.is_in_round and home != self._node:
+        if local_barrier.branch.routes and updates and updates.status.is_in_round and home != self._node:
             # The resubmissions may have to wait for the recall (ordering rule 82).
-            self._send(home, SyncKind.PLAN_CLOSED, number, 0, 0, local_barrier.loan, 0, b"")
+            self._send(home, SyncKind.BRANCH_CLOSED, number, 0, 0, local_barrier.loan, 0, b"")
         threads, round = local_barrier.close(), local_barrier.released_round
         for position, (worker, slot, token, since, value) in enumerate(threads):
-            kind = local_barrier.plan.workers.get(worker, 0)
+            kind = local_barrier.branch.workers.get(worker, 0)
             b = arrival_word(kind, time.monotonic_ns() - since, round, position)
             call = SlotCall(
                 worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0, value=value
             )
-            self._resubmit(call, round is not None and not local_barrier.plan.routes)  # ordering rule 82
+            self._resubmit(call, round is not None and not local_barrier.branch.routes)  # ordering rule 82
 
     def remove_object(self, number: int) -> None:
         """Forget a barrier that was closed or dropped, if this node has no further part in it."""
@@ -316,15 +316,15 @@ class TreeBarriers:
         self.close_all()
 
     def review(self) -> None:
-        """Close the local barriers whose plans no longer fit, after a change of regions or nodes."""
+        """Close the local barriers whose branches no longer fit, after a change of regions or nodes."""
         for number, local_barrier in list(self._open.items()):
-            if local_barrier.plan.is_fenced != self._needs_fence:
+            if local_barrier.branch.is_fenced != self._needs_fence:
                 self.close(number)
 
     def serve_quiet(self) -> None:
         """Let C run the fenced rounds that have nothing to release and no new time (ordering rule 77)."""
         for it in self._open.values():
-            if it.plan.is_fenced:
+            if it.branch.is_fenced:
                 is_quiet = self._ordering.is_quiet and covers(it.common_time, self._ordering.time)
                 it.serve(is_quiet and covers(it.common_time, it.time))
 
@@ -335,10 +335,10 @@ class TreeBarriers:
         local_barrier = self._open.get(number)
         if local_barrier is None or not local_barrier.gather():
             return
-        updates = self._ordering.updates if local_barrier.plan.routes else None
+        updates = self._ordering.updates if local_barrier.branch.routes else None
         release = updates.release_in_round if updates else self._ordering.release_now
         then = partial(self._released, local_barrier)
-        self._ordering.after_calls(local_barrier.plan.workers, partial(release, then))
+        self._ordering.after_calls(local_barrier.branch.workers, partial(release, then))
 
     def _released(self, local_barrier: LocalBarrier) -> None:
         if self._open.get(local_barrier.info.object) is local_barrier:
@@ -360,7 +360,7 @@ class TreeBarriers:
             raise WireError(f"unexpected {SyncKind(kind).name} for round {round} of barrier {number}")
 
     def _take(self, number: int, message: _TreeMessage) -> bool:
-        """Apply a message, keep it until its plan arrives, or drop it if it is stale; False if invalid."""
+        """Apply a message, keep it until its branch arrives, or drop it if it is stale; False if invalid."""
         if message.loan > self._loans.get(number, 0) and self._is_known(number):
             # After a node has opened a barrier again, stale messages also look early.
             early = [*self._early.get(number, ()), message]
@@ -387,19 +387,19 @@ class TreeBarriers:
         local_barrier.time = join(local_barrier.time, arrived)
         if not local_barrier.combine(time.monotonic_ns()):
             return
-        if local_barrier.plan.parent == NO_NODE:
+        if local_barrier.branch.parent == NO_NODE:
             self._ordering.times.join(local_barrier.info.object, local_barrier.time)
             self._proceed(local_barrier, self._ordering.times.of(local_barrier.info.object))
         else:
             self._pass_on(
-                local_barrier, local_barrier.plan.parent, _ARRIVE, local_barrier.ages(), local_barrier.time
+                local_barrier, local_barrier.branch.parent, _ARRIVE, local_barrier.ages(), local_barrier.time
             )
 
     def _proceed(self, local_barrier: LocalBarrier, target: Time) -> None:
-        for position, child in enumerate(local_barrier.plan.children):
+        for position, child in enumerate(local_barrier.branch.children):
             self._pass_on(local_barrier, child, _PROCEED, local_barrier.indices_for(position), target)
         local_barrier.common_time = join(local_barrier.common_time, target)
-        if target and local_barrier.plan.is_fenced and local_barrier.plan.quota:
+        if target and local_barrier.branch.is_fenced and local_barrier.branch.quota:
             self._ordering.acquire(target, partial(self._acquired, local_barrier))
         else:
             self._acquired(local_barrier)
@@ -410,7 +410,7 @@ class TreeBarriers:
                 self._wake(worker << SLOT_BITS | slot, 0, index)
 
     def _pass_on(self, local_barrier: LocalBarrier, node: int, kind: int, parties: bytes, upto: Time) -> None:
-        has_news = local_barrier.plan.is_fenced and not covers(local_barrier.common_time, upto)
+        has_news = local_barrier.branch.is_fenced and not covers(local_barrier.common_time, upto)
         values = local_barrier.completed_values() if kind == _PROCEED else local_barrier.gathered_values()
         notices = self._ordering.payload(node, upto, len(parties) + len(values)) if has_news else b""
         count, round = len(parties) // PARTY_BYTES, local_barrier.rounds - (kind == _PROCEED)
@@ -424,7 +424,7 @@ class TreeBarriers:
     def describe(self) -> Iterator[Description]:
         """Describe the local barriers with their waiting threads, which the homes do not know about."""
         for number, local_barrier in self._open.items():
-            if local_barrier.plan.quota:
+            if local_barrier.branch.quota:
                 seated = (
                     local_barrier.seated()
                     if local_barrier.released_round in (None, local_barrier.rounds)

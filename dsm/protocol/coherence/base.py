@@ -32,9 +32,9 @@ from dsm.protocol.coherence.prefetch.read_ahead import ReadAhead
 Handlers: TypeAlias = dict[int, Callable[[Message], None]]
 #: A region's only member claims all pages at creation up to this size, and otherwise as they are used.
 _CLAIM_ALL_BYTES = 4 << 30
-_CLAIM_STEP_BYTES = 16 << 20
-#: A scan claims this many further steps.
-_CLAIM_STEPS_AHEAD = 7
+_CLAIM_BLOCK_BYTES = 16 << 20
+#: A scan claims this many further blocks.
+_CLAIM_BLOCKS_AHEAD = 7
 
 
 class NodeQueries(NamedTuple):
@@ -55,18 +55,18 @@ class EngineBase(abc.ABC):
     ----------
     node
         This node's number, below `MAX_NODES`.
-    queries, interval
+    queries, sync_count
         Provided by the driver.
     """
 
-    def __init__(self, node: int, queries: NodeQueries, interval: memoryview) -> None:
+    def __init__(self, node: int, queries: NodeQueries, sync_count: memoryview) -> None:
         self.node = node
         #: The driver's clock in nanoseconds, as of the last call.
         self.now = 0
         #: Number of calls to `Engine.age`.
         self.ages = 0
         #: One number, which increases whenever a worker of this node synchronizes.
-        self.interval = interval
+        self.sync_count = sync_count
         #: The members of the current epoch, including this node.
         self.nodes: tuple[int, ...] = ()
         #: Nodes that were declared dead.
@@ -83,7 +83,7 @@ class EngineBase(abc.ABC):
         self.hold = HoldTimes()
         #: Numbers of the regions that need `Engine.tick` at their `deadline`.
         self.held_back: set[int] = set()
-        #: Regions to resume once the current step is complete.
+        #: Regions to resume once the current event is complete.
         self._to_resume: list[RegionBase] = []
         #: Token of a `Lower` -> its region.
         self._lowering: dict[int, RegionBase] = {}
@@ -114,7 +114,7 @@ class EngineBase(abc.ABC):
         return self.last_token
 
     def resume_later(self, region: RegionBase) -> None:
-        """Call the region's `resume` after the current step, not in the middle of it."""
+        """Call the region's `resume` after the current event, not in the middle of it."""
         if region not in self._to_resume:
             self._to_resume.append(region)
 
@@ -237,19 +237,19 @@ class RegionBase(abc.ABC):
                 self._claim(0, info.pages)
 
     def claim_around(self, page: int, count: int) -> None:
-        """Claim the untouched steps that contain some pages, unless another node has joined."""
+        """Claim the untouched blocks that contain some pages, unless another node has joined."""
         if len(self.engine.nodes) > 1:
             self.is_claiming = False
         if not self.is_claiming or self.withholds_requests or self.busy_ranges():
             return
-        table, step = self.table, _CLAIM_STEP_BYTES // self.page_size
-        first, end = page - page % step, page + count
+        table, block = self.table, _CLAIM_BLOCK_BYTES // self.page_size
+        first, end = page - page % block, page + count
         if first and table.state[first - 1] and not table.state[first]:
-            end += _CLAIM_STEPS_AHEAD * step
+            end += _CLAIM_BLOCKS_AHEAD * block
         records = [*self.page_records(), table.copysets.words]
-        for low in range(first, min(end, table.pages), step):
-            if not (table.state[low] or any(record[low : low + step].any() for record in records)):
-                self._claim(low, min(step, table.pages - low))
+        for low in range(first, min(end, table.pages), block):
+            if not (table.state[low] or any(record[low : low + block].any() for record in records)):
+                self._claim(low, min(block, table.pages - low))
 
     def _claim(self, page: int, count: int) -> None:
         """Let workers write to untouched pages."""

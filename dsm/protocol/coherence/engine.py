@@ -49,7 +49,7 @@ class Engine(EngineBase):
         Number of calls to `age` after which a wait for a page times out; 0 disables the timeout.
     queries
         Provided by the driver.
-    interval
+    sync_count
         The control block's count of synchronization calls.  By default, the engine keeps its own count.
     """
 
@@ -58,9 +58,9 @@ class Engine(EngineBase):
         node: int,
         timeout_ticks: int = 0,
         queries: NodeQueries | None = None,
-        interval: memoryview | None = None,
+        sync_count: memoryview | None = None,
     ) -> None:
-        super().__init__(node, queries or NodeQueries(), interval or memoryview(bytearray(4)).cast("I"))
+        super().__init__(node, queries or NodeQueries(), sync_count or memoryview(bytearray(4)).cast("I"))
         self.timeout_ticks = timeout_ticks
         self.regions: dict[int, AnyRegion] = {}
         #: Orders the releases and acquires of all `release` regions together.
@@ -346,10 +346,10 @@ class Engine(EngineBase):
             found.writer.diffed(request, changed, parts)
             self._drain()
 
-    def run(self, step: Callable[[], None], now: int) -> None:
-        """Run a step of replication, such as the callback of a `WhenSafe`."""
+    def run(self, action: Callable[[], None], now: int) -> None:
+        """Run an action of replication, such as the callback of a `WhenSafe`."""
         self.now = now
-        step()
+        action()
         self._drain()
 
     def recheck_soon(self) -> None:

@@ -107,7 +107,7 @@ class Flag(IntFlag):
     #: The requester has a copy of these pages.
     HAVE = 2
     #: The pages are untouched, so the receiver fills its frames itself.  In a `FETCH`: send the pages from
-    #: a backup store.  In an `AHEAD`: a hint to decline all but untouched pages.
+    #: a backup store.  In an `AHEAD`: decline all but untouched pages.
     FRESH = 4
     #: Belongs to an `AHEAD`.  The data is not confirmed, and is void if an invalidation overtakes it.
     SPECULATIVE = 8

@@ -1,4 +1,4 @@
-"""Plans of tree barriers: which threads each node expects, and its place in the tree of nodes."""
+"""A node's *branch* of a tree barrier: which threads it expects, and its parent and children."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Route(IntEnum):
     CHILD = 3
 
 
-class BarrierPlan(msgspec.Struct, array_like=True):
+class Branch(msgspec.Struct, array_like=True):
     """One node's part in a tree barrier."""
 
     #: Whether each round needs a memory release and acquire.
@@ -52,23 +52,23 @@ class BarrierPlan(msgspec.Struct, array_like=True):
         return self.parent == NO_NODE and not self.children and not self.is_fenced
 
 
-def make_plans(
+def make_branches(
     home: int, parties: Iterable[tuple[int, int, Parties]], is_fenced: bool
-) -> dict[int, BarrierPlan]:
-    """Return the plan of each node, given the node, worker and operand of each party.
+) -> dict[int, Branch]:
+    """Return the branch of each node, given the node, worker and operand of each party.
 
-    The home is the root of the tree, unless the plan is local.  The nodes are listed in preorder, which is
+    The home is the root of the tree, unless the branch is local.  The nodes are listed in preorder, which is
     also the order of their parties in the tree's messages.
     """
-    plans: dict[int, BarrierPlan] = {}
+    branches: dict[int, Branch] = {}
     for node, worker, kind in parties:
-        plan = plans.setdefault(node, BarrierPlan(is_fenced))
-        plan.quota += 1
-        plan.workers[worker] = kind
-    if len(plans) > 1 or is_fenced:
-        plans = {home: BarrierPlan(is_fenced)} | plans
-        _connect(plans, *plans)
-    return plans
+        branch = branches.setdefault(node, Branch(is_fenced))
+        branch.quota += 1
+        branch.workers[worker] = kind
+    if len(branches) > 1 or is_fenced:
+        branches = {home: Branch(is_fenced)} | branches
+        _connect(branches, *branches)
+    return branches
 
 
 def _subtree_sizes(nodes: int) -> Iterator[int]:
@@ -83,25 +83,25 @@ def _subtree_sizes(nodes: int) -> Iterator[int]:
         yield least + extra
 
 
-def _connect(plans: dict[int, BarrierPlan], root: int, *others: int) -> None:
+def _connect(branches: dict[int, Branch], root: int, *others: int) -> None:
     start = 0
     for size in _subtree_sizes(len(others)):
         child = others[start]
-        _connect(plans, *others[start : start + size])
+        _connect(branches, *others[start : start + size])
         start += size
-        plans[child].parent = root
-        plans[root].children[child] = plans[child].total
+        branches[child].parent = root
+        branches[root].children[child] = branches[child].total
 
 
-def add_routes(plans: dict[int, BarrierPlan]) -> None:
+def add_routes(branches: dict[int, Branch]) -> None:
     """Tell each node of a tree how deliveries reach the nodes that have parties."""
-    upwards = bytearray(max(plans) + 1)
-    for node, plan in plans.items():
-        upwards[node] = Route.PARENT if plan.quota else Route.NO_PARTY
-    routes = {node: upwards.copy() for node in plans}
-    for node in (node for node, plan in plans.items() if plan.quota):
+    upwards = bytearray(max(branches) + 1)
+    for node, branch in branches.items():
+        upwards[node] = Route.PARENT if branch.quota else Route.NO_PARTY
+    routes = {node: upwards.copy() for node in branches}
+    for node in (node for node, branch in branches.items() if branch.quota):
         routes[node][node], child = Route.SELF, node
-        while (parent := plans[child].parent) != NO_NODE:
-            routes[parent][node], child = Route.CHILD + list(plans[parent].children).index(child), parent
-    for node, plan in plans.items():
-        plan.routes = bytes(routes[node])
+        while (parent := branches[child].parent) != NO_NODE:
+            routes[parent][node], child = Route.CHILD + list(branches[parent].children).index(child), parent
+    for node, branch in branches.items():
+        branch.routes = bytes(routes[node])

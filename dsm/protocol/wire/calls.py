@@ -253,16 +253,16 @@ class SyncKind(IntEnum):
     #: Node to home, answered by REPLY: see `dsm.protocol.sync.forgetting`.  Its values are the objects (u32).
     FORGET = 8
     #: Node to home, page = loan: the node has closed its local barrier during a counted round, so recall it.
-    PLAN_CLOSED = 11
-    #: Home to node: page = number of a barrier's loan.  The payload is a `BarrierPlan`, or empty (recall).
-    PLAN = 12
+    BRANCH_CLOSED = 11
+    #: Home to node: page = number of a barrier's loan.  The payload is a `Branch`, or empty (recall).
+    BRANCH = 12
     #: Child to parent, and parent to child: page = loan, value = round, count = parties of the child's
     #: subtree.  The payload starts with a u64 for each: how many ns it has waited, or its arrival index.
     #: Values follow; request = their length.
     ARRIVE = 13
     PROCEED = 14
     #: Node to home, after a recall: the node has resubmitted its waiting threads.
-    PLAN_ENDED = 15
+    BRANCH_ENDED = 15
 
 
 class Returned(IntFlag):

@@ -296,7 +296,7 @@ class Raiser:
         node = "the node that had it" if peer is None else f"node {peer}"
         reason = _REASONS.get(known, f"the fault ended with status {status}").format(peer=node)
         if status == Status.CLOSED:
-            reason += region_labels.source_hint(error.region)
+            reason += region_labels.source_remark(error.region)
         if known == Status.LIMIT and error.peer:
             reason = _native.worker_refusal(error.peer)
         region = region_labels.label(error.region)

@@ -139,7 +139,7 @@ def store_refused(
     )
 
 
-def source_hint(number: int) -> str:
+def source_remark(number: int) -> str:
     """Return a sentence to append to the `ClosedError` of a loaded region; empty for other regions."""
     if number not in _sources:
         return ""

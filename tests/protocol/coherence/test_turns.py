@@ -66,7 +66,7 @@ def test_a_read_that_is_reported_after_its_upgrade_is_not_a_repeat():
 def test_pages_that_fault_again_after_a_synchronization_are_not_thrashing():
     engine = make_engine()
     for _ in range(5):
-        engine.interval[0] += 1
+        engine.sync_count[0] += 1
         assert not observe(engine, range(200))
 
 
@@ -141,7 +141,7 @@ def test_a_node_that_does_not_fault_soon_after_its_turn_stops_taking_turns():
 def test_a_turn_ends_when_a_worker_synchronizes(waiting):
     engine, request = waiting
     grant(engine, request)
-    engine.interval[0] += 1
+    engine.sync_count[0] += 1
     engine.tick(engine.deadline)
     assert sent(engine)[-1].kind == Kind.END_TURN and engine.turns.phase is TurnPhase.OFF
 

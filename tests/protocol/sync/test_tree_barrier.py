@@ -7,7 +7,7 @@ import pytest
 
 from dsm.base.limits import BARRIER_FANOUT
 from dsm.errors import Status, WireError
-from dsm.protocol.sync.barrier_tree import make_plans
+from dsm.protocol.sync.barrier_tree import make_branches
 from dsm.protocol.wire.calls import Op, Parties, SyncKind
 from dsm.protocol.wire.header import Family, pack, unpack
 from helpers.barriermutants import mutant
@@ -19,7 +19,7 @@ SEEDS = range(40)
 
 def test_tree_barriers_keep_their_rules():
     sent = sum((run_barriers(seed).sent for seed in SEEDS), Counter())
-    assert sent[SyncKind.PROCEED] > sent[SyncKind.PLAN_ENDED] > len(SEEDS)
+    assert sent[SyncKind.PROCEED] > sent[SyncKind.BRANCH_ENDED] > len(SEEDS)
 
 
 @pytest.mark.parametrize("name", mutant)
@@ -30,13 +30,13 @@ def test_mutant_of_barriers_is_detected(name):
 
 
 def test_the_tree_of_a_thousand_nodes_is_narrow_and_shallow():
-    plans = make_plans(500, [(node, 0, Parties.RANKS) for node in range(1000)], False)
+    branches = make_branches(500, [(node, 0, Parties.RANKS) for node in range(1000)], False)
 
     def walk(node, depth):
-        assert depth <= 4 and len(plans[node].children) <= BARRIER_FANOUT
-        return [node, *(each for child in plans[node].children for each in walk(child, depth + 1))]
+        assert depth <= 4 and len(branches[node].children) <= BARRIER_FANOUT
+        return [node, *(each for child in branches[node].children for each in walk(child, depth + 1))]
 
-    assert walk(500, 0) == list(plans) and plans[500].total == 1000
+    assert walk(500, 0) == list(branches) and branches[500].total == 1000
 
 
 @pytest.mark.parametrize(
@@ -47,10 +47,10 @@ def test_the_tree_of_a_thousand_nodes_is_narrow_and_shallow():
         pytest.param(True, SyncKind.ARRIVE, 1, 1, bytes(8), id="wrong round"),
         pytest.param(False, SyncKind.ARRIVE, 1, 0, bytes(8), id="not a child"),
         pytest.param(False, SyncKind.PROCEED, 1, 0, bytes(8), id="before arrival"),
-        pytest.param(True, SyncKind.PLAN_ENDED, 0, 0, b"", id="no recall"),
-        pytest.param(True, SyncKind.PLAN, 0, 0, b"", id="not the home"),
-        pytest.param(False, SyncKind.PLAN, 0, 0, b"plan", id="not a plan"),
-        pytest.param(False, SyncKind.PLAN, 0, 0, msgspec.msgpack.encode([False, 99]), id="quota too high"),
+        pytest.param(True, SyncKind.BRANCH_ENDED, 0, 0, b"", id="no recall"),
+        pytest.param(True, SyncKind.BRANCH, 0, 0, b"", id="not the home"),
+        pytest.param(False, SyncKind.BRANCH, 0, 0, b"branch", id="not a branch"),
+        pytest.param(False, SyncKind.BRANCH, 0, 0, msgspec.msgpack.encode([False, 99]), id="quota too high"),
     ],
 )
 def test_invalid_messages_are_rejected(to_home, kind, count, round, payload):

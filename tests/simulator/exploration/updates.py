@@ -50,7 +50,7 @@ class _NodeState:
         self.actions = [Action(node.number, what) for what in node.inputs()]
         self.must_end = node.must_end
         self.steps_left = len(node.threads[0].steps)
-        self.is_in_round = node.updates.status.is_in_round and node.barrier.plan is not None
+        self.is_in_round = node.updates.status.is_in_round and node.barrier.branch is not None
         #: Input -> the next state, and the messages that it sends.
         self.next = {}
 

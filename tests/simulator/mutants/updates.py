@@ -150,4 +150,4 @@ _add(83, "change-in-flight-overlooked", "A node that joins again cannot reject a
 
 @mutant(82, breaks=barrier.Barrier.on_closed, style=Rounds)
 def closing_not_reported(on_closed, home, loan):
-    """The home ignores PLAN_CLOSED, although the node's resubmission must wait for the recall."""
+    """The home ignores BRANCH_CLOSED, although the node's resubmission must wait for the recall."""

@@ -11,7 +11,7 @@ from functools import partial
 
 from dsm._native import lib
 from dsm.protocol.coherence.updates.node import node_set, nodes_of
-from dsm.protocol.sync.barrier_tree import Route, add_routes, make_plans
+from dsm.protocol.sync.barrier_tree import Route, add_routes, make_branches
 from dsm.protocol.sync.queue import NO_NODE
 
 
@@ -22,7 +22,7 @@ class Barrier:
         self._node, self._parties, self._updates, self._send, self._wake = node, parties, updates, send, wake
         #: The rounds that this node's thread has left, and whether it is waiting in the next.
         self.rounds, self._is_seated = 0, False
-        self._loan, self.plan, self._is_released = 0, None, False
+        self._loan, self.branch, self._is_released = 0, None, False
         #: (loan, round) -> child -> its deliveries.
         self._arrivals = defaultdict(dict)
         self._own = ()
@@ -32,12 +32,12 @@ class Barrier:
     # -- the home ------------------------------------------------------------------------------------------
 
     def lend(self):
-        """Return the arguments of `on_plan` for each node."""
-        plans = make_plans(0, [(node, 0, 0) for node in self._parties], False)
-        add_routes(plans)
+        """Return the arguments of `on_branch` for each node."""
+        branches = make_branches(0, [(node, 0, 0) for node in self._parties], False)
+        add_routes(branches)
         self._updates.begin_counting()
-        self._borrowers = tuple(plans)
-        return {node: (self._loan + 1, self._completed, _frozen(plan)) for node, plan in plans.items()}
+        self._borrowers = tuple(branches)
+        return {node: (self._loan + 1, self._completed, _frozen(branch)) for node, branch in branches.items()}
 
     def _recall(self):
         borrowers, self._borrowers = self._borrowers, ()
@@ -54,7 +54,7 @@ class Barrier:
         if self._callers == set(self._parties):
             self._completed, self._callers = self._completed + 1, set()
             for borrower, arguments in ({} if self._unconfirmed else self.lend()).items():
-                self.on_plan(*arguments) if borrower == 0 else self._send(borrower, "on_plan", *arguments)
+                self.on_branch(*arguments) if borrower == 0 else self._send(borrower, "on_branch", *arguments)
             for party in self._parties:
                 self._send(party, "on_reply")
 
@@ -67,8 +67,8 @@ class Barrier:
 
     # -- every node ----------------------------------------------------------------------------------------
 
-    def on_plan(self, loan, round, plan):
-        self._loan, self._round, self.plan = loan, round, plan
+    def on_branch(self, loan, round, branch):
+        self._loan, self._round, self.branch = loan, round, branch
         self._restart()
 
     def _restart(self):
@@ -81,7 +81,7 @@ class Barrier:
 
     def close(self):
         self._recall()
-        was_open, self.plan = self.plan is not None, None
+        was_open, self.branch = self.branch is not None, None
         if was_open and self._updates.status.is_in_round and self._node != 0:
             self._send(0, "on_closed", self._loan)
         if was_open and self._is_seated:
@@ -96,7 +96,7 @@ class Barrier:
         self._wake()
 
     def arrive(self):
-        if self.plan is None:
+        if self.branch is None:
             self._call()
             return
         self._is_seated = True
@@ -104,7 +104,7 @@ class Barrier:
         self._updates.release_in_round(partial(self._released, self._loan))
 
     def _released(self, loan):
-        if self.plan and loan == self._loan:
+        if self.branch and loan == self._loan:
             self._own = tuple(
                 (self._node, it) for it in nodes_of(lib.dsm_round_receivers(self._updates.native))
             )
@@ -116,9 +116,9 @@ class Barrier:
         self._advance()
 
     def _advance(self):
-        if not (self.plan and self._is_released):
+        if not (self.branch and self._is_released):
             return
-        parent, children, routes = self.plan
+        parent, children, routes = self.branch
         arrived = self._arrivals[self._loan, self._round]
         if len(arrived) < len(children):
             return
@@ -134,9 +134,9 @@ class Barrier:
             self._send(parent, "on_arrive", self._loan, self._round, self._node, upwards)
 
     def on_proceed(self, loan, deliveries):
-        if not self.plan or loan != self._loan:
+        if not self.branch or loan != self._loan:
             return
-        (_, children, routes), deliveries = self.plan, self._own + deliveries
+        (_, children, routes), deliveries = self.branch, self._own + deliveries
         senders = node_set(sender for sender, receiver in deliveries if receiver == self._node)
         lib.dsm_round_end(self._updates.native, senders)
         for position, child in enumerate(children):
@@ -148,5 +148,5 @@ class Barrier:
             self.on_reply()
 
 
-def _frozen(plan):
-    return plan.parent, tuple(plan.children), plan.routes
+def _frozen(branch):
+    return branch.parent, tuple(branch.children), branch.routes

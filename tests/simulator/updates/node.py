@@ -316,7 +316,7 @@ class Node:
 
     def lend_barrier(self):
         for node, arguments in self.barrier.lend().items():
-            self.send(node, "on_plan", *arguments)
+            self.send(node, "on_branch", *arguments)
 
     def greet(self, node):
         """Send an empty update, so that later ones to this node can rely on a round."""

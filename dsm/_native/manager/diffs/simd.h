@@ -106,8 +106,8 @@ struct dsm_moves {
 };
 static struct dsm_moves dsm_moves_by_mask[256];
 
-/* Plan moves of one width.  Return false if they cannot cover exactly the selected bytes. */
-static bool dsm_plan_moves(uint32_t mask, uint32_t width, struct dsm_moves *moves) {
+/* Choose moves of one width.  Return false if they cannot cover exactly the selected bytes. */
+static bool dsm_choose_moves(uint32_t mask, uint32_t width, struct dsm_moves *moves) {
   uint32_t left = mask, ones = (1u << width) - 1, at = 0;
   for (uint32_t i = 0; i < 8 / width; i++) {
     if (left) at = (uint32_t)__builtin_ctz(left);
@@ -123,9 +123,9 @@ static bool dsm_plan_moves(uint32_t mask, uint32_t width, struct dsm_moves *move
   return !left;
 }
 
-__attribute__((constructor)) static void dsm_plan_all_moves(void) {
+__attribute__((constructor)) static void dsm_choose_all_moves(void) {
   for (uint32_t mask = 1; mask < 256; mask++) {
-    for (uint32_t width = 4; !dsm_plan_moves(mask, width, &dsm_moves_by_mask[mask]);) width /= 2;
+    for (uint32_t width = 4; !dsm_choose_moves(mask, width, &dsm_moves_by_mask[mask]);) width /= 2;
   }
 }
 
@@ -191,7 +191,7 @@ static uint8_t dsm_shuffles[256][8];
 /* The inverse: the position of each byte among the selected ones, or 0x80 if it is not selected. */
 static uint8_t dsm_unshuffles[256][8];
 
-__attribute__((constructor)) static void dsm_plan_shuffles(void) {
+__attribute__((constructor)) static void dsm_choose_shuffles(void) {
   memset(dsm_unshuffles, 0x80, sizeof dsm_unshuffles);
   for (uint32_t mask = 1; mask < 256; mask++) {
     for (uint32_t left = mask, i = 0; left; left &= left - 1, i++) {

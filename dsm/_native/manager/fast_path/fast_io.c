@@ -29,7 +29,7 @@ struct dsm_fast_io {
   struct dsm_predictor *predictor;
   struct dsm_discards *discards;
   uint32_t payloads;    /* long ones that are arriving */
-  uint32_t acquired_in; /* the control block's interval at the latest acquire */
+  uint32_t acquired_in; /* the control block's sync_count at the latest acquire */
   uint32_t command_count;
   struct command commands[LENGTH(((struct dsm_fast *)0)->revocations) * DSM_WORKERS];
   uint8_t copy[DSM_FEW_BYTES];
@@ -244,7 +244,7 @@ static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
 
 static void on_acquire(struct dsm_path *hooks, uint32_t object) {
   struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
-  io->acquired_in = *dsm_control_block_interval(hooks->control_block);
+  io->acquired_in = *dsm_control_block_sync_count(hooks->control_block);
   dsm_predictor_acquired(io->predictor, object);
 }
 
@@ -364,6 +364,6 @@ uint32_t dsm_fast_io_stop(struct dsm_fast_io *io) {
   poll_holds(io);
   io->payloads = io->command_count = 0; /* the engine repeats the commands */
   /* on_call misses the calls that follow an event for Python. */
-  if (*dsm_control_block_interval(io->hooks.control_block) != io->acquired_in) io->predictor->relay.span_count = 0;
+  if (*dsm_control_block_sync_count(io->hooks.control_block) != io->acquired_in) io->predictor->relay.span_count = 0;
   return payloads;
 }

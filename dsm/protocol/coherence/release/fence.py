@@ -121,9 +121,9 @@ class Fence:
         self._run()
 
     def count_synchronization(self) -> None:
-        """Begin a new `EngineBase.interval`, because workers have synchronized without a call."""
-        interval = self._engine.interval
-        interval[0] = (interval[0] + 1) & 0xFFFFFFFF
+        """Advance `EngineBase.sync_count`, because workers have synchronized without a call."""
+        count = self._engine.sync_count
+        count[0] = (count[0] + 1) & 0xFFFFFFFF
 
     def note_changes(self) -> None:
         """Make the next round close an interval even without write notices, to order its changes."""

@@ -61,7 +61,7 @@ class ReleaseRequester(Requester):
         self.pulls: set[int] = set()
         #: True for pages whose home this node has ever requested.
         self._pulled = sparse.zeros(region.table.pages, np.bool_)
-        #: The engine's interval when remote access last declined pages, and how many have yet to fault.
+        #: The `sync_count` when remote access last declined pages, and how many have yet to fault.
         self._declined = 0, 0
         #: With replicas: the number of pages asked for since the last pause.
         self._work = 0
@@ -87,16 +87,16 @@ class ReleaseRequester(Requester):
 
     def look_ahead(self, page: int, write: bool) -> list[Guess]:
         """Return the pages that are likely to follow a fault."""
-        interval, declined = self._declined
-        if declined and interval == self.region.engine.interval[0]:
-            self._declined = interval, declined - 1
+        sync_count, declined = self._declined
+        if declined and sync_count == self.region.engine.sync_count[0]:
+            self._declined = sync_count, declined - 1
         else:
             return super().look_ahead(page, write)
         return []
 
     def expect_declined(self, pages: int) -> None:
         """Do not read ahead for this many faults, because remote access would also decline the new copies."""
-        self._declined = self.region.engine.interval[0], pages
+        self._declined = self.region.engine.sync_count[0], pages
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Get access to pages that are all INVALID, or (for writing) all SHARED.

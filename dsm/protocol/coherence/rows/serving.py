@@ -39,7 +39,7 @@ from dsm.protocol.coherence.updates.region import UpdateRegion
 _INVALID, _SHARED, _EXCLUSIVE = int(State.INVALID), int(State.SHARED), int(State.EXCLUSIVE)
 _IS_READABLE = np.array([state in READABLE for state in State])
 #: One step requests at most this much, because a manager that stays busy for too long is declared dead.
-_GROUP_BYTES = 2 << 20
+_PORTION_BYTES = 2 << 20
 
 
 def pages_of(region: AnyRegion, pieces: Pieces) -> Numbers:
@@ -138,9 +138,9 @@ class RowServer:
         if batch.operation.may_decline:
             batch.routes[left] = DECLINED
         elif len(left):
-            for group in self._groups(batch, left):
-                while len(group := self._reroute(batch, group)):
-                    yield from self._obtain(batch, group)
+            for portion in self._portions(batch, left):
+                while len(portion := self._reroute(batch, portion)):
+                    yield from self._obtain(batch, portion)
         if batch.releases:
             yield lambda: not batch.releases
 
@@ -151,41 +151,41 @@ class RowServer:
         staying: Numbers = chosen[batch.routes[chosen] == self._engine.node]
         return staying
 
-    def _groups(self, batch: Batch, chosen: Numbers) -> Iterator[Numbers]:
-        """Sort pieces by page, and split them.  With a memory limit, each group is within one section."""
+    def _portions(self, batch: Batch, chosen: Numbers) -> Iterator[Numbers]:
+        """Sort pieces by page, and split them.  With a memory limit, each portion is within one section."""
         region = self.region_of(batch)
         pages = pages_of(region, batch.pieces.take(chosen))
         order = pages.argsort(kind="stable")  # additions to one item must keep their order
         if self._engine.is_gated(batch.region):
             keys = pages[order] // region.placement.chunk_pages
         else:
-            keys = np.cumsum(np.diff(pages[order], prepend=-1) > 0) * region.page_size // _GROUP_BYTES
+            keys = np.cumsum(np.diff(pages[order], prepend=-1) > 0) * region.page_size // _PORTION_BYTES
         return iter(np.split(chosen[order], np.flatnonzero(np.diff(keys)) + 1))
 
-    def _obtain(self, batch: Batch, group: Numbers) -> Steps:
-        """Request access to the pages of a group, and serve the pieces that get it."""
+    def _obtain(self, batch: Batch, portion: Numbers) -> Steps:
+        """Request access to the pages of a portion, and serve the pieces that get it."""
         host, region = self._host, self.region_of(batch)
-        write, pages = _needs_write(region, batch), pages_of(region, batch.pieces.take(group))
+        write, pages = _needs_write(region, batch), pages_of(region, batch.pieces.take(portion))
         is_replaced = partial(self._is_replaced, region)
         yield lambda: is_replaced() or not np.any(self._blocked(region, batch, pages))
         if self._engine.is_gated(batch.region):
             yield from wait_for(host.admit, batch.region, pages.item(-1), write)
-        if is_replaced() or len(self._reroute(batch, group)) < len(group):
+        if is_replaced() or len(self._reroute(batch, portion)) < len(portion):
             return
         host.run(partial(region.requester.ask_runs, runs_of(pages[np.diff(pages, prepend=-1) > 0]), write))
         if not host.is_settled():
             yield host.is_settled
-        left = self._reroute(batch, self._serve_ready(batch, group))
+        left = self._reroute(batch, self._serve_ready(batch, portion))
         if len(left) and not is_replaced():
             yield from wait_for(self._fetch_last, region, batch, left)
             self._serve_ready(batch, left[batch.routes[left] != SERVED])
 
     def _fetch_last(
-        self, region: AnyRegion, batch: Batch, group: Numbers, then: Callable[[RowError | None], None]
+        self, region: AnyRegion, batch: Batch, portion: Numbers, then: Callable[[RowError | None], None]
     ) -> None:
-        """Wait for a group's last page.  Serve it as it arrives, before another writer can take it away."""
-        pages = pages_of(region, batch.pieces.take(group))
-        chosen = group[pages == pages[-1]]
+        """Wait for a portion's last page.  Serve it as it arrives, before another writer can take it away."""
+        pages = pages_of(region, batch.pieces.take(portion))
+        chosen = portion[pages == pages[-1]]
 
         def arrived(error: RowError | None) -> None:
             if not (error or batch.is_over or self._is_replaced(region)) and region.has_one_writer:

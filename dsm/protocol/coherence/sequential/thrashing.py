@@ -1,12 +1,12 @@
 """Recognizes thrashing: a node keeps fetching the same pages, although its workers have not synchronized.
 
 Pages that move between two synchronizations are communication, and a few pages that move all the time are
-flags or counters.  Neither counts.  A node is thrashing if all of this holds within one interval:
+flags or counters.  Neither counts.  A node is thrashing if all of this holds between two synchronizations:
 
 * Many different pages have faulted after the node had received them, and these *repeats* are frequent.
 * With n nodes, a worker runs for at most 1/n of the time, so one node at a time would be faster.
 
-docs/internals/turns.md explains the thresholds.
+docs/internals/turns.md explains the reasons.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _PAGES_PER_FAULT = 16
 #: Size of a block of the working set.
 _BLOCK_BYTES = 1 << 20
 #: Number of pages whose versions are remembered together.
-_GROUP_PAGES = 256
+_SLICE_PAGES = 256
 #: Maximum number of blocks in the working set of one region.
 _MAX_BLOCKS = 64
 
@@ -59,11 +59,11 @@ class ThrashingDetector:
 
     def __init__(self, engine: EngineBase) -> None:
         self._engine = engine
-        self._interval = 0
-        #: The faults of that interval, and the repeats among them, as ``2 * key_of(...) + write``.
+        self._sync_count = 0
+        #: The faults since that synchronization, and the repeats among them, as ``2 * key_of(...) + write``.
         self._faults: set[int] = set()
         self._repeated: set[int] = set()
-        #: Key of a group of pages -> the low bytes of their versions at its first fault.
+        #: Key of a slice of pages -> the low bytes of their versions at its first fault.
         self._versions: dict[int, bytes] = {}
         self._sample: _Measurement | None = None
 
@@ -71,7 +71,7 @@ class ThrashingDetector:
         """Record a fault that has requested its page; return True if the node is thrashing."""
         read_fault = 2 * (region.base + page)
         faults, fault = self._faults, read_fault + write
-        if self._interval != self._engine.interval[0] or len(faults) == _MAX_FAULTS:
+        if self._sync_count != self._engine.sync_count[0] or len(faults) == _MAX_FAULTS:
             self.reset()
         # The log may report a fault after its page has arrived, and a write may follow a read.
         is_repeat = self._arrivals(region, page) > 1 + write or fault in faults
@@ -98,17 +98,17 @@ class ThrashingDetector:
         return False
 
     def _arrivals(self, region: RegionBase, page: int) -> int:
-        """Return how often a page has arrived since the first fault in its group, also through read-ahead."""
-        versions, offset = region.table.versions.low_bytes, page % _GROUP_PAGES
+        """Return how often a page has arrived since the first fault in its slice, also through read-ahead."""
+        versions, offset = region.table.versions.low_bytes, page % _SLICE_PAGES
         first = page - offset
         before = self._versions.get(region.base + first)
         if before is None:
-            before = self._versions[region.base + first] = bytes(versions[first : first + _GROUP_PAGES])
+            before = self._versions[region.base + first] = bytes(versions[first : first + _SLICE_PAGES])
         return (versions[page] - before[offset]) % 256
 
     def reset(self) -> None:
         """Forget all faults."""
-        self._interval = self._engine.interval[0]
+        self._sync_count = self._engine.sync_count[0]
         self._faults.clear()
         self._repeated.clear()
         self._versions.clear()

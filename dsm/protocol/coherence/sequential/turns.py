@@ -97,8 +97,8 @@ class Turns:
         self.deadline: int | None = None
         #: Number of turns that this node has had.
         self.count = 0
-        #: The interval in which the thrashing began.
-        self._interval = 0
+        #: The `sync_count` at which the thrashing began.
+        self._sync_count = 0
         #: The regions to pause, and their working set.
         self._numbers: set[int] = set()
         self._blocks: list[DenseBlock] = []
@@ -123,7 +123,7 @@ class Turns:
     def before_fault(self, number: int) -> None:
         """Ask for the turn if a fault is about to wait for it."""
         engine = self._engine
-        if engine.interval[0] != self._interval:
+        if engine.sync_count[0] != self._sync_count:
             self.stop()
         elif self.phase is TurnPhase.PAUSED and number in self._numbers:
             self.phase, self.deadline = TurnPhase.WAITING, engine.now + TURN_WAIT_MAX_NS
@@ -145,7 +145,7 @@ class Turns:
         engine = self._engine
         if self.deadline is None or engine.now < self.deadline:
             return
-        if self.phase is not TurnPhase.RUNNING or engine.interval[0] != self._interval:
+        if self.phase is not TurnPhase.RUNNING or engine.sync_count[0] != self._sync_count:
             self.stop()
             return
         if self._last_request != engine.last_request or any(it.requester.requests for it in self._regions()):
@@ -190,7 +190,7 @@ class Turns:
         ]
         self.detector.reset()
         if self._numbers:
-            self._interval, self._final_count = engine.interval[0], self.count + _MAX_TURNS
+            self._sync_count, self._final_count = engine.sync_count[0], self.count + _MAX_TURNS
             self._enter(TurnPhase.PAUSED, now + TURN_MAX_NS)
 
     def _run(self) -> None:

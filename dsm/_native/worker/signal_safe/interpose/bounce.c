@@ -5,7 +5,7 @@
  * private *bounce buffer*, and the data is copied in user space, where it faults like any other access.  seccomp.c and
  * libc.c intercept the calls and pass them to dsm_bounce, at the end of this file.
  *
- * A long call is split into pieces, in a way that depends on the descriptor (plan_pieces).  A piece that is short or
+ * A long call is split into pieces, in a way that depends on the descriptor (choose_pieces).  A piece that is short or
  * fails ends the call, and the caller gets the bytes moved so far, as it would from the kernel.  If a page cannot be
  * fetched, the call fails with EFAULT; poison is never copied.
  *
@@ -139,7 +139,7 @@ SIGNAL_SAFE static bool appends(const struct transfer *transfer) {
   return !transfer->signature->input && fcntl(transfer->fd, F_GETFL) & O_APPEND;
 }
 
-SIGNAL_SAFE static void plan_pieces(struct transfer *transfer) {
+SIGNAL_SAFE static void choose_pieces(struct transfer *transfer) {
   transfer->piece = WHOLE_BYTES;
   transfer->once = true;
   struct stat file;
@@ -308,7 +308,7 @@ SIGNAL_SAFE static int64_t carry_out(struct transfer *transfer) {
   if (truncates && socket_option(transfer->fd, SO_PROTOCOL) == IPPROTO_TCP) {
     return call_directly(transfer); /* TCP discards the data and leaves the buffers alone */
   }
-  plan_pieces(transfer);
+  choose_pieces(transfer);
   /* Pinned pages need no copy.  But the pin may belong to another thread and end during the call.  A file or a stream
    * then continues in pieces.  A datagram would be lost, so it is always copied. */
   if ((transfer->stream || !transfer->once) && is_pinned(transfer)) {
