@@ -164,6 +164,7 @@ def run_sweeps(count: int, consistency: str) -> Costs:
     nodes[0].sync.create(barrier)
     for node in nodes:
         node.engine.fence.log = Log()
+        node.engine.regions[_REGION].read_ahead = SimpleNamespace(guess=lambda page, write: [])
         node.objects[_BARRIER] = barrier
         node.sync.add_object(barrier)
     wait, pairs = TimedCall(Op.BARRIER_WAIT, _BARRIER), set()

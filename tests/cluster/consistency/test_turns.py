@@ -80,9 +80,8 @@ def test_a_stencil_that_is_divided_by_columns_is_relayed(nodes, width):
     for _ in range(36):
         row[1:-1] = (row[:-2] + row[2:] + np.arange(1, width - 1)) % 1000
     assert (np.hstack(parts) == row[1:-1]).all()
-    # The first group has thousands of faults.  On a busy machine, some remain, because deferrals expire.
-    first, *later = sum(faults)
-    assert min(later) < first / 4
+    # At least 5000 without relaying.  On a busy machine, some remain, because deferrals expire.
+    assert min(sum(faults)) < 1000
 
 
 def pass_a_flag(node, rounds):

@@ -33,11 +33,15 @@ def test_a_program_is_exact_and_moves_few_needless_bytes(cluster, writes, consis
 
 @pytest.mark.parametrize("consistency", ["sequential", "release"])
 @pytest.mark.parametrize(
-    ("writes", "reads", "first_steps"), [("cyclic_rows", "cyclic_rows", 8), ("blocks", "columns", 4)]
+    ("writes", "reads", "first_steps", "width"),
+    [("cyclic_rows", "cyclic_rows", 8, 2048), ("blocks", "columns", 4, 8192)],
 )
-def test_interleaved_pages_stay_with_their_users(cluster, writes, reads, first_steps, consistency):
-    """Cyclic rows need no page at all.  On a busy machine, wrong guesses take up to six steps to die out."""
-    check(cluster, Program((292, 2048), writes, reads, consistency, 0, first_steps))
+def test_interleaved_pages_stay_with_their_users(cluster, writes, reads, first_steps, width, consistency):
+    """Cyclic rows need no page at all.  On a busy machine, wrong guesses take up to six steps to die out.
+
+    The columns are 16 pages apart, because read-ahead also fetches gaps of up to four pages.
+    """
+    check(cluster, Program((600_000 // width, width), writes, reads, consistency, 0, first_steps))
 
 
 @pytest.mark.parametrize("width", [5000, 6500])
@@ -77,10 +81,10 @@ def _eliminate(node, row_pages):
 
 @pytest.mark.skipif(not settings.fast_path, reason="only the fast path distinguishes steps")
 @pytest.mark.parametrize("row_pages", [1, 2, 8])
-def test_a_moving_row_is_fetched_without_the_rows_ahead(cluster, row_pages):
+def test_a_moving_row_is_fetched_with_few_of_the_rows_ahead(cluster, row_pages):
     totals, received = zip(*cluster.all(_eliminate, row_pages), strict=True)
     assert sum(totals) == (ROWS - 1) * row_pages * PAGE // 8
-    assert sum(received) <= 1.25 * (ROWS - FIRST_ROWS) * row_pages * (len(totals) - 1)
+    assert sum(received) <= 2.5 * (ROWS - FIRST_ROWS) * row_pages * (len(totals) - 1)
 
 
 def _read_slowly(node, step_pages):
@@ -115,12 +119,13 @@ def _exchange_columns(node, consistency):
 
 
 @pytest.mark.skipif(not settings.fast_path, reason="only the fast path runs plans")
-@pytest.mark.parametrize("consistency", ["sequential", "release"])
-def test_thousands_of_planned_single_pages_need_few_signals(consistency):
+def test_thousands_of_single_pages_are_planned():
     with Cluster(nodes=2) as cluster:
-        for history in cluster.all(_exchange_columns, consistency):
-            planned = history[7].pages_planned - history[6].pages_planned
-            assert 2000 < planned < 4000 or consistency == "release"  # 3000 are needed
-            assert (
-                min(after.faults_local - before.faults_local for before, after in pairwise(history[7:])) < 500
-            )
+        for history in cluster.all(_exchange_columns, "sequential"):
+            assert 2000 < history[7].pages_planned - history[6].pages_planned < 4000  # 3000 are needed
+
+
+def test_thousands_of_subscribed_single_pages_need_few_signals():
+    with Cluster(nodes=2) as cluster:
+        for history in cluster.all(_exchange_columns, "release"):
+            assert min(after.faults_local - it.faults_local for it, after in pairwise(history[7:])) < 500

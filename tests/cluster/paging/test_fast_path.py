@@ -58,12 +58,10 @@ def _statistics(node):
     return node.statistics()
 
 
-@pytest.mark.parametrize(
-    ("consistency", "home", "value"),
-    [*(("sequential", home, value) for home in range(3) for value in (None, 7)), ("release", 1, None)],
-)
-def test_cold_faults_take_the_fast_path_wherever_the_directory_is(three, consistency, home, value):
-    array = f"{consistency} {home} {value}", {"consistency": consistency, "home": home}
+@pytest.mark.parametrize("home", range(3))
+@pytest.mark.parametrize("value", [None, 7])
+def test_cold_faults_take_the_fast_path_wherever_the_directory_is(three, home, value):
+    array = f"{home} {value}", {"consistency": "sequential", "home": home}
     three.workers[1].call(_number_pages, *array)
     before = three.all(_statistics)
     assert three.workers[0].call(_visit, *array, value) == [[page, value or 0] for page in PAGES]

@@ -119,7 +119,7 @@ def start_relay(pair, *owners):
     for page, node in enumerate(owners):
         assert node.access(page, True)
     for node in pair.nodes:
-        node.predictor.patience_ns = 128 * RELAY_NS  # for 4 MiB
+        node.predictor.patience_ns = 64 * RELAY_NS  # for 4 MiB; a short run counts as 64 KiB
         node.plan((0, True, 1, 0, RunKind.RELAYED), pages=8)
     pair.barrier()
 
@@ -190,7 +190,7 @@ def test_nodes_that_each_have_one_relayed_run_do_not_wait_for_each_other(pair):
     for page in range(8):
         assert pair.nodes[page > 4].access(page, True)
     for node in pair.nodes:
-        node.predictor.patience_ns = 128 * RELAY_NS
+        node.predictor.patience_ns = 32 * RELAY_NS
         node.plan(*[(page, True, 1, 0, RunKind.RELAYED) for page in (0, 4)], pages=4)
     pair.barrier()
     assert has_run(pair.one)
@@ -201,7 +201,7 @@ def start_sparse_relay(pair):
     for page in range(8):
         assert pair.other.access(page, True)
     for node in pair.nodes:
-        node.predictor.patience_ns = 128 * RELAY_NS
+        node.predictor.patience_ns = 32 * RELAY_NS
         node.plan(*[(page, True, 1, 0, RunKind.RELAYED) for page in (0, 7)])
     pair.barrier()
 

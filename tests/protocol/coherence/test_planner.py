@@ -181,7 +181,7 @@ def lose(planner, lost, steps):
     return list(planned(planner, 0, RunKind.RELAYED))
 
 
-SCATTERED = AccessSet.of(Access(1, page, 5, True) for page in range(0, 400, 10))
+SCATTERED = AccessSet.of(Access(1, page, 5, True) for page in range(0, 400, 10)) | writes(395, 5)
 
 
 def test_a_long_run_that_two_steps_have_lost_is_relayed():
@@ -190,9 +190,12 @@ def test_a_long_run_that_two_steps_have_lost_is_relayed():
     assert not planned(planner, 0)
 
 
-@pytest.mark.parametrize(("lost", "steps"), [(SCATTERED, 1), (writes(336, 64), 5)], ids=["once", "its end"])
-def test_a_run_is_not_relayed_after_small_losses(lost, steps):
-    assert lose(Planner(), lost, steps) == []
+def test_a_run_is_not_relayed_after_one_loss():
+    assert lose(Planner(), SCATTERED, 1) == []
+
+
+def test_a_relay_leaves_out_the_pages_that_are_never_lost():
+    assert lose(Planner(), writes(336, 64), 5) == list(writes(336, 64))
 
 
 def test_two_losses_that_are_far_apart_relay_nothing():
@@ -225,7 +228,7 @@ def test_a_relayed_run_grows_by_the_writes_next_to_it():
 
 def test_losses_of_single_pages_relay_their_run():
     singles = AccessSet.of(Access(1, page, 1, True) for page in range(0, 400, 2))
-    assert lose(Planner(), singles, 2) == list(writes(0, 400))
+    assert lose(Planner(), singles, 2) == list(writes(0, 399))
 
 
 def test_two_arrays_that_are_written_in_turn_are_both_relayed():

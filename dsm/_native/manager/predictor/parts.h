@@ -71,7 +71,7 @@ static inline void log_miss(predictor_t *predictor, struct dsm_logged_miss miss)
 
 /* ---- relay.c ---- */
 
-/* Find the spans of a plan's next step, and keep them from now on. */
+/* Find the spans of a plan's step, and keep them from now on. */
 void dsm_relay_begin(predictor_t *predictor, const struct dsm_plan *plan, uint64_t now);
 /* Return whether this node may request its relayed runs.  If not, request their lead page. */
 bool dsm_relay_take_lead(predictor_t *predictor);

@@ -5,7 +5,7 @@
  * that have yet to arrive.
  *
  * During a step, C collects *findings*: the pages that the plan lacked, and those that it fetched in vain.  If there
- * are any, Python's planner revises the plan before the next step begins.  A plan that works hides the faults that
+ * are enough, Python's planner revises the plan before the next step begins.  A plan that works hides the faults that
  * taught it, so C *probes* its runs now and then: workers map them in pieces, and report each piece that they use.
  */
 #include "manager/predictor/parts.h"
@@ -183,15 +183,19 @@ static void begin_step(predictor_t *predictor, uint64_t now) {
   /* A program with more objects than places must not pay for a report in each step. */
   if (plan->object != plans->acquired)
     *plan = (struct dsm_plan){.object = plans->acquired, .quiet_until = plan->object ? 2 : 0};
-  dsm_relay_begin(predictor, plan, now);
   plan->step++;
+  dsm_relay_begin(predictor, plan, now);
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     if (is_probe_due(run, plan->step)) run->probes |= DSM_PROBE_PIECES;
   }
   plans->current = plan;
-  plans->acquired = plans->next_run = plans->finding_count = 0;
-  plans->next_page = plans->announced_region = 0;
-  plans->is_overtaken[false] = plans->is_overtaken[true] = plans->is_scattered = false;
+  plans->acquired = 0;
+  plans->next_run = 0;
+  plans->next_page = 0;
+  plans->finding_count = 0;
+  plans->is_scattered = false;
+  plans->announced_region = 0;
+  plans->is_overtaken[false] = plans->is_overtaken[true] = false;
 }
 
 /* Request further runs, as far as there is room. */
@@ -222,7 +226,8 @@ void dsm_predictor_acquired(predictor_t *predictor, uint32_t object) {
   plans->acquired = object;
 }
 
-/* After a barrier or lock has let its threads continue:
+/* When a barrier or lock lets its threads continue, dsm_complete (manager.c) tells fast_io.c, which calls
+ * dsm_predictor_acquired.  The threads are woken without waiting for the plan.  The manager's next pass then gets here:
  *
  *   1  The previous step ends.  If its plan was wrong, `report` is set, and the wait returns to Python.
  *   2  Predictor.advise in predictor.py revises that plan, clears `report`, and continues the wait.

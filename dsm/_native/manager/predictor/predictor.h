@@ -1,5 +1,5 @@
-/* The predictor: all guessing for `sequential` regions (docs/internals/prefetching.md).  build_shim.py passes these
- * declarations to cffi, for dsm/manager/pages/predictor.py.
+/* The predictor: the manager's guesses for `sequential` regions (docs/internals/prefetching.md).  The engine and the
+ * other protocols use only read_ahead.c.  build_shim.py passes these declarations to cffi, for predictor.py.
  *
  *   read_ahead.c      the pages after a fault
  *   plans.c           the pages of the next step, as Python's planner has learned them
@@ -18,7 +18,7 @@
 
 /* ---- plans ---- */
 
-/* dsm.protocol.coherence.prefetch.planner.RunKind.  A plan lists its runs in this order. */
+/* RunKind in planner.py explains them.  A plan lists its runs in this order. */
 enum { DSM_RUN_CONTESTED, DSM_RUN_PLANNED, DSM_RUN_RELAYED };
 
 /* Bits of `probes`: find out which pieces are used, and exactly where the use begins and ends. */

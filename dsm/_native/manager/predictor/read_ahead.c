@@ -93,8 +93,9 @@ static void choose_kind(const struct call *call, stream_t *stream) {
 static uint64_t window_of(const struct call *call, const stream_t *stream, uint64_t progress) {
   const record_t *record = call->record;
   uint64_t window = 2 * progress, most = stream->write && stream->kind == DSM_GUESS_SCAN ? TAKEN_BYTES : WINDOW_BYTES;
-  if (record->states[call->page] == DORMANT) {
-    window = ((stream->high - stream->low) >> record->page_shift) / 4; /* waking a page counts as using it */
+  /* Waking a dormant page counts as using it, and an unused page may take memory that cannot be evicted. */
+  if (record->states[call->page] == DORMANT || is_frugal(record)) {
+    window = ((stream->high - stream->low) >> record->page_shift) / 4;
   } else if (stream->kind == DSM_GUESS_SHARED) {
     most = SHARED_BYTES;
   }
@@ -259,13 +260,21 @@ static void guess_chunk(struct call *call) {
 /* Returns NULL if the fault continues no stream. */
 static stream_t *continue_stream(struct call *call) {
   EACH_STREAM(it, call) {
-    if (is_next(call, it)) return scan_up(call, it), it;
-    if (is_previous(call, it)) return scan_down(call, it), it;
+    if (is_next(call, it)) {
+      scan_up(call, it);
+      return it;
+    }
+    if (is_previous(call, it)) {
+      scan_down(call, it);
+      return it;
+    }
   }
   EACH_STREAM(it, call) {
     return_to_row(call, it);
     uint64_t rows = is_frugal(call->record) ? 0 : rows_after(call, it, it->stride);
-    if (rows && rows <= it->rows + 1) return next_row(call, it, rows), it;
+    if (!rows || rows > it->rows + 1) continue;
+    next_row(call, it, rows);
+    return it;
   }
   return NULL;
 }

@@ -14,9 +14,11 @@
 #include "manager/predictor/parts.h"
 
 #define MOST_ATTEMPTS 32 /* new starts and requests for the lead page in one step; the page may be lost */
-/* A node keeps its spans for `patience_ns` per KEPT_BYTES, about five times as long as moving them takes. */
+/* A node keeps its spans for `patience_ns` per KEPT_BYTES, about five times as long as moving them takes.  A short run
+ * counts as RUN_BYTES, so other nodes wait about as long as their faults would take. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
 #define MOST_KEPT_BYTES (25 * KEPT_BYTES)
+#define RUN_BYTES UINT64_C(65536)
 
 /* Bisect the region until a page lies in the middle half of the span.  So nodes whose spans differ slightly at the ends
  * almost always choose the same page. */
@@ -34,11 +36,15 @@ static uint64_t lead_page_of(const region_t *region, const message_t *span) {
   }
 }
 
-static void find_spans(predictor_t *predictor, const struct dsm_plan *plan) {
+/* Returns the bytes of their runs. */
+static uint64_t find_spans(predictor_t *predictor, const struct dsm_plan *plan) {
   struct dsm_relay *relay = &predictor->relay;
   message_t *span = NULL;
+  uint64_t bytes = 0;
   for (const run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
-    if (run->kind != DSM_RUN_RELAYED || !run->count || !due_region(predictor, run, plan->step + 1)) continue;
+    const region_t *region = run->kind == DSM_RUN_RELAYED && run->count ? due_region(predictor, run, plan->step) : NULL;
+    if (!region) continue;
+    bytes += MAX(run->count * region->page_size, RUN_BYTES);
     if (span && span->region == run->region && run->page - span->page <= span->count + DSM_SPAN_GAP) {
       span->count = (uint32_t)MAX(span->count, run->page + run->count - span->page);
     } else if (relay->span_count < LENGTH(relay->spans)) {
@@ -46,19 +52,18 @@ static void find_spans(predictor_t *predictor, const struct dsm_plan *plan) {
       *span = (message_t){.region = (uint32_t)run->region, .page = run->page, .count = (uint32_t)run->count};
     }
   }
+  return bytes;
 }
 
 void dsm_relay_begin(predictor_t *predictor, const struct dsm_plan *plan, uint64_t now) {
   struct dsm_relay *relay = &predictor->relay;
-  uint64_t bytes = 0, lead_count = 0;
   relay->span_count = relay->attempts = 0;
-  find_spans(predictor, plan);
+  uint64_t bytes = find_spans(predictor, plan), lead_count = 0;
   for (const message_t *span = relay->spans; span < relay->spans + relay->span_count; span++) {
-    const region_t *region = find_region(predictor->path, span->region);
-    bytes += (uint64_t)span->count * region->page_size;
     /* The spans' lengths differ between nodes, so a later span wins only if it is more than twice as long. */
     if (span->count <= 2 * lead_count) continue;
     lead_count = span->count;
+    const region_t *region = find_region(predictor->path, span->region);
     relay->lead = (message_t){.region = region->number, .page = lead_page_of(region, span)};
   }
   relay->keep_ns = predictor->patience_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;

@@ -7,14 +7,15 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from dsm._native import lib
 from dsm.protocol.coherence.hold import key_of
 
 #: Reads and relayed runs include gaps of up to this many pages: one long run costs less than two short ones.
 GAP_PAGES = 4
 #: Such a gap is at most this many times as long as the next run, which limits the wasted bytes.
 _GAP_RATIO = 1.5
-#: A *span* is a series of writes with gaps of up to this many pages (`DSM_SPAN_GAP` in C).
-_SPAN_GAP_PAGES = 64
+#: A *span* is a series of writes with gaps of up to this many pages.
+_SPAN_GAP_PAGES: int = lib.DSM_SPAN_GAP
 #: Added to the key of a page for a read.  Writes come first, because a writable page is also readable.
 _READ = 1 << 96
 #: The distance between the keys of two regions.
@@ -138,11 +139,9 @@ class AccessSet:
         """Return the writes of the spans that have a page in `other`."""
         return self & self.write_spans().runs_touching(other)
 
-    def runs_covered_by(self, other: AccessSet, least: int, share: int) -> AccessSet:
-        """Return the runs of which `other` covers at least `least` pages, and at least 1/`share`."""
-        common = self & other
-        runs = self.with_lengths(least).runs_touching(common)
-        return AccessSet.of(run for run in runs if common.count_in(run) >= max(least, run.pages // share))
+    def spans_with(self, least: int) -> AccessSet:
+        """Return the spans, including their gaps, that have at least this many writes."""
+        return AccessSet.of(it for it in self.write_spans().with_lengths(least) if self.count_in(it) >= least)
 
     def runs_touching(self, other: AccessSet) -> AccessSet:
         """Return the whole runs that have a page in `other`."""

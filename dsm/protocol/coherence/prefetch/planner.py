@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 
+from dsm._native import lib
 from dsm.protocol.coherence.prefetch.access_sets import GAP_PAGES, NOTHING, AccessSet
 
 MAX_PERIOD = 8
@@ -30,10 +31,10 @@ _CONTESTED_PAGES = 4
 _MEMORY_STEPS = 1024
 #: A run of at least this many pages repeats as a whole even if an earlier step skipped gaps of `GAP_PAGES`.
 _WHOLE_PAGES = 64
-#: Writes are relayed once two steps have each lost `_RELAY_PAGES` and 1/`_RELAY_SHARE` of their pages.
-_RELAY_PAGES, _RELAY_SHARE = 32, 4
-#: For that share, gaps of up to this many pages count as written.
-_DENSE_GAP_PAGES = 16
+#: A span is relayed once two steps have each lost this many of its pages.
+_RELAY_PAGES = 32
+#: A relay has changed greatly if 1/`_RELAY_SHARE` of its pages have.
+_RELAY_SHARE = 4
 #: Maximum number of relayed spans with the same timing (`struct dsm_relay`).
 _MAX_SPANS = 8
 
@@ -46,10 +47,10 @@ class RunKind(IntEnum):
     """How C treats a run of a plan."""
 
     #: No request can avoid the faults on the pages, so C neither requests nor reports them.
-    CONTESTED = 0
-    PLANNED = 1
+    CONTESTED = lib.DSM_RUN_CONTESTED
+    PLANNED = lib.DSM_RUN_PLANNED
     #: Several nodes write to many pages of a span in one step.  Each keeps them until it synchronizes.
-    RELAYED = 2
+    RELAYED = lib.DSM_RUN_RELAYED
 
 
 class Run(NamedTuple):
@@ -213,9 +214,7 @@ class Planner:
         if len(used) < _RELAY_PAGES:
             return NOTHING
         planned = _due(step, self.planned, self._contested, self._relayed)
-        written = planned | used
-        dense = written.write_spans(_DENSE_GAP_PAGES)
-        lost = written & dense.runs_covered_by(planned & used, _RELAY_PAGES, _RELAY_SHARE)
+        lost = (planned | used) & (planned & used).spans_with(_RELAY_PAGES)
         self._lost = _recent(self._lost, step)
         again = NOTHING
         for earlier in self._lost.values():
@@ -233,9 +232,9 @@ class Planner:
         kept = relayed & (relayed - unused).write_spans(GAP_PAGES)
         # After a large change, the nodes may write to separate parts, and need not wait for each other.
         relayed = kept if len(relayed - kept) <= len(relayed) // _RELAY_SHARE else NOTHING
-        planned = self.planned[timing] | self._contested.get(timing, NOTHING) | relayed
-        relayed = (planned | used).spans_touching(relayed)
-        relayed |= new & new.write_spans().runs_covered_by(planned, _RELAY_PAGES, 2 * _RELAY_SHARE)
+        shared = self._contested.get(timing, NOTHING) | relayed
+        relayed = (shared | used).spans_touching(relayed)
+        relayed |= new & (new & (self.planned[timing] | shared)).spans_with(_RELAY_PAGES)
         spans = sorted(relayed.write_spans().with_lengths(_RELAY_PAGES), key=lambda span: span.pages)
         relayed = self._relayed[timing] = relayed.write_spans(GAP_PAGES) & AccessSet.of(spans[-_MAX_SPANS:])
         if not relayed:
