@@ -37,7 +37,7 @@ struct dsm_wait {
   uint32_t max_events, max_ready;
   uint32_t ready_count;
   uint32_t has_records;  /* Python must take the pages back from the fast path */
-  uint32_t wants_advice; /* but only if it does not call dsm_control_block_continue instead */
+  uint32_t wants_advice; /* Python must advise; if it then continues the wait, C keeps its pages */
 };
 
 /* Serve the links and the fast paths until there is work for Python: posted slots, finished commands, descriptors of
@@ -57,7 +57,7 @@ uint32_t *dsm_control_block_sync_count(struct dsm_control_block *control_block);
 /* Answer the question in a slot and wake its thread, unless a fast path withholds the answer for now. */
 void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot, uint32_t status,
                   uint64_t result);
-/* The same for an answer that the hook `answer` has withheld.  Other paths may still withhold it. */
+/* The same for an answer that the hook `answer` has withheld. */
 void dsm_answer_again(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot);
 /* Store why an access got no memory.  The answer to its thread carries `number`. */
 void dsm_set_refusal(struct dsm_control_block *control_block, uint32_t number, const char *text);

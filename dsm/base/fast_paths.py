@@ -19,13 +19,13 @@ from dsm.base.types import RegionOptions
 class FastPath(IntFlag):
     """The paths that C checks have the same bits in ``enum dsm_fast_path`` (``shim.h``)."""
 
-    #: A scan's window may exceed 1 MiB.
+    #: A scan's window may cross the end of a chunk.
     LONG_WINDOWS = 1
     #: C moves runs of pages, and prefetches those that a step needs.  Only for reports.
     PLANS = 2
     #: A fancy index fetches its pages together.
     ANNOUNCEMENTS = 4
-    #: Read-ahead runs in C, guesses freely, and opens the sections that it needs.
+    #: Read-ahead also guesses rows and chunks, and opens the sections that it needs.
     READ_AHEAD = 8
     HUGE_PAGES = 16
     #: Other nodes access scattered rows in place.

@@ -263,7 +263,7 @@ class Settings:
         "`dsm.attach(consistency=...)` overrides it.",
         "--consistency MODEL",
     )
-    single_writer = Variable(
+    update_protocol = Variable(
         "DSM_SINGLE_WRITER",
         parsers.switch,
         True,

@@ -73,10 +73,10 @@ class Core:
         self.peering = Peering(members, new_link, self.dialer.start, loop.call_later, self.sessions.warn)
         self.acceptor = PeerAcceptor(loop, self.secret, members, inbox, self.log, tls, self.peering.accepted)
         self.coordinator = CoordinatorClient(members)
-        #: A request times out after `timeout_ticks` of these events; 0 means never.  Counting ticks instead
+        #: A request times out after `timeout_ticks` of these events; None means never.  Counting ticks instead
         #: of reading the clock ignores the time for which the node was suspended.
         self.on_tick: Event[[]] = Event()
-        self.timeout_ticks = 0 if settings.page_timeout is None else PAGE_TIMEOUT_PARTS + 1
+        self.timeout_ticks = None if settings.page_timeout is None else PAGE_TIMEOUT_PARTS + 1
 
     def start(self) -> None:
         """Start accepting nodes and workers, and timing their requests."""

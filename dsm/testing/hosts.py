@@ -1,7 +1,7 @@
 """Simulated hosts for launchers: a `Network` with host names, a shared home directory and a remote shell.
 
-The hosts have no route out.  They share this machine's files and process ids, so direct copies are turned
-off to make pages cross the network.  Each has its own /dev/shm, where killed MPI jobs leave files.
+The hosts have no route out.  They share this machine's files and process ids.  Each has its own /dev/shm,
+where killed MPI jobs leave files.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ class Statistics:
         Memory that was freed by paging out to the spill files.
     python_events
         Worker events (faults, calls and acknowledgements) and coherence and synchronization messages that the
-        manager handled in Python, plus the times that Python revised a read-ahead or a prefetch plan.  Each
+        manager handled in Python, plus the times that Python revised a plan or looked for thrashing.  Each
         takes several times as long as an event on the fast path.
     fault_ns
         The total time in nanoseconds that workers spent in the faults of `latency_ns_log2`, or waiting for

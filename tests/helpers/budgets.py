@@ -14,7 +14,7 @@ MIB = 1 << 20
 class ModelStore:
     """Sections of 1 MiB.  Workers fill them while they are mapped, and a batch lasts until `complete`."""
 
-    def __init__(self, kind=Budget, sections=16, timeout_ticks=0):
+    def __init__(self, kind=Budget, sections=16, timeout_ticks=None):
         self.budget = kind(self, sections * MIB, timeout_ticks)
         self.held = defaultdict(int)
         self.costs = defaultdict(lambda: EvictionCost.CLEAN)

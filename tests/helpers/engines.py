@@ -13,7 +13,7 @@ class ConnectedEngines:
     """Engines with one region, whose directory node is `home`.  A payload arrives together with its
     message."""
 
-    def __init__(self, nodes=4, home=0, pages=64, timeout_ticks=0, page_size=4096):
+    def __init__(self, nodes=4, home=0, pages=64, timeout_ticks=None, page_size=4096):
         options = RegionOptions(nbytes=pages * page_size, page_size=page_size, home=home)
         region = RegionInfo(1, options, ADDRESS_LOW, tuple(range(nodes)))
         self.engines = [Engine(node, timeout_ticks) for node in range(nodes)]

@@ -53,7 +53,9 @@ class TakeoverNode:
         self.links = {n: SimpleNamespace(node=n, send=partial(self._send, "sync", n)) for n in self.nodes}
         del self.links[number]
         ordering = Ordering(self.fence, self)
-        self.sync = Sync(number, self.links, self._wake, self._timer, ordering, 0, self.replicator, GRACE_S)
+        self.sync = Sync(
+            number, self.links, self._wake, self._timer, ordering, None, self.replicator, GRACE_S
+        )
         self.workers = [TakeoverWorker(self, worker) for worker in range(RANKS + 1)]
 
     def later(self, delay, action, *arguments):

@@ -41,7 +41,7 @@ static bool take(struct dsm_path *path, bool is_message, uint64_t number) {
   if (below(2)) return false;
   assert((uint8_t)number == (uint8_t)(is_message ? messages_seen++ : calls_seen++));
   taken++;
-  dsm_path_recorded(path);
+  dsm_path_needs_take_back(path);
   if (!below(10)) dsm_path_alert(path);
   return true;
 }

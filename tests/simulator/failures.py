@@ -54,7 +54,7 @@ class Faults:
         #: Most failures in a round.
         self.most = random.choice((1, 2, 4))
         #: Calls of `Engine.age` that a wait may last (0: any number), and the nanoseconds between two calls.
-        self.timeout_ticks = random.choice((0, 1, 1, 3)) if self.active else 0
+        self.timeout_ticks = random.choice((None, 1, 1, 3)) if self.active else None
         self.age_interval = random.choice((2_000_000, 10_000_000))
 
     def prepare(self, cluster: Any) -> None:

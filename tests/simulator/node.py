@@ -118,7 +118,7 @@ class SimulatedNode:
         #: Nodes that this one knows to be dead.  It neither sends them messages nor accepts any.
         self.closed: set[int] = set()
         #: Calls of `Engine.age` that a wait may last (0: any number), and the calls so far.
-        self.timeout_ticks = 0
+        self.timeout_ticks = None
         self.ages = 0
         #: Nanoseconds between two calls of `Engine.age`.
         self.age_interval = 0
@@ -350,7 +350,9 @@ class SimulatedNode:
         self._note_pin(thread, effect.status)
         if effect.status == Status.PAGE_LOST:
             self.losses.check(self.number, thread, effect)
-        elif effect.status == Status.PAGE_TIMEOUT and not 0 < self.timeout_ticks <= self.ages - thread.asked:
+        elif effect.status == Status.PAGE_TIMEOUT and (
+            self.timeout_ticks is None or self.ages - thread.asked < self.timeout_ticks
+        ):
             raise Violation(f"node {self.number}: {effect} early, at age {self.ages}: {thread.describe()}")
         elif effect.status == Status.PAGE_TIMEOUT:
             self.losses.tally["waits that timed out"] += 1

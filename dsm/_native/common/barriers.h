@@ -16,7 +16,8 @@ struct dsm_seated {
   _Bool has_value;
 };
 
-/* The stages of a round on one node.  DSM_RELEASED waits for the children, and DSM_REPORTED for the parent. */
+/* The stages of a round on one node.  DSM_RELEASED has released its memory and waits for the children, and
+ * DSM_REPORTED waits for the parent. */
 enum dsm_tree_stage { DSM_GATHERING, DSM_RELEASING, DSM_RELEASED, DSM_REPORTED, DSM_ACQUIRING };
 
 /* A node has sent updates to another in this round. */
@@ -30,7 +31,7 @@ struct dsm_tree {
   uint32_t object, parties;
   uint64_t loan, round;
   enum dsm_tree_stage stage;
-  _Bool is_fenced; /* each round needs a memory release */
+  _Bool is_fenced; /* each round needs Python's fence, for write notices or backups */
   uint16_t node;
   int32_t parent; /* -1 at the root */
   uint32_t children, child[8];

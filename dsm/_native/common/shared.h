@@ -72,8 +72,8 @@
 #define DSM_SELF_DOWNGRADE 0x04u  /* wanted: at its next release, a worker may drop write access ... */
 #define DSM_SELF_INVALIDATE 0x08u /* ... or all access (self_invalidation.c) */
 #define DSM_SELF_BITS 0x0Cu
-#define DSM_PROBE 0xE0u    /* wanted: if not 0, a fault maps only the page's piece, reports its use and clears this */
-#define DSM_PROBE_SHIFT 5  /* ... which has 1 << (DSM_PROBE's value - 1) pages */
+#define DSM_PROBE 0xE0u    /* wanted: if not 0, a fault maps only the page's piece, reports it and clears these bits */
+#define DSM_PROBE_SHIFT 5  /* a piece has 1 << (probe - 1) pages */
 #define DSM_POISONED 0x20u /* applied: private memory covers a part of the page (poison.c) */
 #define DSM_PINNED 0x40u   /* applied: keep the page mapped when memory maps run out */
 #define DSM_LOCKED 0x80u   /* applied: the page lock, held to change the byte and the map */
@@ -302,7 +302,7 @@ struct dsm_worker_control_block {
   _Alignas(64) _Atomic uint64_t uses_posted;
   struct dsm_use uses[DSM_USES];              /* a ring */
   _Alignas(64) _Atomic uint64_t sample_until; /* set by the manager: sample the faults that begin before this time */
-  _Atomic uint32_t samples_locked;            /* guards the rest; if it is taken, both sides skip their turn */
+  _Atomic uint32_t samples_locked;            /* guards the rest; if it is taken, both sides skip the samples */
   uint64_t samples_seen;
   struct dsm_sample samples[DSM_SAMPLES];
   _Atomic uint32_t announced_locked; /* guards `announced`; if it is taken, other threads announce nothing */

@@ -47,7 +47,7 @@ void dsm_path_ask_pass(struct dsm_path *path) { path->paths->needs_pass = true; 
 
 void dsm_path_ask_advice(struct dsm_path *path) { path->paths->wants_advice = true; }
 
-void dsm_path_recorded(struct dsm_path *path) { path->paths->has_records = true; }
+void dsm_path_needs_take_back(struct dsm_path *path) { path->paths->has_records = true; }
 
 void dsm_path_alert(struct dsm_path *path) { path->paths->to_python = true; }
 

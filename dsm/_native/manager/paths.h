@@ -92,7 +92,7 @@ void dsm_path_ask_pass(struct dsm_path *path);
 /* Let Python give advice after this pass. */
 void dsm_path_ask_advice(struct dsm_path *path);
 /* Make Python take the pages back when the wait returns. */
-void dsm_path_recorded(struct dsm_path *path);
+void dsm_path_needs_take_back(struct dsm_path *path);
 /* Offer nothing more and return to Python, because it must act now. */
 void dsm_path_alert(struct dsm_path *path);
 

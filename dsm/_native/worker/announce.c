@@ -2,7 +2,7 @@
  * (docs/internals/announcements.md).
  *
  * The thread lists the missing pages in its control block, waits for them and maps them.  The manager's side is
- * gather.c.
+ * announcements.c, or updates/driver.c under the update protocol.
  */
 #include "worker/signal_safe/profile/timer.h"
 #include "worker/worker.h"

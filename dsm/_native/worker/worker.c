@@ -72,8 +72,8 @@ static void in_child(void) {
   store_ordered(&dsm_worker.started, 0);
   store_ordered(&dsm_worker.maps, 0);
   store_ordered(&dsm_worker.merging, 0);
-  store_ordered(&dsm_worker.passing_count, 0);
-  store_ordered(&dsm_worker.passing_locked, 0);
+  store_ordered(&dsm_worker.drop_count, 0);
+  store_ordered(&dsm_worker.drops_locked, 0);
   dsm_worker.options.doorbell_fd = dsm_worker.options.nudge_fd = -1; /* they belong to the parent */
   dsm_worker.options.error_fd = dsm_worker.options.manager_pidfd = -1;
   dsm_worker.service_runs = false;

@@ -45,6 +45,9 @@
  *   service.c       the thread that revokes access
  *   worker.c        start, stop and fork
  *
+ * Only the files under signal_safe/ have code that runs in a signal handler.  It is marked SIGNAL_SAFE; their other
+ * functions use the same state from ordinary threads.
+ *
  * Rules for all of them:
  *
  *   - A thread that holds a page lock or has entered a region has every signal blocked and touches no region.  So it
@@ -116,12 +119,11 @@ struct dsm_region {
   struct dsm_region *next; /* in its bucket of the index by number, or in a list of unused records */
 };
 
-#define DSM_PASSING_RUNS 32
-
-#define DSM_PASSING_GAP 64 /* pages; closer runs share an entry */
+#define DSM_DROP_RUNS 32
+#define DSM_DROP_GAP 64 /* pages; closer runs share an entry */
 
 /* Pages with DSM_SELF_BITS that were mapped since the latest release. */
-struct dsm_passing {
+struct dsm_drop {
   struct dsm_region *region;
   uint64_t page, end;
 };
@@ -155,10 +157,10 @@ struct dsm_worker {
   _Atomic uint64_t service_sleeps_until; /* 0: the service thread is awake and reads next_expiry before it sleeps */
 
   /* self_invalidation.c */
-  _Atomic uint32_t releases;  /* calls that have released memory */
-  _Atomic int passing_locked; /* guards the rest; if it is taken, threads do without */
-  _Atomic uint32_t passing_count;
-  struct dsm_passing passing[DSM_PASSING_RUNS];
+  _Atomic uint32_t releases; /* calls that have released memory */
+  _Atomic int drops_locked;  /* guards the rest; if it is taken, threads skip the list */
+  _Atomic uint32_t drop_count;
+  struct dsm_drop drops[DSM_DROP_RUNS];
 
   /* maps.c */
   _Atomic int64_t maps;            /* estimated number of memory maps that the regions use */
@@ -325,8 +327,8 @@ SIGNAL_SAFE void dsm_batch_flush(struct dsm_batch *batch);
 
 SIGNAL_SAFE void dsm_drop_later(struct dsm_region *region, uint64_t page, uint64_t end);
 /* Call this before a call that releases memory.  It may leave signals blocked; the caller restores `mask`. */
-void dsm_drop_passing(struct dsm_lazy_mask *mask);
-bool dsm_forget_passing(void); /* empty the list, which may name closed regions; false if another thread is using it */
+void dsm_self_invalidate(struct dsm_lazy_mask *mask);
+bool dsm_forget_drops(void); /* empty the list, which may name closed regions; false if another thread is using it */
 
 /* ---- neighbours.c ---- */
 

@@ -33,7 +33,7 @@ class Evictor:
         Schedules the budget's next step.
     """
 
-    def __init__(self, pages: PageDriver, timeout_ticks: int, changed: Callable[[], None]) -> None:
+    def __init__(self, pages: PageDriver, timeout_ticks: int | None, changed: Callable[[], None]) -> None:
         self._pages = pages
         self._changed = changed
         #: The regions under the budget's control: all of them, or none if everything fits.

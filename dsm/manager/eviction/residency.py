@@ -70,7 +70,7 @@ class ResidencyDriver:
         self.memory_limit = MemoryLimit(settings.memory_limit, find_capacity(), self._used)
         self._call_later = call_later
         timeout_s = settings.page_timeout
-        timeout_ticks = 0 if timeout_s is None else int(-(-timeout_s // TICK_S))
+        timeout_ticks = None if timeout_s is None else int(-(-timeout_s // TICK_S))
         self.evictor = Evictor(pages, timeout_ticks, self._schedule)
         self._budget, self._gated = self.evictor.budget, self.evictor.gated
         self._counts = pages.updates.status.counts

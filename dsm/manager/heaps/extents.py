@@ -116,7 +116,7 @@ class HeapExtents:
             home=self._node,
             use="extent",
             heap=options.name,
-            has_subscribers=settings.single_writer,
+            has_subscribers=settings.update_protocol,
         )
         try:
             self._check_room(nbytes)

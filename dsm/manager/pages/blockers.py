@@ -31,7 +31,9 @@ class Blockers:
         """Replace the last answers.  Call this after each `Engine.age`."""
         engine = self._engine
         engine.blockers.clear()
-        for region in engine.awaited_regions() if engine.timeout_ticks else ():
+        if engine.timeout_ticks is None:
+            return
+        for region in engine.awaited_regions():
             for page in region.requester.overdue_pages(engine.ages - engine.timeout_ticks // 2):
                 if (node := region.placement.directory(page)) != engine.node:
                     question = PageTableQuestion(region.number, page, 1)

@@ -57,7 +57,9 @@ class FastPages(Handover):
                 raise MemoryError("cannot allocate the fast path for pages")
             self._hooks = ffi.gc(hooks, lib.dsm_fast_io_free)
             paths.add(self._hooks)
-            paths.control_block.register_handover(self._after_wait, lambda: self.advise(time.monotonic_ns()))
+            paths.control_block.register_handover(
+                self._take_pages_back, lambda: self.advise(time.monotonic_ns())
+            )
             loop.before_wait.append(self._before_wait)
 
     def add_frames(self, frames: Frames) -> None:
@@ -71,7 +73,7 @@ class FastPages(Handover):
         if self.has_news:
             self.hand_over(time.monotonic_ns())
 
-    def _after_wait(self) -> None:
+    def _take_pages_back(self) -> None:
         has_payloads = lib.dsm_fast_io_stop(self._hooks)
         discards = self._discards
         self.engine.effects += [Discard(*entry) for entry in discards.entries[0 : discards.count]]

@@ -102,7 +102,7 @@ class Predictor:
         if not before.keys() >= set(after):
             known = AccessSet.of(run[:4] for run, probes in before.items() if probes <= _PIECES)
         for run in after:
-            if run.kind is RunKind.RELAYED:  # or one that keeps shrinking would be probed in every step
+            if run.kind is RunKind.RELAYED:  # no new probes, or a shrinking run would be probed in every step
                 probes = before.get(run, 0)
             else:
                 probes = before[run] | _PIECES * has_changed if run in before else _first_probes(run, known)

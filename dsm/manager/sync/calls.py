@@ -143,10 +143,10 @@ class PendingCalls:
         self.waiting = {t: call for t, call in self.waiting.items() if call.worker != worker}
         self.withdrawn = {t: call for t, call in self.withdrawn.items() if call.worker != worker}
 
-    def expire(self, timeout_ticks: int) -> list[tuple[SlotCall, int]]:
+    def expire(self, timeout_ticks: int | None) -> list[tuple[SlotCall, int]]:
         """Advance the timeout counter; remove and return the calls that have waited `timeout_ticks` ticks.
 
-        With `timeout_ticks` 0, no call expires.  Calls that are waiting for other threads never expire here.
+        With None, no call expires.  Calls that are waiting for other threads never expire here.
         Each call is paired with a result code that identifies the stage that timed out.
         """
         self.age += 1

@@ -87,8 +87,8 @@ class Sync:
     ordering
         Memory ordering of this node.
     timeout_ticks
-        Number of `expire_calls` invocations after which a call that is not waiting for other threads fails; 0
-        for never.
+        Number of `expire_calls` invocations after which a call that is not waiting for other threads fails;
+        None: never.
     replicator
         This node's part in the companies; by default, it never gets replicas.
     grace_s
@@ -104,7 +104,7 @@ class Sync:
         wake: Callable[[int, int, int], None],
         call_later: CallLater,
         ordering: Ordering,
-        timeout_ticks: int = 0,
+        timeout_ticks: int | None = None,
         replicator: Replicator | None = None,
         grace_s: float = 0,
         reach: Callable[[int], Link | None] | None = None,

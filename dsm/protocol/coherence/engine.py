@@ -46,7 +46,7 @@ class Engine(EngineBase):
     node
         This node's number, below `MAX_NODES`.
     timeout_ticks
-        Number of calls to `age` after which a wait for a page times out; 0 disables the timeout.
+        Number of calls to `age` after which a wait for a page times out; None: never.
     queries
         Provided by the driver.
     sync_count
@@ -56,7 +56,7 @@ class Engine(EngineBase):
     def __init__(
         self,
         node: int,
-        timeout_ticks: int = 0,
+        timeout_ticks: int | None = None,
         queries: NodeQueries | None = None,
         sync_count: memoryview | None = None,
     ) -> None:

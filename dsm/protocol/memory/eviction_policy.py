@@ -120,10 +120,10 @@ class Budget:
     limit
         Number of bytes up to which demands are granted.
     timeout_ticks
-        Number of ticks after which a demand is refused even though evictions are in flight; 0 for never.
+        Number of ticks after which a demand is refused even though evictions are in flight; None: never.
     """
 
-    def __init__(self, store: SectionStore, limit: int, timeout_ticks: int) -> None:
+    def __init__(self, store: SectionStore, limit: int, timeout_ticks: int | None) -> None:
         self._store = store
         self._timeout_ticks = timeout_ticks
         #: Eviction aims at `target`, which is at most `limit`.
@@ -456,7 +456,8 @@ class Budget:
                 is_over = demand.age >= THROTTLED_TICKS
             else:
                 demand.stalled += is_stalled
-                is_over = demand.stalled >= STALLED_TICKS or 0 < self._timeout_ticks <= demand.age
+                is_late = self._timeout_ticks is not None and demand.age >= self._timeout_ticks
+                is_over = demand.stalled >= STALLED_TICKS or is_late
             if is_over:
                 self.demands.remove(demand)
                 self._futile_ticks = 0

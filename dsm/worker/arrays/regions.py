@@ -330,7 +330,7 @@ class RegionTable:
         """
         self._check_writer(requested.writer)
         if requested.consistency == "release":
-            requested = replace(requested, has_subscribers=settings.single_writer)
+            requested = replace(requested, has_subscribers=settings.update_protocol)
         answers: list[control.Opened] = []
 
         def arrived(opened: control.Opened, received: Descriptors) -> None:

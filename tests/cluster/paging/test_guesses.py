@@ -1,4 +1,4 @@
-"""Workers change their access in advance, and write-ahead stays within a worker's share."""
+"""Read-ahead for writing stays within a worker's share."""
 
 import pytest
 

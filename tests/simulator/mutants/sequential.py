@@ -37,7 +37,7 @@ class Crashes(AlwaysFaults):
 
     def __init__(self, seed):
         super().__init__(seed)
-        self.timeout_ticks = 0
+        self.timeout_ticks = None
         self.most = 4
 
 

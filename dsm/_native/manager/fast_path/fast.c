@@ -1,14 +1,14 @@
 /* The fast path for pages: events, and the inbox that connects its roles (docs/internals/fast-path.md).
  *
- * C carries out the ordinary transactions of the single-writer protocol, on the engine's page table and with the
+ * C carries out the ordinary transactions of `sequential` regions, on the engine's page table and with the
  * engine's table of transitions.  It does no I/O: the driver performs its effects.  The driver is fast_io.c, or the
  * simulator.
  *
  * C has no code for anything unusual, such as a pin, an eviction, a timeout or a death.  Instead, the engine can adopt
- * all unfinished work between any two steps (ordering rule 49).  So a function that cannot handle its event changes
+ * all unfinished work between any two events (ordering rule 49).  So a function that cannot handle its event changes
  * nothing and returns false, and a message that cannot be handled stays in the inbox.
  *
- * No file of this folder guesses.  The predictor does, through struct dsm_fast_hooks and dsm_ask_ahead.
+ * This file and the roles make no guesses.  The predictor does, through struct dsm_fast_hooks and dsm_ask_ahead.
  */
 #include "manager/fast_path/roles.h"
 

@@ -30,7 +30,7 @@ struct dsm_fast_region {
   uint8_t *states, *counters[3];
   uint16_t *owners;
   uint64_t *copysets;
-  /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
+  /* The placement: runs of pages go to the members round-robin or, with `first_touch`, by a hash. */
   bool first_touch;
   uint64_t run_pages, chunk_pages;
   uint32_t member_count;
@@ -108,7 +108,7 @@ struct dsm_hold {
   bool is_copy;   /* of a hold that the engine has */
 };
 
-/* Pages whose byte in one of the `counters` has wrapped around.  Python carries that at its leisure. */
+/* Pages whose byte in one of the `counters` has wrapped around.  Python adds the carry later. */
 struct dsm_overflow {
   uint64_t region, counter, page, count;
 };
@@ -171,7 +171,7 @@ struct dsm_fast {
   /* Since dsm_fast_reset: */
   uint64_t now;
   uint64_t deadline; /* when to call dsm_fast_tick; 0: never */
-  bool is_stuck;     /* the first message that is not waiting for anything needs the engine */
+  bool is_stuck;     /* a message in the inbox needs the engine */
   uint32_t request_count, wait_count, transaction_count, revocation_count, hold_count, inbox_count;
   struct dsm_request requests[256];
   struct dsm_fault waits[32];

@@ -11,7 +11,7 @@
 
 #include <stdlib.h>
 
-#define SLOT_BITS 16 /* of a waiter, as in pages.py */
+#define SLOT_BITS 16 /* of a waiter, as in waiters.py */
 #define WORKER_OF(waiter) ((uint32_t)((waiter) >> SLOT_BITS))
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 #define ZERO_BLOCK_BYTES 128
@@ -28,8 +28,8 @@ struct dsm_fast_io {
   struct dsm_fast *path;
   struct dsm_predictor *predictor;
   struct dsm_discards *discards;
-  uint32_t payloads;    /* long ones that are arriving */
-  uint32_t acquired_in; /* the control block's sync_count at the latest acquire */
+  uint32_t payloads;   /* long ones that are arriving */
+  uint32_t sync_count; /* the control block's, when the predictor last heard of a call */
   uint32_t command_count;
   struct command commands[LENGTH(((struct dsm_fast *)0)->revocations) * DSM_WORKERS];
   uint8_t copy[DSM_FEW_BYTES];
@@ -87,10 +87,10 @@ static void send_message(struct dsm_fast_io *io, uint32_t node, const region_t *
     dsm_path_send_frames(&io->hooks, node, &header, frames);
     return;
   }
-  bool is_read = header.length && header.length <= sizeof io->copy && !prefers_map(region, message->page) &&
+  bool is_read = header.length && !prefers_map(region, message->page) &&
                  pread(region->frames_fd, io->copy, header.length, (off_t)frames.offset) == (ssize_t)header.length;
   const uint8_t *payload = is_read ? io->copy : frames.memory;
-  if (message->count == 1 && header.length <= sizeof io->copy) header.length = trimmed_length(payload, header.length);
+  if (message->count == 1) header.length = trimmed_length(payload, header.length);
   dsm_path_send(&io->hooks, node, &header, payload, message->kind == CONFIRM);
 }
 
@@ -142,7 +142,7 @@ static bool perform_effect(struct dsm_fast *path, const struct dsm_fast_effect *
   region_t *region = effect->region;
   const message_t *message = &effect->message;
   uint64_t argument = effect->argument;
-  if (effect->kind != DSM_DO_TAKE_USES) dsm_path_recorded(&io->hooks);
+  if (effect->kind != DSM_DO_TAKE_USES) dsm_path_needs_take_back(&io->hooks);
   switch (effect->kind) {
     case DSM_DO_SEND: send_message(io, (uint32_t)argument, region, message); break;
     case DSM_DO_RAISE:
@@ -217,7 +217,7 @@ static bool announce(struct dsm_fast_io *io, const struct dsm_event *event) {
                                                 .write = event->c,
                                                 .runs = &runs[event->a].page,
                                                 .run_count = (uint32_t)(event->b - event->a)};
-  dsm_path_recorded(&io->hooks);
+  dsm_path_needs_take_back(&io->hooks);
   if (dsm_predictor_announce(io->predictor, announcement, poll_holds(io))) return true;
   dsm_complete(io->hooks.control_block, (uint32_t)event->worker, (uint32_t)event->slot, DSM_STATUS_CANCELLED, 0);
   return true;
@@ -231,7 +231,7 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   bool write = event->op == DSM_OP_FAULT_WRITE;
   if ((!write && event->op != DSM_OP_FAULT_READ) || lacks_memory(io, event->object, event->a)) return false;
   uint64_t waiter = event->worker << SLOT_BITS | event->slot;
-  dsm_path_recorded(hooks);
+  dsm_path_needs_take_back(hooks);
   return dsm_fast_fault(io->path, &(struct dsm_fault){event->object, event->a, write, waiter, event->worker,
                                                       poll_holds(io), event->c, event->ip});
 }
@@ -244,7 +244,7 @@ static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
 
 static void on_acquire(struct dsm_path *hooks, uint32_t object) {
   struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
-  io->acquired_in = *dsm_control_block_sync_count(hooks->control_block);
+  io->sync_count = *dsm_control_block_sync_count(hooks->control_block);
   dsm_predictor_acquired(io->predictor, object);
 }
 
@@ -328,7 +328,7 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
   if (header->kind == DATA && payload && !store_pages(io, sender, header, payload)) return false;
   const message_t message = message_of(header);
   if (!dsm_fast_receive(io->path, sender, &message, poll_holds(io))) return false;
-  dsm_path_recorded(hooks);
+  dsm_path_needs_take_back(hooks);
   if (header->kind == DATA) {
     io->payloads -= !payload;
     io->path->pages_in += header->count;
@@ -364,6 +364,9 @@ uint32_t dsm_fast_io_stop(struct dsm_fast_io *io) {
   poll_holds(io);
   io->payloads = io->command_count = 0; /* the engine repeats the commands */
   /* on_call misses the calls that follow an event for Python. */
-  if (*dsm_control_block_sync_count(io->hooks.control_block) != io->acquired_in) io->predictor->relay.span_count = 0;
+  if (*dsm_control_block_sync_count(io->hooks.control_block) != io->sync_count) {
+    for (uint32_t worker = 0; worker < DSM_WORKERS; worker++) dsm_predictor_called(io->predictor, worker);
+  }
+  io->sync_count = *dsm_control_block_sync_count(io->hooks.control_block);
   return payloads;
 }

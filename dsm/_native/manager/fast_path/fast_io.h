@@ -6,7 +6,7 @@
 
 struct dsm_predictor;
 
-/* Obsolete frames.  Each region has only one entry, in which `page` means nothing. */
+/* Obsolete frames.  Each region has one entry: the page of its first discard, and the total count. */
 struct dsm_discards {
   uint64_t reclaim_bytes; /* Python must see an entry of this size */
   uint32_t count;

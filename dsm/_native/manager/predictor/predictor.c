@@ -83,7 +83,9 @@ void dsm_predictor_attach(predictor_t *predictor, struct dsm_fast *path) {
 
 /* Other nodes may now need the pages that the worker was going to use. */
 void dsm_predictor_called(predictor_t *predictor, uint64_t worker) {
-  predictor->queued_count = predictor->miss_count = predictor->relay.span_count = predictor->announced[worker] = 0;
+  predictor->queued_count = 0;
+  predictor->relay.span_count = 0;
+  predictor->miss_count = predictor->announced[worker] = 0;
 }
 
 uint64_t dsm_predictor_advance(predictor_t *predictor, uint64_t now) {

@@ -8,7 +8,7 @@
 
 /* The bits of a page's byte in `notes`. */
 enum {
-  DSM_NOTE_FAULTED = 1, /* at random, since its chunk was last fetched whole */
+  DSM_NOTE_FAULTED = 1, /* it has faulted at random since its chunk was last fetched whole */
   DSM_NOTE_UNUSED = 2,  /* it was fetched in advance, and lost again before a worker used it */
   DSM_NOTE_PLANNED = 4, /* a plan has fetched it last */
   DSM_NOTE_TAKEN = 8    /* its latest revocation was for another node's write */
@@ -22,7 +22,7 @@ struct dsm_stream {
   uint32_t rows;       /* that it has requested ahead */
   uint32_t passed;     /* rows before the latest one */
   uint32_t slack;      /* bytes beyond `high` that it requests as well */
-  uint32_t used_at;    /* the region's `faults` at its latest one */
+  uint32_t used_at;    /* the region's `faults` at the stream's latest fault */
   uint8_t kind;        /* of its latest window */
   _Bool write;
   _Bool skips; /* its steps pass over missing pages */

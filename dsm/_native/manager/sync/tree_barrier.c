@@ -192,6 +192,7 @@ static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {
   }
   dsm_tree_restart(tree);
   uint32_t flags = tree->completed_bytes ? DSM_HAS_VALUES : 0;
+  /* The update protocol withholds these answers until the round's updates have arrived (rounds.c). */
   for (uint32_t i = 0; i < tree->first[0]; i++) {
     uint16_t waiter = tree->seated[i].waiter;
     dsm_complete(path->control_block, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, tree->indices[i] | flags);

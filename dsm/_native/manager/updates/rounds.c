@@ -1,7 +1,13 @@
 /* Lets a barrier replace the acknowledgements of updates.
  *
  * Each node's ARRIVE names its receivers, and PROCEED tells each node its senders (tree_barrier.c).  A node wakes its
- * threads when it has their last UPDATE.  So a step sends one message to each neighbour, and waits for no answer.
+ * threads when it has their last UPDATE.  So a step sends one message to each neighbour, and waits for no answer:
+ *
+ *   1  When the node's threads have arrived, release_updates (tree_barrier.c) starts a release, and writer.c sends the
+ *      changes.  The last UPDATE to each receiver has ENDS_ROUND.  Then ARRIVE leaves.
+ *   2  PROCEED arrives, and dsm_round_end learns the senders.  let_proceed answers the threads, but on_answer
+ *      (driver.c) withholds these answers while dsm_may_acquire is false.
+ *   3  receiver.c stores the changes.  After each sender's last UPDATE, the driver's next pass wakes the threads.
  *
  * Other nodes may pass the round earlier, and then send newer changes, ask for pages, or pass on a lock.  Every message
  * between nodes therefore carries the highest round that its sender has heard of.  A node that hears of the end of its

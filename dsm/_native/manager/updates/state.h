@@ -201,7 +201,7 @@ struct dsm_updates {
     uint32_t next, end, block; /* positions in `twins`, and within the current one */
     uint64_t settled_at;       /* a time after which all its unconfirmed changes were made */
     nodes_t receivers;         /* of the started release, so far */
-    nodes_t has_acknowledged;  /* the nodes that have acknowledged any release of this one */
+    nodes_t acknowledgers;     /* the nodes that have acknowledged any release of this one */
     nodes_t unconfirmed;       /* receivers that rely on a round which has not ended */
     uint8_t slice[PAYLOAD_BYTES];
   } release;
@@ -210,7 +210,7 @@ struct dsm_updates {
     uint32_t *latest, number; /* the highest that this node has heard of, and that of its own round */
     enum round_stage stage;
     nodes_t parties, receivers, awaited;
-    nodes_t acknowledged; /* only these nodes may leave their updates to a round */
+    nodes_t acknowledged; /* senders that this node has acknowledged; only they may leave their updates to a round */
   } round;
 
   struct {

@@ -136,7 +136,7 @@ static void add_receiver(updates_t *updates, uint32_t node) {
   __auto_type release = &updates->release;
   if (has_node(&release->receivers, node)) return;
   add_node(&release->receivers, node);
-  if (!release->is_counted || !has_node(&updates->round.parties, node) || !has_node(&release->has_acknowledged, node))
+  if (!release->is_counted || !has_node(&updates->round.parties, node) || !has_node(&release->acknowledgers, node))
     return;
   uint32_t count = 0;
   EACH_NODE(each, &updates->round.receivers) count++;
@@ -240,5 +240,5 @@ uint64_t dsm_release(updates_t *updates) { return dsm_request_release(updates, t
 
 void dsm_on_ack(updates_t *updates, struct input in) {
   remove_node(&updates->status.awaited, in.sender);
-  add_node(&updates->release.has_acknowledged, in.sender);
+  add_node(&updates->release.acknowledgers, in.sender);
 }

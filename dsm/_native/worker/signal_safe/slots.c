@@ -297,7 +297,7 @@ static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], struc
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
   bool is_timed = dsm_is_timing() && dsm_time_call(op, object, abc);
-  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(mask);
+  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_self_invalidate(mask);
   if (is_timed) dsm_timer_unmapped();
   int call = post_call(op, object, abc, mask);
   if (is_timed) dsm_timer_stop();

@@ -69,9 +69,9 @@ class _Asked(msgspec.Struct):
 class RowRequester:
     """The calls of this node's workers."""
 
-    def __init__(self, engine: Engine, host: RowBackend, server: RowServer) -> None:
+    def __init__(self, engine: Engine, backend: RowBackend, server: RowServer) -> None:
         self._engine = engine
-        self._host = host
+        self._backend = backend
         self._server = server
         self.asked: dict[int, _Asked] = {}
         self._last_number = 0
@@ -85,7 +85,7 @@ class RowRequester:
     def call(self, batch: Batch) -> Steps:
         """Serve or decline all pieces, in the thread's program order (ordering rule 86)."""
         if batch.operation.adds and self._server.region_of(batch).needs_releases:
-            yield from wait_for(self._host.release)
+            yield from wait_for(self._backend.release)
         batch.routes, is_guessed = self._first_routes(self._server.region_of(batch), batch)
         for rounds in itertools.count(1):
             yield from self._run_round(_Round(batch, is_guessed and rounds == 1))
@@ -155,17 +155,17 @@ class RowRequester:
             batch.routes[chosen] = self._engine.node
             return
         operation, pieces = batch.operation, batch.pieces.take(chosen)
-        values = self._host.pack(batch, pieces) if operation.writes else memoryview(b"")
+        values = self._backend.pack(batch, pieces) if operation.writes else memoryview(b"")
         self._last_number = number = self._last_number + 1
         time, deadline = self._engine.fence.time, self._deadline(batch, node) if operation is STORE else 0
         request = RowRequest(number, batch.region, operation.name, pieces.tobytes(), time, deadline, values)
-        may_write = self._host.send(node, request) and (operation.adds or deadline > 0)
+        may_write = self._backend.send(node, request) and (operation.adds or deadline > 0)
         self.asked[number] = _Asked(this, node, chosen, len(values) or count_items(pieces), may_write)
         this.unanswered += 1
 
     def _deadline(self, batch: Batch, node: int) -> int:
         """Return a time that the node's clock will reach before the batch expires (ordering rule 85)."""
-        now = self._host.clock()
+        now = self._backend.clock()
         batch.expires = now + REMOTE_EXPIRY_NS
         theirs, ours = self._clocks.get(node, (0, -_CLOCK_SAMPLE_NS))
         return theirs + now - ours + REMOTE_STORE_NS if now - ours < _CLOCK_SAMPLE_NS else 0
@@ -180,7 +180,7 @@ class RowRequester:
             this.error = RowError(answer.status, answer.culprit, answer.reason)
         elif not batch.is_over:
             self._take_results(asked, answer)
-        self._clocks[node] = answer.clock, self._host.clock()
+        self._clocks[node] = answer.clock, self._backend.clock()
         del self.asked[answer.number]
         this.unanswered -= 1
 
@@ -199,7 +199,7 @@ class RowRequester:
             self._engine.fence.log.learn(intervals.decode(memoryview(answer.notices)))
             batch.time = join(batch.time, answer.time)
         if not batch.operation.writes:
-            self._host.unpack(batch, batch.pieces.take(served), answer.data)
+            self._backend.unpack(batch, batch.pieces.take(served), answer.data)
         batch.routes[asked.chosen] = routes if len(routes) else SERVED
         self.pieces_served += len(served)
         if len(served):
@@ -210,7 +210,7 @@ class RowRequester:
     def _drop_stale_copies(self, batch: Batch) -> Steps:
         """Keep the thread's next loads from returning older values than its call has seen."""
         if batch.time and not covers(self._engine.fence.time, batch.time):
-            yield from wait_for(self._host.acquire, batch.time)
+            yield from wait_for(self._backend.acquire, batch.time)
         region = self._server.region_of(batch)
         if isinstance(region, BoundedRegion):
             pages = np.sort(pages_of(region, batch.pieces))
@@ -218,7 +218,7 @@ class RowRequester:
             yield lambda: reads.isdisjoint(region.requester.requests)
             self._server.region_of(batch)
             done: list[bool] = []
-            self._host.run(partial(region.expire_now, pages, lambda: done.append(True)))
+            self._backend.run(partial(region.expire_now, pages, lambda: done.append(True)))
             yield lambda: done or batch.region not in self._engine.regions
 
     def awaited(self, waiter: int | None) -> tuple[int, ...]:

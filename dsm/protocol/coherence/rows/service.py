@@ -30,11 +30,11 @@ from dsm.protocol.vector_time import Time
 class RowService:
     """Both sides of all operations on rows.  The driver must check the pieces of each batch."""
 
-    def __init__(self, engine: Engine, host: RowBackend) -> None:
+    def __init__(self, engine: Engine, backend: RowBackend) -> None:
         self._engine = engine
-        self._host = host
-        self._server = RowServer(engine, host)
-        self.requester = RowRequester(engine, host, self._server)
+        self._backend = backend
+        self._server = RowServer(engine, backend)
+        self.requester = RowRequester(engine, backend, self._server)
         #: The unfinished batches, each with the condition for its next step.
         self.waiting: dict[Batch, tuple[Steps, Condition]] = {}
         #: For the race check: called with a thread's remote store, and the pieces that have taken effect.
@@ -55,13 +55,14 @@ class RowService:
     def _call(self, batch: Batch) -> Steps:
         batch.routes, failure = np.full(len(batch.pieces), DECLINED), None
         try:
+            yield from self._settle()
             if self._server.accepts(batch):
                 yield from self.requester.call(batch)
         except RowError as error:
             failure = error
         if batch.operation is STORE and batch.region in self._engine.fence.regions:
             self._record(batch)
-        self._host.wake(batch, failure)
+        self._backend.wake(batch, failure)
 
     def _record(self, batch: Batch) -> None:
         """Show a store to the race check, which has no twins of its pages (ordering rule 87)."""
@@ -73,6 +74,7 @@ class RowService:
         routes = batch.routes = np.full(len(batch.pieces), DECLINED)
         answer, fence = RowAnswer(number), self._engine.fence
         try:
+            yield from self._settle()
             if batch.operation is STORE and self._has_expired(batch):
                 routes[:] = self._engine.node  # the answer's clock allows another attempt
             elif self._server.accepts(batch):
@@ -84,22 +86,23 @@ class RowService:
                 answer.routes = routes.astype(np.int16).tobytes()
             if not batch.operation.writes:
                 served = batch.pieces.compress(routes == SERVED) if answer.routes else None
-                answer.data = batch.data if served is None else self._host.pack(batch, served)
+                answer.data = batch.data if served is None else self._backend.pack(batch, served)
             elif batch.operation.adds and batch.region in fence.regions:
                 notices = intervals.encode(fence.log.since(time, fence.time))
                 # A receiver without the notices invalidates all its copies.
                 answer.time, answer.notices = fence.time, notices if len(notices) <= MAX_NOTICE_BYTES else b""
-        answer.clock = self._host.clock()
-        self._host.send(node, answer)
+        answer.clock = self._backend.clock()
+        self._backend.send(node, answer)
 
     # -- steps ---------------------------------------------------------------------------------------------
 
     def _start(self, batch: Batch, steps: Steps) -> None:
         batch.age = self._engine.ages
-        if self._host.is_settled():
-            self._resume(batch, steps)
-        else:
-            self.waiting[batch] = steps, self._host.is_settled
+        self._resume(batch, steps)
+
+    def _settle(self) -> Steps:
+        if not self._backend.is_settled():
+            yield self._backend.is_settled
 
     def _resume(self, batch: Batch, steps: Steps, error: RowError | None = None) -> None:
         self.waiting.pop(batch, None)
@@ -116,14 +119,14 @@ class RowService:
     def advance(self) -> None:
         """Let each batch take one step if it can."""
         for batch, (steps, is_ready) in list(self.waiting.items()):
-            if self._host.is_settled() and is_ready():
+            if self._backend.is_settled() and is_ready():
                 self._resume(batch, steps)
 
     def age(self) -> None:
         """Time out the batches that have made no progress.  Call this after `Engine.age`."""
-        engine = self._engine
+        engine, limit = self._engine, self._engine.timeout_ticks
         for batch, (steps, _) in list(self.waiting.items()):
-            if 0 < engine.timeout_ticks <= engine.ages - batch.age and self._has_expired(batch):
+            if limit is not None and engine.ages - batch.age >= limit and self._has_expired(batch):
                 culprit = min(self.requester.awaited(batch.waiter), default=engine.node)
                 self.requester.forget_guesses(batch.region)  # they may lead to a stopped node
                 self._resume(batch, steps, RowError(Status.PAGE_TIMEOUT, culprit))
@@ -135,4 +138,4 @@ class RowService:
 
     def _has_expired(self, batch: Batch) -> bool:
         """A store must not take effect after its thread has moved on (ordering rule 85)."""
-        return self._host.clock() >= batch.expires
+        return self._backend.clock() >= batch.expires

@@ -78,9 +78,9 @@ def _has_only_copy(region: AnyRegion, batch: Batch, pages: Numbers) -> Flags:
 class RowServer:
     """Serves the batches of this node's workers and of other nodes."""
 
-    def __init__(self, engine: Engine, host: RowBackend) -> None:
+    def __init__(self, engine: Engine, backend: RowBackend) -> None:
         self._engine = engine
-        self._host = host
+        self._backend = backend
 
     def region_of(self, batch: Batch) -> AnyRegion:
         """Return the region of a batch.  It can be destroyed between any two steps."""
@@ -164,17 +164,17 @@ class RowServer:
 
     def _obtain(self, batch: Batch, portion: Numbers) -> Steps:
         """Request access to the pages of a portion, and serve the pieces that get it."""
-        host, region = self._host, self.region_of(batch)
+        backend, region = self._backend, self.region_of(batch)
         write, pages = _needs_write(region, batch), pages_of(region, batch.pieces.take(portion))
         is_replaced = partial(self._is_replaced, region)
         yield lambda: is_replaced() or not np.any(self._blocked(region, batch, pages))
         if self._engine.is_gated(batch.region):
-            yield from wait_for(host.admit, batch.region, pages.item(-1), write)
+            yield from wait_for(backend.admit, batch.region, pages.item(-1), write)
         if is_replaced() or len(self._reroute(batch, portion)) < len(portion):
             return
-        host.run(partial(region.requester.ask_runs, runs_of(pages[np.diff(pages, prepend=-1) > 0]), write))
-        if not host.is_settled():
-            yield host.is_settled
+        backend.run(partial(region.requester.ask_runs, runs_of(pages[np.diff(pages, prepend=-1) > 0]), write))
+        if not backend.is_settled():
+            yield backend.is_settled
         left = self._reroute(batch, self._serve_ready(batch, portion))
         if len(left) and not is_replaced():
             yield from wait_for(self._fetch_last, region, batch, left)
@@ -191,12 +191,12 @@ class RowServer:
             if not (error or batch.is_over or self._is_replaced(region)) and region.has_one_writer:
                 pieces = batch.pieces.take(chosen)
                 is_blocked = np.any(self._blocked(region, batch, pages[-1:]))
-                if not is_blocked and np.all(self._host.has_memory(batch.region, pieces)):
+                if not is_blocked and np.all(self._backend.has_memory(batch.region, pieces)):
                     batch.routes[chosen] = SERVED
                     self._access(region, batch, pieces)
             then(error)
 
-        self._host.fetch(batch.region, pages.item(-1), _needs_write(region, batch), arrived)
+        self._backend.fetch(batch.region, pages.item(-1), _needs_write(region, batch), arrived)
 
     def _is_replaced(self, region: AnyRegion) -> bool:
         return self._engine.regions.get(region.number) is not region
@@ -236,7 +236,7 @@ class RowServer:
         is_ready = self._permitted(region, batch, pages)
         if (blocked := self._blocked(region, batch, pages)) is not False:
             is_ready &= np.logical_not(blocked)
-        if (has_memory := self._host.has_memory(batch.region, pieces)) is not True:
+        if (has_memory := self._backend.has_memory(batch.region, pieces)) is not True:
             is_ready &= has_memory
         left = chosen[:0]
         if np.count_nonzero(is_ready) < len(chosen):
@@ -247,7 +247,7 @@ class RowServer:
         return left
 
     def _access(self, region: AnyRegion, batch: Batch, pieces: Pieces) -> None:
-        self._host.access(batch, pieces)
+        self._backend.access(batch, pieces)
         batch.age = self._engine.ages
         if isinstance(region, UpdateRegion):
             if batch.operation.adds and not region.private(pages_of(region, pieces)).all():
@@ -264,7 +264,7 @@ class RowServer:
     def _release(self, batch: Batch, then: Callable[[], None]) -> None:
         def released() -> None:
             batch.releases -= 1
-            self._host.run(then)
+            self._backend.run(then)
 
         batch.releases += 1
-        self._host.release(released)
+        self._backend.release(released)

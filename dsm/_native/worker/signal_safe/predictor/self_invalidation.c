@@ -8,19 +8,18 @@
 
 /* If the list is full or in use, the pages simply wait for their revocation. */
 SIGNAL_SAFE void dsm_drop_later(struct dsm_region *region, uint64_t page, uint64_t end) {
-  if (atomic_exchange(&dsm_worker.passing_locked, 1)) return;
-  struct dsm_passing *run = dsm_worker.passing, *last = run + load_relaxed(&dsm_worker.passing_count);
-  while (run < last &&
-         (run->region != region || run->page > end + DSM_PASSING_GAP || page > run->end + DSM_PASSING_GAP))
+  if (atomic_exchange(&dsm_worker.drops_locked, 1)) return;
+  struct dsm_drop *run = dsm_worker.drops, *last = run + load_relaxed(&dsm_worker.drop_count);
+  while (run < last && (run->region != region || run->page > end + DSM_DROP_GAP || page > run->end + DSM_DROP_GAP))
     run++;
   if (run < last) {
     if (page < run->page) run->page = page;
     if (end > run->end) run->end = end;
-  } else if (load_relaxed(&dsm_worker.passing_count) < DSM_PASSING_RUNS) {
-    *run = (struct dsm_passing){region, page, end};
-    add_relaxed(&dsm_worker.passing_count, 1);
+  } else if (load_relaxed(&dsm_worker.drop_count) < DSM_DROP_RUNS) {
+    *run = (struct dsm_drop){region, page, end};
+    add_relaxed(&dsm_worker.drop_count, 1);
   }
-  store_release(&dsm_worker.passing_locked, 0);
+  store_release(&dsm_worker.drops_locked, 0);
 }
 
 /* The level that a page with the byte `applied` should keep. */
@@ -47,11 +46,11 @@ static uint64_t drop_run(struct dsm_region *region, uint64_t page, uint64_t limi
 }
 
 /* Signals are blocked before the first page is locked.  A handler that faults earlier skips the list. */
-void dsm_drop_passing(struct dsm_lazy_mask *mask) {
+void dsm_self_invalidate(struct dsm_lazy_mask *mask) {
   store_relaxed(&dsm_worker.releases, load_relaxed(&dsm_worker.releases) + 1);
-  if (!load_relaxed(&dsm_worker.passing_count) || atomic_exchange(&dsm_worker.passing_locked, 1)) return;
-  for (uint32_t i = 0; i < load_relaxed(&dsm_worker.passing_count); i++) {
-    const struct dsm_passing run = dsm_worker.passing[i];
+  if (!load_relaxed(&dsm_worker.drop_count) || atomic_exchange(&dsm_worker.drops_locked, 1)) return;
+  for (uint32_t i = 0; i < load_relaxed(&dsm_worker.drop_count); i++) {
+    const struct dsm_drop run = dsm_worker.drops[i];
     if (!dsm_region_enter(run.region, DSM_OPEN)) continue;
     for (uint64_t page = run.page; page < run.end;) {
       uint8_t applied = load_relaxed(&run.region->applied[page]), level = kept_level(run.region, page, applied);
@@ -60,13 +59,13 @@ void dsm_drop_passing(struct dsm_lazy_mask *mask) {
     }
     dsm_region_leave(run.region);
   }
-  store_relaxed(&dsm_worker.passing_count, 0);
-  store_release(&dsm_worker.passing_locked, 0);
+  store_relaxed(&dsm_worker.drop_count, 0);
+  store_release(&dsm_worker.drops_locked, 0);
 }
 
-bool dsm_forget_passing(void) {
-  if (atomic_exchange(&dsm_worker.passing_locked, 1)) return false;
-  store_relaxed(&dsm_worker.passing_count, 0);
-  store_release(&dsm_worker.passing_locked, 0);
+bool dsm_forget_drops(void) {
+  if (atomic_exchange(&dsm_worker.drops_locked, 1)) return false;
+  store_relaxed(&dsm_worker.drop_count, 0);
+  store_release(&dsm_worker.drops_locked, 0);
   return true;
 }

@@ -69,14 +69,6 @@ SIGNAL_SAFE static void charge(struct dsm_wait_log *log, struct dsm_site *site, 
   }
 }
 
-/* Planned pages without a fault are charged to the latest line that had one, or else to this call. */
-SIGNAL_SAFE static void charge_plan(struct dsm_wait_log *log, uint64_t ns) {
-  uint32_t last = load_once(log->last_access);
-  struct dsm_site *site = last ? &log->sites[last - 1] : find_site(log, DSM_WAIT_ACCESS, 0);
-  charge(log, site, ns);
-  site->totals.planned_ns += ns;
-}
-
 /* ---- the timeline ---- */
 
 SIGNAL_SAFE static void add_to_bins(struct dsm_wait_log *log, uint32_t kind, uint64_t start, uint64_t end) {
@@ -204,7 +196,8 @@ bool dsm_log_unmapping(const struct dsm_timer *timer, uint64_t end) {
   if (!log) return false;
   uint32_t last = load_once(log->last_access);
   if (last) {
-    charge_plan(log, end - start);
+    charge(log, &log->sites[last - 1], end - start);
+    log->sites[last - 1].totals.planned_ns += end - start;
     if (timer->is_main) log->unsampled_ns -= (int64_t)(end - start);
     add_to_bins(log, DSM_WAIT_ACCESS, start, end);
   }
