@@ -73,8 +73,8 @@ class Core:
         self.peering = Peering(members, new_link, self.dialer.start, loop.call_later, self.sessions.warn)
         self.acceptor = PeerAcceptor(loop, self.secret, members, inbox, self.log, tls, self.peering.accepted)
         self.coordinator = CoordinatorClient(members)
-        #: A request times out after `timeout_ticks` of these events; None means never.  Counting ticks instead
-        #: of reading the clock ignores the time for which the node was suspended.
+        #: A request times out after `timeout_ticks` of these events; None means never.  Counting ticks
+        #: instead of reading the clock ignores the time for which the node was suspended.
         self.on_tick: Event[[]] = Event()
         self.timeout_ticks = None if settings.page_timeout is None else PAGE_TIMEOUT_PARTS + 1
 
