@@ -83,11 +83,13 @@ static uint64_t alike_end(const struct call *call, uint64_t limit) {
   return end;
 }
 
-/* A worker that fills its part of a new array must not run on into its neighbour's.  But a fault inside such a window
- * shows that the worker wants the pages that have an owner too. */
+/* A worker that fills its part of a new array must not run on into its neighbour's.  With one writer, a node cannot tell
+ * whether the array is new.  So a fault inside such a window shows that the worker also wants pages with an owner. */
 static void choose_kind(const struct call *call, stream_t *stream) {
+  if (stream->kind == DSM_GUESS_SHARED) return;
   bool is_inside = stream->start <= call->page && call->page < stream->end;
-  if (stream->kind == DSM_GUESS_UNTOUCHED && (is_inside || !call->miss.may_be_untouched)) stream->kind = DSM_GUESS_SCAN;
+  bool wants_all = call->record->has_one_writer && (is_inside || stream->kind == DSM_GUESS_SCAN);
+  stream->kind = call->miss.may_be_untouched && !wants_all ? DSM_GUESS_UNTOUCHED : DSM_GUESS_SCAN;
 }
 
 static uint64_t window_of(const struct call *call, const stream_t *stream, uint64_t progress) {
@@ -125,11 +127,10 @@ static bool is_next(const struct call *call, stream_t *stream) {
 static void scan_up(struct call *call, stream_t *stream) {
   uint64_t progress = call->page - (stream->high >> call->record->page_shift);
   bool is_lost = stream->write && call->page < stream->end && call->miss.was_here;
-  if (is_lost && call->record->has_one_writer) { /* the window was too long, so start again */
+  if (is_lost) { /* another node writes to the window, so start again with a short one */
+    if (!call->record->has_one_writer) stream->kind = DSM_GUESS_SHARED;
     stream->high = call->miss.offset;
     stream->end = call->page + 1;
-  } else if (is_lost) {
-    stream->kind = DSM_GUESS_SHARED;
   } else {
     choose_kind(call, stream);
     stream->high = call->miss.offset;
