@@ -106,7 +106,6 @@ struct dsm_link {
   uint64_t unread;     /* memory that the queue uses */
   uint32_t referenced; /* how many of the latest payloads of dsm_link_send_ref Python must keep alive */
   _Bool listed;        /* in links->unflushed */
-  _Bool urgent;        /* not all new output is deferred */
   _Bool blocked;       /* the socket is full, or there is none yet */
   _Bool is_awaited;    /* Python wants to know when the queue is empty */
   int send_error;      /* EOVERFLOW: the queue was too long */
@@ -132,8 +131,8 @@ int dsm_link_attach(struct dsm_link *link, int fd);
 void dsm_link_set_node(struct dsm_link *link, int node);
 void dsm_link_close(struct dsm_link *link);
 
-/* Queue a copy of a message.  The next wait sends it, or with `later`, waits a few microseconds for another one. */
-void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool later);
+/* Queue a copy of a message.  The next wait sends it. */
+void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes);
 /* Queue a message without copying its payload.  With `counts`, the payload is added to `unread`. */
 void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts);
 /* Append to the latest message without a copy.  Call dsm_link_copy_queued before the memory changes. */

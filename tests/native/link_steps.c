@@ -56,7 +56,7 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
   uint32_t at = starts[header->request] + HEADER;
   const int files[] = {stream_fd, stream_fd, -1, empty_fd};
   if (below(4)) {
-    dsm_path_send(path, sender, &reply, payload ? payload : (uint8_t *)sink, below(2));
+    dsm_path_send(path, sender, &reply, payload ? payload : (uint8_t *)sink);
   } else {
     dsm_path_send_frames(path, sender, &reply, (struct dsm_extent){stream + at, files[below(4)], at});
   }
@@ -103,7 +103,11 @@ static uint32_t deliver(struct dsm_link *link, const void *payload) {
   const char *sent = (char *)stream + starts[messages_seen];
   uint32_t length = starts[messages_seen + 1] - starts[messages_seen] - HEADER;
   assert(!payload || !memcmp(payload, sent + HEADER, length));
-  (below(2) ? dsm_link_send : dsm_link_send_ref)(link, sent, sent + HEADER, length, below(2));
+  if (below(2)) {
+    dsm_link_send(link, sent, sent + HEADER, length);
+  } else {
+    dsm_link_send_ref(link, sent, sent + HEADER, length, below(2));
+  }
   if (!below(4)) dsm_link_flush(link);
   if (!below(4)) dsm_link_copy_queued(link, (char *)stream, sizeof stream);
   messages_seen++;

@@ -12,7 +12,6 @@
 #include "common/signal_safe/os.h"
 
 #include <fcntl.h>
-#include <netinet/in.h>
 #include <stdio.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
@@ -20,10 +19,9 @@
 #define LONG_PAUSE_NS 200000
 #define LONG_PAUSES 4         /* this many raise the priority; fewer also occur before a burst of calls */
 #define CLOSE_PAUSES 4        /* ... if at most this many short ones separate them */
-#define SHORT_PAUSES 24       /* so many in a row restore the priority; fewer than FAULT_BATCH in fast.c */
+#define SHORT_PAUSES 24       /* so many in a row restore the priority */
 #define SHORT_SLICE_NS 100000 /* the kernel's minimum */
 #define RAISED_NICE (-15)
-#define BURST_LENGTH 16 /* commands with short pauses between them */
 #define RESET_ON_FORK 1
 #define KEEP_POLICY 8
 
@@ -67,25 +65,6 @@ bool dsm_arrives_elsewhere(int socket_fd) {
   return processor >= 0 && !sched_getaffinity(0, sizeof own, &own) && !CPU_ISSET(processor, &own);
 }
 
-/* True if both ends of a TCP connection have the same address. */
-static bool is_within_host(int socket_fd) {
-  union {
-    struct sockaddr any;
-    struct sockaddr_in v4;
-    struct sockaddr_in6 v6;
-  } own = {0}, peer = {0};
-  if (getsockname(socket_fd, &own.any, &(socklen_t){sizeof own})) return false;
-  if (getpeername(socket_fd, &peer.any, &(socklen_t){sizeof peer})) return false;
-  if (own.any.sa_family == AF_INET) return own.v4.sin_addr.s_addr == peer.v4.sin_addr.s_addr;
-  return own.any.sa_family == AF_INET6 && IN6_ARE_ADDR_EQUAL(&own.v6.sin6_addr, &peer.v6.sin6_addr);
-}
-
-bool dsm_shares_one_processor(int socket_fd) {
-  cpu_set_t own;
-  if (sched_getaffinity(0, sizeof own, &own) || CPU_COUNT(&own) != 1) return false;
-  return is_within_host(socket_fd) && !dsm_arrives_elsewhere(socket_fd);
-}
-
 void dsm_priority_raise(struct dsm_priority *priority) {
   priority->countdown = SHORT_PAUSES;
   if (priority->is_raised) return;
@@ -119,31 +98,11 @@ void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns) {
 
 /* Another thread may be giving this one a real-time policy (expiry.c).  This function must not undo that, nor set
  * RESET_ON_FORK, which that thread could clear only with CAP_SYS_NICE. */
-static bool set_slice(uint64_t slice_ns) {
+bool dsm_shorten_slice(void) {
   struct attributes attributes;
   if (!get_attributes(&attributes)) return false;
-  attributes.slice_ns = slice_ns;
+  attributes.slice_ns = SHORT_SLICE_NS;
   attributes.flags |= KEEP_POLICY;
-  return syscall(SYS_sched_setattr, 0, &attributes, 0) == 0;
-}
-
-struct dsm_burst dsm_burst_init(void) {
-  struct attributes attributes;
-  bool is_short = set_slice(SHORT_SLICE_NS) && get_attributes(&attributes) && attributes.slice_ns == SHORT_SLICE_NS;
-  return (struct dsm_burst){.slice = is_short ? DSM_SLICE_SHORT : DSM_SLICE_FIXED};
-}
-
-void dsm_burst_count(struct dsm_burst *burst, uint64_t pause_ns) {
-  burst->length = pause_ns >= LONG_PAUSE_NS ? burst->length / 2 : burst->length + (burst->length < 2 * BURST_LENGTH);
-  if (burst->slice == DSM_SLICE_ON_TRIAL) {
-    burst->slice = DSM_SLICE_DEFAULT;
-  } else if (burst->slice == DSM_SLICE_SHORT && burst->length >= BURST_LENGTH && set_slice(0)) {
-    burst->slice = DSM_SLICE_ON_TRIAL;
-  }
-}
-
-void dsm_burst_end(struct dsm_burst *burst) {
-  if (burst->slice == DSM_SLICE_FIXED || burst->slice == DSM_SLICE_SHORT) return;
-  if (burst->slice == DSM_SLICE_ON_TRIAL) burst->length = 0; /* polling did not help, so wait for a new burst */
-  burst->slice = set_slice(SHORT_SLICE_NS) ? DSM_SLICE_SHORT : DSM_SLICE_FIXED;
+  if (syscall(SYS_sched_setattr, 0, &attributes, 0)) return false;
+  return get_attributes(&attributes) && attributes.slice_ns == SHORT_SLICE_NS;
 }

@@ -5,7 +5,7 @@
  *                          one per            written by the manager       written by the worker
  *   node control block     node               sleeping                     doorbell
  *   worker control block   worker             commands, commands_posted,   commands_done, statistics;
- *                                             sweep; answers in slots      questions in slots; pollers, uses
+ *                                             sweep; answers in slots      questions in slots; uses
  *   wanted table           region and node    the access wanted for each   clears probes and DSM_SELF_BITS
  *                                             page; expiries; zones; gate
  *   applied table          region and worker                               the access that its memory maps now give
@@ -262,7 +262,6 @@ struct dsm_node_control_block {
   _Atomic uint32_t replicated;            /* the cluster has replicas */
   _Atomic uint32_t has_vector_times;      /* some region uses the home-based protocol */
   _Atomic uint32_t has_peers;             /* this node has had a link to another one */
-  _Atomic uint32_t preempts;              /* the manager has raised its priority, because workers may compute */
   _Atomic uint64_t room;                  /* bytes that a gated node has recently had free (allowance.c) */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
@@ -285,7 +284,6 @@ struct dsm_worker_control_block {
   _Atomic uint32_t sweep; /* `commands` was full: compare all pages with the wanted tables instead */
   _Alignas(64) _Atomic uint64_t commands_done;
   _Atomic uint32_t service_sleeping; /* the service thread sleeps or is about to: also write to its eventfd */
-  _Atomic uint32_t pollers;          /* but not while these waiting threads look for commands (commands.c) */
   /* Statistics: relaxed. */
   _Alignas(64) _Atomic uint64_t faults_read;
   _Atomic uint64_t faults_write;

@@ -103,7 +103,7 @@ void dsm_links_settle_pending_messages(struct dsm_links *links, int node) {
     }
     if (link)
       dsm_link_send(link, (const char *)&pending_message->header, pending_message->payload,
-                    pending_message->header.length, false);
+                    pending_message->header.length);
     *at = pending_message->next;
     free(pending_message);
   }
@@ -210,7 +210,7 @@ static struct dsm_part *last_part(struct dsm_link *link, uint64_t own) {
 }
 
 /* Add `own` bytes to the queue, and return the part that ends with them.  NULL if the link has failed. */
-static struct dsm_part *append(struct dsm_link *link, uint64_t own, bool later) {
+static struct dsm_part *append(struct dsm_link *link, uint64_t own) {
   if (link->send_error) return NULL;
   struct dsm_part *part = last_part(link, own);
   if (!part) {
@@ -220,7 +220,6 @@ static struct dsm_part *append(struct dsm_link *link, uint64_t own, bool later) 
   part->bytes += own;
   part->cost += own;
   link->unread += own;
-  link->urgent |= !later;
   if (!link->listed) {
     link->listed = true;
     link->next_unflushed = link->links->unflushed;
@@ -229,8 +228,8 @@ static struct dsm_part *append(struct dsm_link *link, uint64_t own, bool later) 
   return part;
 }
 
-void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool later) {
-  struct dsm_part *part = append(link, HEADER_BYTES + bytes, later);
+void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes) {
+  struct dsm_part *part = append(link, HEADER_BYTES + bytes);
   if (!part) return;
   uint8_t *end = (uint8_t *)part->data + part->bytes;
   memcpy(end - bytes - HEADER_BYTES, header, HEADER_BYTES);
@@ -240,8 +239,8 @@ void dsm_link_send(struct dsm_link *link, const char *header, const char *payloa
 }
 
 struct dsm_part *dsm_link_refer(struct dsm_link *link, const void *header, struct dsm_extent payload, uint64_t bytes) {
-  dsm_link_send(link, header, NULL, 0, false);
-  struct dsm_part *part = append(link, 0, false);
+  dsm_link_send(link, header, NULL, 0);
+  struct dsm_part *part = append(link, 0);
   if (!part) return NULL;
   part->data = payload.memory;
   part->fd = link->tls || link->fd < 0 ? -1 : payload.fd; /* a link without a socket may still get TLS */
@@ -261,7 +260,7 @@ void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *pa
 }
 
 void dsm_link_extend(struct dsm_link *link, const char *memory, uint64_t bytes) {
-  struct dsm_part *part = append(link, 0, false);
+  struct dsm_part *part = append(link, 0);
   if (!part) return;
   part->data = (const void *)memory;
   part->fd = -1;
@@ -338,19 +337,14 @@ static void write_queue(struct dsm_link *link) {
 }
 
 uint32_t dsm_link_flush(struct dsm_link *link) {
-  link->urgent = false;
   if (!link->blocked) write_queue(link);
   if (link->blocked && link->unread > link->links->max_unread) fail(link, EOVERFLOW);
   return link->referenced;
 }
 
-void dsm_links_flush(struct dsm_links *links, bool all) {
-  for (struct dsm_link **at = &links->unflushed, *link; (link = *at);) {
-    if (link->queue && !link->urgent && !all) {
-      at = &link->next_unflushed;
-      continue;
-    }
-    *at = link->next_unflushed;
+void dsm_links_flush(struct dsm_links *links) {
+  for (struct dsm_link *link; (link = links->unflushed);) {
+    links->unflushed = link->next_unflushed;
     link->listed = false;
     dsm_link_flush(link);
   }

@@ -33,8 +33,8 @@ void dsm_links_clear(struct dsm_links *links);
 /* Keep a message for a node without a link. */
 void dsm_links_add_pending_message(struct dsm_links *links, int node, const struct dsm_header *header,
                                    const void *payload);
-/* Send new output, including the delayed messages if `all` is set. */
-void dsm_links_flush(struct dsm_links *links, bool all);
+/* Send new output. */
+void dsm_links_flush(struct dsm_links *links);
 /* Send and receive, as far as the epoll events allow.  Returns DSM_LINK_DRAINED or 0. */
 uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events);
 /* Queue a message whose payload stays valid as long as the link is blocked.  NULL if the link has failed. */
@@ -53,7 +53,7 @@ struct dsm_paths {
   struct dsm_path *added[DSM_PATHS];
   uint32_t count;
   bool to_python; /* the wait must return, and must call no more hooks */
-  bool has_records, wants_advice, is_busy;
+  bool has_records, wants_advice;
   bool needs_pass; /* the wait must not sleep before another pass */
   uint32_t parked_count;
   struct dsm_event parked[DSM_PARKED];

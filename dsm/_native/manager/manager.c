@@ -25,9 +25,6 @@
 /* The wait's latest work.  The time until the next work depends mostly on this. */
 enum work { GOT_MESSAGE, GOT_EVENT, WOKE_THREAD, KINDS_OF_WORK };
 
-/* Where this node runs, compared with its peers. */
-enum affinity { UNCONFINED, OWN_PROCESSORS, ONE_SHARED_PROCESSOR };
-
 struct dsm_control_block {
   struct dsm_node_control_block *node;
   int doorbell_fd; /* wakes the manager */
@@ -38,22 +35,16 @@ struct dsm_control_block {
   uint32_t sync_count; /* counts the workers' synchronization calls */
   bool unfinished;     /* the last collection ran out of room */
   uint32_t unpolled;   /* passes since all sockets were last polled */
-  struct {
-    int fd;
-    bool is_steady; /* epoll has reported it twice in a row */
-  } last_ready;     /* the latest socket that was ready */
-  uint32_t first;   /* the worker with which the next collection begins */
+  uint32_t first;      /* the worker with which the next collection begins */
   uint32_t count;
   uint32_t numbers[DSM_WORKERS]; /* the first `count`: workers that are attached */
   struct dsm_member members[DSM_WORKERS];
   uint64_t spin_ns, end; /* of the current wait */
-  uint64_t late_end;     /* the same while a fast path is busy */
   enum work last_work;
   uint8_t long_pauses[KINDS_OF_WORK]; /* after each kind of work: how often polling has recently been in vain */
   uint64_t idle_since;                /* when the wait ran out of work; 0: it has just had some */
-  uint64_t delayed_until;             /* when to send the delayed messages; 0: nothing is delayed */
-  uint64_t affinity_checked;          /* when `affinity` was last updated */
-  enum affinity affinity;
+  uint64_t affinity_checked;          /* when `has_own_processors` was last updated */
+  bool has_own_processors;            /* all peers run on processors that this node may not use */
   struct dsm_priority priority;
   struct dsm_links links;
   struct dsm_paths paths;
@@ -223,10 +214,8 @@ static uint32_t collect(struct dsm_control_block *control_block, uint64_t *event
 #define MOST_READY 63
 #define WAITING_SPIN_NS 500000 /* how long the manager polls while all its workers wait */
 #define RECHECK_NS 5000000
-#define POLL_EVERY 8   /* poll all sockets at least in every eighth pass, even if questions keep coming */
-#define DELAY_NS 30000 /* how long a delayed message waits for another one */
-#define SOON_NS 600000 /* a timer that would expire needlessly within this time is set again */
-#define OWN_FDS 2      /* the doorbell and the timer */
+#define POLL_EVERY 8 /* poll all sockets at least in every eighth pass, even if questions keep coming */
+#define OWN_FDS 2    /* the doorbell and the timer */
 
 /* The doorbell and the timer are edge-triggered, so they need not be read, which saves a system call. */
 static int use_epoll(struct dsm_control_block *control_block, int epoll_fd) {
@@ -240,11 +229,9 @@ static int use_epoll(struct dsm_control_block *control_block, int epoll_fd) {
   return 0;
 }
 
-/* Make the next sleep end at `until` or earlier.  Most sleeps are brief, and a timeout for each would add 2 % to a
- * fault.  So the timer keeps running, unless it would expire after `until`, or needlessly within SOON_NS. */
-static void set_timer(struct dsm_control_block *control_block, uint64_t until, uint64_t now) {
-  if (control_block->timer_at == until || (control_block->timer_at < until && control_block->timer_at > now + SOON_NS))
-    return;
+/* Make the next sleep end at `until`. */
+static void set_timer(struct dsm_control_block *control_block, uint64_t until) {
+  if (control_block->timer_at == until) return;
   control_block->timer_at = until;
   struct itimerspec timer = {0};
   if (until != UINT64_MAX) timer.it_value = dsm_timespec(until);
@@ -284,24 +271,8 @@ static int transfer_ready(struct dsm_control_block *control_block, struct epoll_
   for (int i = 0; i < count; i++) {
     struct dsm_link *link = link_of(control_block, ready[i].data.fd);
     if (link) ready[i].events = dsm_link_transfer(link, ready[i].events);
-    control_block->last_ready.is_steady = control_block->last_ready.fd == ready[i].data.fd;
-    control_block->last_ready.fd = ready[i].data.fd;
   }
   return count;
-}
-
-/* The link that will probably bring the next message, or NULL. */
-static struct dsm_link *likely_link(struct dsm_control_block *control_block) {
-  struct dsm_link *link =
-      control_block->last_ready.is_steady ? link_of(control_block, control_block->last_ready.fd) : NULL;
-  return link && link->node >= 0 && !link->blocked ? link : NULL;
-}
-
-/* Like transfer_ready for one link.  A message then needs one system call instead of two. */
-static int transfer_from(struct dsm_link *link, struct epoll_event *ready) {
-  uint64_t before = link->bytes_in;
-  *ready = (struct epoll_event){.events = dsm_link_transfer(link, EPOLLIN), .data.fd = link->fd};
-  return link->bytes_in != before || link->ended;
 }
 
 /* Acknowledgements over loopback arrive on this processor, so one sample does not show that the peer runs here. */
@@ -310,28 +281,21 @@ static bool runs_elsewhere(struct dsm_link *link) {
   return link->samples;
 }
 
-static enum affinity affinity_of(struct dsm_control_block *control_block, uint64_t now) {
-  if (now < control_block->affinity_checked + RECHECK_NS) return control_block->affinity;
+static bool has_own_processors(struct dsm_control_block *control_block, uint64_t now) {
+  if (now < control_block->affinity_checked + RECHECK_NS) return control_block->has_own_processors;
   control_block->affinity_checked = now;
-  control_block->affinity = UNCONFINED;
+  control_block->has_own_processors = false;
   for (uint32_t node = 0; node < control_block->links.nodes; node++) {
     struct dsm_link *link = control_block->links.by_node[node];
-    if (!link) continue;
-    if (!runs_elsewhere(link)) {
-      control_block->affinity = dsm_shares_one_processor(link->fd) ? ONE_SHARED_PROCESSOR : UNCONFINED;
-      break;
-    }
-    control_block->affinity = OWN_PROCESSORS;
+    if (link && !(control_block->has_own_processors = runs_elsewhere(link))) break;
   }
-  return control_block->affinity;
+  return control_block->has_own_processors;
 }
 
 /* Polling takes the processor from a worker that computes, and if the manager yields to it, no message can wake the
  * manager.  So the wait polls only after the kinds of work that were recently followed by more.  With a raised
  * priority, it would not even yield to a worker on the same processor.  all_are_waiting is the exception. */
-static bool polling_pays(struct dsm_control_block *control_block, uint64_t now) {
-  /* The next work must come from a process that needs this processor, so each poll would add a context switch. */
-  if (control_block->last_work != WOKE_THREAD && affinity_of(control_block, now) == ONE_SHARED_PROCESSOR) return false;
+static bool polling_pays(struct dsm_control_block *control_block) {
   int processor = sched_getcpu();
   for (uint32_t i = 0; control_block->priority.is_raised && i < control_block->count; i++) {
     if (load_relaxed(&control_block->members[control_block->numbers[i]].control_block->processor) == processor)
@@ -361,18 +325,16 @@ static bool all_are_waiting(struct dsm_control_block *control_block, uint64_t no
   for (uint32_t i = 0; i < control_block->count; i++) {
     if (!is_waiting(control_block->members[control_block->numbers[i]].control_block, now)) return false;
   }
-  return control_block->count && affinity_of(control_block, now) == OWN_PROCESSORS;
+  return control_block->count && has_own_processors(control_block, now);
 }
 
 /* On its own processors, the manager competes only with its workers, and all_are_waiting replaces its polling. */
 static void adjust_priority(struct dsm_control_block *control_block, uint64_t pause_ns) {
-  bool was_raised = control_block->priority.is_raised;
-  if (affinity_of(control_block, control_block->idle_since + pause_ns) == OWN_PROCESSORS) {
+  if (has_own_processors(control_block, control_block->idle_since + pause_ns)) {
     dsm_priority_raise(&control_block->priority);
   } else {
     dsm_priority_paused(&control_block->priority, pause_ns);
   }
-  if (control_block->priority.is_raised != was_raised) store_relaxed(&control_block->node->preempts, !was_raised);
 }
 
 static void end_pause(struct dsm_control_block *control_block, enum work work) {
@@ -387,16 +349,14 @@ static void end_pause(struct dsm_control_block *control_block, enum work work) {
 }
 
 /* Gather events and messages once, and offer them to the fast paths.  Returns the number of events for Python. */
-static int serve(struct dsm_control_block *control_block, struct dsm_wait *wait, bool sleeps, bool is_polling) {
+static int serve(struct dsm_control_block *control_block, struct dsm_wait *wait, bool sleeps) {
   struct epoll_event ready[MOST_READY + OWN_FDS];
   int count = 0;
   uint32_t room = wait->max_events - control_block->paths.parked_count;
   uint32_t found = collect(control_block, wait->events, room);
   bool is_due = ++control_block->unpolled == POLL_EVERY;
   if (!found || is_due) { /* usually, no system call delays a fault */
-    struct dsm_link *likely = is_polling && !is_due && wait->max_ready ? likely_link(control_block) : NULL;
-    count =
-        likely ? transfer_from(likely, ready) : transfer_ready(control_block, ready, wait->max_ready, sleeps && !found);
+    count = transfer_ready(control_block, ready, wait->max_ready, sleeps && !found);
     if (count < 0 && !found) return count;
     found += collect(control_block, wait->events + 8 * (size_t)found, room - found);
   }
@@ -413,24 +373,13 @@ static int serve(struct dsm_control_block *control_block, struct dsm_wait *wait,
   return (int)found;
 }
 
-/* Send new output, and the delayed messages if they have waited long enough. */
-static void flush(struct dsm_control_block *control_block, bool all) {
-  dsm_links_flush(&control_block->links,
-                  all || (control_block->delayed_until && dsm_now() >= control_block->delayed_until));
-  if (!control_block->links.unflushed) {
-    control_block->delayed_until = 0;
-  } else if (!control_block->delayed_until) {
-    control_block->delayed_until = dsm_now() + DELAY_NS;
-  }
-}
-
 static int serve_until_end(struct dsm_control_block *control_block, struct dsm_wait *wait) {
   struct dsm_paths *paths = &control_block->paths;
   for (bool is_first = true;; is_first = false) {
     uint64_t deadline = dsm_offer_pass(paths);
     if (paths->to_python) return 0;
-    flush(control_block, false);
-    uint64_t now = dsm_now(), end = paths->is_busy ? control_block->late_end : control_block->end;
+    dsm_links_flush(&control_block->links);
+    uint64_t now = dsm_now(), end = control_block->end;
     if (!is_first && now >= end) return 0;
     if (paths->wants_advice) {
       wait->wants_advice = true;
@@ -438,16 +387,16 @@ static int serve_until_end(struct dsm_control_block *control_block, struct dsm_w
     }
     if (!control_block->idle_since) control_block->idle_since = now;
     bool may_rest = !is_first && !(deadline && deadline <= now), sleeps = false;
-    bool is_polling = may_rest && (all_are_waiting(control_block, now) ||
-                                   (polling_pays(control_block, now) &&
-                                    dsm_poll_again(&now, control_block->idle_since + control_block->spin_ns)));
+    bool is_polling =
+        may_rest &&
+        (all_are_waiting(control_block, now) ||
+         (polling_pays(control_block) && dsm_poll_again(&now, control_block->idle_since + control_block->spin_ns)));
     if (may_rest && !is_polling) {
-      flush(control_block, true);
       uint64_t until = deadline && deadline < end ? deadline : end;
       sleeps = until > now;
-      if (sleeps) set_timer(control_block, until, now);
+      if (sleeps) set_timer(control_block, until);
     }
-    int found = serve(control_block, wait, sleeps, is_polling);
+    int found = serve(control_block, wait, sleeps);
     if (found < 0 || paths->to_python) return found;
   }
 }
@@ -455,7 +404,7 @@ static int serve_until_end(struct dsm_control_block *control_block, struct dsm_w
 int dsm_control_block_continue(struct dsm_control_block *control_block, struct dsm_wait *wait) {
   wait->wants_advice = control_block->paths.wants_advice = false;
   int result = serve_until_end(control_block, wait);
-  dsm_links_flush(&control_block->links, false); /* delayed messages may still leave together with Python's */
+  dsm_links_flush(&control_block->links);
   wait->has_records = control_block->paths.has_records;
   control_block->paths.has_records &= wait->wants_advice;
   control_block->paths.to_python = false;
@@ -478,7 +427,6 @@ int dsm_control_block_wait(struct dsm_control_block *control_block, struct dsm_w
     store_relaxed(&control_block->node->has_peers, 1);
   control_block->spin_ns = (uint64_t)spin_ns;
   control_block->end = timeout_ns < 0 ? UINT64_MAX : dsm_now() + (uint64_t)timeout_ns;
-  control_block->late_end = timeout_ns < 0 ? UINT64_MAX : control_block->end + (uint64_t)timeout_ns / 16;
   return dsm_control_block_continue(control_block, wait);
 }
 
@@ -492,7 +440,7 @@ static struct dsm_slot *slot_of(struct dsm_control_block *control_block, uint32_
 static void wake(struct dsm_control_block *control_block, struct dsm_slot *slot) {
   control_block->last_work = WOKE_THREAD;
   store_ordered(&slot->state, DSM_SLOT_DONE);
-  fence_ordered(); /* see wait_at_slot in slots.c */
+  fence_ordered(); /* see dsm_slot_wait in slots.c */
   if (load_ordered(&slot->sleeping)) dsm_futex_wake(&slot->state);
 }
 

@@ -19,13 +19,12 @@ static struct dsm_header completed(const struct dsm_links *links, struct dsm_hea
   return header;
 }
 
-void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
-                   bool later) {
+void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload) {
   struct dsm_links *links = path->paths->links;
   if (node >= links->nodes) return;
   struct dsm_header whole = completed(links, *header);
   if (dsm_path_reaches(path, node)) {
-    dsm_link_send(links->by_node[node], (const char *)&whole, payload, whole.length, later);
+    dsm_link_send(links->by_node[node], (const char *)&whole, payload, whole.length);
   } else {
     dsm_links_add_pending_message(links, (int)node, &whole, payload);
     dsm_path_alert(path);
@@ -39,7 +38,7 @@ void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm
   if (dsm_path_reaches(path, node)) {
     dsm_link_refer(links->by_node[node], &whole, frames, whole.length);
   } else {
-    dsm_path_send(path, node, header, frames.memory, false);
+    dsm_path_send(path, node, header, frames.memory);
   }
 }
 
@@ -200,14 +199,12 @@ void dsm_offer_acquire(struct dsm_paths *paths, uint32_t object) {
 
 uint64_t dsm_offer_pass(struct dsm_paths *paths) {
   uint64_t earliest = 0;
-  paths->is_busy = paths->needs_pass = false;
+  paths->needs_pass = false;
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     uint64_t deadline = paths->added[i]->pass ? paths->added[i]->pass(paths->added[i]) : 0;
     earliest = dsm_earlier(earliest, deadline);
-    paths->is_busy |= paths->added[i]->is_busy;
   }
   if (paths->parked_count) earliest = dsm_earlier(earliest, offer_parked(paths));
-  paths->is_busy |= paths->parked_count;
   paths->to_python |= paths->wants_advice && paths->parked_count; /* Python may end the wait after its advice */
   return paths->needs_pass ? dsm_now() : earliest;
 }

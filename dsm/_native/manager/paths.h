@@ -68,7 +68,6 @@ struct dsm_path {
   /* Called between two passes of the wait.  Returns the time by which it must be called again, or 0.  If that
    * time has come, the wait does not sleep. */
   uint64_t (*pass)(struct dsm_path *path);
-  bool is_busy; /* Python would have to adopt unfinished work, so timers that are not urgent should wait */
   /* Set when the path is added: */
   struct dsm_control_block *control_block; /* for dsm_complete */
   struct dsm_paths *paths;
@@ -80,10 +79,9 @@ bool dsm_is_call(const struct dsm_event *event);
 bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
 /* Send a message after all that C or Python has sent to `node` so far.  This fills in magic, version and epoch, and
  * copies the header and header->length bytes of payload.  Messages leave together before the wait polls again or
- * returns.  With `later`, the message waits a few microseconds for another one.  If sending fails, Python loses the
+ * returns.  If sending fails, Python loses the
  * link.  If there is no link, the wait returns, and Python opens one unless the node is dead. */
-void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
-                   bool later);
+void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload);
 /* The same, but without a copy of the payload, which must be frames (ordering rule 11). */
 void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
                           struct dsm_extent frames);

@@ -255,7 +255,7 @@ static uint64_t post_command(struct dsm_member *member, uint32_t region, uint64_
   }
   store_ordered(&control_block->commands_posted, posted + 1);
   fence_ordered();
-  if (!load_ordered(&control_block->pollers)) dsm_nudge(control_block, member->nudge_fd);
+  dsm_nudge(control_block, member->nudge_fd);
   return posted + 1;
 }
 

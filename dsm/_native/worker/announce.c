@@ -69,9 +69,6 @@ static bool is_mapped(struct dsm_region *region, const struct dsm_page_run *run)
 /* Spare the pages a fault each.  If this fails, the faults map them. */
 static void map_runs(struct dsm_region *region, uint32_t count, bool write) {
   const struct dsm_page_run *runs = dsm_worker.control_block->announced;
-  struct dsm_batch batch = {.region = region, .level = write ? DSM_WRITE : DSM_READ};
-  for (const struct dsm_page_run *run = runs; run < runs + count; run++) dsm_batch_add(&batch, run->page, run->end);
-  dsm_batch_flush(&batch);
   for (const struct dsm_page_run *run = runs; run < runs + count && run->end <= region->pages; run++) {
     if (!is_mapped(region, run) && dsm_apply_wanted(region, run->page, run->end, -1) < 0) return;
     for (uint64_t page = run->page; page < run->end; page++) {

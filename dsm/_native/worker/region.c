@@ -323,14 +323,13 @@ void dsm_region_forget(uint32_t number, uint64_t address, uint64_t bytes) {
 }
 
 /* A thread that accesses a region has a view of it, so the region is not forgotten meanwhile.  The only other users of
- * records are the calling thread, merges, commands, errors and the list of drops.  Once each has been idle, none has a
+ * records are the calling thread, merges, errors and the list of drops.  Once each has been idle, none has a
  * forgotten record. */
 void dsm_recycle_forgotten(void) {
   sigset_t old;
   dsm_lock(&old);
   fence_ordered();
-  bool is_safe = dsm_worker.forgotten && !load_ordered(&dsm_worker.merging) &&
-                 load_ordered(&dsm_worker.commands_unlocked) && !dsm_has_errors() && dsm_forget_drops();
+  bool is_safe = dsm_worker.forgotten && !load_ordered(&dsm_worker.merging) && !dsm_has_errors() && dsm_forget_drops();
   while (is_safe && dsm_worker.forgotten) {
     struct dsm_region *region = dsm_worker.forgotten;
     dsm_worker.forgotten = region->next;

@@ -92,17 +92,14 @@ static void *serve(void *unused) {
   prctl(PR_SET_TIMERSLACK, 1); /* the default lets sleeps last longer, which would delay expiries */
   struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   uint64_t last_work = 0, last_upkeep = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
-  struct dsm_burst burst = dsm_burst_init();
-  bool closed = false;
+  bool has_short_slice = dsm_shorten_slice(), closed = false;
   while (!load_ordered(&dsm_worker.service_stops)) {
     close_if_lost(&closed);
     uint64_t next_expiry = dsm_expiry_check(expire);
     if (dsm_has_commands()) {
       dsm_run_commands();
       dsm_ring();
-      uint64_t previous = last_work;
       last_work = dsm_now();
-      if (!load_relaxed(&dsm_worker.node->preempts)) dsm_burst_count(&burst, last_work - previous);
       continue;
     }
     uint64_t now = dsm_now();
@@ -114,10 +111,8 @@ static void *serve(void *unused) {
       now = last_upkeep = dsm_now();
     }
     /* With a short slice, polling would delay the worker. */
-    bool may_poll = burst.slice != DSM_SLICE_SHORT && !load_relaxed(&dsm_worker.service_realtime);
-    may_poll &= burst.slice == DSM_SLICE_FIXED || !load_relaxed(&dsm_worker.node->preempts);
+    bool may_poll = !has_short_slice && !load_relaxed(&dsm_worker.service_realtime);
     if (may_poll && dsm_poll_again(&now, last_work + spin_ns)) continue;
-    dsm_burst_end(&burst);
     sleep_until(control_block, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
   }
   return unused;
@@ -135,7 +130,6 @@ int dsm_service_start(void) {
   int result = pthread_create(&dsm_worker.service, &attributes, serve, NULL);
   pthread_attr_destroy(&attributes);
   dsm_worker.service_runs = result == 0;
-  store_ordered(&dsm_worker.commands_unlocked, result == 0);
   return -result;
 }
 
@@ -144,6 +138,5 @@ void dsm_service_stop(void) {
   store_ordered(&dsm_worker.service_stops, 1);
   dsm_notify(dsm_worker.options.nudge_fd);
   pthread_join(dsm_worker.service, NULL);
-  dsm_lock_commands(); /* until the next start, because the control blocks are about to be replaced */
   dsm_worker.service_runs = false;
 }

@@ -11,7 +11,6 @@
  *   samples.c       the source lines of faults and other waits
  *   write_log.c     the source lines of writes, for the race check
  *   pages.c         page locks, and changing the access to locked pages
- *   batches.c       changing the guards of many pages together
  *   self_invalidation.c  dropping the access to pages in advance
  *   maps.c          staying below the kernel's limit of memory maps
  *   pending.c       making an exception pending in a Python thread
@@ -38,9 +37,9 @@
  *   redirect.c      making other libraries call the replacements
  *   region.c        mapping and closing regions
  *   announce.c      fetching many scattered pages together
- *   rows.c          node.take, node.add_at and remote access
  *   copy.c          copying memory that other processes write
  *   pieces.c        copying and adding pieces of rows
+ *   rows.c          node.take, node.add_at and remote access
  *   priority.c      shorter time slices
  *   service.c       the thread that revokes access
  *   worker.c        start, stop and fork
@@ -103,7 +102,6 @@ struct dsm_region {
   /* guards.c */
   _Atomic uint8_t *guards; /* NULL: the region cannot have guards */
   _Atomic bool has_guards; /* true once a page has had one */
-  bool batches_guards;     /* the kernel allows dsm_guards_change */
 
   bool logs_writes; /* write_log.c */
 
@@ -175,9 +173,7 @@ struct dsm_worker {
   _Atomic uint32_t filters; /* how many this process has installed */
   _Atomic int filter_error; /* the negative errno with which the kernel refused one; 0: none */
 
-  /* commands.c */
-  _Atomic uint64_t commands_seen, expectant_waits; /* dsm_expects_commands */
-  _Atomic int commands_unlocked;                   /* the service thread exists, and no thread is running commands */
+  /* registry.c */
   struct dsm_region *_Atomic recent_regions[DSM_RECENT_REGIONS]; /* the last one mapped, by number modulo the length */
 
   /* service.c */
@@ -239,22 +235,11 @@ void dsm_expiry_awake(void);
 /* ---- guards.c: the pages [page, end) must be locked ---- */
 
 #define DSM_GUARDED_RUN 16 /* pages; in longer runs, the kernel's faults after a guard cost more than an mprotect */
-#define DSM_BATCH_PAGES 32
-
-/* Locked pages that get `level` together. */
-struct dsm_batch {
-  struct dsm_region *region;
-  uint8_t level;
-  uint32_t count;
-  uint64_t pages[DSM_BATCH_PAGES];
-};
 
 void dsm_guards_open(struct dsm_region *region); /* allow guards in a new region, if it and the kernel are suitable */
 /* Guard pages whose map has `level` or is about to get it.  Either all of them have a guard already, or none. */
 SIGNAL_SAFE int dsm_guards_install(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level);
 SIGNAL_SAFE int dsm_guards_remove(struct dsm_region *region, uint64_t page, uint64_t end);
-/* Install a batch's guards if its level is DSM_NONE, and remove them otherwise. */
-SIGNAL_SAFE int dsm_guards_change(const struct dsm_batch *batch);
 /* Record that the map below any guards may have changed. */
 SIGNAL_SAFE void dsm_guards_distrust(struct dsm_region *region, uint64_t page, uint64_t end);
 
@@ -317,17 +302,11 @@ SIGNAL_SAFE int dsm_unpoison(struct dsm_region *region, uint64_t page); /* map a
 SIGNAL_SAFE uint64_t dsm_next_mapped(struct dsm_region *region, uint64_t page, uint64_t end);
 SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64_t end);
 
-/* ---- batches.c: flush a batch before waiting for any page lock ---- */
-
-/* Add the suitable pages of [page, end) whose wanted level is that of the batch. */
-SIGNAL_SAFE void dsm_batch_add(struct dsm_batch *batch, uint64_t page, uint64_t end);
-SIGNAL_SAFE void dsm_batch_flush(struct dsm_batch *batch);
-
 /* ---- self_invalidation.c ---- */
 
 SIGNAL_SAFE void dsm_drop_later(struct dsm_region *region, uint64_t page, uint64_t end);
 /* Call this before a call that releases memory.  It may leave signals blocked; the caller restores `mask`. */
-void dsm_self_invalidate(struct dsm_lazy_mask *mask);
+void dsm_self_invalidate(void);
 bool dsm_forget_drops(void); /* empty the list, which may name closed regions; false if another thread is using it */
 
 /* ---- neighbours.c ---- */
@@ -425,13 +404,10 @@ void dsm_unblock_threads(void);
 /* ---- commands.c: call these with all signals blocked ---- */
 
 /* Reduce pages of a region that was entered to their wanted level.  Pages that expire up to `now` lose all access. */
-SIGNAL_SAFE void dsm_reduce_access(struct dsm_region *region, uint64_t page, uint64_t count, uint64_t now);
-SIGNAL_SAFE bool dsm_has_commands(void);
-SIGNAL_SAFE bool dsm_expects_commands(void);
+void dsm_reduce_access(struct dsm_region *region, uint64_t page, uint64_t count, uint64_t now);
+bool dsm_has_commands(void);
 /* Run all commands and acknowledge them.  The caller then rings. */
 void dsm_run_commands(void);
-SIGNAL_SAFE bool dsm_try_commands(void); /* the same; false if the service thread must do it */
-void dsm_lock_commands(void);            /* wait until no thread is running commands, and let none start */
 
 /* ---- interrupt.c ---- */
 
@@ -444,8 +420,6 @@ SIGNAL_SAFE void dsm_fault_wait(uint32_t slot, uint32_t generation, const sigset
 /* Take a free slot, waiting for one if necessary.  -1 with a status if the worker or its manager ends meanwhile. */
 SIGNAL_SAFE int dsm_slot_take(uint32_t *status);
 SIGNAL_SAFE void dsm_slot_post(uint32_t slot, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip);
-/* Post a fault, and run any commands that arrive meanwhile.  The thread must block all signals. */
-SIGNAL_SAFE void dsm_post_fault(uint32_t slot, uint32_t op, uint32_t region, const uint64_t abc[3], uint64_t ip);
 /* Wait for the answer in a slot that was taken in this `generation` of the worker.  Returns 1 with the answer, or 0
  * after `timeout_ns` (-1: no timeout).  With `once`, also returns -EINTR after a signal, and at least every 100 ms, so
  * that the caller can handle signals. */

@@ -75,7 +75,7 @@ from dsm.system.log import logger
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
-_DATA, _DIFF, _CONFIRM = int(Kind.DATA), int(Kind.DIFF), int(Kind.CONFIRM)
+_DATA, _DIFF = int(Kind.DATA), int(Kind.DIFF)
 
 #: Pause between freeing two parts of a large region, so that the loop can do other work.
 _FREE_PAUSE_NS = 1_000_000
@@ -537,9 +537,7 @@ class PageDriver:
     def _send(self, effect: Send) -> None:
         link = self.reach(effect.node)
         if link is not None:
-            message = effect.message
-            send = link.send_later if message.kind == _CONFIRM else link.send
-            send(pack_coherence(message, self.epoch))
+            link.send(pack_coherence(effect.message, self.epoch))
 
     def _send_pages(self, effect: SendPages) -> None:
         message = effect.message

@@ -217,9 +217,9 @@ class Link:
     def send(self, header: bytes, payload: bytes | memoryview | None = None) -> None:
         """Send a message at the end of the loop's round, or earlier with `flush`."""
         if not payload:
-            _send(self._c, header, b"", 0, False)
+            _send(self._c, header, b"", 0)
         elif type(payload) is bytes and len(payload) <= _COPY_BYTES:
-            _send(self._c, header, payload, len(payload), False)
+            _send(self._c, header, payload, len(payload))
         else:
             if self._referenced:
                 self._release()
@@ -229,19 +229,12 @@ class Link:
 
     def send_now(self, header: bytes, start: bytes, rest: memoryview) -> None:
         """Send a payload of two parts.  The second is copied only if the socket has no room for it."""
-        _send(self._c, header, start, len(start), False)
+        _send(self._c, header, start, len(start))
         if rest:
             lib.dsm_link_extend(self._c, _from_buffer(rest), len(rest))
         self.flush()
         if rest:
             self.copy_queued(rest)
-
-    def send_later(self, header: bytes) -> None:
-        """Send a non-urgent message along with the next message, or on its own after a few microseconds.
-
-        It keeps its place in the order, so that it cannot arrive after a newer epoch (ordering rule 31).
-        """
-        _send(self._c, header, b"", 0, True)
 
     def flush(self) -> None:
         """Send as much of the queue as the socket accepts.  The next wait reports a failure."""

@@ -113,23 +113,6 @@ def test_the_peer_sees_no_write_that_follows_the_copying_of_the_queue(unread, st
     assert link.unread == 0
 
 
-def test_a_deferred_message_is_not_overtaken(unread):
-    rig, link, _, peer = unread
-    older, newer = b"o".ljust(48, b"\0"), b"n".ljust(48, b"\0")
-    link.send_later(older)
-    link.send(newer)
-    rig.step()
-    assert peer.recv(96) == older + newer
-
-
-def test_a_deferred_message_leaves_on_its_own(unread):
-    rig, link, _, peer = unread
-    link.send_later(bytes(48))
-    rig.loop.watch(peer.fileno(), lambda _: None)
-    assert rig.loop.run_until(lambda: link.traffic.bytes_out, 60)
-    assert peer.recv(96) == bytes(48)
-
-
 def test_frames_can_be_unmapped_once_they_are_sent(unread):
     rig, link, _, _ = unread
     with mmap.mmap(-1, 4096) as frames:

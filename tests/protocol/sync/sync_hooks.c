@@ -12,8 +12,7 @@ void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint
 
 bool dsm_path_reaches(const struct dsm_path *path, uint32_t node) { return reachable >> node & 1; }
 
-void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
-                   bool later) {
+void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload) {
   if (dsm_path_reaches(path, node)) on_send(node, header);
 }
 

@@ -114,16 +114,6 @@ SIGNAL_SAFE void dsm_block_signals(sigset_t *old) {
 
 SIGNAL_SAFE void dsm_restore_signals(const sigset_t *old) { pthread_sigmask(SIG_SETMASK, old, NULL); }
 
-SIGNAL_SAFE void dsm_block_lazily(struct dsm_lazy_mask *mask) {
-  if (!mask->is_blocked) dsm_block_signals(&mask->old);
-  mask->is_blocked = true;
-}
-
-SIGNAL_SAFE void dsm_restore_lazily(struct dsm_lazy_mask *mask) {
-  if (mask->is_blocked) dsm_restore_signals(&mask->old);
-  mask->is_blocked = false;
-}
-
 SIGNAL_SAFE void dsm_print(const char *message) {
   if (write(STDERR_FILENO, message, strlen(message)) < 0) { /* there is no other place to report this */
   }

@@ -64,14 +64,6 @@ SIGNAL_SAFE uint64_t dsm_instruction(const ucontext_t *context);
 SIGNAL_SAFE void dsm_block_signals(sigset_t *old);
 SIGNAL_SAFE void dsm_restore_signals(const sigset_t *old);
 
-/* Lets the parts of a call block signals together.  Starts as zeros; restore it before sleeping or returning. */
-struct dsm_lazy_mask {
-  bool is_blocked;
-  sigset_t old;
-};
-SIGNAL_SAFE void dsm_block_lazily(struct dsm_lazy_mask *mask);
-SIGNAL_SAFE void dsm_restore_lazily(struct dsm_lazy_mask *mask);
-
 SIGNAL_SAFE void dsm_print(const char *message); /* to standard error */
 /* Print the message and end the process with SIGBUS, because it would continue with wrong data. */
 SIGNAL_SAFE void dsm_die(const char *message);

@@ -343,11 +343,7 @@ void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift,
     uint8_t *twin = (uint8_t *)(twins + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT));
     at = part.next;
     if (states[page] != DSM_TWIN_LIVE || !dsm_is_selected(&selection, page)) continue;
-    if (part.entry.encoding == MASK && at < payload + length) { /* dsm_blend reads into the next entry */
-      dsm_blend(part.body, twin, part.body + MASK_BYTES);
-    } else {
-      store(twin, &part);
-    }
+    store(twin, &part);
   }
 }
 

@@ -188,15 +188,11 @@ static inline void dsm_scatter_plain(const uint8_t *mask, uint8_t *frame, const 
 #ifdef DSM_X86
 /* For each mask of 8 bits, the offsets of the selected bytes. */
 static uint8_t dsm_shuffles[256][8];
-/* The inverse: the position of each byte among the selected ones, or 0x80 if it is not selected. */
-static uint8_t dsm_unshuffles[256][8];
 
 __attribute__((constructor)) static void dsm_choose_shuffles(void) {
-  memset(dsm_unshuffles, 0x80, sizeof dsm_unshuffles);
   for (uint32_t mask = 1; mask < 256; mask++) {
     for (uint32_t left = mask, i = 0; left; left &= left - 1, i++) {
       dsm_shuffles[mask][i] = (uint8_t)__builtin_ctz(left);
-      dsm_unshuffles[mask][__builtin_ctz(left)] = (uint8_t)i;
     }
   }
 }
@@ -214,28 +210,6 @@ __attribute__((target("ssse3"))) static uint8_t *dsm_gather_ssse3(const uint64_t
     }
   }
   return out;
-}
-
-#define DSM_SSE4 __attribute__((target("sse4.1,popcnt")))
-
-static inline bool dsm_has_sse4(void) { return __builtin_cpu_supports("sse4.1") && __builtin_cpu_supports("popcnt"); }
-
-DSM_SSE4 static void dsm_blend_sse4(const uint8_t *mask, uint8_t *twin, const uint8_t *from) {
-  for (uint32_t i = 0; i < DSM_WORDS; i++, twin += 64, mask += 8) {
-    uint64_t word;
-    memcpy(&word, mask, sizeof word);
-    if (!word) continue;
-    dsm_prefetch_next_block(twin);
-#pragma GCC unroll 8
-    for (uint32_t at = 0; at < 8; at++) {
-      uint32_t bits = mask[at];
-      __m128i order = _mm_loadl_epi64((const void *)dsm_unshuffles[bits]);
-      __m128i bytes = _mm_shuffle_epi8(_mm_loadl_epi64((const void *)from), order);
-      void *to = twin + 8 * at;
-      _mm_storel_epi64(to, _mm_blendv_epi8(bytes, _mm_loadl_epi64(to), order));
-      from += __builtin_popcount(bits);
-    }
-  }
 }
 
 /* Masks for vectors of 32 bytes.  Wider vectors would slow down the first processors that have them. */
@@ -311,17 +285,6 @@ static inline void dsm_scatter(const uint8_t *mask, uint8_t *frame, const uint8_
   }
 #endif
   dsm_scatter_plain(mask, frame, from);
-}
-
-/* Like dsm_scatter, for memory that no worker writes.  It may read 8 bytes past the changed ones. */
-static inline void dsm_blend(const uint8_t *mask, uint8_t *twin, const uint8_t *from) {
-#ifdef DSM_X86
-  if (!dsm_has_avx512() && dsm_has_sse4()) {
-    dsm_blend_sse4(mask, twin, from);
-    return;
-  }
-#endif
-  dsm_scatter(mask, twin, from);
 }
 
 #endif

@@ -55,10 +55,6 @@ static bool try_huge(const region_t *region, uint64_t page, uint64_t count) {
   return bytes >= SCAN_BYTES && dsm_fill_slabs(region->tables, region->frames, region->page_size, low, low + bytes);
 }
 
-static bool has_work(const struct dsm_fast *path) {
-  return path->request_count || path->transaction_count || path->revocation_count || path->inbox_count;
-}
-
 /* ---- effects ---- */
 
 /* The length of a page without the blocks of zeros at its end.  Most of a small array's page is such padding. */
@@ -91,7 +87,7 @@ static void send_message(struct dsm_fast_io *io, uint32_t node, const region_t *
                  pread(region->frames_fd, io->copy, header.length, (off_t)frames.offset) == (ssize_t)header.length;
   const uint8_t *payload = is_read ? io->copy : frames.memory;
   if (message->count == 1) header.length = trimmed_length(payload, header.length);
-  dsm_path_send(&io->hooks, node, &header, payload, message->kind == CONFIRM);
+  dsm_path_send(&io->hooks, node, &header, payload);
 }
 
 static bool lower_level(struct dsm_fast_io *io, const region_t *region, const message_t *pages, uint32_t level) {
@@ -252,7 +248,6 @@ static uint64_t on_pass(struct dsm_path *hooks) {
   struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
   if (io->path->deadline) dsm_fast_tick(io->path, poll_holds(io));
   uint64_t deadline = dsm_predictor_advance(io->predictor, dsm_now());
-  hooks->is_busy = has_work(io->path);
   return dsm_earlier(deadline, io->path->deadline);
 }
 

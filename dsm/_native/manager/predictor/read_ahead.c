@@ -83,8 +83,8 @@ static uint64_t alike_end(const struct call *call, uint64_t limit) {
   return end;
 }
 
-/* A worker that fills its part of a new array must not run on into its neighbour's.  With one writer, a node cannot tell
- * whether the array is new.  So a fault inside such a window shows that the worker also wants pages with an owner. */
+/* A worker that fills its part of a new array must not run on into its neighbour's.  With one writer, a node
+ * cannot tell whether the array is new.  So a fault inside such a window shows that it also wants owned pages. */
 static void choose_kind(const struct call *call, stream_t *stream) {
   if (stream->kind == DSM_GUESS_SHARED) return;
   bool is_inside = stream->start <= call->page && call->page < stream->end;

@@ -66,7 +66,7 @@ static void reply(struct dsm_records *records, const struct dsm_record *record, 
       .request = caller->ticket,
       .value = result,
   };
-  dsm_path_send(&records->path, caller->node, &header, NULL, false);
+  dsm_path_send(&records->path, caller->node, &header, NULL);
 }
 
 /* ---- a lock at its home: the queue has one line of waiters for each node, in the order of their turns ---- */
@@ -245,7 +245,7 @@ static bool forward(struct dsm_records *records, struct dsm_record *record, cons
       .page = caller->a,
       .value = caller->b,
   };
-  dsm_path_send(&records->path, record->home, &call, NULL, false);
+  dsm_path_send(&records->path, record->home, &call, NULL);
   return true;
 }
 

@@ -182,7 +182,7 @@ static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint3
                                     .request = value_bytes,
                                     .page = tree->loan,
                                     .value = tree->round - (kind == PROCEED)};
-  dsm_path_send(path, node, &header, payload, false);
+  dsm_path_send(path, node, &header, payload);
 }
 
 static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {

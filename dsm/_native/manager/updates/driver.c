@@ -26,7 +26,7 @@ static struct dsm_update_driver *driver_of(updates_t *updates) { return updates-
 /* ---- the host ---- */
 
 static void send_message(updates_t *updates, uint32_t node, const void *header, const uint8_t *payload) {
-  dsm_path_send(&driver_of(updates)->path, node, header, payload, false);
+  dsm_path_send(&driver_of(updates)->path, node, header, payload);
 }
 
 /* Only a blocked link wakes the wait when it has room again.  Others are flushed after this pass. */

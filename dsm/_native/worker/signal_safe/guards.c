@@ -8,22 +8,12 @@
 
 #include <sys/mman.h>
 #include <sys/syscall.h>
-#include <sys/uio.h>
 
 #ifndef MADV_GUARD_INSTALL
 #define MADV_GUARD_INSTALL 102
 #define MADV_GUARD_REMOVE 103
 #endif
 
-#ifndef MADV_POPULATE_WRITE
-#define MADV_POPULATE_WRITE 23
-#endif
-
-#ifndef SYS_process_madvise
-#define SYS_process_madvise 440
-#endif
-
-#define SELF (-10000)     /* PIDFD_SELF, since Linux 6.15 */
 #define UNCERTAIN 2       /* equals no level */
 #define FEWEST_PAGES 8192 /* smaller regions cannot use many maps */
 #define LARGEST_SHIFT 16  /* a guard needs an entry in the page table for each OS page */
@@ -44,15 +34,6 @@ SIGNAL_SAFE static int advise(const struct dsm_region *region, uint64_t page, ui
   return madvise(start, (end - page) << region->page_shift, advice) ? -errno : 0;
 }
 
-SIGNAL_SAFE static bool advise_batch(const struct dsm_batch *batch, int advice) {
-  struct iovec ranges[DSM_BATCH_PAGES];
-  size_t bytes = (size_t)1 << batch->region->page_shift;
-  for (uint32_t i = 0; i < batch->count; i++) {
-    ranges[i] = (struct iovec){(void *)(batch->region->address + batch->pages[i] * bytes), bytes};
-  }
-  return syscall(SYS_process_madvise, SELF, ranges, (size_t)batch->count, advice, 0) == (long)(batch->count * bytes);
-}
-
 SIGNAL_SAFE static void record(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t value) {
   for (; page < end; page++) store_relaxed(&region->guards[page], value);
 }
@@ -67,8 +48,6 @@ void dsm_guards_open(struct dsm_region *region) {
   region->guards = guards;
   /* Before Linux 6.19, the first guard gives a map an anon_vma.  Parts that got different ones could never merge. */
   dsm_guards_install(region, 0, 1, DSM_NONE);
-  /* Containers may forbid the system call. */
-  region->batches_guards = advise_batch(&(struct dsm_batch){.region = region, .count = 1}, MADV_GUARD_REMOVE);
   store_relaxed(&region->has_guards, dsm_guards_remove(region, 0, 1) != 0);
 }
 
@@ -88,18 +67,6 @@ SIGNAL_SAFE int dsm_guards_remove(struct dsm_region *region, uint64_t page, uint
   int result = advise(region, page, end, MADV_GUARD_REMOVE);
   record(region, page, end, result == 0 ? 0 : UNCERTAIN);
   return result;
-}
-
-SIGNAL_SAFE int dsm_guards_change(const struct dsm_batch *batch) {
-  bool is_done = advise_batch(batch, batch->level ? MADV_GUARD_REMOVE : MADV_GUARD_INSTALL);
-  if (batch->level == DSM_WRITE) advise_batch(batch, MADV_POPULATE_WRITE); /* half the cost of the kernel's faults */
-  for (const uint64_t *page = batch->pages; page < batch->pages + batch->count; page++) {
-    uint8_t before = load_relaxed(&batch->region->applied[*page]) & DSM_LEVEL;
-    record(batch->region, *page, *page + 1, is_done ? before : UNCERTAIN);
-  }
-  if (is_done) return 0;
-  atomic_fetch_add(&dsm_worker.maps, 2 * batch->count); /* an uncertain guard counts as up to two borders */
-  return -EIO;
 }
 
 SIGNAL_SAFE void dsm_guards_distrust(struct dsm_region *region, uint64_t page, uint64_t end) {

@@ -210,7 +210,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   }
   const uint64_t abc[3] = {fault->page, (uint64_t)&escape, fault->address}; /* the second identifies the thread */
   uint32_t op = fault->need == DSM_WRITE ? DSM_OP_FAULT_WRITE : DSM_OP_FAULT_READ;
-  dsm_post_fault((uint32_t)slot, op, fault->region->number, abc, fault->ip);
+  dsm_slot_post((uint32_t)slot, op, fault->region->number, abc, fault->ip);
   if (start < load_relaxed(&dsm_worker.control_block->sample_until)) {
     dsm_sample_fault(fault->region->number, fault->page, fault->need == DSM_WRITE, start);
   }

@@ -13,7 +13,7 @@
 
 #include <poll.h>
 
-#define PEER_SPIN_FACTOR 20 /* an answer from another node takes longer, and a sleeping thread cannot run commands */
+#define PEER_SPIN_FACTOR 20 /* an answer from another node takes longer */
 #define SLICE_NS 100000000u /* a sleeping thread checks the state of the worker this often */
 
 /* ---- posting ---- */
@@ -98,7 +98,7 @@ SIGNAL_SAFE static bool find_seat(const struct dsm_slot *slot, uint16_t *waiter)
 }
 
 /* Returns false if the call must be posted instead. */
-static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
+static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3]) {
   fill_slot(number, DSM_OP_BARRIER_WAIT, object, abc, 0);
   uint16_t waiter;
   if (!find_seat(&dsm_worker.control_block->slots[number], &waiter)) return false;
@@ -109,7 +109,6 @@ static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], s
   int report = take_free_slot();
   if (report < 0) {
     uint32_t status = 0;
-    dsm_restore_lazily(mask); /* the wait for a slot has no time limit */
     report = dsm_slot_take(&status);
   }
   if (report >= 0) dsm_slot_post((uint32_t)report, DSM_OP_GATHERED, object, abc, 0);
@@ -176,50 +175,6 @@ SIGNAL_SAFE static bool is_over(struct dsm_slot *slot, uint32_t generation, uint
   return true;
 }
 
-/* Returns false if there was nothing to do. */
-SIGNAL_SAFE static bool stand_in_for_service(void) {
-  if (!dsm_has_commands()) return false;
-  if (dsm_try_commands()) {
-    dsm_ring();
-  } else {
-    dsm_nudge(dsm_worker.control_block, dsm_worker.options.nudge_fd);
-  }
-  return true;
-}
-
-SIGNAL_SAFE static void stop_standing_in(_Atomic uint32_t *pollers) {
-  /* If the worker has attached again meanwhile, this is another control block. */
-  uint32_t count = load_ordered(pollers);
-  while (count && !atomic_compare_exchange_weak(pollers, &count, count - 1)) continue;
-  stand_in_for_service();
-}
-
-/* Count the thread as a poller before it rings, because the manager may preempt it immediately. */
-SIGNAL_SAFE void dsm_post_fault(uint32_t number, uint32_t op, uint32_t region, const uint64_t abc[3], uint64_t ip) {
-  _Atomic uint32_t *pollers = &dsm_worker.control_block->pollers;
-  bool stands_in = load_relaxed(&dsm_worker.expectant_waits) && !load_relaxed(&dsm_worker.service_realtime);
-  if (stands_in) atomic_fetch_add(pollers, 1);
-  dsm_slot_post(number, op, region, abc, ip);
-  if (stands_in) stop_standing_in(pollers);
-}
-
-/* Poll for the answer.  If commands are likely, also run them (commands.c). */
-SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, uint64_t start, uint64_t spin_ns,
-                                  uint32_t *status, uint64_t *result, struct dsm_lazy_mask *mask) {
-  _Atomic uint32_t *pollers = &dsm_worker.control_block->pollers;
-  bool stands_in = dsm_expects_commands(), has_ended = false;
-  if (stands_in) {
-    dsm_block_lazily(mask);
-    atomic_fetch_add(pollers, 1);
-  }
-  for (uint64_t now = start; !has_ended && dsm_poll_again(&now, start + spin_ns);) {
-    if (stands_in && stand_in_for_service()) now = dsm_now();
-    has_ended = is_over(slot, generation, status, result);
-  }
-  if (stands_in) stop_standing_in(pollers);
-  return has_ended;
-}
-
 /* With replicas or vector times, most answers need Python in several managers, which polling would slow down. */
 SIGNAL_SAFE static bool expects_quick_peers(void) {
   const struct dsm_node_control_block *node = dsm_worker.node;
@@ -229,8 +184,8 @@ SIGNAL_SAFE static bool expects_quick_peers(void) {
 /* The thread spins first, then sleeps.  The manager stores the answer and `state`, then loads `sleeping`.  The thread
  * stores `sleeping`, then loads `state`, which FUTEX_WAIT does.  So either the thread sees the answer or the manager
  * wakes it.  The thread sleeps in slices, to notice when the manager has died or the worker was stopped. */
-SIGNAL_SAFE static int wait_at_slot(uint32_t number, uint32_t generation, int64_t timeout_ns, bool once,
-                                    uint32_t *status, uint64_t *result, struct dsm_lazy_mask *mask) {
+SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t timeout_ns, bool once, uint32_t *status,
+                              uint64_t *result) {
   *result = 0;
   if (is_hopeless(status) && !dsm_worker.control_block) return 1;
   struct dsm_slot *slot = &dsm_worker.control_block->slots[number];
@@ -239,8 +194,9 @@ SIGNAL_SAFE static int wait_at_slot(uint32_t number, uint32_t generation, int64_
   if (expects_quick_peers()) spin_ns *= PEER_SPIN_FACTOR;
   if (!load_relaxed(&slot->since)) store_relaxed(&slot->since, start); /* unless dsm_call_wait was called before */
   if (timeout_ns >= 0 && (uint64_t)timeout_ns < spin_ns) spin_ns = (uint64_t)timeout_ns;
-  if (poll_slot(slot, generation, start, spin_ns, status, result, mask)) return 1;
-  dsm_restore_lazily(mask);
+  for (uint64_t now = start; dsm_poll_again(&now, start + spin_ns);) {
+    if (is_over(slot, generation, status, result)) return 1;
+  }
   for (;;) {
     uint64_t waited = dsm_now() - start, slice = SLICE_NS;
     if (timeout_ns >= 0 && waited >= (uint64_t)timeout_ns) return 0;
@@ -256,14 +212,6 @@ SIGNAL_SAFE static int wait_at_slot(uint32_t number, uint32_t generation, int64_
     if (once && (woken == -EINTR || (woken == -ETIMEDOUT && slice == SLICE_NS))) return -EINTR;
     if (woken == -EAGAIN) sched_yield(); /* neither posted nor answered: the worker is stopping */
   }
-}
-
-SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t timeout_ns, bool once, uint32_t *status,
-                              uint64_t *result) {
-  struct dsm_lazy_mask mask = {0};
-  int outcome = wait_at_slot(number, generation, timeout_ns, once, status, result, &mask);
-  dsm_restore_lazily(&mask);
-  return outcome;
 }
 
 /* ---- calls from Python ---- */
@@ -283,31 +231,25 @@ static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
   return stamp == 0 || stamp == stamp_of(generation);
 }
 
-static int post_call(uint32_t op, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
+static int post_call(uint32_t op, uint32_t object, const uint64_t abc[3]) {
   uint32_t generation = load_ordered(&dsm_worker.generation);
   int slot = take_free_slot();
   if (slot < 0) return slot;
   if (op == DSM_OP_BARRIER_WAIT) add_relaxed(&dsm_worker.control_block->arrivals[object % DSM_LOCAL_BARRIERS], 1);
-  bool is_seated = op == DSM_OP_BARRIER_WAIT && take_seat((uint32_t)slot, object, abc, mask);
+  bool is_seated = op == DSM_OP_BARRIER_WAIT && take_seat((uint32_t)slot, object, abc);
   if (!is_seated) dsm_slot_post((uint32_t)slot, op, object, abc, 0);
   return (int)(stamp_of(generation) << STAMP_SHIFT | (uint32_t)slot);
 }
 
-static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
+int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
+  const uint64_t abc[3] = {a, b, c};
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
   bool is_timed = dsm_is_timing() && dsm_time_call(op, object, abc);
-  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_self_invalidate(mask);
+  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_self_invalidate();
   if (is_timed) dsm_timer_unmapped();
-  int call = post_call(op, object, abc, mask);
+  int call = post_call(op, object, abc);
   if (is_timed) dsm_timer_stop();
-  return call;
-}
-
-int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
-  struct dsm_lazy_mask mask = {0};
-  int call = begin_call(op, object, (const uint64_t[]){a, b, c}, &mask);
-  dsm_restore_lazily(&mask);
   return call;
 }
 
@@ -316,8 +258,7 @@ int dsm_call_post(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t
   return call < 0 ? call : 0;
 }
 
-static int await_call(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result,
-                      struct dsm_lazy_mask *mask) {
+int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result) {
   uint32_t generation = load_ordered(&dsm_worker.generation), slot;
   if (!find_slot(call, generation, &slot)) {
     *status = load_relaxed(&dsm_worker.status_closed);
@@ -326,17 +267,10 @@ static int await_call(uint32_t call, int64_t timeout_ns, uint32_t *status, uint6
   }
   const struct dsm_slot *own = dsm_worker.control_block ? &dsm_worker.control_block->slots[slot] : NULL;
   bool is_timed = own && dsm_is_timing() && dsm_time_call(own->op, own->object, NULL);
-  int outcome = wait_at_slot(slot, generation, timeout_ns, true, status, result, mask);
+  int outcome = dsm_slot_wait(slot, generation, timeout_ns, true, status, result);
   if (!own) return outcome;
   if (dsm_is_timing()) dsm_timer_answered(outcome == 1 && !*status && dsm_is_among(own->op, DSM_WAITING_CALLS));
   if (is_timed) dsm_timer_stop();
-  return outcome;
-}
-
-int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result) {
-  struct dsm_lazy_mask mask = {0};
-  int outcome = await_call(call, timeout_ns, status, result, &mask);
-  dsm_restore_lazily(&mask);
   return outcome;
 }
 
@@ -352,15 +286,12 @@ void dsm_call_end(uint32_t call) {
 
 #define BRIEF_NS 10000000 /* dsm/worker/synchronization/objects.py */
 
-/* Begin a call and wait briefly.  Returns the call, and sets `result` only if it has succeeded.  Unless the thread
- * sleeps, signals are blocked at most once, which saves up to four system calls. */
+/* Begin a call and wait briefly.  Returns the call, and sets `result` only if it has succeeded. */
 static int call_briefly(uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t *result) {
-  struct dsm_lazy_mask mask = {0};
   uint32_t status;
   uint64_t answer;
-  int call = begin_call(op, object, abc, &mask);
-  if (call >= 0 && await_call((uint32_t)call, BRIEF_NS, &status, &answer, &mask) == 1 && !status) *result = answer;
-  dsm_restore_lazily(&mask);
+  int call = dsm_call_begin(op, object, abc[0], abc[1], abc[2]);
+  if (call >= 0 && dsm_call_wait((uint32_t)call, BRIEF_NS, &status, &answer) == 1 && !status) *result = answer;
   return call;
 }
 

@@ -45,20 +45,21 @@ static uint64_t drop_run(struct dsm_region *region, uint64_t page, uint64_t limi
   return end > page ? end : page + 1;
 }
 
-/* Signals are blocked before the first page is locked.  A handler that faults earlier skips the list. */
-void dsm_self_invalidate(struct dsm_lazy_mask *mask) {
+void dsm_self_invalidate(void) {
   store_relaxed(&dsm_worker.releases, load_relaxed(&dsm_worker.releases) + 1);
   if (!load_relaxed(&dsm_worker.drop_count) || atomic_exchange(&dsm_worker.drops_locked, 1)) return;
+  sigset_t mask;
+  dsm_block_signals(&mask);
   for (uint32_t i = 0; i < load_relaxed(&dsm_worker.drop_count); i++) {
     const struct dsm_drop run = dsm_worker.drops[i];
     if (!dsm_region_enter(run.region, DSM_OPEN)) continue;
     for (uint64_t page = run.page; page < run.end;) {
       uint8_t applied = load_relaxed(&run.region->applied[page]), level = kept_level(run.region, page, applied);
-      if (level != (applied & DSM_LEVEL)) dsm_block_lazily(mask);
       page = level == (applied & DSM_LEVEL) ? page + 1 : drop_run(run.region, page, run.end, level);
     }
     dsm_region_leave(run.region);
   }
+  dsm_restore_signals(&mask);
   store_relaxed(&dsm_worker.drop_count, 0);
   store_release(&dsm_worker.drops_locked, 0);
 }
