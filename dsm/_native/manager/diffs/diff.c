@@ -18,7 +18,7 @@
  *
  *   - To make a diff, each byte of a frame is loaded once.  The loaded value is compared, sent, and stored in the new
  *     twin.  A byte that changes later differs from that twin, so the next diff contains it.
- *   - To store a diff, only the changed bytes are written, never a wider word that was read before.
+ *   - To store a diff, only the changed bytes of a writable frame are written, never a wider word that was read before.
  */
 #include "manager/diffs/diff.h"
 #include "manager/diffs/lines.h"
@@ -279,6 +279,15 @@ static void store(uint8_t *frame, const struct part *part) {
   }
 }
 
+/* Like `store`, for a twin or another block that no worker can write. */
+static void store_unshared(uint8_t *to, const struct part *part) {
+  if (part->entry.encoding == MASK) {
+    dsm_blend(part->body, to, part->body + MASK_BYTES, part->body + part->entry.length);
+  } else {
+    store(to, part);
+  }
+}
+
 #define FAULT_AROUND_BYTES 65536 /* by default, the kernel maps this much of a file at a read fault */
 
 /* Allocate frames [page, end) and map them in this process.  That takes 2 us a page, while a store into a hole takes 6
@@ -343,7 +352,7 @@ void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift,
     uint8_t *twin = (uint8_t *)(twins + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT));
     at = part.next;
     if (states[page] != DSM_TWIN_LIVE || !dsm_is_selected(&selection, page)) continue;
-    store(twin, &part);
+    store_unshared(twin, &part);
   }
 }
 
@@ -412,7 +421,7 @@ const uint8_t *dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *m
   return part.next;
 }
 
-void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame, uint8_t *twin) {
+void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame, uint8_t *twin, bool is_writable) {
   struct part part = part_at(entry);
   uint64_t mask[DSM_WORDS], common = 0;
   if (kept) changed_bytes(&part, mask);
@@ -424,9 +433,9 @@ void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame,
   if (common) {
     store(values, &part);
     memcpy(body, mask, MASK_BYTES);
-    dsm_gather(mask, values, body + MASK_BYTES);
-    part = (struct part){.entry.encoding = MASK, .body = body};
+    uint8_t *end = dsm_gather(mask, values, body + MASK_BYTES);
+    part = (struct part){.entry = {.encoding = MASK, .length = (uint16_t)(end - body)}, .body = body};
   }
-  store(frame, &part);
-  if (twin) store(twin, &part);
+  (is_writable ? store : store_unshared)(frame, &part);
+  if (twin) store_unshared(twin, &part);
 }

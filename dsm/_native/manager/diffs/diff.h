@@ -63,8 +63,9 @@ uint64_t dsm_check_entry(const uint8_t *entry, uint64_t room);
 
 uint32_t dsm_entry_block(const uint8_t *entry);
 uint64_t dsm_entry_bytes(const uint8_t *entry);
-/* Store an entry in a block and its twin, except for the bytes in the mask `kept`.  Both of these may be NULL. */
-void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame, uint8_t *twin);
+/* Store an entry in a block and its twin, except for the bytes in the mask `kept`.  Both of these may be NULL.
+ * `is_writable` is false if no worker can write to the block, which is faster. */
+void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame, uint8_t *twin, _Bool is_writable);
 /* Decode an entry: its block, the mask of its changed bytes and, unless `values` is NULL, these bytes at their offsets
  * in the block.  Returns the next entry. */
 const uint8_t *dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *mask, uint8_t *values);

@@ -165,6 +165,21 @@ static inline uint8_t *dsm_gather_plain(const uint64_t *changed, const uint8_t *
   return out;
 }
 
+/* Store the selected bytes of 64, given at `from`, and return the end of those. */
+static inline const uint8_t *dsm_scatter_line(uint64_t word, uint8_t *line, const uint8_t *from) {
+  if (dsm_is_sparse(word)) {
+    for (; word; word &= word - 1) line[__builtin_ctzll(word)] = *from++;
+    return from;
+  }
+#pragma GCC unroll 8
+  for (uint32_t at = 0; at < 64; at += 8, word >>= 8) {
+    const struct dsm_moves *moves = &dsm_moves_by_mask[word & 255];
+    dsm_move(moves->width, line + at, moves->spread, from, moves->packed);
+    from += moves->bytes;
+  }
+  return from;
+}
+
 /* Store the changed bytes of a block, given at `from`.  `mask` may have any alignment. */
 static inline void dsm_scatter_plain(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
   for (uint32_t i = 0; i < DSM_WORDS; i++, frame += 64) {
@@ -172,27 +187,22 @@ static inline void dsm_scatter_plain(const uint8_t *mask, uint8_t *frame, const 
     memcpy(&word, mask + 8 * i, sizeof word);
     if (!word) continue;
     dsm_prefetch_next_block(frame);
-    if (dsm_is_sparse(word)) {
-      for (; word; word &= word - 1) frame[__builtin_ctzll(word)] = *from++;
-      continue;
-    }
-#pragma GCC unroll 8
-    for (uint32_t at = 0; at < 64; at += 8, word >>= 8) {
-      const struct dsm_moves *moves = &dsm_moves_by_mask[word & 255];
-      dsm_move(moves->width, frame + at, moves->spread, from, moves->packed);
-      from += moves->bytes;
-    }
+    from = dsm_scatter_line(word, frame, from);
   }
 }
 
 #ifdef DSM_X86
 /* For each mask of 8 bits, the offsets of the selected bytes. */
 static uint8_t dsm_shuffles[256][8];
+/* The inverse: the position of each byte among the selected ones, or 0x80 if it is not selected. */
+static uint8_t dsm_unshuffles[256][8];
 
 __attribute__((constructor)) static void dsm_choose_shuffles(void) {
+  memset(dsm_unshuffles, 0x80, sizeof dsm_unshuffles);
   for (uint32_t mask = 1; mask < 256; mask++) {
     for (uint32_t left = mask, i = 0; left; left &= left - 1, i++) {
       dsm_shuffles[mask][i] = (uint8_t)__builtin_ctz(left);
+      dsm_unshuffles[mask][__builtin_ctz(left)] = (uint8_t)i;
     }
   }
 }
@@ -210,6 +220,30 @@ __attribute__((target("ssse3"))) static uint8_t *dsm_gather_ssse3(const uint64_t
     }
   }
   return out;
+}
+
+/* A load of 8 bytes may pass the selected ones, so the last lines use plain moves. */
+__attribute__((target("sse4.1,popcnt"))) static void dsm_blend_sse4(const uint8_t *mask, uint8_t *to,
+                                                                    const uint8_t *from, const uint8_t *end) {
+  for (uint32_t i = 0; i < DSM_WORDS; i++, to += 64, mask += 8) {
+    uint64_t word;
+    memcpy(&word, mask, sizeof word);
+    if (!word) continue;
+    dsm_prefetch_next_block(to);
+    if (end - from < 64) {
+      from = dsm_scatter_line(word, to, from);
+      continue;
+    }
+#pragma GCC unroll 8
+    for (uint32_t at = 0; at < 8; at++) {
+      uint32_t bits = mask[at];
+      __m128i order = _mm_loadl_epi64((const void *)dsm_unshuffles[bits]);
+      __m128i bytes = _mm_shuffle_epi8(_mm_loadl_epi64((const void *)from), order);
+      void *old = to + 8 * at;
+      _mm_storel_epi64(old, _mm_blendv_epi8(bytes, _mm_loadl_epi64(old), order));
+      from += __builtin_popcount(bits);
+    }
+  }
 }
 
 /* Masks for vectors of 32 bytes.  Wider vectors would slow down the first processors that have them. */
@@ -285,6 +319,18 @@ static inline void dsm_scatter(const uint8_t *mask, uint8_t *frame, const uint8_
   }
 #endif
   dsm_scatter_plain(mask, frame, from);
+}
+
+/* Like dsm_scatter, for memory that no worker writes: it may store the other bytes of a word again. */
+static inline void dsm_blend(const uint8_t *mask, uint8_t *to, const uint8_t *from, const uint8_t *end) {
+#ifdef DSM_X86
+  if (!dsm_has_avx512() && __builtin_cpu_supports("sse4.1") && __builtin_cpu_supports("popcnt")) {
+    dsm_blend_sse4(mask, to, from, end);
+    return;
+  }
+#endif
+  (void)end;
+  dsm_scatter(mask, to, from);
 }
 
 #endif

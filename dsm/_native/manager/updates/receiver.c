@@ -9,8 +9,9 @@ static void store_entry(updates_t *updates, region_t *region, const uint8_t *ent
   dsm_log_entry(updates, region, entry, stamp);
   dsm_prepare(updates, (struct run){region, page, page + 1});
   const struct dsm_twin *twin = region->copies[page].twin;
+  bool is_writable = twin || region->states[page] == EXCLUSIVE; /* a twin outlives the revocation (rule 72) */
   dsm_store_entry(entry, is_late ? kept : NULL, region->frames + block * DSM_BLOCK,
-                  twin ? twin->bytes + block * DSM_BLOCK % page_bytes(region) : NULL);
+                  twin ? twin->bytes + block * DSM_BLOCK % page_bytes(region) : NULL, is_writable);
   region->copies[page].version++;
 }
 
