@@ -88,7 +88,7 @@ class Plain:
 # -- the reference -----------------------------------------------------------------------------------------
 
 BLOCK = 4096
-RUNS, MASK, FULL = 1, 2, 3
+RUNS, MASK, FULL, DENSE = 1, 2, 3, 4
 
 
 def entry(block: int, encoding: int, body: bytes) -> bytes:
@@ -107,10 +107,11 @@ def bodies(frame: np.ndarray, twin: np.ndarray) -> dict[int, bytes]:
     if not changed.any():
         return {}
     data = frame[changed].tobytes()
-    runs = runs_of(changed)
+    runs, mask = runs_of(changed), np.packbits(changed, bitorder="little").tobytes()
     found = {
         RUNS: struct.pack("<H", len(runs)) + b"".join(struct.pack("<HH", *run) for run in runs) + data,
-        MASK: np.packbits(changed, bitorder="little").tobytes() + data,
+        MASK: mask + data,
+        DENSE: mask + frame.tobytes(),
     }
     if changed.all():
         found[FULL] = data
@@ -127,8 +128,8 @@ def payload(frames: np.ndarray, twins: np.ndarray, page_size: int, runs: list[tu
             if found:
                 encoding = min(found, key=lambda each: len(found[each]))
                 changed = frames[part] != twins[part]
-                if changed.sum() >= 3584 and len(runs_of(changed)) > 8:  # faster than many runs
-                    encoding = MASK
+                if changed.sum() >= 3072 and len(runs_of(changed)) > 8:  # faster than packing the bytes
+                    encoding = DENSE
                 out += entry(block, encoding, found[encoding])
     return out
 
@@ -142,9 +143,10 @@ def parse(data: bytes) -> list[tuple[int, int, dict[int, int]]]:
         body = data[at + 8 : at + 8 + length]
         if encoding == FULL:
             offsets = list(range(BLOCK))
-        elif encoding == MASK:
+        elif encoding in (MASK, DENSE):
             bits = np.unpackbits(np.frombuffer(body[:512], np.uint8), bitorder="little")
             offsets, body = np.flatnonzero(bits).tolist(), body[512:]
+            body = body if encoding == MASK else bytes(body[offset] for offset in offsets)
         else:
             (count,) = struct.unpack_from("<H", body)
             pairs = [struct.unpack_from("<HH", body, 2 + 4 * i) for i in range(count)]

@@ -103,6 +103,13 @@ def test_a_mask_is_used_for_more_than_127_runs():
         assert check(space, (0, 1)) == [encoding]
 
 
+@pytest.mark.parametrize(("lines", "encoding"), [(54, reference.MASK), (55, reference.DENSE)])
+def test_a_block_is_sent_whole_once_three_quarters_of_it_have_changed(lines, encoding):
+    space = Space(pages=1)
+    space.frames.reshape(-1, 8)[: 8 * lines, :7] ^= 1
+    assert check(space, (0, 1)) == [encoding]
+
+
 def test_runs_do_not_join_across_pages_or_words():
     space = Space(pages=3)
     space.frames[PAGE - 3 : PAGE + 67] ^= 7
@@ -251,6 +258,7 @@ MALFORMED = {
     "runs that descend": ENTRY(0, reference.RUNS, _runs_body((10, 4), (0, 2))),
     "runs with a byte too few": ENTRY(0, reference.RUNS, _runs_body((0, 4), data=bytes(3))),
     "runs with a byte too many": ENTRY(0, reference.RUNS, _runs_body((0, 4), data=bytes(5))),
+    "a dense block without its mask": ENTRY(0, reference.DENSE, bytes(4096)),
     "half a mask": ENTRY(0, reference.MASK, bytes(256)),
     "an empty mask": ENTRY(0, reference.MASK, bytes(512)),
     "a mask with a byte too few": ENTRY(0, reference.MASK, _mask_body([1, 2], bytes(1))),

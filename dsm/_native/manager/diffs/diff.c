@@ -10,6 +10,7 @@
  *   RUNS            u16 count; count times (u16 offset, u16 length), ascending, with gaps; then the bytes of all runs
  *   MASK            512 bytes: bit b % 8 of byte b / 8 is set if byte b changed; then the changed bytes
  *   FULL            4096 bytes, all of which changed
+ *   DENSE           512 bytes as in MASK; then all 4096 bytes
  *
  * Numbers are little-endian.  An unchanged byte is never stored, because the receiver may have another writer's value
  * there.
@@ -28,7 +29,7 @@
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "payloads are sent as they are in memory");
 
-enum encoding { RUNS = 1, MASK = 2, FULL = 3 };
+enum encoding { RUNS = 1, MASK = 2, FULL = 3, DENSE = 4 };
 
 struct entry {
   uint32_t block;
@@ -45,8 +46,8 @@ _Static_assert(sizeof(struct run) == 4, "the format of a payload");
 
 #define MASK_BYTES (DSM_BLOCK / 8)
 #define MOST_RUNS 127    /* with more runs, the mask is shorter */
-#define DENSE_BYTES 3584 /* the mask then adds at most a seventh, and is faster than ... */
-#define FEW_RUNS 8       /* ... more runs than these */
+#define DENSE_BYTES 3072 /* packing them and unpacking them takes longer than sending the others too ... */
+#define FEW_RUNS 8       /* ... unless they are in so few runs */
 #define MOST_ENTRY_BYTES (sizeof(struct entry) + MASK_BYTES + DSM_BLOCK)
 
 static uint64_t padded(uint64_t length) { return (length + 7) & ~UINT64_C(7); }
@@ -93,26 +94,34 @@ static uint8_t *write_runs(const uint64_t *changed, uint32_t count, uint8_t *out
   return out + sizeof number + count * sizeof *runs;
 }
 
-/* Write the entry of a block and return its size, 0 if nothing changed.  All encodings end with the changed bytes. */
+/* The snapshot lacks the unchanged lines, which equal the twin's. */
+static uint8_t *write_block(const struct dsm_changes *changes, const uint8_t *twin, uint8_t *out) {
+  for (uint32_t i = 0; i < DSM_WORDS; i++)
+    memcpy(out + 64 * i, (changes->masks[i] ? changes->snapshot : twin) + 64 * i, 64);
+  return out + DSM_BLOCK;
+}
+
+/* Write the entry of a block and return its size, 0 if nothing changed. */
 static uint64_t encode(struct dsm_block at, struct dsm_block next, int keep, uint64_t block, uint8_t *out) {
-  uint64_t masks[DSM_WORDS];
-  uint8_t *body = out + sizeof(struct entry), *values = body, *packed = body + MASK_BYTES;
-  uint32_t bytes = dsm_pack(at, next, keep, masks, packed), count;
-  if (!bytes) return 0;
-  uint32_t most_runs = bytes < DENSE_BYTES ? MOST_RUNS : FEW_RUNS;
+  struct dsm_changes changes;
+  dsm_take_lines(at, next, keep, &changes);
+  if (!changes.bytes) return 0;
+  bool is_dense = changes.bytes >= DENSE_BYTES;
+  uint32_t most_runs = is_dense ? FEW_RUNS : MOST_RUNS, count;
+  uint8_t *body = out + sizeof(struct entry), *end;
   enum encoding encoding;
-  if (bytes == DSM_BLOCK) {
+  if (changes.bytes == DSM_BLOCK) {
     encoding = FULL;
-  } else if ((count = count_runs(masks, most_runs)) <= most_runs) {
+    end = write_block(&changes, at.twin, body);
+  } else if ((count = count_runs(changes.masks, most_runs)) <= most_runs) {
     encoding = RUNS;
-    values = write_runs(masks, count, body);
+    end = dsm_gather(changes.masks, changes.snapshot, write_runs(changes.masks, count, body));
   } else {
-    encoding = MASK;
-    memcpy(body, masks, MASK_BYTES);
-    values = packed;
+    encoding = is_dense ? DENSE : MASK;
+    memcpy(body, changes.masks, MASK_BYTES);
+    end = is_dense ? write_block(&changes, at.twin, body + MASK_BYTES)
+                   : dsm_gather(changes.masks, changes.snapshot, body + MASK_BYTES);
   }
-  if (values != packed) memmove(values, packed, bytes);
-  uint8_t *end = values + bytes;
   struct entry entry = {(uint32_t)block, (uint16_t)encoding, (uint16_t)(end - body)};
   memcpy(out, &entry, sizeof entry);
   uint64_t length = (uint64_t)(end - out);
@@ -223,6 +232,7 @@ static bool body_is_valid(uint32_t encoding, const uint8_t *body, uint32_t lengt
     case RUNS: return runs_are_valid(body, length);
     case MASK: return mask_is_valid(body, length);
     case FULL: return length == DSM_BLOCK;
+    case DENSE: return length == MASK_BYTES + DSM_BLOCK;
     default: return false;
   }
 }
@@ -271,20 +281,14 @@ static void store_runs(uint8_t *frame, const uint8_t *body) {
   }
 }
 
-static void store(uint8_t *frame, const struct part *part) {
+/* `is_writable` is false for a twin or another block that no worker can write. */
+static void store(uint8_t *to, const struct part *part, bool is_writable) {
+  const uint8_t *body = part->body;
   switch (part->entry.encoding) {
-    case RUNS: store_runs(frame, part->body); break;
-    case MASK: dsm_scatter(part->body, frame, part->body + MASK_BYTES); break;
-    default: memcpy(frame, part->body, DSM_BLOCK);
-  }
-}
-
-/* Like `store`, for a twin or another block that no worker can write. */
-static void store_unshared(uint8_t *to, const struct part *part) {
-  if (part->entry.encoding == MASK) {
-    dsm_blend(part->body, to, part->body + MASK_BYTES, part->body + part->entry.length);
-  } else {
-    store(to, part);
+    case RUNS: store_runs(to, body); break;
+    case MASK: dsm_scatter(body, to, body + MASK_BYTES, body + part->entry.length, is_writable); break;
+    case DENSE: dsm_select(body, to, body + MASK_BYTES, is_writable); break;
+    default: memcpy(to, body, DSM_BLOCK);
   }
 }
 
@@ -336,7 +340,7 @@ int dsm_patch(uint64_t frames, int frames_fd, uint64_t pages, uint32_t page_shif
   for (const uint8_t *at = payload; at < payload + length;) {
     struct part part = part_at(at);
     if (dsm_is_selected(&selection, part.entry.block >> shift)) {
-      store((uint8_t *)(frames + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT)), &part);
+      store((uint8_t *)(frames + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT)), &part, true);
     }
     at = part.next;
   }
@@ -352,7 +356,7 @@ void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift,
     uint8_t *twin = (uint8_t *)(twins + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT));
     at = part.next;
     if (states[page] != DSM_TWIN_LIVE || !dsm_is_selected(&selection, page)) continue;
-    store_unshared(twin, &part);
+    store(twin, &part, false);
   }
 }
 
@@ -399,7 +403,7 @@ static void set_bits(uint64_t *mask, struct run run) {
 }
 
 static void changed_bytes(const struct part *part, uint64_t *mask) {
-  if (part->entry.encoding == MASK) {
+  if (part->entry.encoding == MASK || part->entry.encoding == DENSE) {
     memcpy(mask, part->body, MASK_BYTES);
     return;
   }
@@ -417,7 +421,7 @@ const uint8_t *dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *m
   struct part part = part_at(entry);
   *block = part.entry.block;
   changed_bytes(&part, mask);
-  if (values) store(values, &part);
+  if (values) store(values, &part, false);
   return part.next;
 }
 
@@ -429,13 +433,13 @@ void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame,
     common |= mask[i] & kept[i];
     mask[i] &= ~kept[i];
   }
-  _Alignas(64) uint8_t values[DSM_BLOCK], body[MASK_BYTES + DSM_BLOCK + DSM_GATHER_EXTRA];
+  uint8_t body[MASK_BYTES + DSM_BLOCK];
   if (common) {
-    store(values, &part);
+    memset(body + MASK_BYTES, 0, DSM_BLOCK);
+    store(body + MASK_BYTES, &part, false);
     memcpy(body, mask, MASK_BYTES);
-    uint8_t *end = dsm_gather(mask, values, body + MASK_BYTES);
-    part = (struct part){.entry = {.encoding = MASK, .length = (uint16_t)(end - body)}, .body = body};
+    part = (struct part){.entry = {.encoding = DENSE}, .body = body};
   }
-  (is_writable ? store : store_unshared)(frame, &part);
-  if (twin) store_unshared(twin, &part);
+  store(frame, &part, is_writable);
+  if (twin) store(twin, &part, false);
 }

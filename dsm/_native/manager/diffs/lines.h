@@ -36,8 +36,6 @@ __attribute__((always_inline)) static inline void dsm_take_lines_with(dsm_take_t
 }
 
 #ifdef DSM_X86
-#define DSM_AVX2 __attribute__((target("avx2,popcnt")))
-
 DSM_AVX2 static inline uint64_t dsm_take_avx2(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot, bool keep) {
   const volatile __m256i *now = (const void *)frame;
   __m256i *old = (void *)twin, low = now[0], high = now[1];
@@ -68,38 +66,6 @@ static inline void dsm_take_lines(struct dsm_block at, struct dsm_block next, bo
   }
 #endif
   dsm_take_lines_with(dsm_take, at, next, keep, out);
-}
-
-#ifdef DSM_X86
-DSM_AVX512 static inline uint32_t dsm_pack_avx512(struct dsm_block at, struct dsm_block next, bool keep,
-                                                  uint64_t *masks, uint8_t *out) {
-  uint32_t bytes = 0;
-  for (uint32_t i = 0; i < DSM_WORDS; i++) {
-    __builtin_prefetch(next.frame + 64 * i);
-    __builtin_prefetch(next.twin + 64 * i);
-    __m512i now = ((const volatile __m512i *)(const void *)at.frame)[i], *old = (__m512i *)(void *)at.twin + i;
-    uint64_t mask = masks[i] = _mm512_cmpneq_epi8_mask(now, *old);
-    if (!mask) continue;
-    if (keep) *old = now;
-    _mm512_storeu_si512((void *)(out + bytes), _mm512_maskz_compress_epi8(mask, now));
-    bytes += (uint32_t)__builtin_popcountll(mask);
-  }
-  return bytes;
-}
-#endif
-
-/* Compare a block, write its changed bytes to `out` like dsm_gather, and return their number.  If that is not 0,
- * `masks` tells which bytes they are. */
-static inline uint32_t dsm_pack(struct dsm_block at, struct dsm_block next, bool keep, uint64_t *masks, uint8_t *out) {
-#ifdef DSM_X86
-  if (dsm_has_avx512()) return dsm_pack_avx512(at, next, keep, masks, out);
-#endif
-  struct dsm_changes changes;
-  dsm_take_lines(at, next, keep, &changes);
-  if (!changes.present) return 0;
-  memcpy(masks, changes.masks, sizeof changes.masks);
-  dsm_gather(changes.masks, changes.snapshot, out);
-  return changes.bytes;
 }
 
 #endif

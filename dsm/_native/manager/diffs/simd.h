@@ -191,58 +191,95 @@ static inline void dsm_scatter_plain(const uint8_t *mask, uint8_t *frame, const 
   }
 }
 
-#ifdef DSM_X86
-/* For each mask of 8 bits, the offsets of the selected bytes. */
-static uint8_t dsm_shuffles[256][8];
-/* The inverse: the position of each byte among the selected ones, or 0x80 if it is not selected. */
-static uint8_t dsm_unshuffles[256][8];
-
-__attribute__((constructor)) static void dsm_choose_shuffles(void) {
-  memset(dsm_unshuffles, 0x80, sizeof dsm_unshuffles);
-  for (uint32_t mask = 1; mask < 256; mask++) {
-    for (uint32_t left = mask, i = 0; left; left &= left - 1, i++) {
-      dsm_shuffles[mask][i] = (uint8_t)__builtin_ctz(left);
-      dsm_unshuffles[mask][__builtin_ctz(left)] = (uint8_t)i;
+/* Like dsm_scatter_plain, but `from` is a whole block. */
+static inline void dsm_select_plain(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
+  for (uint32_t i = 0; i < DSM_WORDS; i++, frame += 64, from += 64, mask += 8) {
+    dsm_prefetch_next_block(frame);
+#pragma GCC unroll 8
+    for (size_t word = 0; word < 8; word++) {
+      const struct dsm_moves *moves = &dsm_moves_by_mask[mask[word]];
+      dsm_move(moves->width, frame + 8 * word, moves->spread, from + 8 * word, moves->spread);
     }
   }
 }
 
-__attribute__((target("ssse3"))) static uint8_t *dsm_gather_ssse3(const uint64_t *changed, const uint8_t *snapshot,
-                                                                  uint8_t *out) {
+#ifdef DSM_X86
+#define DSM_AVX2 __attribute__((target("avx2,popcnt")))
+
+/* For each mask of 8 bits, the offsets of the selected bytes. */
+static uint8_t dsm_shuffles[256][8];
+
+__attribute__((constructor)) static void dsm_choose_shuffles(void) {
+  for (uint32_t mask = 1; mask < 256; mask++) {
+    for (uint32_t left = mask, i = 0; left; left &= left - 1) dsm_shuffles[mask][i++] = (uint8_t)__builtin_ctz(left);
+  }
+}
+
+DSM_AVX2 static uint8_t *dsm_gather_avx2(const uint64_t *changed, const uint8_t *snapshot, uint8_t *out) {
   for (uint32_t i = 0; i < DSM_WORDS; i++, snapshot += 64) {
-    uint64_t word = changed[i];
-    if (!word) continue;
+    if (!changed[i]) continue;
 #pragma GCC unroll 8
-    for (uint32_t at = 0; at < 64; at += 8, word >>= 8) {
-      __m128i bytes = _mm_loadl_epi64((const void *)(snapshot + at));
-      _mm_storel_epi64((void *)out, _mm_shuffle_epi8(bytes, _mm_loadl_epi64((const void *)dsm_shuffles[word & 255])));
-      out += dsm_moves_by_mask[word & 255].bytes;
+    for (size_t word = 0; word < 8; word++) {
+      uint64_t bits = ((const uint8_t *)&changed[i])[word];
+      __m128i bytes = _mm_loadl_epi64((const void *)(snapshot + 8 * word));
+      _mm_storel_epi64((void *)out, _mm_shuffle_epi8(bytes, _mm_loadl_epi64((const void *)dsm_shuffles[bits])));
+      out += __builtin_popcountll(bits);
     }
   }
   return out;
 }
 
-/* A load of 8 bytes may pass the selected ones, so the last lines use plain moves. */
-__attribute__((target("sse4.1,popcnt"))) static void dsm_blend_sse4(const uint8_t *mask, uint8_t *to,
-                                                                    const uint8_t *from, const uint8_t *end) {
-  for (uint32_t i = 0; i < DSM_WORDS; i++, to += 64, mask += 8) {
+/* Turn each of 32 bits into a byte that is 0 or -1. */
+DSM_AVX2 static inline __m256i dsm_bytes_of(uint32_t bits) {
+  const int64_t ones = 0x0101010101010101;
+  __m256i own = _mm256_shuffle_epi8(_mm256_set1_epi32((int)bits), _mm256_setr_epi64x(0, ones, 2 * ones, 3 * ones));
+  __m256i bit = _mm256_set1_epi64x((int64_t)UINT64_C(0x8040201008040201));
+  return _mm256_cmpeq_epi8(_mm256_and_si256(own, bit), bit);
+}
+
+/* Move packed bytes to the `selected` places.  A shuffle works within lanes of 16 bytes, so a byte's source is the
+ * number of selected bytes before it in its lane. */
+DSM_AVX2 static inline __m256i dsm_expand(__m256i packed, __m256i selected) {
+  __m256i sums = _mm256_add_epi8(selected, _mm256_bslli_epi128(selected, 1));
+  sums = _mm256_add_epi8(sums, _mm256_bslli_epi128(sums, 2));
+  sums = _mm256_add_epi8(sums, _mm256_bslli_epi128(sums, 4));
+  sums = _mm256_add_epi8(sums, _mm256_bslli_epi128(sums, 8));
+  return _mm256_shuffle_epi8(packed, _mm256_sub_epi8(selected, sums));
+}
+
+DSM_AVX2 static inline void dsm_blend_vector(uint8_t *to, __m256i bytes, __m256i selected) {
+  _mm256_storeu_si256((void *)to, _mm256_blendv_epi8(_mm256_loadu_si256((const void *)to), bytes, selected));
+}
+
+/* A load may pass the selected bytes, so the last lines use plain moves. */
+DSM_AVX2 static void dsm_scatter_unshared_avx2(const uint8_t *mask, uint8_t *to, const uint8_t *from,
+                                               const uint8_t *end) {
+  for (uint32_t i = 0; i < DSM_WORDS; i++, to += 64) {
     uint64_t word;
-    memcpy(&word, mask, sizeof word);
+    memcpy(&word, mask + 8 * i, sizeof word);
     if (!word) continue;
     dsm_prefetch_next_block(to);
     if (end - from < 64) {
       from = dsm_scatter_line(word, to, from);
       continue;
     }
-#pragma GCC unroll 8
-    for (uint32_t at = 0; at < 8; at++) {
-      uint32_t bits = mask[at];
-      __m128i order = _mm_loadl_epi64((const void *)dsm_unshuffles[bits]);
-      __m128i bytes = _mm_shuffle_epi8(_mm_loadl_epi64((const void *)from), order);
-      void *old = to + 8 * at;
-      _mm_storel_epi64(old, _mm_blendv_epi8(bytes, _mm_loadl_epi64(old), order));
+#pragma GCC unroll 2
+    for (uint32_t at = 0; at < 64; at += 32) {
+      uint32_t bits = (uint32_t)(word >> at);
+      __m256i low = _mm256_castsi128_si256(_mm_loadu_si128((const void *)from)), selected = dsm_bytes_of(bits);
+      __m128i high = _mm_loadu_si128((const void *)(from + __builtin_popcount(bits & UINT16_MAX)));
+      dsm_blend_vector(to + at, dsm_expand(_mm256_inserti128_si256(low, high, 1), selected), selected);
       from += __builtin_popcount(bits);
     }
+  }
+}
+
+DSM_AVX2 static void dsm_select_unshared_avx2(const uint8_t *mask, uint8_t *to, const uint8_t *from) {
+  for (uint32_t at = 0; at < DSM_BLOCK; at += 32) {
+    uint32_t bits;
+    memcpy(&bits, mask + at / 8, sizeof bits);
+    dsm_prefetch_next_block(to + at);
+    dsm_blend_vector(to + at, _mm256_loadu_si256((const void *)(from + at)), dsm_bytes_of(bits));
   }
 }
 
@@ -260,7 +297,6 @@ DSM_BYTE_MASKS static inline __m128i dsm_load_lane(uint32_t selected, const uint
   return _mm_maskz_loadu_epi8((uint16_t)_bzhi_u32(UINT32_MAX, count), *from - count);
 }
 
-/* A shuffle works within lanes of 16 bytes.  A byte's source is the number of selected bytes before it in its lane. */
 DSM_BYTE_MASKS static void dsm_scatter_masked(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
   for (uint32_t i = 0; i < 2 * DSM_WORDS; i++, frame += 32) {
     uint32_t word;
@@ -269,12 +305,16 @@ DSM_BYTE_MASKS static void dsm_scatter_masked(const uint8_t *mask, uint8_t *fram
     dsm_prefetch_next_block(frame);
     __m256i bytes = _mm256_castsi128_si256(dsm_load_lane(word & UINT16_MAX, &from));
     bytes = _mm256_inserti128_si256(bytes, dsm_load_lane(word >> 16, &from), 1);
-    __m256i order = _mm256_bslli_epi128(_mm256_maskz_mov_epi8(word, _mm256_set1_epi8(1)), 1);
-    order = _mm256_add_epi8(order, _mm256_bslli_epi128(order, 1));
-    order = _mm256_add_epi8(order, _mm256_bslli_epi128(order, 2));
-    order = _mm256_add_epi8(order, _mm256_bslli_epi128(order, 4));
-    order = _mm256_add_epi8(order, _mm256_bslli_epi128(order, 8));
-    _mm256_mask_storeu_epi8(frame, word, _mm256_shuffle_epi8(bytes, order));
+    _mm256_mask_storeu_epi8(frame, word, dsm_expand(bytes, _mm256_movm_epi8(word)));
+  }
+}
+
+DSM_BYTE_MASKS static void dsm_select_masked(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
+  for (uint32_t at = 0; at < DSM_BLOCK; at += 32) {
+    uint32_t bits;
+    memcpy(&bits, mask + at / 8, sizeof bits);
+    dsm_prefetch_next_block(frame + at);
+    _mm256_mask_storeu_epi8(frame + at, bits, _mm256_loadu_si256((const void *)(from + at)));
   }
 }
 
@@ -283,6 +323,15 @@ DSM_BYTE_MASKS static void dsm_scatter_masked(const uint8_t *mask, uint8_t *fram
 /* Return whether the processor has instructions that move the bytes selected by a mask. */
 static inline bool dsm_has_avx512(void) {
   return __builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512vbmi2");
+}
+
+DSM_AVX512 static uint8_t *dsm_gather_avx512(const uint64_t *changed, const uint8_t *snapshot, uint8_t *out) {
+  for (uint32_t i = 0; i < DSM_WORDS; i++, snapshot += 64) {
+    if (!changed[i]) continue;
+    _mm512_storeu_si512((void *)out, _mm512_maskz_compress_epi8(changed[i], _mm512_loadu_si512(snapshot)));
+    out += __builtin_popcountll(changed[i]);
+  }
+  return out;
 }
 
 DSM_AVX512 static void dsm_scatter_avx512(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
@@ -302,35 +351,46 @@ DSM_AVX512 static void dsm_scatter_avx512(const uint8_t *mask, uint8_t *frame, c
 
 static inline uint8_t *dsm_gather(const uint64_t *changed, const uint8_t *snapshot, uint8_t *out) {
 #ifdef DSM_X86
-  if (__builtin_cpu_supports("ssse3")) return dsm_gather_ssse3(changed, snapshot, out);
+  if (dsm_has_avx512()) return dsm_gather_avx512(changed, snapshot, out);
+  if (__builtin_cpu_supports("avx2")) return dsm_gather_avx2(changed, snapshot, out);
 #endif
   return dsm_gather_plain(changed, snapshot, out);
 }
 
-static inline void dsm_scatter(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
+/* Store the packed bytes [from, end) at their places.  If no worker can write to the block, whole vectors may be
+ * stored, which is faster without AVX-512. */
+static inline void dsm_scatter(const uint8_t *mask, uint8_t *to, const uint8_t *from, const uint8_t *end,
+                               bool is_writable) {
 #ifdef DSM_X86
   if (dsm_has_avx512()) {
-    dsm_scatter_avx512(mask, frame, from);
-    return;
+    dsm_scatter_avx512(mask, to, from);
+  } else if (dsm_has_byte_masks()) {
+    dsm_scatter_masked(mask, to, from);
+  } else if (!is_writable && __builtin_cpu_supports("avx2")) {
+    dsm_scatter_unshared_avx2(mask, to, from, end);
+  } else {
+    dsm_scatter_plain(mask, to, from);
   }
-  if (dsm_has_byte_masks()) {
-    dsm_scatter_masked(mask, frame, from);
-    return;
-  }
+#else
+  (void)end, (void)is_writable;
+  dsm_scatter_plain(mask, to, from);
 #endif
-  dsm_scatter_plain(mask, frame, from);
 }
 
-/* Like dsm_scatter, for memory that no worker writes: it may store the other bytes of a word again. */
-static inline void dsm_blend(const uint8_t *mask, uint8_t *to, const uint8_t *from, const uint8_t *end) {
+/* Like dsm_scatter, but `from` is a whole block. */
+static inline void dsm_select(const uint8_t *mask, uint8_t *to, const uint8_t *from, bool is_writable) {
 #ifdef DSM_X86
-  if (!dsm_has_avx512() && __builtin_cpu_supports("sse4.1") && __builtin_cpu_supports("popcnt")) {
-    dsm_blend_sse4(mask, to, from, end);
-    return;
+  if (dsm_has_byte_masks()) {
+    dsm_select_masked(mask, to, from);
+  } else if (!is_writable && __builtin_cpu_supports("avx2")) {
+    dsm_select_unshared_avx2(mask, to, from);
+  } else {
+    dsm_select_plain(mask, to, from);
   }
+#else
+  (void)is_writable;
+  dsm_select_plain(mask, to, from);
 #endif
-  (void)end;
-  dsm_scatter(mask, to, from);
 }
 
 #endif
