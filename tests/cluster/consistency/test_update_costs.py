@@ -70,6 +70,24 @@ def test_workers_that_fill_an_array_together_do_not_fault_on_each_page(cluster):
     assert max(cluster.all(_fill_rows_as_tasks, tasks)) <= 0.75 * tasks * 100 / PAGE_ITEMS
 
 
+def _read_changing_column(node, rows, steps):
+    """Return how often this worker's access changes after the first step."""
+    grid = node.array("grid", (rows, 8 * PAGE_ITEMS), consistency="release")
+    counts = []
+    for step in range(1, steps):
+        if node.rank == 0:
+            grid[:, 0] = step
+        node.barrier()
+        assert node.rank != 1 or (grid[:, 0] == step).all()
+        node.barrier()
+        counts.append(node.statistics().mprotects)
+    return counts[-1] - counts[0]
+
+
+def test_a_column_that_is_read_in_each_step_stays_mapped(cluster):
+    assert cluster.all(_read_changing_column, 500, 20)[1] < 100
+
+
 # -- a load that repeats a remote one ------------------------------------------------------------------------
 
 needs_fast_path = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")

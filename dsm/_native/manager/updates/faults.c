@@ -54,8 +54,8 @@ void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bo
   if (!is_included) dsm_request(updates, (struct run){region, page, page + 1}, flags, NEEDED);
   for (const struct dsm_guess *guess = guesses; guess < guesses + count; guess++) {
     struct run run = {region, guess->page, guess->end};
-    if (guess->kind == DSM_GUESS_ROW) {
-      if (dsm_has_memory(updates, run, write)) dsm_request(updates, run, flags, NEEDED);
+    if (guess->kind == DSM_GUESS_ROW) { /* testing whether they are in use costs a fault for each, so it can wait */
+      if (dsm_has_memory(updates, run, write)) dsm_request(updates, run, flags, NEEDED_AGAIN);
     } else if (guess->kind != DSM_GUESS_CHUNK) {
       request_window(updates, run, guess->kind, page, flags);
     } else if (state == DORMANT) {
