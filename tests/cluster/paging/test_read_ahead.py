@@ -109,7 +109,8 @@ def _read_sparsely(node, count):
 
 
 def test_random_reads_that_read_ahead_cannot_predict_rarely_run_python(two):
-    assert two.all(_read_sparsely, 2048)[0] <= 2048 / 64  # the detector of thrashing reads 64 at a time
+    # Python reads the misses in batches of 64, and takes over a fault in flight whenever a timer wakes it.
+    assert two.all(_read_sparsely, 2048)[0] < 2048 / 16
 
 
 def test_no_store_faults_after_a_prefetch_for_writing(walk):
