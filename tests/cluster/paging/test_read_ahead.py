@@ -93,6 +93,26 @@ def test_writers_of_alternate_pages_stop_taking_each_others_pages(two):
     assert two.all(_write_alternate_pages, 6) == [0, 0]
 
 
+def _update_at_random(node, pages):
+    array = node.array("histogram", (pages, 512), consistency="sequential")
+    faults = 0
+    for rank in range(node.size):
+        before = node.statistics().faults
+        for page in np.random.default_rng(rank).permutation(pages).tolist() if node.rank == rank else ():
+            array[page, 0] += 1
+        faults += node.statistics().faults - before
+        node.barrier()
+    assert (array[:, 0] == node.size).all()
+    node.barrier()
+    if node.rank == 0:
+        node.destroy("histogram")
+    return faults
+
+
+def test_random_updates_by_one_node_at_a_time_take_whole_chunks(two):
+    assert two.all(_update_at_random, 4096)[1] < 4096 * 3 / 4
+
+
 def _read_sparsely(node, count):
     array = node.array("sparse", (count, 16, 512), home=1)
     if node.rank == 1:

@@ -11,7 +11,7 @@ typedef struct dsm_predictor predictor_t;
 typedef struct dsm_planned_run run_t;
 
 /* The `purpose` of a request.  An announcement adds its waiter. */
-enum { FOR_FAULT, FOR_READ_AHEAD, FOR_PLAN, FOR_ANNOUNCEMENT };
+enum { FOR_FAULT, FOR_READ_AHEAD, FOR_CHUNK, FOR_PLAN, FOR_ANNOUNCEMENT };
 
 #define REPORTED_MISSES 64 /* Python reads so many together, because each call evicts the fast path from the caches */
 
@@ -90,6 +90,8 @@ void dsm_plans_advance(predictor_t *predictor, uint64_t now);
 bool dsm_plans_missed(predictor_t *predictor, const region_t *region, uint64_t page, bool write);
 /* Pages have arrived for read-ahead.  Find out whether they are used, if that matters. */
 void dsm_plans_watch(predictor_t *predictor, region_t *region, const message_t *pages);
+/* The same for the rest of a chunk that has had many faults. */
+void dsm_plans_watch_chunk(predictor_t *predictor, region_t *region, const message_t *pages);
 
 /* ---- announcements.c ---- */
 

@@ -16,6 +16,7 @@
 #define RELAY_WINDOW 1024  /* pages in flight; if their owners alternate, more would overflow the directory's lists */
 #define PROBE_INTERVAL 64  /* steps between the probes of a run */
 #define SHORT_RUN 16       /* pages; probing such a run costs as much as fetching it */
+#define CHUNK_PROBE_STEP 7 /* pages; a prime, so that rows which are dealt out in turn cannot all miss it */
 #define MOST_PIECE_ORDER 6 /* as DSM_PROBE allows */
 #define RUNS_PER_ERROR 64  /* revising a plan takes time for each run, so a large one tolerates a few wrong pages */
 #define MOST_REPORTED 8192 /* findings that Python reads after a step */
@@ -120,6 +121,18 @@ void dsm_plans_watch(predictor_t *predictor, region_t *region, const message_t *
   if (pages->flags & FRESH || !(pages->flags & WRITE || is_learning(&predictor->plans))) return;
   perform(predictor->path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* before the rings overflow */
   perform(predictor->path, DSM_DO_PROBE, piece_order(pages->count, 4), region, pages);
+}
+
+/* The chunk arrives in short runs, so probing all of them would cost a fault for each page.  A few pages show whether
+ * other nodes write to parts of it, in which case read-ahead will not take it again. */
+void dsm_plans_watch_chunk(predictor_t *predictor, region_t *region, const message_t *pages) {
+  bool write = pages->flags & WRITE;
+  dsm_predictor_found(predictor,
+                      (struct dsm_finding){DSM_FOUND_USED, region->number, pages->page, pages->count, write});
+  for (uint64_t page = pages->page; write && page < pages->page + pages->count; page++) {
+    if (page % CHUNK_PROBE_STEP == 0)
+      perform(predictor->path, DSM_DO_PROBE, 0, region, &(message_t){.page = page, .count = 1});
+  }
 }
 
 static bool is_probe_due(const run_t *run, uint64_t step) {

@@ -15,8 +15,9 @@ static void queue_guesses(predictor_t *predictor, const region_t *region, const 
   uint32_t count = dsm_read_ahead(region->read_ahead, &miss, guesses);
   for (uint32_t i = 0; i < count && predictor->queued_count < LENGTH(predictor->queued); i++) {
     uint32_t flags = guesses[i].kind == DSM_GUESS_UNTOUCHED ? FRESH : fault->write ? WRITE : 0;
+    uint32_t purpose = guesses[i].kind == DSM_GUESS_CHUNK ? FOR_CHUNK : FOR_READ_AHEAD;
     predictor->queued[predictor->queued_count++] =
-        (struct dsm_queued_guess){region->number, flags, guesses[i].page, guesses[i].end};
+        (struct dsm_queued_guess){region->number, flags, purpose, guesses[i].page, guesses[i].end};
   }
 }
 
@@ -26,7 +27,7 @@ static void request_guesses(predictor_t *predictor) {
     region_t *region = open_region(predictor->path, guess->region);
     if (region && !may_ask(predictor->path, region)) return;
     message_t asked = {0};
-    if (region) asked = ask_for(predictor, region, guess->page, guess->end, guess->flags, FOR_READ_AHEAD);
+    if (region) asked = ask_for(predictor, region, guess->page, guess->end, guess->flags, guess->purpose);
     guess->page = asked.page + asked.count;
     if (!asked.count) REMOVE(predictor->queued, predictor->queued_count, guess);
   }
@@ -54,6 +55,7 @@ static uint32_t on_arrival(struct dsm_fast *path, region_t *region, const messag
   predictor_t *predictor = predictor_of(path);
   set_note(region, pages, DSM_NOTE_PLANNED, purpose == FOR_PLAN);
   if (purpose == FOR_READ_AHEAD) dsm_plans_watch(predictor, region, pages);
+  if (purpose == FOR_CHUNK) dsm_plans_watch_chunk(predictor, region, pages);
   if (purpose == FOR_PLAN) {
     predictor->pages_planned += pages->count;
     dsm_relay_extend(predictor, pages);

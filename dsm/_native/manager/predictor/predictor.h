@@ -94,7 +94,7 @@ struct dsm_announcement {
 
 /* Pages that read-ahead has guessed, and that have not been requested yet. */
 struct dsm_queued_guess {
-  uint32_t region, flags;
+  uint32_t region, flags, purpose;
   uint64_t page, end;
 };
 

@@ -27,6 +27,7 @@
 #define SKIPPED_PAGES 16 /* that a scan may pass over without a fault */
 #define GAP_PAGES 4      /* between rows; with one writer, reading them costs less than a further request */
 #define DENSE_FAULTS 16  /* in a chunk; its other pages then cost less together than the next few faults */
+#define DENSE_UPGRADES 8 /* the same for pages that the node can already read, which need no transfer */
 
 enum { INVALID = 0, SHARED = 1, EXCLUSIVE = 2, DORMANT = 9 }; /* states.py */
 
@@ -244,17 +245,38 @@ static stream_t *oldest_stream(record_t *record) {
   return oldest;
 }
 
-/* Each page counts once, so a few busy pages never fetch their chunk.  Nodes that write at random would keep taking
- * chunks from each other. */
+/* Each page counts once, so a few busy pages never fetch their chunk. */
+static bool is_dense(const struct call *call, uint64_t first, uint64_t end) {
+  uint32_t faults = 0;
+  for (uint64_t page = first; page < end; page++) faults += call->record->notes[page] & DSM_NOTE_FAULTED;
+  return faults >= DENSE_FAULTS;
+}
+
+/* Nodes that write at random would keep taking chunks from each other.  So the node must have a copy of every page,
+ * and the pages that it has written count only while no other node has read them.  Writes that only
+ * ascend or descend may be skipping other nodes' rows. */
+static bool is_updated_alone(const struct call *call, uint64_t first, uint64_t end) {
+  const record_t *record = call->record;
+  uint32_t upgrades[2] = {0};
+  for (uint64_t page = first; page < end; page++) {
+    if (record->states[page] != SHARED && record->states[page] != EXCLUSIVE) return false;
+    if (record->notes[page] & DSM_NOTE_UNUSED) return false;
+    upgrades[page > call->page] += record->states[page] == EXCLUSIVE && record->notes[page] & DSM_NOTE_UPGRADED;
+  }
+  return upgrades[0] && upgrades[1] && upgrades[0] + upgrades[1] >= DENSE_UPGRADES;
+}
+
 static void guess_chunk(struct call *call) {
   record_t *record = call->record;
-  if (is_frugal(record) || record->states[call->page] == SHARED || (call->miss.write && record->has_one_writer)) return;
-  uint64_t first = call->page - call->page % record->chunk_pages, faults = 0;
+  if (is_frugal(record)) return;
+  uint64_t first = call->page - call->page % record->chunk_pages;
   uint64_t end = least(first + record->chunk_pages, record->pages);
-  record->notes[call->page] |= DSM_NOTE_FAULTED;
-  for (uint64_t page = first; page < end; page++) faults += record->notes[page] & DSM_NOTE_FAULTED;
-  if (faults < DENSE_FAULTS) return;
-  for (uint64_t page = first; page < end; page++) record->notes[page] &= (uint8_t)~DSM_NOTE_FAULTED;
+  bool takes_pages = call->miss.write && record->has_one_writer, is_upgrade = record->states[call->page] == SHARED;
+  if (takes_pages != is_upgrade) return;
+  uint8_t note = is_upgrade ? DSM_NOTE_UPGRADED : DSM_NOTE_FAULTED;
+  record->notes[call->page] |= note;
+  if (!(is_upgrade ? is_updated_alone : is_dense)(call, first, end)) return;
+  for (uint64_t page = first; page < end; page++) record->notes[page] &= (uint8_t)~note;
   guess(call, DSM_GUESS_CHUNK, first, end);
 }
 

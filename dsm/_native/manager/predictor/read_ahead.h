@@ -8,10 +8,11 @@
 
 /* The bits of a page's byte in `notes`. */
 enum {
-  DSM_NOTE_FAULTED = 1, /* it has faulted at random since its chunk was last fetched whole */
-  DSM_NOTE_UNUSED = 2,  /* it was fetched in advance, and lost again before a worker used it */
-  DSM_NOTE_PLANNED = 4, /* a plan has fetched it last */
-  DSM_NOTE_TAKEN = 8    /* its latest revocation was for another node's write */
+  DSM_NOTE_FAULTED = 1,   /* it has faulted at random since its chunk was last fetched whole */
+  DSM_NOTE_UPGRADED = 16, /* the same for a store to a page that the node could read */
+  DSM_NOTE_UNUSED = 2,    /* it was fetched in advance, and lost again before a worker used it */
+  DSM_NOTE_PLANNED = 4,   /* a plan has fetched it last */
+  DSM_NOTE_TAKEN = 8      /* its latest revocation was for another node's write */
 };
 
 /* Faults that belong together. */
