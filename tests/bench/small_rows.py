@@ -33,7 +33,7 @@ def shrink():
     from helpers.kernels import SMALL
 
     rows.ROUNDS, replicas._RELEASES = 1, 2
-    latency._FAULTS, topology._OPERATIONS, basic._SCAN_BYTES = 20, 10, 8 << 20
+    latency._FAULTS, topology._OPERATIONS, basic._SCAN_BYTES = 48, 10, 8 << 20
     steps._CASES = {"mapped": (True, "1")}
     synchronization._HANDOVERS, synchronization._LOCAL_OPERATIONS = 20, 100
     basic._METADATA_PAGES, synchronization._OPERATIONS = 1 << 14, 50

@@ -24,8 +24,8 @@ from dsm.testing import Cluster
 
 MAPPED = "mapped by its owner's worker"
 _FAULTS = 1000
-#: Distance between the pages that are touched.  Denser access would trigger read-ahead.
-_STRIDE_BYTES = 64 << 10
+#: Distance between the pages that are touched.  Read-ahead would fetch a MiB that has many more of them.
+_STRIDE_BYTES = 128 << 10
 #: Computes until its parent has ended.
 _COMPUTE = (
     "import os\nparent = os.getppid()\nprint(flush=True)\nwhile os.getppid() == parent: sum(range(99999))"
