@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from dsm.base.limits import REMOTE_EXPIRY_NS
 from dsm.errors import Status
 from dsm.protocol.coherence.messages import Acquired, Released, RowAnswer, RowRequest, Wake
 from dsm.protocol.coherence.rows.base import (
@@ -57,6 +58,8 @@ class Ledger:
         self.confirmed: dict[tuple[int, int], int] = {}
         #: The value of a piece whose store has ended -> the caller's node.
         self.ended: dict[int, RowNode] = {}
+        #: The value of a piece whose store was cancelled -> the caller's host, and when its thread moves on.
+        self.cancelled: dict[int, tuple[SimulatedHost, int]] = {}
 
 
 def _words(batch: Batch) -> Any:
@@ -98,8 +101,12 @@ class SimulatedHost:
             node.post((self._abandon, batch))
 
     def _abandon(self, batch: Batch) -> None:
-        if not batch.is_over:
-            self.service.abandon(batch)
+        if batch.is_over:
+            return
+        if batch.operation is STORE and batch.waiter % 2:  # the worker has closed its node, and is not dead
+            moves_on = self.clock() + REMOTE_EXPIRY_NS
+            self.ledger.cancelled |= dict.fromkeys(_words(batch).tolist(), (self, moves_on))
+        self.service.abandon(batch)
 
     def asked(self, sender: int, request: RowRequest) -> None:
         """Start to serve a request."""
@@ -149,6 +156,9 @@ class SimulatedHost:
             raise Violation(f"node {node.number} writes {value} to p{page} again")
         if value in self.ledger.ended and node.number not in self.ledger.ended[value].closed:
             raise Violation(f"node {node.number} stores {value} after the end of its call")
+        caller, moves_on = self.ledger.cancelled.get(value, (self, 0))
+        if caller is not self and caller.clock() >= moves_on:
+            raise Violation(f"node {node.number} stores {value} after its cancelled call has returned")
         old = frame[word]
         frame[word] = self.ledger.sums[value] = node.world.fresh_value()
         home.changed(page)
@@ -194,6 +204,9 @@ class SimulatedHost:
 
     def clock(self) -> int:
         return self._boot + self._node.world.now * self._speed
+
+    def is_cancelled(self, batch: Batch) -> bool:
+        return int(_words(batch)[0]) in self.ledger.cancelled
 
     def pack(self, batch: Batch, pieces: Any) -> memoryview:
         return memoryview(_words(batch)[pieces["at"]].tobytes())

@@ -20,6 +20,7 @@ struct dsm_row_area {
   char operation[64]; /* `Operation.name` */
   struct dsm_piece pieces[DSM_BATCH_PIECES];
   uint8_t data[DSM_BATCH_BYTES];
+  _Bool is_cancelled; /* the worker has stopped while the thread was waiting for this batch */
   /* For remote access.  The manager sets the first two. */
   uint8_t served[DSM_BATCH_PIECES];
   _Bool may_be_stale; /* loads need to see only the writes that this node has acquired */

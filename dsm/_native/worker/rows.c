@@ -88,7 +88,7 @@ static void post(const struct batch *batch, struct dsm_row_area *area, uint32_t 
   uint64_t begin = first->at * call->value_bytes, end = (last->at + last->count) * call->value_bytes;
   memcpy(area->operation, call->operation, sizeof area->operation);
   memcpy(area->pieces, first, batch->posted * sizeof *first);
-  area->may_be_stale = false;
+  area->may_be_stale = area->is_cancelled = false;
   if (call->writes) memcpy(area->data + begin, batch->data + begin, end - begin);
   if (call->writes && call->is_remote && batch->region->logs_writes) dsm_log_write(batch->region->number, 0, 0);
   const uint64_t abc[3] = {first->offset >> batch->region->page_shift, batch->posted, batch->items};
@@ -106,7 +106,12 @@ static uint32_t await_answer(const struct batch *batch, struct dsm_row_area *are
   dsm_leave_and_unblock(batch->region, &mask);
   if (slot < 0) return status;
   dsm_slot_wait((uint32_t)slot, batch->generation, -1, false, &status, &batch->call->result);
-  if (load_ordered(&dsm_worker.generation) == batch->generation) dsm_slot_free((uint32_t)slot);
+  if (load_ordered(&dsm_worker.generation) != batch->generation) return status;
+  if (!is_attached(batch)) { /* the slot keeps the control block mapped */
+    area->is_cancelled = true;
+    fence_ordered();
+  }
+  dsm_slot_free((uint32_t)slot);
   return status;
 }
 

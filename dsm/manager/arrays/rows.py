@@ -176,6 +176,11 @@ class RowDriver:
         """Return this node's monotonic time in nanoseconds."""
         return time.monotonic_ns()
 
+    def is_cancelled(self, batch: Batch) -> bool:
+        """Return whether a call's thread has stopped waiting for it."""
+        assert batch.waiter is not None
+        return bool(self._core.control_block.row_area(batch.waiter >> SLOT_BITS).is_cancelled)
+
     def fetch(self, region: int, page: int, write: bool, then: Callable[[RowError | None], None]) -> None:
         """Prefetch a page."""
         engine = self._pages.engine

@@ -96,6 +96,13 @@ def store_never_expires(deadline, requester, batch, node):
     return 1 << 62
 
 
+@sequential(85, breaks=RowRequester._deadline)
+def cancelled_store_repeated(deadline, requester, batch, node):
+    """A store gets a new deadline after its thread has stopped waiting."""
+    with mock.patch.object(requester._backend, "is_cancelled", return_value=False):
+        return deadline(requester, batch, node)
+
+
 @sequential(85, breaks=RowService.abandon)
 def death_reported_early(abandon, service, batch):
     """A node reports the death of a worker whose store is still in flight."""

@@ -109,6 +109,9 @@ class RowBackend(Protocol):
     def clock(self) -> int:
         """Return this node's monotonic time in nanoseconds."""
 
+    def is_cancelled(self, batch: Batch) -> bool:
+        """Return whether a call's thread has stopped waiting for it, because its node was closed."""
+
     def access(self, batch: Batch, pieces: Pieces) -> None:
         """Perform the batch's operation on the frames of some pieces."""
 

@@ -166,6 +166,8 @@ class RowRequester:
     def _deadline(self, batch: Batch, node: int) -> int:
         """Return a time that the node's clock will reach before the batch expires (ordering rule 85)."""
         now = self._backend.clock()
+        if self._backend.is_cancelled(batch):  # otherwise, the thread starts to await the expiry after `now`
+            return 0
         batch.expires = now + REMOTE_EXPIRY_NS
         theirs, ours = self._clocks.get(node, (0, -_CLOCK_SAMPLE_NS))
         return theirs + now - ours + REMOTE_STORE_NS if now - ours < _CLOCK_SAMPLE_NS else 0
