@@ -95,6 +95,7 @@ _LAZY = {
     "dsm.worker.heaps.heap": ["Heap"],
     "dsm.worker.heaps.statistics": ["HeapStatistics", "PoolStatistics"],
     "dsm.worker.leases.lease": ["Lease", "LeaseInfo", "LeaseRef"],
+    "dsm.worker.group": ["Group"],
     "dsm.worker.node": ["Node"],
     "dsm.worker.statistics": ["Statistics"],
     "dsm.worker.synchronization": ["Atomic", "Condition", "Event", "Lock", "RWLock", "Semaphore"],
@@ -128,6 +129,7 @@ if TYPE_CHECKING:
     from dsm.worker.arrays.reference import ref as ref
     from dsm.worker.arrays.regions import Region as Region
     from dsm.worker.attach import attach as attach
+    from dsm.worker.group import Group as Group
     from dsm.worker.heaps.block import Block as Block
     from dsm.worker.heaps.block import BlockRef as BlockRef
     from dsm.worker.heaps.heap import Heap as Heap

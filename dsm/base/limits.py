@@ -75,8 +75,11 @@ BARRIER_STREAK, MAX_TREE_PARTIES = 3, 32767
 BARRIER_FANOUT = 8
 #: Maximum size of the value that a party brings to a barrier, and of all values of a round (values.h).
 MAX_VALUE_BYTES, MAX_ROUND_BYTES = 16 * 1024, 2 * 1024 * 1024
-#: Collective operations need up to 256 bytes of the round buffer for each rank.
-MAX_COLLECTIVE_RANKS = MAX_ROUND_BYTES // 256
+#: Collective operations need up to this much of a round buffer for each rank.
+ROUND_BYTES_PER_RANK = 256
+MAX_COLLECTIVE_RANKS = MAX_ROUND_BYTES // ROUND_BYTES_PER_RANK
+#: The round buffer of a group has at most this size, unless its ranks need more.
+GROUP_ROUND_BYTES = 256 * 1024
 #: Maximum size in bytes of a control message on a node's local socket.
 MAX_CONTROL_BYTES = 128 * 1024
 #: Maximum number of rows in one answer to a request for the page table, across all nodes.

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from dsm.base import limits
 from dsm.base.limits import OS_PAGE_BYTES
 
 #: Consistency models that a region can use.
@@ -20,6 +21,8 @@ MAX_UNITS = 2**63 - 1
 
 #: Name of the barrier that all workers of a job share.
 JOB_BARRIER = "dsm.job"
+#: The names of a group's objects consist of this prefix, the node that should be their home, a dot and more.
+GROUP_PREFIX = "dsm.group."
 #: Name of the atomic that `Node.acquire` reads and `Node.release` writes.
 FENCE = "dsm.fence"
 #: Synchronization objects of these kinds have a value, so they exist until they are destroyed.
@@ -198,3 +201,12 @@ class SyncObject(msgspec.Struct, frozen=True):
         """Whether the cluster forgets the object once it is idle and no worker has it open."""
         is_of_job = self.kind == "barrier" and self.name.startswith(JOB_BARRIER)
         return not is_of_job and self.kind not in DESTROYABLE_KINDS
+
+    @property
+    def round_bytes(self) -> int:
+        """The most bytes of values in a round of the job's barrier or a group's; 0 for other objects."""
+        if self.kind != "barrier" or not self.name.startswith((JOB_BARRIER, GROUP_PREFIX)):
+            return 0
+        most = max(limits.GROUP_ROUND_BYTES, self.value * limits.ROUND_BYTES_PER_RANK)
+        needed = min(self.value * limits.MAX_VALUE_BYTES, limits.MAX_ROUND_BYTES)
+        return min(needed, most) if self.is_transient else needed

@@ -27,7 +27,7 @@ ROWS = {
     **dict.fromkeys(("lock", "local"), "synchronization"),
     **dict.fromkeys(("fault", "fault --write", "busy"), "faults.latency"),
     "local-barrier": "synchronization",
-    "allreduce": "collectives",
+    **dict.fromkeys(("allreduce", "alltoall"), "collectives"),
     "steps": "faults.steps",
     "topology": "faults.topology",
     **dict.fromkeys(("strides", "random"), "arrays.access"),

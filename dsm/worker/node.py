@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import uuid
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
 
@@ -28,6 +28,7 @@ from dsm.protocol.wire import control
 from dsm.worker.arrays import layouts, paging
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
+from dsm.worker.group import Group
 from dsm.worker.runtime import current
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.runtime.current import default_consistency
@@ -36,8 +37,9 @@ from dsm.worker.runtime.races import report_races
 from dsm.worker.runtime.threads import finishes_elsewhere
 from dsm.worker.runtime.timer import Timed
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
+from dsm.worker.synchronization.barriers import Barrier, Barriers
 from dsm.worker.synchronization.locks import HeldLocks
-from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_memory, wait_at_barrier
+from dsm.worker.synchronization.objects import acquire_memory, release_memory
 from dsm.worker.synchronization.table import ObjectTable
 
 _T = TypeVar("_T")
@@ -59,8 +61,7 @@ if TYPE_CHECKING:
     from dsm.worker import statistics as statistics_module
     from dsm.worker.arrays import info as array_info
     from dsm.worker.arrays import page_table, pickling, rows, sharing
-    from dsm.worker.collectives import operations, parts
-    from dsm.worker.collectives import tasks as tasks_module
+    from dsm.worker.collectives import groups, operations
     from dsm.worker.features import StoreCalls
     from dsm.worker.files import loading, npy, saving
     from dsm.worker.heaps import heap as heap_module
@@ -75,15 +76,13 @@ else:
     loading = DeferredModule("dsm.worker.files.loading")
     npy = DeferredModule("dsm.worker.files.npy")
     numpy_heap = DeferredModule("dsm.worker.heaps.numpy_memory")
-    operations = DeferredModule("dsm.worker.collectives.operations")
-    parts = DeferredModule("dsm.worker.collectives.parts")
+    groups = DeferredModule("dsm.worker.collectives.groups")
     page_table = DeferredModule("dsm.worker.arrays.page_table")
     pickling = DeferredModule("dsm.worker.arrays.pickling")
     rows = DeferredModule("dsm.worker.arrays.rows")
     saving = DeferredModule("dsm.worker.files.saving")
     sharing = DeferredModule("dsm.worker.arrays.sharing")
     statistics_module = DeferredModule("dsm.worker.statistics")
-    tasks_module = DeferredModule("dsm.worker.collectives.tasks")
     StoreCalls = type(
         "StoreCalls", (), {name: DeferredMethod(features, "StoreCalls") for name in _STORE_METHODS}
     )
@@ -98,11 +97,13 @@ def _choices(**given: object) -> dict[str, Any]:
 
 
 @public
-class Node(StoreCalls):
+class Node(StoreCalls, Group):
     """This process's connection to its node.  `dsm.attach` creates it.
 
     Call `close` to close it, or use it in a ``with`` statement.  If you send it to another process, that
     process receives its own `Node` in the same cluster.
+
+    A node is also the `Group` of all ranks, and has that class's methods, such as `part` and `allreduce`.
 
     Arrays are normal `numpy.ndarray` objects whose memory is shared by all workers in the cluster.  If an
     access to an array fails, the thread gets `ClosedError`, `NodeLostError`, `PageLostError` or
@@ -114,18 +115,26 @@ class Node(StoreCalls):
         self._regions = RegionTable(attachment)
         self._pins = paging.PinTable(self._regions)
         self._objects = ObjectTable(attachment)
+        self._barriers = Barriers(self._objects, attachment)
         self._held = HeldLocks()
         self._step = 0
         #: `dsm.attach` sets this if the job has checkpoints.
         self._on_step: Callable[[int], None] | None = None
         #: Each gets one entry on first use.  `setdefault` picks one if threads or signal handlers race.
         self._created: dict[str, features.NodeFeatures] = {}
-        self._joined: dict[str, operations.Collectives] = {}
+        self._joined: dict[str, groups.Groups] = {}
+
+    def _groups(self) -> groups.Groups:
+        return self._joined.get("groups") or self._joined.setdefault(
+            "groups", groups.Groups(self._attachment, self._objects, self._barriers)
+        )
 
     def _collectives(self) -> operations.Collectives:
-        return self._joined.get("job") or self._joined.setdefault(
-            "job", operations.Collectives(self._attachment, self._objects)
-        )
+        return (self._joined.get("groups") or self._groups()).job
+
+    @property
+    def _atomic(self) -> Callable[..., Atomic]:  # type: ignore[override]
+        return self.atomic
 
     @property
     def _features(self) -> features.NodeFeatures:
@@ -214,7 +223,7 @@ class Node(StoreCalls):
         UsageError
             The `size` of the job is unknown.
         """
-        return self._objects.last_survivors or tuple(range(self.size))
+        return self._barriers.last_survivors or tuple(range(self.size))
 
     @property
     def nodes(self) -> tuple[int, ...]:
@@ -660,9 +669,9 @@ class Node(StoreCalls):
         Parameters
         ----------
         array
-            A shared array, or a view of one.
+            A shared array, or a view of one.  For a tensor, the result is a tensor without a gradient.
         index
-            An array of integers for the first axis, or a tuple of such arrays for the first axes.
+            An array or tensor of integers for the first axis, or a tuple of them for the first axes.
 
         Raises
         ------
@@ -684,7 +693,7 @@ class Node(StoreCalls):
         array, index
             The same as in `take`.  A row that `index` lists several times gets all of its values.
         values
-            Anything that numpy can broadcast to the shape of ``array[index]``.
+            A tensor, or anything that numpy can broadcast to the shape of ``array[index]``.
 
         Raises
         ------
@@ -893,133 +902,6 @@ class Node(StoreCalls):
         answer, received = self._attachment.session.call(question, control.PageTableRows)
         return answer, received.take(1)[0]
 
-    # -- dividing work and combining values --------------------------------------------------------------
-
-    def part(self, n_or_array: Any, axis: SupportsIndex = 0, *, rank: SupportsIndex | None = None) -> slice:
-        """Return this rank's slice of a range, or of an array's axis.
-
-        The slices of all ranks follow each other and cover everything.  For a shared array, each border moves
-        to a page border if that is at most 1 % of a part away.
-
-        Parameters
-        ----------
-        n_or_array
-            A length, or anything that has a shape or a length.
-        axis
-            The axis to divide.
-        rank
-            The rank whose slice to return; None for this one.
-
-        Raises
-        ------
-        UsageError
-            An argument is invalid, or the `size` of the job is unknown.
-
-        Examples
-        --------
-        >>> a[node.part(a)] += 1  # doctest: +SKIP
-        """
-        return parts.part(self._regions, n_or_array, axis, self.rank if rank is None else rank, self.size)
-
-    def tasks(self, n: SupportsIndex, *, timeout: Duration | None = None) -> Iterator[int]:
-        """Iterate over this rank's share of ``range(n)``; a rank that is faster gets more indices.
-
-        All ranks must run the loop to its end.  It begins and ends like a barrier.
-
-        Parameters
-        ----------
-        n
-            The number of tasks.  All ranks must pass the same one.
-        timeout
-            How many seconds to wait for other ranks at the beginning, and at the end; None: no limit.
-
-        Raises
-        ------
-        UsageError, WaitTimeoutError, BrokenBarrierError
-            As in `allreduce`.  The last is also raised if a rank that had tasks has died with its node.
-
-        Examples
-        --------
-        >>> for i in node.tasks(len(results)):  # doctest: +SKIP
-        ...     results[i] = simulate(i)
-        """
-        return tasks_module.tasks(self._collectives(), self.atomic, n, timeout)
-
-    def allreduce(self, value: Any, op: str | np.ufunc = "sum", *, timeout: Duration | None = None) -> Any:
-        """Combine the values of all ranks, item by item, and return the same bits on every rank.
-
-        All ranks must call this method.  It orders memory accesses like `barrier`.  With replicas, the result
-        has the values of the `survivors`.
-
-        Parameters
-        ----------
-        value
-            A number, or anything that `numpy.asarray` accepts.  All ranks must pass the same shape.
-        op
-            ``"sum"``, ``"min"``, ``"max"``, ``"prod"`` or a binary ufunc.
-        timeout
-            How many seconds the whole call may wait; None: no limit.
-
-        Returns
-        -------
-        number or numpy.ndarray
-            A number for numbers, and otherwise a new array.
-
-        Raises
-        ------
-        UsageError
-            The ranks made different calls, one passed an invalid argument, or the job's `size` is unknown.
-        WaitTimeoutError, BrokenBarrierError
-            As in `barrier`.
-
-        Examples
-        --------
-        >>> total = node.allreduce(a[node.part(a)].sum())  # doctest: +SKIP
-        """
-        return self._collectives().allreduce(value, op, timeout)
-
-    def broadcast(self, obj: Any = None, root: SupportsIndex = 0, *, timeout: Duration | None = None) -> Any:
-        """Return the object that rank `root` passes.  All ranks must call this method.
-
-        Parameters
-        ----------
-        obj
-            Any picklable object; ignored on ranks other than `root`.  The root gets the object itself, and
-            the others get copies.  Shared arrays in it stay shared.
-        root
-            The rank that sends.
-        timeout
-            The same as in `allreduce`.
-
-        Raises
-        ------
-        UsageError, WaitTimeoutError, BrokenBarrierError
-            As in `allreduce`.  The last is also raised if the root has died with its node.
-        """
-        return self._collectives().broadcast(obj, root, timeout)
-
-    def allgather(self, obj: Any, *, timeout: Duration | None = None) -> list[Any]:
-        """Return the objects of all ranks, by rank.  All ranks must call this method.
-
-        Parameters
-        ----------
-        obj
-            Any picklable object, which travels as in `broadcast`.
-        timeout
-            The same as in `allreduce`.
-
-        Returns
-        -------
-        list
-            One object for each rank; None for a rank that is not among the `survivors`.
-
-        Raises
-        ------
-        UsageError, WaitTimeoutError, BrokenBarrierError
-            As in `allreduce`.
-        """
-        return self._collectives().allgather(obj, timeout)
-
     # -- synchronization ---------------------------------------------------------------------------------
 
     def lock(self, name: str, timeout: Duration | None = None) -> Lock:
@@ -1080,7 +962,7 @@ class Node(StoreCalls):
         """
         if timeout is not None:
             timeout = arguments.check_timeout(timeout)
-        return wait_at_barrier(self._objects, self._attachment, name, parties, timeout)
+        return self._barriers.wait(name, parties, timeout)
 
     async def barrier_async(
         self,
@@ -1091,17 +973,14 @@ class Node(StoreCalls):
     ) -> int:
         """Like `barrier`, for coroutines.  Cancelling the task breaks the barrier, as a timeout does."""
         seconds = arguments.check_timeout(timeout)
-        return await Barrier.wait_async(lambda: self._barrier(name, parties), seconds)
+        return await Barrier.wait_async(lambda: self._barriers.open(name, parties), seconds)
 
     def reset_barrier(self, name: str | None = None, parties: SupportsIndex | None = None) -> None:
         """Repair a broken barrier immediately.  Threads that are waiting at it get `BrokenBarrierError`.
 
         A barrier for all workers of a job stays broken until every rank has a running process.
         """
-        self._barrier(name, parties).reset()
-
-    def _barrier(self, name: str | None, parties: SupportsIndex | None) -> Barrier:
-        return Barrier.open(self._objects, self._attachment, name, parties)
+        self._barriers.open(name, parties).reset()
 
     def atomic(self, name: str, initial: SupportsIndex = 0, relaxed: bool = False) -> Atomic:
         """Return the atomic integer with that name, creating it if it does not exist.
@@ -1441,11 +1320,12 @@ class Node(StoreCalls):
             used.close()
         else:
             self._attachment.close(failed)
-        if collectives := self._joined.get("job"):
-            collectives.close()
+        if joined := self._joined.get("groups"):
+            joined.close()
         self._regions.clear()
         self._pins.clear()
         self._held.clear()
+        self._barriers.clear()
         self._objects.clear()
 
     def __enter__(self) -> Node:
@@ -1467,9 +1347,10 @@ class Node(StoreCalls):
         """After a fork, attach the child as a separate worker, and map all regions at the same addresses."""
         self._pins.clear()
         self._held.clear()
+        self._barriers.clear()
         self._objects.clear()
-        if collectives := self._joined.pop("job", None):
-            collectives.abandon()
+        if joined := self._joined.pop("groups", None):
+            joined.abandon()
         self._attachment.renew()
         try:
             self._regions.remap()

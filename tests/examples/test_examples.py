@@ -28,6 +28,7 @@ NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
 
 #: The module that an example needs besides dsm and numpy.
 NEEDS = {
+    "compiled": "numba",
     "factorize": "matplotlib",
     "gene_pool": "matplotlib",
     "terrain": "matplotlib",
@@ -36,6 +37,7 @@ NEEDS = {
 }
 #: The slow imports of each of these libraries.
 PRELOADED = {
+    "numba": ("numba",),
     "matplotlib": ("matplotlib.figure", "matplotlib.backends.backend_agg"),
     "sklearn": ("sklearn.cluster", "sklearn.datasets"),
 }
@@ -51,6 +53,7 @@ PLACES = {
 OPTIONS = {
     "bounded_queue": {"--items": (1, 60), "--slots": (1, 5)},
     "columns": {"--rows": (40,), "--columns": (1, 1601), "--passes": (1, 6), "--consistency": (False,)},
+    "compiled": {"--size": (3, 40)},
     "dashboard": {
         "--size": (3, 65),
         "--steps": (1, 40),
@@ -67,6 +70,7 @@ OPTIONS = {
     "matmul": {"--size": (1, 333), "--page-size": (4096, 2097152), "--no-prefetch": (False, True)},
     "pool": {"--size": (1, 75), "--rows": (1, 20), "--workers": (1, 3)},
     "sort": {"--keys": (3, 100_003), "--page-size": (4096, 65536)},
+    "spectral": {"--size": (8, 51), "--consistency": (False,)},
     "survive": {"--size": (3, 40), "--steps": (1, 6)},
     "terrain": {"--size": (4, 333), "--sweeps": (1, 6)},
     "tsp": {"--cities": (3, 32)},
@@ -124,7 +128,7 @@ def arguments(options):
 
 
 def consistency(name, model):
-    return [] if name in ("columns", "gene_pool") else ["--consistency", model]
+    return [] if name in ("columns", "gene_pool", "spectral") else ["--consistency", model]
 
 
 def commands(name):
@@ -345,6 +349,7 @@ def test_pools_may_start_their_processes_in_any_way(method, tmp_path):
 #: Code that breaks the result of an example or the one that it is compared with; `it` is the module.
 BROKEN = {
     "columns": "np.outer = np.add.outer",
+    "compiled": "it.reference = lambda *a: 0",
     "dashboard": "spread, n = it.spread, []; it.spread = lambda p: (n or p.fill(7), n.append(1), spread(p))",
     "factorize": "it.reference = lambda *a: 0",
     "gene_pool": "fitness = it.fitness; it.fitness = lambda *a: fitness(*a) + 1",
@@ -354,6 +359,7 @@ BROKEN = {
     "matmul": "matmul = np.matmul; np.matmul = lambda a, b, out: matmul(a, b + 1, out=out)",
     "pool": "it.np.bincount = lambda *a, **k: bincount(*a, **k) + (os.getpid() != mine)",
     "sort": "it.np.concatenate = lambda parts: concatenate(parts[::-1])[::-1] + 1",
+    "spectral": "solve = it.solve; it.solve = lambda *a: solve(*a) + 1e-9",
     "survive": "it.together = lambda node, work, *a: work is it.spread or work(0, 1, *a)",
     "tsp": "it.split = lambda road, rule, price, best: (None, [])",
 }
@@ -373,6 +379,8 @@ def test_check_reports_a_wrong_result(name, tmp_path):
         "it.main()\n"
     )
     options = {
+        "compiled": ["--size", 10],
+        "spectral": ["--size", 8],
         "dashboard": ["--size", 65, "--steps", 40],
         "factorize": ["--window", 2, "--steps", 1],
         "gene_pool": ["--items", 20, "--generations", 1],

@@ -22,11 +22,12 @@ from unittest import mock
 import numpy as np
 
 from dsm._native import SLOTS, lib, node_control_block_bytes
-from dsm.base.types import SyncObject
+from dsm.base.types import JOB_BARRIER, SyncObject
 from dsm.errors import Status, WireError
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.round_buffers import values_in
 from dsm.manager.sync.router import Sync
 from dsm.protocol.coherence.release.intervals import Interval, Log
 from dsm.protocol.vector_time import at, join
@@ -162,7 +163,10 @@ class BarrierThread:
             require(len(other.writes) > round, "a party left before all had arrived")
             is_visible = other.node is node or at(node.time, other.node.number) >= other.writes[round]
             require(is_visible, "a party does not see a write from before the barrier")
-        found = node.local_barriers.read_round_buffer() if result & HAS_VALUES else b""
+        buffers = node.local_barriers.round_buffers
+        found = (
+            values_in(buffers.native(BARRIER), buffers.places[BARRIER].room) if result & HAS_VALUES else b""
+        )
         brought = b"".join(other.value_for(round) for other in cluster.parties)
         require(sorted(found.split()) == sorted(brought.split()), f"a party got {found}, not {brought}")
 
@@ -197,7 +201,7 @@ class BarrierCluster:
         ]
         candidates = self.threads[: WORKERS * THREADS] if rng.random() < 0.2 else self.threads
         self.parties = rng.sample(candidates, rng.randint(2, min(len(candidates) - 1, 8)))
-        info = SyncObject(BARRIER, "barrier", "b", home=rng.randrange(count), value=len(self.parties))
+        info = SyncObject(BARRIER, "barrier", f"{JOB_BARRIER}.b", rng.randrange(count), len(self.parties))
         self.home = self.nodes[info.home]
         self.home.sync.create(info)
         for node in self.nodes:

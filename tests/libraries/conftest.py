@@ -9,7 +9,7 @@ import textwrap
 import pytest
 
 #: Libraries in the dev extra, whose tests belong to the default suite.
-DEV_PACKAGES = {"joblib", "ml_dtypes", "mpi4py", "scipy", "sklearn", "xarray"}
+DEV_PACKAGES = {"joblib", "ml_dtypes", "mpi4py", "numba", "scipy", "sklearn", "xarray"}
 
 #: The start of every program.  `check_map` takes a function that works like `map` but uses other processes.
 PRELUDE = """

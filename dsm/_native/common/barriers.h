@@ -9,6 +9,7 @@ struct dsm_local_barriers;
 struct dsm_barriers; /* the fast path */
 struct dsm_updates;
 struct dsm_nodes;
+struct dsm_round_buffer;
 
 struct dsm_seated {
   uint64_t token, since;
@@ -40,7 +41,8 @@ struct dsm_tree {
   struct dsm_seated *seated; /* for this node's own parties */
   uint64_t *times, *indices; /* for all parties of the subtree */
   uint8_t *values;           /* see values.h; there is room for `times` before them */
-  uint32_t values_room;
+  struct dsm_round_buffer *round_buffer;
+  uint32_t values_room;                     /* in both */
   uint32_t gathered_bytes, completed_bytes; /* of the subtree's values in this round, and of all in the last one */
   uint64_t ticket;                          /* of the release for which the fast path waits; 0: none */
   /* If the rounds replace the acknowledgements of updates (rounds.c); otherwise NULL and 0: */
@@ -73,7 +75,7 @@ int dsm_party_meet(struct dsm_party *party);
 int dsm_party_take(struct dsm_party *party);
 
 void dsm_local_barrier_open(struct dsm_local_barriers *all, uint32_t object, uint32_t quota, const uint8_t *kinds,
-                            int is_local);
+                            int is_local, uint32_t buffer_offset, uint32_t buffer_room);
 uint32_t dsm_local_barrier_list(struct dsm_local_barriers *all, uint32_t object, struct dsm_seated *out, uint32_t room);
 uint32_t dsm_local_barrier_close(struct dsm_local_barriers *all, uint32_t object, struct dsm_seated *out,
                                  uint32_t room);

@@ -208,7 +208,8 @@ struct dsm_local_barrier {
   _Atomic uint64_t offered, collected; /* 1 + the latest round in which a value arrived, or reached the round buffer */
   /* The manager changes the rest only while the local barrier is closed. */
   _Atomic uint32_t object, quota, is_local;
-  _Atomic uint8_t kinds[DSM_WORKERS]; /* 1 + operand b of the calls that a worker may make here; 0: none */
+  _Atomic uint32_t buffer_offset, buffer_room; /* of its round buffer; no room if it has none */
+  _Atomic uint8_t kinds[DSM_WORKERS];          /* 1 + operand b of the calls that a worker may make here; 0: none */
 };
 
 struct dsm_seat {
@@ -223,7 +224,7 @@ struct dsm_local_barriers {
   struct dsm_local_barrier local_barriers[DSM_LOCAL_BARRIERS];
   struct dsm_seat seats[DSM_SLOTS][DSM_WORKERS]; /* low slots are used first, so few pages are ever touched */
   struct dsm_value values[DSM_WORKERS];
-  struct dsm_round_buffer round_buffer;
+  _Alignas(64) uint8_t round_buffers[DSM_ROUND_BUFFERS_BYTES]; /* only the used bytes take memory */
 };
 
 /* ---- samples: faults with their source lines (samples.c) ---- */

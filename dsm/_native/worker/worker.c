@@ -20,7 +20,7 @@ struct dsm_worker dsm_worker = {
 /* Map a control block's file, or empty memory if `fd` is -1.  The first call chooses the address, and later ones
  * reuse it. */
 static int place_control_block(void **control_block, uint64_t bytes, int fd) {
-  int flags = fd < 0 ? MAP_PRIVATE | MAP_ANONYMOUS : MAP_SHARED;
+  int flags = fd < 0 ? MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE : MAP_SHARED;
   struct stat file;
   if (fd >= 0) {
     if (fstat(fd, &file) != 0) return -errno;

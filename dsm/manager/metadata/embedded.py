@@ -27,6 +27,7 @@ from dsm.base.limits import (
 )
 from dsm.base.types import (
     FENCE,
+    GROUP_PREFIX,
     JOB_BARRIER,
     HeapOptions,
     HeapRecord,
@@ -560,6 +561,10 @@ class MetadataStore:
             return locks[0].home
         if name.startswith(JOB_BARRIER) or name == FENCE:  # all workers need these, so use the oldest home
             return min(self._served(members))
+        if name.startswith(GROUP_PREFIX):  # a group must not depend on the nodes of other ranks
+            for home in self._served(members):
+                if name.startswith(f"{GROUP_PREFIX}{home}."):
+                    return home
         return members[zlib.crc32(f"{kind}:{name}".encode()) % len(members)]
 
     def _lock(self, number: int) -> str:

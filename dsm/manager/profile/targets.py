@@ -6,7 +6,7 @@ from collections import OrderedDict
 from typing import TypeVar
 
 from dsm.base.fast_paths import by_cost
-from dsm.base.types import FENCE, JOB_BARRIER, RegionInfo, SyncObject
+from dsm.base.types import FENCE, GROUP_PREFIX, JOB_BARRIER, RegionInfo, SyncObject
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.sync.router import Sync
 from dsm.protocol.wire.monitoring.profile import ArrayRecording
@@ -38,7 +38,11 @@ class Targets:
     def object_name(self, number: int) -> str:
         """Return the name of a synchronization object; empty if it is unknown or belongs to the job."""
         info = self._sync.objects.get(number) or self._objects.get(number)
-        return info.name if info and info.name != FENCE and not info.name.startswith(JOB_BARRIER) else ""
+        return (
+            info.name
+            if info and info.name != FENCE and not info.name.startswith((GROUP_PREFIX, JOB_BARRIER))
+            else ""
+        )
 
     def array(self, number: int) -> ArrayRecording | None:
         """Describe a region, without its usage."""

@@ -85,7 +85,7 @@ _OBJECT_OPS = {
         "event's state": (Op.EVENT_SET, Op.EVENT_CLEAR, Op.EVENT_IS_SET),
         "condition": (Op.CONDITION_WAIT,),
         "notification": (Op.CONDITION_NOTIFY,),
-        "barrier": (Op.BARRIER_WAIT,),
+        "barrier": (Op.BARRIER_WAIT, Op.BARRIER_JOIN),
         "reset": (Op.BARRIER_RESET, Op.BARRIER_ABORT),
         "atomic": (
             Op.ATOMIC_LOAD,

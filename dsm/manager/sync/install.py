@@ -18,6 +18,7 @@ from dsm.manager.sync.channels import install_channels
 from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.open_objects import OpenObjects
 from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.round_buffers import RoundBuffers
 from dsm.manager.sync.router import Sync
 from dsm.manager.workers.job import Job
 from dsm.manager.workers.session import WorkerSession, relay
@@ -49,9 +50,10 @@ def install_sync(
         core.settings.host_failure_grace,
         members.reach,
     )
-    _add_fast_paths(core, pages, sync)
+    local_barriers = LocalBarriers(core.node_fd, pages.updates)
+    _add_fast_paths(core, local_barriers, sync)
     install_channels(core)
-    _add_lifetimes(core, sync)
+    _add_lifetimes(core, sync, local_barriers.round_buffers)
     role.on_forget.subscribe(sync.forget)
 
     def cancel(op: int, number: int, slot: int, b: int, c: int, waiter: int, worker: int) -> None:
@@ -95,14 +97,16 @@ def install_sync(
     return sync
 
 
-def _add_lifetimes(core: Core, sync: Sync) -> None:
+def _add_lifetimes(core: Core, sync: Sync, round_buffers: RoundBuffers) -> None:
     objects = OpenObjects(sync, core.coordinator.ask, core.loop.call_later)
     destructions = partial(lib.dsm_control_block_destructions, core.control_block.native)
 
     def open_object(session: WorkerSession, number: int, body: control.OpenSync) -> None:
         def replied(reply: meta.Reply) -> None:
             if isinstance(reply, meta.FoundSync):
-                session.answer(number, control.SyncOpened(reply.object, destructions(reply.object.object, 0)))
+                info, place = reply.object, round_buffers.places.get(reply.object.object)
+                offset = place.offset if place else None
+                session.answer(number, control.SyncOpened(info, destructions(info.object, 0), offset))
             else:
                 session.refuse(number, reply)
 
@@ -124,8 +128,7 @@ def _add_lifetimes(core: Core, sync: Sync) -> None:
     core.members.on_announcement(MetaKind.SYNC_DROP, destroy_object)
 
 
-def _add_fast_paths(core: Core, pages: PageDriver, sync: Sync) -> None:
-    local_barriers = LocalBarriers(core.node_fd, pages.updates)
+def _add_fast_paths(core: Core, local_barriers: LocalBarriers, sync: Sync) -> None:
     sync.start(local_barriers)
     if core.paths.enabled:
         core.paths.add(sync.delegation.start(core.node_fd))

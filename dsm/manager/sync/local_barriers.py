@@ -6,8 +6,9 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from dsm._native import SLOTS, check, ffi, lib
-from dsm.base.limits import MAX_NODES, MAX_ROUND_BYTES, MAX_VALUE_BYTES, MAX_WORKERS_PER_NODE
+from dsm.base.limits import MAX_NODES, MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
+from dsm.manager.sync.round_buffers import BufferPlace, RoundBuffers, values_in
 from dsm.protocol.coherence.updates.node import Updates, node_set
 from dsm.protocol.sync.barrier_tree import Branch, Route
 from dsm.protocol.vector_time import Time
@@ -43,6 +44,7 @@ class LocalBarriers:
         #: The state of the fast path.
         self.path = ffi.gc(path, lib.dsm_barriers_free)
         self.shared = lib.dsm_barriers_local_barriers(path)
+        self.round_buffers = RoundBuffers(self.shared)
         self.updates = updates
         if updates:
             lib.dsm_barriers_set_updates(path, updates.native)
@@ -51,15 +53,6 @@ class LocalBarriers:
         """Return the value that a worker is bringing to a barrier (values.h)."""
         value = lib.dsm_value_of(self.shared, worker)
         return bytes(ffi.buffer(value.bytes)[: value.length])
-
-    def read_round_buffer(self) -> bytes:
-        """Return the values of the last round that had any."""
-        round_buffer = lib.dsm_round_buffer_of(self.shared)
-        return bytes(ffi.buffer(round_buffer.bytes)[: round_buffer.length])
-
-    def write_round_buffer(self, values: bytes) -> None:
-        """Show the values of a round to this node's workers."""
-        lib.dsm_round_buffer_write(self.shared, values, len(values))
 
 
 class LocalBarrier:
@@ -87,7 +80,7 @@ class LocalBarrier:
         tree.seated = self._seated = ffi.new("struct dsm_seated[]", branch.quota)
         tree.times = self._times = ffi.new("uint64_t[]", branch.total)
         tree.indices = self._indices = ffi.new("uint64_t[]", branch.total)
-        tree.values_room = min(MAX_ROUND_BYTES, info.value * MAX_VALUE_BYTES)
+        place = self._use_round_buffer(local_barriers.round_buffers)
         if branch.routes and local_barriers.updates:
             self._count_rounds(local_barriers.updates)
         room = branch.total * PARTY_BYTES + tree.values_room + tree.delivery_room * _DELIVERY_BYTES
@@ -95,9 +88,21 @@ class LocalBarrier:
         tree.values = self._payload + branch.total * PARTY_BYTES
         tree.stage = lib.DSM_GATHERING if branch.quota else lib.DSM_RELEASED
         kinds = bytes(branch.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
-        lib.dsm_local_barrier_open(local_barriers.shared, info.object, branch.quota, kinds, branch.is_local)
+        shared = local_barriers.shared
+        lib.dsm_local_barrier_open(shared, info.object, branch.quota, kinds, branch.is_local, *place)
         tree.is_fenced = branch.is_fenced
         self.serve(not branch.is_fenced)
+
+    def _use_round_buffer(self, buffers: RoundBuffers) -> BufferPlace:
+        """A home without parties has no shared buffer, but must keep the last values for a recall."""
+        tree, place = self._tree, buffers.places.get(self.info.object)
+        tree.values_room = self.info.round_bytes
+        if place:
+            tree.round_buffer = buffers.native(self.info.object)
+        else:
+            self._private_buffer = _new_untouched("struct dsm_round_buffer *", [0, tree.values_room])
+            tree.round_buffer = self._private_buffer
+        return place or BufferPlace(0, 0)
 
     def _count_rounds(self, updates: Updates) -> None:
         tree, parties = self._tree, [node for node, route in enumerate(self.branch.routes) if route]
@@ -169,7 +174,8 @@ class LocalBarrier:
 
     def completed_values(self) -> bytes:
         """Return the values of the last completed round."""
-        return self._local_barriers.read_round_buffer() if self._tree.completed_bytes else b""
+        tree = self._tree
+        return values_in(tree.round_buffer, tree.values_room) if tree.completed_bytes else b""
 
     def proceed(self, parent: int, round: int, indices: bytes, values: bytes) -> bool:
         """Record a PROCEED; return False if it is invalid."""

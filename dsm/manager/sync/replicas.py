@@ -166,22 +166,21 @@ class SyncReplicas:
             payload = _NUMBERS.pack(company, numbered.serial, numbered.executed)
             payload += self._ordering.reply_payload(reply.node, object_time)
             payload, flags = append_values(payload, NUMBERED, reply.values)
-            self._send(
-                reply.node, SyncKind.REPLY, 0, reply.status, reply.ticket, 0, reply.result, payload, flags
-            )
+            fields = reply.object, reply.status, reply.ticket, 0, reply.result
+            self._send(reply.node, SyncKind.REPLY, *fields, payload, flags)
         elif self._stream(company).accept(numbered.serial, numbered.executed):
             self._replied(reply, object_time)
 
     def receive_reply(self, node: int, fields: Fields, payload: memoryview) -> None:
         """Handle a numbered reply; raise `WireError` if it is invalid."""
-        _, _, _, _, flags, _, _, _, _, status, ticket, _, result = fields
+        _, _, _, _, flags, _, _, _, number, status, ticket, _, result = fields
         payload, values = split_values(payload, flags)
         company, serial, executed, payload = _split(payload)
         if not self.homes.led or self._replicator.leader(company) != node:
             raise WireError(f"node {node} replied for company {company}, which it does not lead")
         object_time = self._ordering.read_reply(node, payload)
         if self._stream(company).accept(serial, executed):
-            self._replied(Reply(self._node, ticket, status, result, values=values), object_time)
+            self._replied(Reply(self._node, ticket, status, result, number, values=values), object_time)
 
     # -- deaths ------------------------------------------------------------------------------------------
 

@@ -140,7 +140,7 @@ class Sync:
             replicator,
             ordering,
             self._send,
-            lambda it, object_time: self._reply(it.ticket, it.status, it.result, object_time, it.values),
+            self._reply,
             partial(call_later, grace_s),
         )
         self.barriers = TreeBarriers(
@@ -211,6 +211,8 @@ class Sync:
         self.objects[info.object] = info
         self._homes.add(info.home)
         self.delegation.add_object(info)
+        if self._local_barriers:
+            self._local_barriers.round_buffers.add(info)
 
     def wind_down(self, numbers: list[int]) -> set[int]:
         """End the loans of objects that no worker has open; return those that still have a loan or calls."""
@@ -225,6 +227,8 @@ class Sync:
         """Undo `add_object`.  Later calls for the object end with CLOSED."""
         if info := self.objects.pop(number, None):
             self.on_removed(info)
+        if self._local_barriers:
+            self._local_barriers.round_buffers.remove(number)
         self.delegation.remove_object(number)
         self.barriers.remove_object(number)
 
@@ -451,7 +455,7 @@ class Sync:
                 object_time = self.ordering.times.of(reply.object)
                 if reply.lent:
                     self.lending.receive(reply.object, reply.ticket)
-                self._reply(reply.ticket, reply.status, reply.result, object_time, reply.values)
+                self._reply(reply, object_time)
             elif reply.ticket != NO_TICKET:
                 payload = self.ordering.reply_payload(reply.node, self.ordering.times.of(reply.object))
                 payload, flags = append_values(payload, 0, reply.values)
@@ -460,10 +464,11 @@ class Sync:
                     reply.node, _REPLY, number, reply.status, reply.ticket, lent, reply.result, payload, flags
                 )
 
-    def _reply(self, ticket: int, status: int, result: int, object_time: Time, values: bytes) -> None:
+    def _reply(self, reply: Reply, object_time: Time) -> None:
         """Handle the home's reply: perform a memory acquire if one is needed, then finish the call."""
-        if values and self._local_barriers:  # even if this call has ended, because the next replies omit them
-            self._local_barriers.write_round_buffer(values)
+        ticket, status, result = reply.ticket, reply.status, reply.result
+        if reply.values and self._local_barriers:  # even if this call has ended: the next replies omit them
+            self._local_barriers.round_buffers.write(reply.object, reply.values)
         call = self.calls.waiting.get(ticket)
         known = call or self.calls.withdrawn.get(ticket)
         if known is None and ticket in self._forgets:  # a reply omits a time that this node has acquired
@@ -606,7 +611,7 @@ class Sync:
                     "it"
                 )
             self.lending.receive(number, ticket)
-        self._reply(ticket, status, result, object_time, values)
+        self._reply(Reply(self.node, ticket, status, result, number, values=values), object_time)
         if self._is_replicated:  # the home may have lent a lock just before replication started
             self.lending.return_all()
 

@@ -12,11 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from dsm.base.types import SyncObject
+from dsm.base.types import GROUP_PREFIX, SyncObject
 from dsm.errors import InternalError, Status
 from dsm.protocol.sync.atomic import AtomicState
 from dsm.protocol.sync.barrier import BarrierState, ValueWaiter
 from dsm.protocol.sync.event import EventState
+from dsm.protocol.sync.group_barrier import GroupBarrierState
 from dsm.protocol.sync.lock import ConditionState, LockState
 from dsm.protocol.sync.queue import Departure, Owner, Waiter
 from dsm.protocol.sync.rwlock import RWLockState
@@ -91,7 +92,9 @@ class SyncHome:
         self._states[number] = self._kinds[info.kind](info)
 
     def _new_barrier(self, info: SyncObject) -> SyncState:
-        barrier = self.barriers[info.object] = BarrierState(info, self._missing)
+        is_of_group = info.name.startswith(GROUP_PREFIX)
+        barrier = GroupBarrierState(info) if is_of_group else BarrierState(info, self._missing)
+        self.barriers[info.object] = barrier
         if self._lost is not None:
             barrier.set_lost_ranks(self._lost)
         return barrier

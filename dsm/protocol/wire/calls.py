@@ -17,6 +17,7 @@ RW_RELEASE                    rwlock                  a = token; b = 1: inconsis
 BARRIER_WAIT                  barrier                 a = token; b = `Parties`;        index of arrival, list
                                                       c = `WITH_VALUE` or 0
 BARRIER_ABSENT                barrier                 a = list; b = first rank         a bit for 64 ranks
+BARRIER_JOIN                  barrier of a group      a, b = rank in group and job     0
 BARRIER_RESET, BARRIER_ABORT  barrier                 —                                0
 SEMAPHORE_ACQUIRE, _RELEASE   semaphore               a = token; b = units             0
 EVENT_SET, EVENT_CLEAR        event                   —                                0
@@ -114,6 +115,7 @@ class Op(IntEnum):
     EVENT_WAIT = 52
     CONDITION_WAIT = 53
     CONDITION_NOTIFY = 54
+    BARRIER_JOIN = 55
 
 
 #: The node performs a memory release before these operations.

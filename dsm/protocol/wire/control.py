@@ -243,6 +243,8 @@ class SyncOpened(msgspec.Struct, frozen=True, tag=True):
     object: SyncObject
     #: The object's counter in the node control block, which changes before the object is destroyed.
     destructions: int = 0
+    #: The offset of a barrier's round buffer (values.h); None if it needs none, or the node has no room.
+    round_buffer: int | None = None
 
 
 class CloseSync(msgspec.Struct, frozen=True, tag=True):

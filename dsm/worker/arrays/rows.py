@@ -30,7 +30,7 @@ from dsm.errors import (
 from dsm.worker.arrays.readonly import ReadOnlyArray
 from dsm.worker.arrays.regions import RegionTable
 from dsm.worker.arrays.selection import Array, Runs, address_of, locate
-from dsm.worker.compat import numpy_allocator
+from dsm.worker.compat import numpy_allocator, tensors
 from dsm.worker.runtime import calls, region_labels
 
 if TYPE_CHECKING:
@@ -50,7 +50,10 @@ _FAILURES = {
 
 def take(array: Array, index: Any) -> Any:
     """Return a private copy of ``array[index]``; see `Node.take`."""
+    index = _plain_index(index)
     with numpy_allocator.private():
+        if tensors.is_tensor(array):
+            return tensors.like(array, np.asarray(take(tensors.view_of(array), index)))
         # Other subclasses, such as masked arrays, have their own subscripts.
         if _region_number(array, "take") is None or type(array) not in (np.ndarray, ReadOnlyArray):
             result = array[index]
@@ -63,6 +66,9 @@ def take(array: Array, index: Any) -> Any:
 
 def add_at(regions: RegionTable, lock: Callable[[str], Lock], array: Array, index: Any, values: Any) -> None:
     """Add values to the selected items; see `Node.add_at`.  `lock` is `Node.lock`."""
+    index, values, is_bfloat16 = _plain_index(index), tensors.values_of(values), False
+    if tensors.is_tensor(array):
+        array, is_bfloat16 = tensors.view_of(array), _is_bfloat16(array)
     number = _region_number(array, "add_at")
     region = None if number is None else regions.get(number)
     if region and not region.writable:
@@ -70,7 +76,7 @@ def add_at(regions: RegionTable, lock: Callable[[str], Lock], array: Array, inde
     if not array.flags.writeable:
         raise ValueError("output array is read-only")
     if number is None:
-        np.add.at(array, index, values)
+        (_add_bfloat16 if is_bfloat16 else np.add.at)(array, index, values)
         return
     if _has_unit(array) or _has_unit(values):
         raise UsageError("cannot call add_at: it does not convert units. Pass plain arrays in the same unit")
@@ -78,7 +84,10 @@ def add_at(regions: RegionTable, lock: Callable[[str], Lock], array: Array, inde
         calls.check_unpinned("cannot call add_at")
     with numpy_allocator.private():
         shape, runs = _select(array, index)
-        values, types = _convert(array.dtype, unmasked_array(values, "add the array"))
+        values = unmasked_array(values, "add the array")
+        values, types = (
+            (values.astype("<f4"), "bfloat16 <f4") if is_bfloat16 else _convert(array.dtype, values)
+        )
         values = _broadcast(values, shape)
         if not values.size:
             return
@@ -96,6 +105,24 @@ def add_at(regions: RegionTable, lock: Callable[[str], Lock], array: Array, inde
         call(types, runs, array.itemsize, values)
 
 
+def _plain_index(index: Any) -> Any:
+    """Numpy would take a tensor with one item for an integer."""
+    return tuple(map(tensors.values_of, index)) if isinstance(index, tuple) else tensors.values_of(index)
+
+
+def _is_bfloat16(tensor: Any) -> bool:
+    if not tensors.has_numpy_dtype(tensor) and tensor.element_size() != 2:
+        raise UsageError(f"cannot call add_at on a tensor of {tensor.dtype}. Use bfloat16 or a wider type")
+    return not tensors.has_numpy_dtype(tensor)
+
+
+def _add_bfloat16(bits: Array, index: Any, values: Any) -> None:
+    """Add to a private tensor, whose items are the upper halves of float32 values."""
+    wide = bits.astype(np.int32) << 16
+    np.add.at(wide.view(np.float32), index, values)
+    bits[...] = wide + 0x7FFF + (wide >> 16 & 1) >> 16  # rounds to even
+
+
 def _select(array: Array, index: Any) -> tuple[tuple[int, ...], Runs]:
     """Return the shape and the items of ``array[index]``, or raise numpy's own error for the index."""
     if selection := locate(array, index):
@@ -109,7 +136,7 @@ def _select(array: Array, index: Any) -> tuple[tuple[int, ...], Runs]:
 def _region_number(array: object, method: str) -> int | None:
     """Return the region of a shared array; None for a private or empty one."""
     if not isinstance(array, np.ndarray):
-        raise UsageError(f"cannot call {method} on a {type(array).__name__}. Pass a numpy array")
+        raise UsageError(f"cannot call {method} on a {type(array).__name__}. Pass a numpy array or a tensor")
     found = _native.region_find(address_of(array)) if array.nbytes and not array.dtype.hasobject else None
     return found[0] if found else None
 

@@ -94,9 +94,10 @@ class Team:
         if self._collectives is None:
             return [data]
         self._actions += 1
-        if self.objects.failures:  # as after a plain barrier, earlier collective calls need not match
-            self.objects.serial = self.objects.failures = 0
-        gathered = self._collectives.gather(_CALL, data, None, periodic)
+        barriers = self._collectives.barriers
+        if barriers.failures:  # as after a plain barrier, earlier collective calls need not match
+            barriers.serial = barriers.failures = 0
+        gathered = self._collectives.share(_CALL, data, None, periodic)
         before, self.ranks = self.ranks, tuple(gathered)
         if self.ranks != before:
             raise TeamError(Status.NODE_LOST, "a node died during a checkpoint operation")

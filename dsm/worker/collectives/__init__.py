@@ -1,1 +1,1 @@
-"""Operations in which all ranks of a job take part; see docs/internals/synchronization.md."""
+"""Operations in which all ranks of a group take part; see docs/internals/synchronization.md."""

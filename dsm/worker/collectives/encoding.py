@@ -2,20 +2,33 @@
 
 from __future__ import annotations
 
+import dataclasses
 import io
 import pickle
 import sys
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 
 from dsm._native import region_find
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime.deferred import DeferredModule
-from dsm.worker.synchronization.contributions import LargeObject, NumpyNumber, SmallArray, Value, WholeObject
+from dsm.worker.synchronization.contributions import (
+    LargeArray,
+    LargeObject,
+    NumpyNumber,
+    SmallArray,
+    Value,
+    WholeObject,
+)
 
 _reference = DeferredModule("dsm.worker.arrays.reference")
 
+#: A pickle, followed by its out-of-band buffers.
+Parts: TypeAlias = list[Any]
+
+#: Copying a smaller array into the pickle takes less time than sending it separately.
+_SEPARATE_BYTES = 32 * 1024
 #: The most bytes that MessagePack needs for a length.
 _LENGTH_BYTES = 9
 #: The dtypes that `SmallArray` can name.
@@ -23,21 +36,55 @@ _DTYPES = [np.dtype(code) for code in "?bhilqBHILQefdgFDG"]
 _NUMBERS = {type(dtype): number for number, dtype in enumerate(_DTYPES)}
 
 
+@dataclasses.dataclass
+class Stacked:
+    """A list or tuple as one array.  `allreduce` splits it again if other ranks' items differ."""
+
+    array: Any
+
+
 class _Pickler(pickle.Pickler):
+    """With `copies`, shared arrays are sent like private ones."""
+
+    copies = False
+
     def reducer_override(self, what: Any) -> Any:
         # The test saves most programs the import of heaps and leases.
         may_be_shared = is_shared(what) if isinstance(what, np.ndarray) else "torch" in sys.modules
-        if may_be_shared:
+        if may_be_shared and not self.copies:
             return _reference.reduce(what)
         if type(what) is not np.ndarray or what.dtype.hasobject or not what.nbytes:
             return NotImplemented
         # numpy would copy dates, extension dtypes and strided arrays into the pickle.
         order: Any = "F" if what.flags.fnc else "C"
-        data = pickle.PickleBuffer(what.ravel(order).view("u1").data)
+        if what.nbytes < _SEPARATE_BYTES or may_be_shared:
+            data: Any = bytearray(what.tobytes(order))
+        else:
+            data = pickle.PickleBuffer(what.ravel(order).view("u1").data)
         return np.ndarray, (what.shape, what.dtype, data, 0, None, order)
 
 
-def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
+def pickled(obj: Any, copies: bool = False) -> Parts:
+    """Return an object's pickle and buffers.  With `copies`, they contain the values of shared arrays."""
+    file = io.BytesIO()
+    buffers: list[pickle.PickleBuffer] = []
+    pickler = _Pickler(file, 5, buffer_callback=buffers.append)
+    pickler.copies = copies
+    pickler.dump(obj)
+    return [file.getvalue(), *(buffer.raw() for buffer in buffers)]
+
+
+def unpickled(parts: Parts) -> Any:
+    """Undo `pickled`.  The object's arrays use the buffers."""
+    return pickle.loads(parts[0], buffers=parts[1:])
+
+
+def size_of(parts: Parts) -> int:
+    """Return the most bytes that the parts need in a contribution."""
+    return sum(map(len, parts)) + (len(parts) + 1) * _LENGTH_BYTES
+
+
+def encode(obj: Any, room: int, copies: bool = False) -> tuple[Value, Parts]:
     """Return a value of at most `room` bytes and, if that is a `LargeObject`, its buffers."""
     kind = type(obj)
     if obj is None or kind is float or (kind is int and obj.bit_length() < 64):
@@ -46,17 +93,16 @@ def encode(obj: Any, room: int) -> tuple[Value, list[Any]]:
         return NumpyNumber(float(obj)), []
     if kind is np.int64:
         return NumpyNumber(int(obj)), []
-    if kind is np.ndarray and obj.nbytes + obj.ndim * _LENGTH_BYTES <= room and not is_shared(obj):
-        number = _NUMBERS.get(type(dtype := obj.dtype), 0)
-        if dtype is _DTYPES[number] and obj.flags.carray:
-            return SmallArray(number, obj.shape, obj.tobytes()), []
-    file = io.BytesIO()
-    buffers: list[pickle.PickleBuffer] = []
-    _Pickler(file, 5, buffer_callback=buffers.append).dump(obj)
-    parts: list[Any] = [file.getvalue(), *(buffer.raw() for buffer in buffers)]
-    if sum(map(len, parts)) + len(parts) * _LENGTH_BYTES <= room:
-        return WholeObject(parts), []
-    return LargeObject(len(parts)), parts
+    if kind is LargeArray and len(obj.dtype) + len(obj.shape) * _LENGTH_BYTES <= room:
+        return obj, []
+    array = obj.array if kind is Stacked else obj
+    if type(array) is np.ndarray and array.nbytes + array.ndim * _LENGTH_BYTES <= room:
+        number = _NUMBERS.get(type(dtype := array.dtype), 0)
+        if dtype is _DTYPES[number] and array.flags.carray and not is_shared(array):
+            data: Any = array.tobytes()
+            return SmallArray(number, array.shape, data, kind is Stacked), []
+    parts = pickled(obj, copies)
+    return (WholeObject(parts), []) if size_of(parts) <= room else (LargeObject(), parts)
 
 
 def decode(value: Value) -> Any:
@@ -64,9 +110,10 @@ def decode(value: Value) -> Any:
     if type(value) is NumpyNumber:
         return np.float64(value.number) if type(value.number) is float else np.int64(value.number)
     if type(value) is SmallArray:
-        return np.ndarray(value.shape, _DTYPES[value.dtype], value.data)
+        array: Any = np.ndarray(value.shape, _DTYPES[value.dtype], value.data)
+        return Stacked(array) if value.is_stacked else array
     if type(value) is WholeObject:
-        return pickle.loads(value.parts[0], buffers=value.parts[1:])
+        return unpickled(value.parts)
     return value
 
 

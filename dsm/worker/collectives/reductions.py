@@ -1,4 +1,4 @@
-"""The arithmetic of `Node.allreduce`."""
+"""The `op` of `Node.allreduce`, and its arithmetic on numbers, arrays and other objects."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from typing import Any
 
 import numpy as np
 
-from dsm.base import arguments, masks, parsers
+from dsm.base import arguments, parsers
 from dsm.errors import UsageError
-from dsm.worker.collectives.encoding import is_shared
-from dsm.worker.compat import numpy_allocator
 
-#: Longer descriptions of calls and dtypes end with a checksum instead.
-_TEXT_BYTES = 80
+#: A longer name of an op ends with a checksum instead.
+_NAME_BYTES = 60
+#: What libraries raise if they cannot combine two values.
+UNSUPPORTED = (TypeError, ValueError, OverflowError, RuntimeError, AttributeError)
+_NUMERIC = (float, int, np.ndarray, np.generic)
 
 
 def _least(left: Any, right: Any) -> Any:
@@ -28,25 +29,16 @@ def _greatest(left: Any, right: Any) -> Any:
     return right if right > left or right != right else left
 
 
-@functools.lru_cache
-def describe(name: str, shape: tuple[int, ...]) -> str:
-    """Return the `Contribution.call` of a reduction."""
-    return _shortened(f"allreduce({f'an array of shape {shape}' if shape else 'a number'}, {name!a})")
-
-
-def _shortened(text: str) -> str:
-    data = text.encode()
-    if len(data) <= _TEXT_BYTES:
-        return text
-    return f"{data[: _TEXT_BYTES - 12].decode(errors='ignore')}... {zlib.crc32(data):08x}"
-
-
 class Reduction:
-    """An `op` of `Node.allreduce`.  `for_numbers` replaces `ufunc` for Python's ints and floats."""
+    """An `op`.  `function` combines Python's own objects; without a `ufunc`, it combines whole values."""
 
-    def __init__(self, name: str, ufunc: np.ufunc, for_numbers: Callable[[Any, Any], Any]) -> None:
-        self.name, self.ufunc, self.for_numbers = name, ufunc, for_numbers
-        self.call_for_numbers = describe(name, ())
+    def __init__(self, name: str, ufunc: Any, function: Callable[[Any, Any], Any]) -> None:
+        self.name, self.ufunc, self.function = name, ufunc, function
+        shown = ascii(name)
+        if len(shown) > _NAME_BYTES:
+            shown = f"{shown[: _NAME_BYTES - 12]}... {zlib.crc32(shown.encode()):08x}"
+        #: See `Contribution.call`.
+        self.call = f"allreduce(op={shown})" if ufunc else f"allreduce(function {shown})"
 
 
 _NAMED = {
@@ -59,6 +51,13 @@ _NAMED = {
     )
 }
 _BY_UFUNC = {each.ufunc: each for each in _NAMED.values()}
+#: As functions of two values, these would take the second one for an axis or a start.
+_ALIASES: list[tuple[object, str]] = [
+    *((function, "sum") for function in (sum, np.sum)),
+    *((function, "prod") for function in (math.prod, np.prod)),
+    *((function, "min") for function in (np.min, np.amin)),
+    *((function, "max") for function in (np.max, np.amax)),
+]
 #: With these, Python's integers do not overflow.
 _EXACT: dict[np.ufunc, Callable[[Any, Any], Any]] = {
     np.bitwise_and: operator.and_,
@@ -71,36 +70,27 @@ _EXACT: dict[np.ufunc, Callable[[Any, Any], Any]] = {
 
 def reduction_for(op: object) -> Reduction:
     """Check the argument `op`."""
-    if isinstance(op, str) and (named := _NAMED.get(op) or _NAMED.get(parsers.spelled(op, _NAMED))):
-        return named
-    if isinstance(op, np.ufunc) and (op.nin, op.nout, op.signature) == (2, 1, None):
-        return _BY_UFUNC.get(op) or _BY_UFUNC.setdefault(op, Reduction(op.__name__, op, _EXACT.get(op, op)))
+    if isinstance(op, str):
+        if named := _NAMED.get(op) or _NAMED.get(parsers.spelled(op, _NAMED)):
+            return named
+    elif isinstance(op, np.ufunc) and op.signature is None:
+        if (op.nin, op.nout) == (2, 1):
+            return _BY_UFUNC.get(op) or _BY_UFUNC.setdefault(
+                op, Reduction(op.__name__, op, _EXACT.get(op, op))
+            )
+    elif callable(op):
+        for name in (name for function, name in _ALIASES if op is function):
+            return _NAMED[name]
+        return Reduction(str(getattr(op, "__name__", type(op).__name__)), None, op)
     raise UsageError(
-        f'op is {arguments.short_repr(op)}. Pass "sum", "min", "max", "prod" or a binary ufunc such as '
-        "np.logical_or"
+        f'op is {arguments.short_repr(op)}. Pass "sum", "min", "max", "prod", a binary ufunc or a function '
+        "of two values"
     )
 
 
-def operand_of(value: Any, reduction: Reduction) -> Any:
-    """Return `value` as a private, C-contiguous array."""
-    array = value
-    if type(value) is not np.ndarray or not value.flags.c_contiguous or is_shared(value):
-        if any(hasattr(value, name) for name in ("reindex", "unit", "units")):  # pandas, astropy, pint
-            raise UsageError(
-                f"cannot reduce a {type(value).__name__}: its labels or units may differ between ranks. Pass "
-                "np.asarray(value), or use sum(node.allgather(value))"
-            )
-        with numpy_allocator.private():
-            array = np.array(masks.unmasked_array(value, "reduce the value"), order="C")
-    dtype = _operand_dtype(reduction, array.dtype)
-    if dtype is not array.dtype and dtype != array.dtype:
-        with numpy_allocator.private():
-            array = array.astype(dtype)
-    return array
-
-
 @functools.lru_cache
-def _operand_dtype(reduction: Reduction, dtype: np.dtype[Any]) -> np.dtype[Any]:
+def operand_dtype(reduction: Reduction, dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Return the dtype in which arrays of `dtype` are reduced."""
     if dtype.kind == "b" and reduction.ufunc in (np.add, np.multiply):
         return np.dtype(int)  # they count, as in `numpy.sum`
     try:
@@ -115,24 +105,52 @@ def _operand_dtype(reduction: Reduction, dtype: np.dtype[Any]) -> np.dtype[Any]:
 
 
 @functools.lru_cache
-def tree_dtype(ufunc: np.ufunc, dtype: np.dtype[Any]) -> str | None:
-    """Return the name of `dtype` if a schedule may reduce such arrays in its own order; otherwise None."""
+def is_reorderable(ufunc: np.ufunc, dtype: np.dtype[Any]) -> bool:
+    """Return whether a schedule may reduce such arrays in its own order, and in place."""
     empty = np.empty((0, 2, 2), dtype)
     try:
         ufunc.reduce(empty, axis=(1, 2))  # numpy refuses this unless the ufunc is reorderable
     except (TypeError, ValueError):
-        return None
-    return _shortened(str(dtype)) if ufunc(empty, empty).dtype == dtype and not dtype.hasobject else None
+        return False
+    return bool(ufunc(empty, empty).dtype == dtype and not dtype.hasobject)
 
 
 def fold(reduction: Reduction, operands: list[Any]) -> Any:
     """Combine the operands from left to right."""
     result = operands[0]
-    if len(operands) == 1 and (type(result) not in (int, float) or reduction.for_numbers is reduction.ufunc):
-        only = np.asarray(result)
-        empty = np.empty(0, only.dtype)
-        return only.astype(reduction.ufunc(empty, empty).dtype)[()]
-    for operand in operands[1:]:
-        are_numbers = type(result) in (float, int) and type(operand) in (float, int)
-        result = (reduction.for_numbers if are_numbers else reduction.ufunc)(result, operand)
+    try:
+        if len(operands) == 1:
+            return _alone(reduction, result)
+        for operand in operands[1:]:
+            are_numbers = type(result) in (float, int) and type(operand) in (float, int)
+            function = reduction.function if are_numbers else _function_for(reduction, result, operand)
+            result = function(result, operand)
+    except UNSUPPORTED as error:
+        kinds = " and ".join(dict.fromkeys(type(each).__name__ for each in operands))
+        raise UsageError(
+            f"cannot combine values of type {kinds} with op {reduction.name!r}: {type(error).__name__}: "
+            f"{error}. Pass a function that can as op, or use allgather()"
+        ) from error
     return result
+
+
+def _function_for(reduction: Reduction, left: Any, right: Any) -> Any:
+    """Objects use their own operators, unless they implement a ufunc that has no operator."""
+    if reduction.ufunc is None:
+        return reduction.function
+    others = [each for each in (left, right) if not isinstance(each, _NUMERIC)]
+    has_operator = reduction.function not in (_least, _greatest)
+    if others and (has_operator or not any(getattr(each, "__array_ufunc__", None) for each in others)):
+        return reduction.function
+    return reduction.ufunc
+
+
+def _alone(reduction: Reduction, only: Any) -> Any:
+    """Return the only operand, with the type that a result of several would have."""
+    is_converted = type(only) is np.ndarray or isinstance(only, np.generic)
+    is_converted |= type(only) in (int, float) and reduction.function is reduction.ufunc
+    if reduction.ufunc is None or not is_converted:
+        return only
+    only = np.asarray(only)
+    empty = np.empty(0, only.dtype)
+    return only.astype(reduction.ufunc(empty, empty).dtype)[()]

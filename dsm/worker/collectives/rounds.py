@@ -1,4 +1,4 @@
-"""The rounds of the job's barrier that make up a collective operation.
+"""The rounds of a group's barrier that make up a collective operation.
 
 The first round compares the ranks' calls and carries small values.  A transfer through channels ends with
 another round, so it succeeds on all ranks or on none.  A rank that fails closes its channels, which sends its
@@ -18,25 +18,29 @@ from typing import TypeVar
 import msgspec
 
 from dsm._native import lib
+from dsm.base.limits import MAX_VALUE_BYTES
 from dsm.errors import BrokenBarrierError, DSMError, UsageError
-from dsm.worker.collectives.channels import NONCE_BYTES, Channels
+from dsm.worker.collectives.channels import NONCE_BYTES, Channels, Pattern
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.calls import PeriodicCheck
 from dsm.worker.runtime.timer import Timed
+from dsm.worker.synchronization.barriers import COLLECTIVE, Barriers
 from dsm.worker.synchronization.contributions import (
     Contribution,
     Failure,
     FailureKind,
-    RoundBuffer,
     Value,
     mismatch,
 )
-from dsm.worker.synchronization.objects import COLLECTIVE, Barrier, wait_at_barrier
-from dsm.worker.synchronization.table import ObjectTable
 
 T = TypeVar("T")
 
+#: The most bytes of a contribution that are not its value's contents.
+_OVERHEAD_BYTES = 128
+#: Values are small if those of all ranks together have at most this size, or each has the second size.
+_SMALL_TOTAL_BYTES, _ALWAYS_SMALL_BYTES = 48 * 1024, 128
+_SCHEDULE = Pattern()
 _TRANSFER = "an operation with large values"
 _ERRORS = {FailureKind.ERROR: UsageError, FailureKind.STOPPED_WAITING: BrokenBarrierError}
 _encode, _write_value = msgspec.msgpack.Encoder().encode, lib.dsm_value_write
@@ -48,17 +52,23 @@ class RanksLostError(Exception):
 
 
 class Rounds:
-    """One rank's rounds in a job of `size` ranks.  The reason for a failure is cut to `reason_bytes`."""
+    """One rank's rounds in a group of `size` ranks."""
 
-    def __init__(self, attachment: Attachment, objects: ObjectTable, size: int, reason_bytes: int) -> None:
+    def __init__(self, attachment: Attachment, barriers: Barriers, rank: int, size: int) -> None:
         self._attachment = attachment
-        self._objects = objects
-        self._reason_bytes = reason_bytes
-        #: The ranks that took part in the last round.
+        self._barriers = barriers
+        #: The ranks that took part in the last round, and their contributions.
         self.ranks = self._all_ranks = tuple(range(size))
-        self._rank, self._node = attachment.rank if size > 1 else 0, attachment.node_id
-        self._round_buffer = RoundBuffer(size)
+        self._last: list[Contribution] = []
+        self._rank, self._node = rank, attachment.node_id
         self._channels: Channels | None = None
+        #: The size of a small value if only one rank has one, and if all ranks do.
+        self.root_room = self.room = MAX_VALUE_BYTES
+        if size > 1:
+            barrier = barriers.open(COLLECTIVE, None)
+            self._round_buffer = barrier.round_buffer()
+            self.root_room = min(MAX_VALUE_BYTES, barrier.info.round_bytes // size) - _OVERHEAD_BYTES
+            self.room = min(self.root_room, max(_ALWAYS_SMALL_BYTES, _SMALL_TOTAL_BYTES // size))
 
     def meet(
         self, call: str, value: Value, deadline: float, periodic: PeriodicCheck | None = None
@@ -70,31 +80,31 @@ class Rounds:
         UsageError
             The calls differ, or a rank has brought a `Failure` of the kind ERROR.
         """
-        objects = self._objects
-        serial, failures = objects.serial, objects.failures
+        barriers = self._barriers
+        serial, failures = barriers.serial, barriers.failures
         if len(self._all_ranks) == 1:  # several such jobs can share a node, and so its round buffer
-            wait_at_barrier(self._objects, self._attachment, None, 1, None)
+            barriers.wait(None, 1, None)
             return [Contribution(0, self._node, serial, failures, False, call, value)]
         data = _encode((self._rank, self._node, serial, failures, self._channels is not None, call, value))
         timeout = None if deadline == math.inf else max(0, round(deadline - time.monotonic(), 3))
         _write_value(data, len(data))
         if periodic is None:
-            wait_at_barrier(objects, self._attachment, COLLECTIVE, None, timeout)
+            barriers.wait(COLLECTIVE, None, timeout)
         else:
-            Barrier.open(objects, self._attachment, COLLECTIVE, None).wait(timeout, periodic)
-        ranks = self.ranks = objects.last_survivors or self._all_ranks
-        found = self._round_buffer.read(len(ranks))
+            barriers.open(COLLECTIVE, None).wait(timeout, periodic)
+        ranks = self.ranks = barriers.last_survivors or self._all_ranks
+        found = self._last = self._round_buffer.read(len(ranks))
         found.sort(key=_rank_of)
         regular = 0
         for each in found:
             if each.rank == regular and each.call == call and each.serial == serial and not each.failures:
                 regular += type(each.value) is not Failure
-        objects.serial = (serial if serial and regular == len(ranks) else self._check(found, ranks)) + 1
+        barriers.serial = (serial if serial and regular == len(ranks) else self._check(found, ranks)) + 1
         return found
 
     def _check(self, found: list[Contribution], ranks: tuple[int, ...]) -> int:
         """Return the serial number of a round, or raise its error."""
-        self._objects.serial = self._objects.failures = 0
+        self._barriers.serial = self._barriers.failures = 0
         if not found:
             self._attachment.nodes()  # explains that the node is closed or lost
         for each in found:
@@ -113,37 +123,37 @@ class Rounds:
             self.meet(call, failure, 0 if failure.kind is FailureKind.STOPPED_WAITING else deadline)
 
     def _failure(self, error: BaseException) -> Failure:
-        reason = f"{type(error).__name__}: {error}".encode(errors="replace")[: self._reason_bytes]
+        reason = f"{type(error).__name__}: {error}".encode(errors="replace")[: self.root_room]
         has_stopped_waiting = isinstance(error, TimeoutError) or not isinstance(error, Exception)
         kind = FailureKind.STOPPED_WAITING if has_stopped_waiting else FailureKind.ERROR
         return Failure(reason.decode(errors="ignore"), kind)
 
     def count_failure(self) -> None:
         """Record that a call has failed.  The program may repeat it or skip it, so other ranks must know."""
-        self._objects.failures += 1
-        self._objects.of_thread.barriers.pop(None, None)  # only Python code resets the count
+        self._barriers.failures += 1
+        self._barriers.of_thread.barriers.pop(None, None)  # only Python code resets the count
         self.disconnect()  # other ranks may be waiting at the channels
 
-    def transfer(self, first: list[Contribution], work: Callable[[Channels], T], deadline: float) -> T:
-        """Run `work` on all ranks of the round `first`, and return its result once all have succeeded."""
-        nodes = {each.rank: each.node for each in first}
+    def transfer(self, work: Callable[[Channels], T], deadline: float, pattern: Pattern = _SCHEDULE) -> T:
+        """Run `work` on all ranks of the last round, and return its result once all have succeeded."""
+        nodes = {each.rank: each.node for each in self._last}
         channels = self._channels
-        if channels is None or channels.nodes != nodes or not all(each.is_connected for each in first):
+        if channels is None or channels.nodes != nodes or not all(each.is_connected for each in self._last):
             self.disconnect()
-            channels = self._channels = Channels(self._attachment, nodes, deadline)
-            nonce = os.urandom(NONCE_BYTES)
-            _, dialed = self._together(channels, lambda it: it.dial(nonce), nonce)
-            nonces = {each.rank: each.value for each in dialed}
-            # This needs its own round, because a rank's failure does not close its unclaimed channels.
-            self._together(channels, lambda it: it.claim(nonces), None)
+            channels = self._channels = Channels(self._attachment, self._rank, nodes)
         channels.deadline = deadline
+        if pattern not in channels.patterns:
+            nonce = os.urandom(NONCE_BYTES)
+            self._together(channels, lambda it: it.dial(pattern, nonce), nonce)
+            nonces = {each.rank: each.value for each in self._last}
+            # This needs its own round, because a rank's failure does not close its unclaimed channels.
+            self._together(channels, lambda it: it.claim(pattern, nonces), None)
+            channels.patterns.add(pattern)
         with numpy_allocator.private():
-            return self._together(channels, work, None)[0]
+            return self._together(channels, work, None)
 
-    def _together(
-        self, channels: Channels, work: Callable[[Channels], T], value: Value
-    ) -> tuple[T, list[Contribution]]:
-        """Run `work`, then pass a round with `value`; return the results of both."""
+    def _together(self, channels: Channels, work: Callable[[Channels], T], value: Value) -> T:
+        """Run `work`, then pass a round with `value`; return the result of the first."""
         try:
             with Timed("collective"):
                 result = work(channels)
@@ -161,7 +171,7 @@ class Rounds:
             raise RanksLostError
         for rank, reason in failures:
             raise BrokenBarrierError(f"rank {rank} could not exchange its values: {reason}")
-        return result, found
+        return result
 
     def disconnect(self) -> None:
         """Close the channels.  The next transfer opens new ones."""

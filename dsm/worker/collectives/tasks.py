@@ -1,93 +1,224 @@
-"""Hands out the indices of a loop to the ranks (`Node.tasks`).
+"""Hands out the indices of a loop to the ranks (`Group.tasks`).
 
-All ranks compute the same series of shrinking chunks (guided self-scheduling), and draw chunk numbers from an
-atomic counter.  The counter is never reset: a loop starts from the highest value that any rank has read.
+The ranks draw chunks of indices from an atomic counter.  The counter is never reset: a loop starts from the
+highest value that any rank has read.  A rank that leaves the loop early stores that value in a second atomic,
+which the others read from time to time.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import hashlib
+import itertools
+import os
 import threading
 import time
-from collections.abc import Callable, Iterator
-from typing import SupportsIndex
+import traceback
+from collections.abc import Callable, Generator, Iterator
+from typing import Any, NamedTuple, SupportsIndex
 
 from dsm.base import arguments
 from dsm.base.settings import settings
-from dsm.base.types import JOB_BARRIER
+from dsm.base.types import GROUP_PREFIX, JOB_BARRIER
 from dsm.base.units import Duration
 from dsm.errors import BrokenBarrierError, DSMError, UsageError
 from dsm.worker.collectives.operations import Collectives
+from dsm.worker.compat import unwinding
 from dsm.worker.files.progress import ProgressBar
 from dsm.worker.synchronization import Atomic
 from dsm.worker.synchronization.contributions import show_ranks
 
-#: A chunk has this fraction of a rank's share of the remaining tasks.
-_CHUNKS_PER_SHARE = 4
+#: A chunk should take this long, which is a thousand times as long as drawing it.
+_CHUNK_S = 0.05
+#: It has at most this many times the tasks of the last one, and this fraction of a rank's remaining share.
+_GROWTH, _CHUNKS_PER_SHARE = 4, 4
+#: Seconds between a rank's checks whether another has left the loop; more if their home would be too busy.
+_CHECK_S, _CHECK_S_PER_RANK = 0.005, 50e-6
 _REPORT_INTERVAL_S = 0.25
-_MAX_TASKS = 2**62
+#: With these limits, the counter cannot overflow.
+_MAX_TASKS, _MAX_CHUNK = 2**62, 2**32
+_REASON_CHARACTERS = 1000
 
 
-def chunks(count: int, ranks: int) -> list[range]:
-    """Divide ``range(count)`` into shrinking chunks."""
-    found, start = [], 0
-    while start < count:
-        stop = start + -(-(count - start) // (_CHUNKS_PER_SHARE * ranks))
-        found.append(range(start, stop))
-        start = stop
-    return found
+def next_chunk(last: int, seconds: float, remaining: int, ranks: int) -> int:
+    """Return the size of a rank's next chunk, after one of `last` tasks that took `seconds`."""
+    by_time = last * _CHUNK_S / max(seconds, _CHUNK_S / _GROWTH)
+    return max(1, min(int(by_time), remaining // (_CHUNKS_PER_SHARE * ranks), _MAX_CHUNK))
+
+
+class _LeftError(Exception):
+    """The program has left the loop, because of `cause` or else by ``break`` or ``return``."""
+
+    def __init__(self, cause: BaseException | None) -> None:
+        self.cause = None if isinstance(cause, GeneratorExit) else cause
+
+
+class _Ending(NamedTuple):
+    """How a rank's loop has ended."""
+
+    finished: int
+    has_left: bool = False
+    #: The exception of its task, if any.
+    reason: str = ""
+
+
+class Tasks(itertools.chain[int]):
+    """The iterator that `Group.tasks` returns.  Python frees it when the program leaves its loop."""
+
+    _watch: object
+    #: Ends the loop like ``break``, for a program that keeps the iterator in a variable.
+    close: Callable[[], None]
 
 
 def tasks(
-    job: Collectives, atomic: Callable[..., Atomic], n: SupportsIndex, timeout: Duration | None
-) -> Iterator[int]:
-    """Yield this rank's tasks.  `atomic` is `Node.atomic`."""
+    group: Collectives, atomic: Callable[..., Atomic], n: SupportsIndex, chunk: SupportsIndex | None,
+    timeout: Duration | None,
+) -> Tasks:  # fmt: skip
+    """Return this rank's tasks.  `atomic` is `Node.atomic`."""
+    generator = _generate(group, atomic, n, chunk, timeout)
+    iterator = Tasks(generator)
+    iterator.close = functools.partial(_leave, generator, None)
+    iterator._watch = unwinding.watch(functools.partial(_leave, generator))
+    return iterator
+
+
+def _leave(generator: Any, cause: BaseException | None) -> None:
+    if generator.gi_suspended:
+        with contextlib.suppress(StopIteration):
+            generator.throw(_LeftError(cause))
+    generator.close()
+
+
+def _generate(
+    group: Collectives, atomic: Callable[..., Atomic], n: SupportsIndex, chunk: SupportsIndex | None,
+    timeout: Duration | None,
+) -> Generator[int, None, None]:  # fmt: skip
     try:
         count = arguments.check_count(n, "the number of tasks", 0, _MAX_TASKS)
+        size = (
+            None if chunk is None else min(arguments.check_count(chunk, "chunk", 1, _MAX_TASKS), _MAX_CHUNK)
+        )
     except UsageError as error:
-        job.refuse("tasks()", error, timeout)
-    call = f"tasks({count})"
-    if job.size == 1:
-        job.gather(call, None, timeout)
+        group.refuse("tasks()", error, timeout)
+    if group.size > 1:
+        yield from _Loop(group, atomic, count, size, timeout).run()
+        return
+    group.share(call := f"tasks({count})", None, timeout)
+    with contextlib.suppress(_LeftError):
         with contextlib.closing(ProgressBar("running", "tasks", count, str)) as bar:
             for index in range(count):
                 yield index
                 bar.advance(1)
-        job.gather(call, None, timeout)
-        return
-    # With this prefix, they have the same home as the job's barrier.
-    drawn, done = (atomic(f"{JOB_BARRIER}.tasks {name}", relaxed=True) for name in ("drawn", "done"))
-    starts = job.gather(call, (drawn.load(), done.load(), settings.shows_progress), timeout)
-    drawn_before, done_before, _ = map(max, zip(*starts.values(), strict=True))
-    bar_rank = min((rank for rank, (_, _, shows_progress) in starts.items() if shows_progress), default=None)
-    with contextlib.ExitStack() as stack:
-        if bar_rank == job.rank:
-            stack.enter_context(_progress_bar(count, lambda: done.load() - done_before))
-        series, serial, finished = chunks(count, job.size), job.serial, 0
-        while (number := drawn.fetch_add() - drawn_before) < len(series):
-            yield from series[number] if bar_rank is None else _reporting(series[number], done)
-            finished += len(series[number])
-            if job.serial != serial:
-                raise UsageError(
-                    "cannot continue tasks(): the loop has called another collective operation, but ranks "
-                    "run different numbers of tasks. Move that call out of the loop"
-                )
-        ends = job.gather(f"{call} and reached the end of its loop", finished, timeout)
-    if lost := count - sum(ends.values()):
-        raise BrokenBarrierError(
-            f"{lost} of {count} tasks may be unfinished, because the job has lost "
-            f"{show_ranks(sorted(set(range(job.size)) - ends.keys()))}. Run the loop again"
+        group.share(call, None, timeout)
+
+
+class _Loop:
+    """One rank's part in a loop of several ranks.  `chunk` is None to size the chunks by their time."""
+
+    def __init__(
+        self, group: Collectives, atomic: Callable[..., Atomic], count: int, chunk: int | None,
+        timeout: Duration | None,
+    ) -> None:  # fmt: skip
+        self._group, self._count, self._chunk, self._timeout = group, count, chunk, timeout
+        self._call, prefix = f"tasks({count})", _prefix_of(group)
+        self._drawn, self._done, self._left = (
+            atomic(f"{prefix}.tasks {name}", relaxed=True) for name in ("drawn", "done", "left")
         )
+        own = self._drawn.load(), self._done.load(), settings.shows_progress
+        starts = group.share(self._call, own, timeout)
+        self._drawn_before, self._done_before, _ = map(max, zip(*starts.values(), strict=True))
+        self._bar_rank = min((rank for rank, (*_, shows) in starts.items() if shows), default=None)
+        self._finished = self._reported = 0
+        self._serial, self._thread = group.barriers.serial, (os.getpid(), threading.get_ident())
+
+    def run(self) -> Generator[int, None, None]:
+        """Yield the tasks, and then wait for the other ranks."""
+        with contextlib.ExitStack() as stack:
+            if self._bar_rank == self._group.rank:
+                stack.enter_context(_progress_bar(self._count, lambda: self._done.load() - self._done_before))
+            try:
+                yield from self._draw()
+            except _LeftError as left:
+                cause = left.cause
+            else:
+                self._report()
+                self._end(_Ending(self._finished))
+                return
+            if self._is_current():
+                self._end_early(cause)
+
+    def _draw(self) -> Iterator[int]:
+        clock, ranks, size = time.monotonic, self._group.size, self._chunk or 1
+        interval = max(_CHECK_S, ranks * _CHECK_S_PER_RANK)
+        due = clock() + interval
+        while (start := self._drawn.fetch_add(size) - self._drawn_before) < self._count:
+            stop, began = min(start + size, self._count), clock()
+            for index in range(start, stop):
+                if clock() >= due:
+                    self._check_serial()
+                    if self._left.load() == self._drawn_before + 1:
+                        return
+                    self._report()
+                    due = clock() + interval
+                yield index
+                self._finished += 1
+            self._check_serial()
+            size = self._chunk or next_chunk(size, clock() - began, self._count - stop, ranks)
+
+    def _report(self) -> None:
+        if self._bar_rank is not None and self._finished > self._reported:
+            self._done.fetch_add(self._finished - self._reported)
+            self._reported = self._finished
+
+    def _check_serial(self) -> None:
+        if self._group.barriers.serial != self._serial:
+            raise UsageError(
+                "cannot continue tasks(): the loop has called another collective operation, but ranks "
+                "run different numbers of tasks. Move that call out of the loop"
+            )
+
+    def _is_current(self) -> bool:
+        """False if the iterator has outlived its loop, and the other ranks no longer wait for this one."""
+        is_same_thread = self._thread == (os.getpid(), threading.get_ident())
+        is_open = not self._group.process.attachment.closed
+        return is_same_thread and is_open and self._group.barriers.serial == self._serial
+
+    def _end_early(self, cause: BaseException | None) -> None:
+        if cause is None:
+            self._left.store(self._drawn_before + 1)
+            self._end(_Ending(self._finished, True))
+            return
+        with contextlib.suppress(DSMError):  # the program gets its own exception instead
+            self._left.store(self._drawn_before + 1)
+            if isinstance(cause, KeyboardInterrupt):
+                self._timeout = 0
+            reason = traceback.format_exception_only(cause)[0].strip()[:_REASON_CHARACTERS]
+            self._end(_Ending(self._finished, True, reason))
+
+    def _end(self, own: _Ending) -> None:
+        shared = self._group.share(f"{self._call} and reached the end of its loop", tuple(own), self._timeout)
+        endings = {rank: _Ending(*fields) for rank, fields in shared.items()}
+        for rank, ending in endings.items():
+            if ending.reason:
+                raise BrokenBarrierError(
+                    f"the loop has ended early: a task of rank {rank} raised {ending.reason}"
+                )
+        lost = self._count - sum(ending.finished for ending in endings.values())
+        if lost and not any(ending.has_left for ending in endings.values()):
+            raise BrokenBarrierError(
+                f"{lost} of {self._count} tasks may be unfinished, because the job has lost "
+                f"{show_ranks(sorted(set(range(self._group.size)) - endings.keys()))}. Run the loop again"
+            )
 
 
-def _reporting(chunk: range, done: Atomic) -> Iterator[int]:
-    """Yield the tasks of a chunk, and add the finished ones to `done` from time to time."""
-    unreported, due = chunk.start, time.monotonic() + _REPORT_INTERVAL_S
-    for index in chunk:
-        yield index
-        if index + 1 == chunk.stop or time.monotonic() >= due:
-            done.fetch_add(index + 1 - unreported)
-            unreported, due = index + 1, time.monotonic() + _REPORT_INTERVAL_S
+def _prefix_of(group: Collectives) -> str:
+    """Give the atomics the home of the barrier.  They persist, so groups of the same ranks share them."""
+    info = group.barriers.open(None, None).info
+    if not info.name.startswith(GROUP_PREFIX):
+        return JOB_BARRIER
+    members = hashlib.sha256(repr(group.job_ranks).encode()).hexdigest()[:16]
+    return f"{GROUP_PREFIX}{info.home}.{members}"
 
 
 @contextlib.contextmanager

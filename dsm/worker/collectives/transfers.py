@@ -1,17 +1,18 @@
-"""Moves large values through channels, following the schedules of `dsm.protocol.sync.schedules`.
+"""Moves large values through channels, directly or by the schedules of `dsm.protocol.sync.schedules`.
 
 Bytes go from the sender's arrays to a socket, and from there to the arrays that the receiver returns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 
 from dsm.protocol.sync.schedules import gather_steps, reduce_steps
-from dsm.worker.collectives.channels import SEGMENT_BYTES, Channels
+from dsm.worker.collectives.channels import SEGMENT_BYTES, Channels, Pattern
+from dsm.worker.collectives.encoding import Parts
 
 
 def reduce_array(channels: Channels, array: Any, ufunc: np.ufunc) -> Any:
@@ -22,7 +23,7 @@ def reduce_array(channels: Channels, array: Any, ufunc: np.ufunc) -> Any:
         incoming = (
             _combining(own[receive], items[receive], ufunc) if combines else [items[receive].view("u1")]
         )
-        channels.exchange(peer, [own[send].view("u1")], incoming)
+        channels.exchange({peer: ([own[send].view("u1")], incoming)})
         own = items
     return result
 
@@ -37,22 +38,37 @@ def _combining(own: Any, target: Any, ufunc: np.ufunc) -> Iterator[Any]:
         ufunc(own[start : start + step], segment, out=target[start : start + step])
 
 
-def gather_parts(channels: Channels, own: list[Any], counts: Mapping[int, int]) -> dict[int, list[Any]]:
-    """Return the buffers of all senders by rank, given how many each has."""
+def gather_parts(channels: Channels, own: Parts, senders: set[int]) -> dict[int, Parts]:
+    """Return the buffers of all senders by rank."""
     parts = {channels.place.rank: own}
-
-    def outgoing(ranks: list[int]) -> Iterator[Any]:
-        for rank in ranks:
-            yield np.array([len(part) for part in parts[rank]], "u8").view("u1")
-            yield from parts[rank]
-
-    def incoming(ranks: list[int]) -> Iterator[Any]:
-        for rank in ranks:
-            lengths = np.empty(counts[rank], "u8")
-            yield lengths.view("u1")
-            parts[rank] = [np.empty(length, "u1") for length in lengths]
-            yield from parts[rank]
-
-    for peer, send, receive in gather_steps(channels.place, set(counts)):
-        channels.exchange(peer, outgoing(send), incoming(receive))
+    for peer, send, receive in gather_steps(channels.place, senders):
+        channels.exchange({peer: (_outgoing(parts[rank] for rank in send), _incoming(parts, receive))})
     return parts
+
+
+def route_parts(
+    channels: Channels, pattern: Pattern, own: Mapping[int, Parts], senders: set[int]
+) -> dict[int, Parts]:
+    """Send each rank in `own` its buffers, and return those that `senders` have for this rank."""
+    parts: dict[int, Parts] = {}
+    channels.exchange(
+        {
+            peer: (_outgoing([own[peer]] if peer in own else []), _incoming(parts, senders & {peer}))
+            for peer in channels.peers_in(pattern)
+        }
+    )
+    return parts
+
+
+def _outgoing(objects: Iterable[Parts]) -> Iterator[Any]:
+    for parts in objects:
+        yield np.array([len(parts), *map(len, parts)], "u8").view("u1")
+        yield from parts
+
+
+def _incoming(parts: dict[int, Parts], senders: Iterable[int]) -> Iterator[Any]:
+    for rank in senders:
+        yield (count := np.empty(1, "u8")).view("u1")
+        yield (lengths := np.empty(count[0], "u8")).view("u1")
+        parts[rank] = [np.empty(length, "u1") for length in lengths]
+        yield from parts[rank]

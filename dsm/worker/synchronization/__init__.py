@@ -1,4 +1,4 @@
-"""Synchronization objects.  Those that have an owner are in `locks`; the rest are in `objects`."""
+"""Synchronization objects: `locks` has those with an owner, and `barriers` and `objects` have the rest."""
 
 from dsm.worker.synchronization.locks import Condition, Lock, RWLock
 from dsm.worker.synchronization.objects import Atomic, Event, Semaphore

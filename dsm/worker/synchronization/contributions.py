@@ -1,17 +1,16 @@
-"""The values that ranks bring to the job's barrier in collective operations (dsm/_native/common/values.h)."""
+"""The values that ranks bring to their barrier in collective operations (dsm/_native/common/values.h)."""
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import TypeAlias
 
 import msgspec
 
 from dsm._native import ffi, lib
-from dsm.base.limits import MAX_ROUND_BYTES, MAX_VALUE_BYTES
-from dsm.errors import UsageError
+from dsm.errors import LimitError, UsageError
 
 #: An error message lists at most this many calls, and this many ranks for each.
 _MOST_SHOWN = 8
@@ -31,6 +30,8 @@ class SmallArray(msgspec.Struct, array_like=True, tag=0, gc=False):
     dtype: int
     shape: tuple[int, ...]
     data: bytearray
+    #: See `Stacked`.
+    is_stacked: bool = False
 
 
 class WholeObject(msgspec.Struct, array_like=True, tag=1, gc=False):
@@ -40,15 +41,22 @@ class WholeObject(msgspec.Struct, array_like=True, tag=1, gc=False):
 
 
 class LargeArray(msgspec.Struct, array_like=True, tag=2, gc=False):
-    """Announces an array that the ranks reduce through channels."""
+    """Stands for an array that the ranks reduce through channels."""
 
-    dtype: str
+    #: Pickled.
+    dtype: bytes
+    shape: tuple[int, ...]
+    is_stacked: bool
 
 
 class LargeObject(msgspec.Struct, array_like=True, tag=3, gc=False):
-    """Announces a pickle and its buffers, which travel through channels."""
+    """Announces one or more pickles and their buffers, which travel through channels."""
 
-    parts: int
+
+class Parcels(msgspec.Struct, array_like=True, tag=6, gc=False):
+    """For each receiving rank, a pickle and its out-of-band buffers."""
+
+    parts: dict[int, list[bytearray]]
 
 
 class FailureKind(IntEnum):
@@ -68,8 +76,9 @@ class Failure(msgspec.Struct, array_like=True, tag=4, gc=False):
 
 
 Value: TypeAlias = (
-    float | int | bytes | NumpyNumber | SmallArray | WholeObject | LargeArray | LargeObject | Failure | None
-)
+    float | int | bytes | NumpyNumber | SmallArray | WholeObject | LargeArray | LargeObject | Parcels
+    | Failure | None
+)  # fmt: skip
 
 
 class Contribution(msgspec.Struct, array_like=True, gc=False):
@@ -94,17 +103,22 @@ _read_round_buffer = lib.dsm_round_buffer_read
 
 
 class RoundBuffer:
-    """Reads this node's round buffer in a job of `size` ranks."""
+    """Reads the round buffer at `offset` in the node control block, which has `room` bytes."""
 
-    def __init__(self, size: int) -> None:
-        self._room = min(MAX_ROUND_BYTES, size * MAX_VALUE_BYTES)
+    def __init__(self, offset: int | None, room: int) -> None:
+        if offset is None:
+            raise LimitError(
+                "cannot call a collective operation: this node has too many groups. Reuse the groups from "
+                "split(), or delete those that the program no longer needs"
+            )
+        self._offset, self._room = offset, room
         self._memory = ffi.new("char[]", _HEAD_BYTES + self._room)
         self._view, self._values = memoryview(ffi.buffer(self._memory)), self._memory + _HEAD_BYTES
         self._count = 0
 
     def read(self, count: int) -> list[Contribution]:
         """Return the contributions to the last round, which had `count` parties, in any order."""
-        data = self._view[: _HEAD_BYTES + _read_round_buffer(self._values, self._room)]
+        data = self._view[: _HEAD_BYTES + _read_round_buffer(self._offset, self._values, self._room)]
         while count:
             if count != self._count:
                 data[:_HEAD_BYTES], self._count = _ARRAY_TYPE + count.to_bytes(4, "big"), count
@@ -123,11 +137,7 @@ def mismatch(found: list[Contribution], ranks: Sequence[int]) -> UsageError:
     if len(found) < len(ranks):
         callers["barrier()"] = sorted(set(ranks).difference(map(_rank_of, found)))
     if len(callers) > 1:
-        groups = sorted(callers.items(), key=operator.itemgetter(1))[:_MOST_SHOWN]
-        calls = "; ".join(f"{show_ranks(who)} called {call}" for call, who in groups)
-        return UsageError(
-            f"the ranks disagree: {calls}. All ranks must make the same calls in the same order"
-        )
+        return disagreement("called", callers, "All ranks must make the same calls in the same order")
     ((call, arrived),) = callers.items()
     if arrived != list(ranks):
         return UsageError(
@@ -140,6 +150,13 @@ def mismatch(found: list[Contribution], ranks: Sequence[int]) -> UsageError:
         f"{show_ranks([each.rank for each in found if each.failures == most])} but not on all ranks. The "
         "next call works, so agree on where to continue, for example with broadcast()"
     )
+
+
+def disagreement(verb: str, ranks: Mapping[str, list[int]], advice: str) -> UsageError:
+    """Return an error that lists which ranks have called or passed what."""
+    shown = sorted(ranks.items(), key=operator.itemgetter(1))[:_MOST_SHOWN]
+    listed = "; ".join(f"{show_ranks(who)} {verb} {what}" for what, who in shown)
+    return UsageError(f"the ranks disagree: {listed}. {advice}")
 
 
 def show_ranks(ranks: Sequence[int]) -> str:

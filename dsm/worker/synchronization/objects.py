@@ -1,45 +1,28 @@
-"""Synchronization objects without an owner: semaphores, events, atomics and barriers."""
+"""Synchronization objects without an owner: semaphores, events and atomics."""
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import functools
-import threading
-from collections.abc import Callable
 from itertools import starmap
-from typing import TYPE_CHECKING, Any, SupportsIndex
+from typing import Any, SupportsIndex
 
 from dsm import _native
 from dsm.base import arguments
 from dsm.base.public import public
-from dsm.base.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
+from dsm.base.types import MAX_UNITS, SyncObject
 from dsm.base.units import Duration
-from dsm.errors import DSMError, UsageError, WaitTimeoutError
-from dsm.protocol.wire.calls import ABSENCES_SHIFT, HAS_VALUES, WITH_VALUE, WORD_MASK, Op, Parties, to_signed
-from dsm.worker.discovery.process_tree import multiprocessing_parent
+from dsm.errors import UsageError, WaitTimeoutError
+from dsm.protocol.wire.calls import WORD_MASK, Op, to_signed
 from dsm.worker.runtime import calls
-from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
-from dsm.worker.runtime.deferred import DeferredModule
-from dsm.worker.synchronization.handle import DestroyableHandle, SyncHandle, explain
+from dsm.worker.synchronization.handle import DestroyableHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
-from dsm.worker.synchronization.table import ObjectTable, OpenObject
-
-if TYPE_CHECKING:
-    from dsm.worker.synchronization import contributions
-else:
-    contributions = DeferredModule("dsm.worker.synchronization.contributions")
-
-#: As a barrier's name: the job's barrier, to which this thread brings a value (dsm/_native/common/values.h).
-COLLECTIVE: Any = object()
+from dsm.worker.synchronization.table import OpenObject
 
 # Looked up once, because these lookups take about as long as the calls.
-_party_meet, _call_try = _native.lib.dsm_party_meet, _native.lib.dsm_call_try
+_call_try = _native.lib.dsm_call_try
 _ADD, _ACQUIRE_UNITS, _RELEASE_UNITS = Op.ATOMIC_ADD, Op.SEMAPHORE_ACQUIRE, Op.SEMAPHORE_RELEASE
 #: A timeout starts after these C calls have waited for up to 10 ms, so timeouts below this skip them.
-_LONG_TIMEOUT_S = 1.0
-#: A thread keeps the C state of this many barriers, which is as many as its node can borrow.
-_THREAD_BARRIERS = 256
+LONG_TIMEOUT_S = 1.0
 #: `_call_try` returns an unfinished call up to `_LAST_CALL`, or a signed result plus `_RESULT_ZERO`.
 _LAST_CALL, _RESULT_ZERO = 2**32 - 1, 2**63
 
@@ -143,7 +126,7 @@ class Semaphore(DestroyableHandle):
         self, units: int, token: int, seconds: float | None, stop: calls.Cancellation | None = None
     ) -> bool:
         """Try to get the units in one call into C; leave long waits and errors to `_ask`."""
-        if (seconds is not None and seconds < _LONG_TIMEOUT_S) or stop is not None or not calls.may_acquire():
+        if (seconds is not None and seconds < LONG_TIMEOUT_S) or stop is not None or not calls.may_acquire():
             return self._ask(units, token, seconds, stop, None)
         request = _ACQUIRE_UNITS, self._opened.number, token, units, 0
         outcome: list[int] = []
@@ -373,184 +356,3 @@ def release_memory(fence: SyncObject) -> None:
     """Publish the writes of this node (`Node.release`)."""
     what, meaning = "releasing this node's memory", functools.partial(explain, fence)
     calls.ask(Op.ATOMIC_STORE, fence.object, what=what, brief=True, meaning=meaning)
-
-
-class Barrier(SyncHandle):
-    """A barrier; `Node.barrier` and `Node.reset_barrier` use it.
-
-    Parameters
-    ----------
-    cluster, opened
-        The cluster's id and the barrier.
-    parties
-        What the calling thread stands for.
-    objects
-        Records which ranks took part in the last round.
-    has_value
-        Whether the calling thread brings a value.
-    """
-
-    def __init__(
-        self, cluster: str, opened: OpenObject, parties: Parties, objects: ObjectTable, has_value: bool
-    ) -> None:
-        super().__init__(cluster, opened)
-        self._parties = parties
-        self._objects = objects
-        self._has_value = has_value
-
-    @classmethod
-    def open(cls, objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any) -> Barrier:
-        """Create or open a barrier.
-
-        If `name` is None, open the job's barrier.  If `parties` is None, use the size of the job.
-        """
-        launched, size = attachment.attached.launched, attachment.job_size
-        is_default = parties is None
-        if parties is None:
-            parties = _lone_worker(attachment) if size is None else size
-        count = arguments.check_count(parties, "parties", 1, MAX_PARTIES)
-        has_value = name is COLLECTIVE
-        if name is None or has_value:
-            # A manually started node may serve jobs of different sizes, so each size gets its own barrier.
-            name = JOB_BARRIER if launched else f"{JOB_BARRIER}.{count}"
-        opened = objects.get("barrier", name, count)
-        info = opened.info
-        if info.value != count:
-            raise UsageError(
-                f"cannot use barrier {info.name!r}: it has {info.value} parties, not {count}. Pass the same "
-                "number in every worker, or choose another name"
-            )
-        kind = Parties.THREADS
-        if count == size:
-            if launched and (is_default or info.name == JOB_BARRIER):
-                kind = Parties.RANKS
-            elif is_default or _stands_for_rank(attachment):
-                kind = Parties.PRESUMED_RANKS
-        return cls(attachment.cluster, opened, kind, objects, has_value)
-
-    def wait(self, timeout: float | None, periodic: calls.PeriodicCheck | None = None) -> int:
-        """Wait until all parties have arrived; return the index of this arrival."""
-        return self._wait(thread_token(), timeout, periodic=periodic)
-
-    def finish(self, party: Any, timeout: float | None) -> int:
-        """Like `wait`, for the unfinished call of a `struct dsm_party`."""
-        begun: list[int] = []
-        try:
-            begun.extend(map(_native.lib.dsm_party_take, (party,)))  # one step that cannot be interrupted
-            return self._wait(thread_token(), timeout, begun=begun if begun[0] >= 0 else None)
-        finally:
-            if begun and begun[0] >= 0:
-                calls.abandon((Op.BARRIER_WAIT, self._number, 0, 0, 0), begun, self._what, lambda _: None)
-
-    def new_party(self) -> Any:
-        """Return a `struct dsm_party` for the calling thread."""
-        party = _native.ffi.new("struct dsm_party *")
-        _native.lib.dsm_party_init(party, self._number, thread_token(), self._parties, self._has_value)
-        return party
-
-    @staticmethod
-    async def wait_async(opening: Callable[[], Barrier], timeout: float | None) -> int:
-        """Open a barrier and wait at it, both in a helper thread."""
-        from dsm.worker.synchronization import coroutines
-
-        calls.check_unpinned("waiting at a barrier")
-        token, stop = task_token(), calls.Cancellation()
-        return await coroutines.in_thread(lambda: opening()._wait(token, timeout, stop), stop)
-
-    def _wait(
-        self,
-        token: int,
-        timeout: float | None,
-        stop: calls.Cancellation | None = None,
-        begun: list[int] | None = None,
-        periodic: calls.PeriodicCheck | None = None,
-    ) -> int:
-        what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
-        result = calls.ask(
-            Op.BARRIER_WAIT, self._number, token, self._parties, WITH_VALUE * self._has_value, what=what,
-            timeout=timeout, meaning=self._explain, stop=stop, begun=begun, periodic=periodic,
-        )  # fmt: skip
-        absences, index = divmod(result, 1 << ABSENCES_SHIFT)
-        if self._parties:
-            survivors = self._opened.survivors
-            if absences and absences not in survivors:
-                survivors[absences] = self._fetch_survivors(absences, what)
-            self._objects.last_survivors = survivors[absences] if absences else None
-        if not self._has_value and (self._objects.failures or index & HAS_VALUES):
-            self._forget_collectives()
-        if index & HAS_VALUES and not self._has_value:
-            ranks = self._objects.last_survivors or range(self._info.value)
-            raise contributions.mismatch(contributions.RoundBuffer(self._info.value).read(len(ranks)), ranks)
-        return index & ~HAS_VALUES
-
-    def _forget_collectives(self) -> None:
-        """After a plain round or a reset of the job's barrier, earlier collective calls need not match."""
-        if self.name.startswith(JOB_BARRIER):
-            self._objects.serial = self._objects.failures = 0
-
-    def _fetch_survivors(self, absences: int, what: str) -> tuple[int, ...]:
-        ask = functools.partial(calls.ask, what=what, brief=True, meaning=self._explain)
-        ranks = range(self._info.value)
-        absent = sum(ask(Op.BARRIER_ABSENT, self._number, absences, first) << first for first in ranks[::64])
-        return tuple(rank for rank in ranks if not absent >> rank & 1)
-
-    def reset(self) -> None:
-        """Make the barrier usable again; threads that are currently waiting get `BrokenBarrierError`."""
-        what = f"resetting {self._what}"
-        self._forget_collectives()
-        calls.ask(
-            Op.BARRIER_RESET, self._number, thread_token(), what=what, brief=True, meaning=self._explain
-        )
-
-
-def wait_at_barrier(
-    objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any, timeout: float | None
-) -> int:
-    """Open a barrier and wait at it.
-
-    A repeated call goes straight to C.  This code runs right after a context switch, when each step of
-    Python takes several times as long as usual.
-    """
-    try:
-        last_parties, barrier, party, pins = objects.of_thread.barriers[name]
-    except (KeyError, TypeError):
-        pass
-    else:
-        if parties is last_parties and (timeout is None or timeout >= _LONG_TIMEOUT_S) and not pins:
-            try:
-                index: int = _party_meet(party)
-                if index >= 0:
-                    return index
-                if index == -errno.EINPROGRESS:
-                    return Barrier.finish(barrier, party, timeout)
-            except BaseException:
-                if party.unfinished >= 0:
-                    with contextlib.suppress(DSMError):
-                        barrier.finish(party, 0)
-                raise
-    opened = Barrier.open(objects, attachment, name, parties)
-    party = opened.new_party()
-    index = opened.wait(timeout)
-    if type(parties) is int or (parties is None and attachment.job_size):  # other counts can change
-        if len(objects.of_thread.barriers) >= _THREAD_BARRIERS:
-            objects.of_thread.barriers.clear()
-        objects.of_thread.barriers[name] = parties, opened, party, calls.pins.held
-    return index
-
-
-def _stands_for_rank(attachment: Attachment) -> bool:
-    """Return whether the caller is the main thread of its rank's own process."""
-    is_child = attachment.place.guest or multiprocessing_parent() is not None
-    return not is_child and threading.current_thread() is threading.main_thread()
-
-
-def _lone_worker(attachment: Attachment) -> int:
-    """Return 1 as the size of a job that has no launcher; raise if other workers are attached."""
-    others = attachment.count_workers() - 1
-    if others:
-        workers = "another worker is" if others == 1 else f"{others} other workers are"
-        raise UsageError(
-            f"barrier() needs parties= here: {workers} attached, and the size of this job is not known. "
-            f"{HOW_TO_START}. Alternatively, pass parties="
-        )
-    return 1

@@ -11,10 +11,8 @@ manager counts both references.
 from __future__ import annotations
 
 import contextlib
-import threading
 import weakref
 from collections import OrderedDict, defaultdict
-from typing import Any
 
 from dsm import _native
 from dsm.base import arguments, limits
@@ -33,7 +31,7 @@ _destructions = _native.lib.dsm_worker_destructions
 class OpenObject:
     """An object that this process has opened.  Its handles share this."""
 
-    __slots__ = ("__weakref__", "destructions", "info", "lock", "number", "survivors")
+    __slots__ = ("__weakref__", "destructions", "info", "lock", "number", "round_buffer", "survivors")
 
     def __init__(self, info: SyncObject) -> None:
         self.info = info
@@ -43,6 +41,8 @@ class OpenObject:
         self.lock: OpenObject | None = None
         #: `SyncOpened.destructions` of a destroyable object.
         self.destructions: int | None = None
+        #: See `SyncOpened.round_buffer`.
+        self.round_buffer: int | None = None
         #: For a barrier: the ranks that took part in earlier rounds, by number of the list of absent ranks.
         self.survivors: dict[int, tuple[int, ...]] = {}
 
@@ -62,13 +62,6 @@ class _Reference(weakref.ref[OpenObject]):
     info: SyncObject
 
 
-class _ThreadHandles(threading.local):
-    def __init__(self) -> None:
-        #: For each barrier that this thread has passed lately: its argument `parties`, its handle, its C
-        #: state, and the thread's `calls.pins.held`, which saves a second thread-local lookup.
-        self.barriers: dict[object, tuple[int | None, Any, Any, set[object]]] = {}
-
-
 class ObjectTable:
     """The open objects of one attachment."""
 
@@ -82,17 +75,11 @@ class ObjectTable:
         #: The references whose objects have been collected.
         self._closed: list[_Reference] = []
         self._fence: OpenObject | None = None
-        self.of_thread = _ThreadHandles()
-        #: The ranks that took part in this process's last barrier of all ranks; None if none was absent.
-        self.last_survivors: tuple[int, ...] | None = None
-        #: See the fields of these names in `Contribution`.
-        self.serial = self.failures = 0
 
     def clear(self) -> None:
         """Forget all objects, because this process is a forked child or has closed its node."""
         references, self._references, self._by_name, self._closed = self._references, {}, {}, []
         self._recent.clear()
-        self.of_thread = _ThreadHandles()
         for reference in list(references.values()):
             if (opened := reference()) and opened.info.is_transient:
                 opened.number = 0
@@ -167,13 +154,17 @@ class ObjectTable:
         reference = _Reference(opened, self._closed.append)
         reference.info = info
         self._references[id(reference)] = reference
-        opened.info, opened.number = info, info.object
+        opened.info, opened.number, opened.round_buffer = info, info.object, reply.round_buffer
         self._by_name[info.kind, info.name] = reference
-        while len(self._closed) >= _CLOSE_BATCH:
-            self._report_closed()
+        self.report_closed(_CLOSE_BATCH)
         return opened
 
-    def _report_closed(self) -> None:
+    def report_closed(self, fewest: int = 1) -> None:
+        """Report closed objects to the manager, as long as there are at least this many."""
+        while len(self._closed) >= fewest:
+            self._report_batch()
+
+    def _report_batch(self) -> None:
         numbers = []
         with contextlib.suppress(IndexError):  # another thread has taken the rest
             for _ in range(_CLOSE_BATCH):

@@ -69,7 +69,7 @@ def test_a_timeout_ends_the_transfer_with_a_stopped_rank(two):
 
 def miss_a_result(node, step):
     with (
-        mock.patch(f"dsm.worker.collectives.{step}", side_effect=KeyboardInterrupt),
+        mock.patch(f"dsm.worker.{step}", side_effect=KeyboardInterrupt),
         pytest.raises(KeyboardInterrupt),
     ):
         total(node, 1)
@@ -87,7 +87,9 @@ def test_after_unequal_failures_the_ranks_must_agree_where_they_are(two, agrees)
     assert two.all(total) == [3, 3]
 
 
-@pytest.mark.parametrize("step", ["rounds.RoundBuffer.read", "operations.fold"])
+@pytest.mark.parametrize(
+    "step", ["synchronization.contributions.RoundBuffer.read", "collectives.leaves.fold"]
+)
 def test_a_repeated_call_does_not_join_the_next_call_of_the_others(two, step):
     two.workers[1].start(miss_a_result, step)
     assert two.workers[0].call(total, 1) == 3
@@ -110,6 +112,12 @@ def continue_without_rank_1(node):
     with pytest.raises(dsm.BrokenBarrierError, match="rank 1 has died"):
         node.broadcast(root=1)
     assert node.allreduce(sum(node.tasks(10))) == 45
+    assert [each and len(each) for each in node.alltoall([bytes(LARGE)] * 3)] == [LARGE, None, LARGE]
+    assert node.gather(node.rank, 2) == ([0, None, 2] if node.rank else None)
+    assert node.split(0).ranks == (0, 2)
+    for call in node.gather, node.scatter:
+        with pytest.raises(dsm.BrokenBarrierError, match="rank 1 has died"):
+            call(range(3), 1)
 
 
 @pytest.mark.parametrize(

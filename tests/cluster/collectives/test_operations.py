@@ -10,8 +10,7 @@ import pytest
 
 import dsm
 from dsm.testing import Cluster
-from dsm.worker.collectives.tasks import chunks
-from dsm.worker.files import progress
+from dsm.worker.collectives import channels, encoding
 from helpers.waiting import wait_until
 
 LARGE = 100_000
@@ -87,23 +86,38 @@ def test_each_operation_orders_memory(options):
     with Cluster(nodes=2, workers=2, **options) as cluster:
         for call in "allreduce(1)", "allreduce(np.ones(LARGE))", "broadcast(1)", "allgather(bytes(LARGE))":
             cluster.all(write_between, f"node.{call}")
+        for call in "alltoall([bytes(LARGE)] * 4)", "gather(1)", "scatter(range(4))", "split(0).allreduce(1)":
+            cluster.all(write_between, f"node.{call}")
         cluster.all(write_between, "list(node.tasks(9))")
 
 
 MISMATCHES = [
-    ("node.allreduce(1)", "node.broadcast(1)", "rank 0 called allreduce(a number, 'sum'); ranks 1, 2"),
-    ("node.allreduce(1, 'min')", "node.allreduce(1)", "rank 0 called allreduce(a number, 'min')"),
-    ("node.allreduce(np.ones(LARGE))", "node.allreduce([1])", "allreduce(an array of shape (1,), 'sum')"),
+    ("node.allreduce(1)", "node.broadcast(1)", "rank 0 called allreduce(op='sum'); ranks 1, 2"),
+    ("node.allreduce(1, 'min')", "node.allreduce(1)", "rank 0 called allreduce(op='min')"),
+    ("node.allreduce(1, min)", "node.allreduce(1, 'min')", "rank 0 called allreduce(function 'min')"),
+    ("node.allreduce(np.ones(LARGE))", "node.allreduce([1])", "passed an array of shape (1,)"),
+    ("node.allreduce({'a': [1, 2]})", "node.allreduce({'a': [1]})", "shape (2,) at ['a']"),
+    ("node.allreduce({'a': 1})", "node.allreduce({'b': 1})", "rank 0 passed a dict with the keys ['a']"),
+    ("node.allreduce([np.ones(2), 1])", "node.allreduce(np.ones(2))", "rank 0 passed a list of 2 items"),
+    ("node.allreduce(threading.Lock())", "node.allreduce(1)", "Pass a value that can be pickled"),
+    ("node.allreduce(np.ones(2), max)", "node.allreduce(np.ones(2), max)", "truth value of an array"),
+    ("node.gather(1, 1)", "node.gather(1)", "rank 0 called gather(root=1)"),
+    ("node.scatter([1])", "node.scatter()", "cannot call scatter() with 1 items"),
+    ("node.scatter(iter(int, 1))", "node.scatter()", "with more items"),
+    ("node.alltoall({0: 1})", "node.alltoall(range(node.size))", "Pass a list with one item for each"),
+    ("node.alltoall([threading.Lock()] * node.size)", "node.alltoall(range(node.size))", "cannot pickle"),
+    ("node.split([1])", "node.split(1)", "color is [1]"),
+    ("node.split(1, np.nan)", "node.split(1)", "key is nan"),
+    ("list(node.tasks(4, chunk=0))", "list(node.tasks(4))", "chunk is 0"),
     ("node.broadcast(1, 1)", "node.broadcast(1)", "rank 0 called broadcast(root=1)"),
     ("node.barrier()", "node.allgather(1)", "rank 0 called barrier()"),
     ("node.allgather(bytes(LARGE))", "node.barrier()", "rank 0 called allgather()"),
     ("list(node.tasks(3))", "list(node.tasks(4))", "rank 0 called tasks(3)"),
     ("list(node.tasks(-1))", "list(node.tasks(4))", "the number of tasks is -1"),
     ("node.allreduce(1, 'mean')", "node.allreduce(1)", "op is 'mean'"),
-    ("node.allreduce('a')", "node.allreduce(1)", "cannot compute the sum of values of dtype"),
-    ("node.allreduce(np.ma.masked)", "node.allreduce(1)", "it has masked values"),
+    ("node.allreduce(['a'])", "node.allreduce(1)", "cannot compute the sum of values of dtype"),
+    ("node.allreduce(None)", "node.allreduce(1)", "cannot combine values of type NoneType and int"),
     ("node.allreduce(1, timeout=-1)", "node.allreduce(1)", "timeout is -1"),
-    ("node.allreduce(type('Series', (), {'reindex': 0})())", "node.allreduce(1)", "its labels or units"),
     ("node.broadcast(1, 9)", "node.broadcast(1)", "root is 9"),
     ("node.broadcast(threading.Lock())", "node.broadcast()", "cannot pickle"),
 ]
@@ -125,7 +139,7 @@ def call_from_two_threads(node):
         return node.allreduce(1)
     thread = threading.Thread(target=node.allreduce, args=[1])
     thread.start()
-    wait_until(lambda: node._collectives()._in_use)
+    wait_until(lambda: node._collectives().process.is_in_call)
     with pytest.raises(dsm.UsageError, match="already in one"):
         node.allreduce(100)
     go.set()
@@ -178,44 +192,57 @@ def test_part_refuses_bad_arguments(two, arguments):
     assert isinstance(two.workers[0].call(evaluate, f"node.part({arguments})"), dsm.UsageError)
 
 
-def test_chunks_shrink_to_single_tasks():
-    sizes = list(map(len, chunks(10**6, 4)))
-    assert sizes == sorted(sizes, reverse=True) and sizes[-4:] == [1] * 4 and len(sizes) < 200
-
-
-def run_with_a_slow_first_task(node):
-    """The first task lasts until the bar shows that all other chunks are done."""
-    lines, shown = [], node.event("the bar has appeared")
-
-    def draw(line):
-        lines.append(line)
-        if line.endswith("70 of 80"):
-            shown.set()
-
-    with (
-        mock.patch.dict(os.environ, DSM_PROGRESS="on"),
-        mock.patch.multiple(progress, _draw=draw, _DELAY_S=0),
-    ):
-        return len([task for task in node.tasks(80) if task or shown.wait(20)]), lines
-
-
-def test_a_slow_rank_gets_fewer_tasks_and_one_bar_counts_those_of_all_ranks(two):
-    counts, (lines, others) = zip(*two.all(run_with_a_slow_first_task), strict=True)
-    assert sorted(counts) == [10, 70]
-    assert any(line.endswith("70 of 80") for line in lines) and not others
-
-
-def leave_the_loop(node):
-    for task in node.tasks(50):
-        if task == 0:
-            break
-    node.barrier()
-
-
-def test_leaving_the_loop_is_reported_and_does_not_affect_the_next_loop(two):
-    assert all("the end of its loop" in str(error) for error in two.all(evaluate, "leave_the_loop(node)"))
-    assert sum(two.all(evaluate, "sum(node.tasks(50))")) == sum(range(50))
-
-
 def test_bit_masks_can_be_wider_than_a_word(two):
     assert two.all(evaluate, "node.allreduce(1 << 63 + node.rank, np.bitwise_or)") == [3 << 63] * 2
+
+
+def sizes_for(kind, sender, receiver):
+    return {"small": 3, "large": LARGE + sender, "mixed": LARGE * (sender % 2) * receiver}[kind]
+
+
+def route_arrays(node, kind):
+    def block(sender, receiver):
+        return np.full(sizes_for(kind, sender, receiver), 10 * sender + receiver)
+
+    def check(found, pairs):
+        assert all(np.array_equal(array, block(*pair)) for array, pair in zip(found, pairs, strict=True))
+        assert all(array.flags.writeable for array in found)
+
+    rank, ranks = node.rank, range(node.size)
+    check(node.alltoall(block(rank, other) for other in ranks), [(other, rank) for other in ranks])
+    for root in ranks:
+        gathered = node.gather(block(rank, root), root)
+        check(gathered or [], [(other, root) for other in ranks if rank == root])
+        assert (gathered is None) == (rank != root)
+        check([node.scatter([block(root, other) for other in ranks], root)], [(root, rank)])
+
+
+@pytest.mark.parametrize("cluster", [(1, 1), (1, 3), (2, 2), (3, 1)], indirect=True, ids=str)
+@pytest.mark.parametrize("kind", ["small", "large", "mixed"])
+def test_each_object_reaches_only_its_receiver(cluster, kind):
+    cluster.all(route_arrays, kind)
+
+
+def count_sent_bytes(node, expression):
+    node.alltoall([bytes(LARGE)] * node.size)
+    sent, send = [], channels._send
+    with mock.patch.object(channels, "_send", lambda *given: sent.append(send(*given)) or sent[-1]):
+        evaluate(node, expression)
+    return round(sum(sent) / (8 * LARGE), 2)
+
+
+@pytest.mark.parametrize(
+    ("expression", "arrays"),
+    [
+        ("node.alltoall(np.ones((4, LARGE)))", [3] * 4),
+        ("node.gather(np.ones(LARGE), 2)", [1, 1, 0, 1]),
+        ("node.scatter(np.ones((4, LARGE)), 2)", [0, 0, 3, 0]),
+        ("node.allreduce({'a': (np.ones(LARGE) if node.rank else 0, 5)})", [2, 1, 2, 1]),
+    ],
+)
+def test_large_arrays_take_no_detour(four, expression, arrays):
+    assert four.all(count_sent_bytes, expression) == arrays
+
+
+def test_small_arrays_travel_inside_their_pickle():
+    assert len(encoding.pickled([np.ones(3) for _ in range(1000)] + [np.ones(LARGE)])) == 2

@@ -39,12 +39,14 @@ static bool expects(struct dsm_local_barrier *local_barrier, uint64_t state, uin
 static void collect_values(struct dsm_local_barriers *all, struct dsm_local_barrier *local_barrier, uint64_t state,
                            uint16_t waiter) {
   if (load_relaxed(&local_barrier->offered) != tag_of(round_of(state))) return;
-  uint32_t used = 0;
+  struct dsm_round_buffer *buffer = dsm_round_buffer_at(all, load_acquire(&local_barrier->buffer_offset));
+  uint32_t used = 0, room = load_acquire(&local_barrier->buffer_room);
+  /* This thread may have been stopped for so long that the local barrier now belongs to another tree barrier. */
+  if (load_ordered(&local_barrier->state) != state) return;
   for (uint32_t left = count_of(state) + 1; left--; waiter = seat_of(all, waiter)->previous) {
-    if (seat_of(all, waiter)->has_value)
-      used = dsm_value_append(all, waiter / DSM_SLOTS, all->round_buffer.bytes, used, DSM_ROUND_BYTES);
+    if (seat_of(all, waiter)->has_value) used = dsm_value_append(all, waiter / DSM_SLOTS, buffer->bytes, used, room);
   }
-  if (used) all->round_buffer.length = used; /* otherwise, the tag is from before the round wrapped around */
+  if (used) buffer->length = used; /* otherwise, the tag is from before the round wrapped around */
   store_relaxed(&local_barrier->collected, used ? tag_of(round_of(state)) : 0);
 }
 
@@ -103,11 +105,13 @@ void dsm_local_barrier_restart(struct dsm_local_barriers *all, uint32_t object) 
 }
 
 void dsm_local_barrier_open(struct dsm_local_barriers *all, uint32_t object, uint32_t quota, const uint8_t *kinds,
-                            int is_local) {
+                            int is_local, uint32_t buffer_offset, uint32_t buffer_room) {
   struct dsm_local_barrier *local_barrier = local_barrier_of(all, object);
   store_release(&local_barrier->object, object);
   store_release(&local_barrier->quota, quota);
   store_release(&local_barrier->is_local, is_local != 0);
+  store_release(&local_barrier->buffer_offset, buffer_offset);
+  store_release(&local_barrier->buffer_room, buffer_room);
   for (uint32_t worker = 0; worker < DSM_WORKERS; worker++) store_release(&local_barrier->kinds[worker], kinds[worker]);
   dsm_local_barrier_restart(all, object);
 }

@@ -122,7 +122,7 @@ static void number_parties(struct dsm_tree *tree, uint32_t total) {
 }
 
 static void complete_round(struct dsm_tree *tree, uint32_t value_bytes) {
-  if (value_bytes) dsm_round_buffer_write(tree->local_barriers, tree->values, value_bytes);
+  if (value_bytes) dsm_round_buffer_write(tree->round_buffer, tree->values_room, tree->values, value_bytes);
   tree->completed_bytes = value_bytes;
   tree->gathered_bytes = 0;
   tree->round++;

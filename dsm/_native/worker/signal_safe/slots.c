@@ -343,9 +343,9 @@ void dsm_value_write(const char *value, uint32_t length) {
   memcpy(own->bytes, value, length);
 }
 
-uint32_t dsm_round_buffer_read(char *to, uint32_t room) {
+uint32_t dsm_round_buffer_read(uint32_t offset, char *to, uint32_t room) {
   if (!dsm_worker_runs()) return 0;
-  const struct dsm_round_buffer *round_buffer = &dsm_worker.node->local_barriers.round_buffer;
+  const struct dsm_round_buffer *round_buffer = dsm_round_buffer_at(&dsm_worker.node->local_barriers, offset);
   uint32_t length = *(const volatile uint32_t *)&round_buffer->length;
   if (length > room) return 0;
   memcpy(to, round_buffer->bytes, length);

@@ -1,0 +1,157 @@
+"""How `tasks` sizes its chunks, and how all ranks leave its loop."""
+
+import os
+import sys
+from unittest import mock
+
+import pytest
+
+import dsm
+from dsm.worker.collectives.tasks import next_chunk
+from dsm.worker.files import progress
+from helpers.waiting import wait_until
+
+
+def test_chunks_grow_only_while_tasks_are_quick_and_many_remain():
+    assert next_chunk(1, 1.0, 10**6, 4) == 1
+    assert next_chunk(100, 1e-6, 10**6, 4) == 400
+    assert next_chunk(100, 0.1, 10**6, 4) == 50
+    assert next_chunk(100, 1e-6, 40, 4) == 2
+
+
+def run_with_a_slow_first_task(node):
+    """The first task lasts until the bar shows that all others are done."""
+    lines, shown = [], node.event("the bar has appeared")
+
+    def draw(line):
+        lines.append(line)
+        if line.endswith("79 of 80"):
+            shown.set()
+
+    with (
+        mock.patch.dict(os.environ, DSM_PROGRESS="on"),
+        mock.patch.multiple(progress, _draw=draw, _DELAY_S=0),
+    ):
+        return len([task for task in node.tasks(80) if task or shown.wait(20)]), lines
+
+
+def test_a_slow_rank_gets_fewer_tasks_and_one_bar_counts_those_of_all_ranks(two):
+    counts, (lines, others) = zip(*two.all(run_with_a_slow_first_task), strict=True)
+    assert sorted(counts) == [1, 79]
+    assert any(line.endswith("79 of 80") for line in lines) and not others
+
+
+def draw(node, count, chunk=None):
+    return list(node.tasks(count, chunk=chunk))
+
+
+def test_a_chunk_stays_on_one_rank(four):
+    drawn = four.all(draw, 95, 10)
+    assert sorted(task for tasks in drawn for task in tasks) == list(range(95))
+    assert all(task - task % 10 in tasks for tasks in drawn for task in tasks)
+
+
+def by_break(node, tasks, found):
+    for task in tasks():
+        if task == 500:
+            found[0] = 7
+            break
+
+
+def by_return(node, tasks, found):
+    for task in tasks():
+        if task == 500:
+            found[0] = 7
+            return
+
+
+def by_close(node, tasks, found):
+    for task in (iterator := tasks()):
+        if task == 500:
+            found[0] = 7
+            break
+    iterator.close()
+
+
+def by_closing_a_generator(node, tasks, found):
+    def forward():
+        for task in tasks():  # noqa: UP028
+            yield task
+
+    by_break(node, forward, found)
+
+
+def search(node, leave, chunk):
+    found = node.array(f"found {leave.__name__} {chunk}", 1, consistency="release")
+    leave(node, lambda: node.tasks(2**62, chunk=chunk), found)
+    return found[0]
+
+
+@pytest.mark.parametrize("chunk", [None, 10**12])
+@pytest.mark.parametrize("leave", [by_break, by_return, by_close, by_closing_a_generator])
+def test_one_rank_ends_the_loop_for_all_and_it_ends_like_a_barrier(four, leave, chunk):
+    assert four.all(search, leave, chunk) == [7] * 4
+    assert sum(map(sum, four.all(draw, 50))) == sum(range(50))
+
+
+def fail_in_a_task(node, failure):
+    try:
+        for task in node.tasks(2**62):
+            if task == 20:
+                eval(failure, {"sys": sys})
+    except BaseException as error:
+        return error
+    return None
+
+
+@pytest.mark.parametrize(
+    ("failure", "kind", "text"),
+    [
+        ("1 / 0", ZeroDivisionError, "ZeroDivisionError: division by zero"),
+        ("sys.exit(3)", SystemExit, "Exit: 3"),
+    ],
+)
+def test_the_other_ranks_learn_of_an_exception(four, failure, kind, text):
+    errors = four.all(fail_in_a_task, failure)
+    (rank,) = [rank for rank, error in enumerate(errors) if type(error) is kind]
+    for error in errors[:rank] + errors[rank + 1 :]:
+        assert (
+            type(error) is dsm.BrokenBarrierError
+            and f"rank {rank} raised" in str(error)
+            and text in str(error)
+        )
+    assert sum(map(sum, four.all(draw, 50))) == sum(range(50))
+
+
+def break_or_fail(node):
+    both = node.atomic("ranks in a task")
+    try:
+        for _ in node.tasks(100):
+            both.fetch_add()
+            wait_until(lambda: both.load() == 2)
+            if node.rank:
+                raise KeyError("missing")
+            break
+        both.load()
+    except (KeyError, dsm.BrokenBarrierError) as error:
+        return str(error)
+    return None
+
+
+def test_a_rank_that_breaks_learns_of_an_exception_too(two):
+    assert all("'missing'" in message for message in two.all(break_or_fail))
+
+
+def keep_the_iterator(node):
+    iterator = node.tasks(50)
+    for task in iterator:
+        if task == 0:
+            break
+    node.barrier()
+
+
+def test_an_iterator_that_outlives_its_loop_is_reported_and_does_not_affect_the_next_one(two):
+    for future in [worker.start(keep_the_iterator) for worker in two.workers]:
+        with pytest.raises(dsm.UsageError, match="the end of its loop"):
+            future.result()
+    assert sum(map(sum, two.all(draw, 50))) == sum(range(50))
