@@ -116,7 +116,8 @@ class PlanningNode(FastNode):
         number, page, pages, _ = self.draw_access()
         if region := self.engine.regions.get(number):
             flags = self.random.choice((0, Flag.WRITE, Flag.FRESH))
-            self.predictor.queued[0] = number, flags, page, min(page + pages, region.table.pages)
+            purpose = lib.FOR_CHUNK if page % 2 else lib.FOR_READ_AHEAD
+            self.predictor.queued[0] = number, flags, purpose, page, min(page + pages, region.table.pages)
             self.predictor.queued_count = 1
 
     def _announce_pages(self, worker: int) -> None:

@@ -48,7 +48,8 @@ class Node:
 
     def read_ahead(self, page, count, flags=0):
         predictor = self.handover.predictor.native
-        predictor.queued[0], predictor.queued_count = (1, flags, page, page + count), 1
+        predictor.queued[0] = 1, flags, lib.FOR_READ_AHEAD, page, page + count
+        predictor.queued_count = 1
         lib.dsm_predictor_advance(predictor, 0)
 
     def snapshot(self):

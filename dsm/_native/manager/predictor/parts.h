@@ -10,9 +10,6 @@
 typedef struct dsm_predictor predictor_t;
 typedef struct dsm_planned_run run_t;
 
-/* The `purpose` of a request.  An announcement adds its waiter. */
-enum { FOR_FAULT, FOR_READ_AHEAD, FOR_CHUNK, FOR_PLAN, FOR_ANNOUNCEMENT };
-
 #define REPORTED_MISSES 64 /* Python reads so many together, because each call evicts the fast path from the caches */
 
 static inline uint8_t *notes_of(const region_t *region) { return region->read_ahead->notes; }

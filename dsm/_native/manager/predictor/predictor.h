@@ -92,6 +92,9 @@ struct dsm_announcement {
 
 /* ---- the predictor ---- */
 
+/* The `purpose` of a request.  An announcement adds its waiter. */
+enum { FOR_FAULT, FOR_READ_AHEAD, FOR_CHUNK, FOR_PLAN, FOR_ANNOUNCEMENT };
+
 /* Pages that read-ahead has guessed, and that have not been requested yet. */
 struct dsm_queued_guess {
   uint32_t region, flags, purpose;
