@@ -34,6 +34,7 @@ def test_the_simulator_drives_only_the_protocols(imports):
 
 def test_only_commands_and_plugins_import_extras(imports):
     exempt = ("dsm.cli", "dsm.dashboard", "dsm.bench", "dsm.dask", "dsm.ray", "dsm.system.tls.certificates")
+    exempt += ("dsm.worker.compat.numba_groups",)  # numba loads it
     packages = {
         imported.partition(".")[0]
         for module in imports

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from dsm.worker.collectives import groups, operations, parts
     from dsm.worker.collectives import tasks as tasks_module
 else:
+    groups = DeferredModule("dsm.worker.collectives.groups")
+    operations = DeferredModule("dsm.worker.collectives.operations")
     parts = DeferredModule("dsm.worker.collectives.parts")
     tasks_module = DeferredModule("dsm.worker.collectives.tasks")
 

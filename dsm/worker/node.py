@@ -77,6 +77,7 @@ else:
     npy = DeferredModule("dsm.worker.files.npy")
     numpy_heap = DeferredModule("dsm.worker.heaps.numpy_memory")
     groups = DeferredModule("dsm.worker.collectives.groups")
+    operations = DeferredModule("dsm.worker.collectives.operations")
     page_table = DeferredModule("dsm.worker.arrays.page_table")
     pickling = DeferredModule("dsm.worker.arrays.pickling")
     rows = DeferredModule("dsm.worker.arrays.rows")

@@ -13,11 +13,11 @@ from dsm.protocol.coherence.prefetch import planner
 from dsm.protocol.coherence.release.intervals import Log
 from dsm.protocol.memory import addresses
 from dsm.protocol.memory.lease_table import LeaseTable
-from dsm.worker.synchronization import objects
+from dsm.worker.synchronization import barriers
 
 _ENTRIES = 8
 
-limits.RECENT_SYNC_OBJECTS = objects._THREAD_BARRIERS = _ENTRIES
+limits.RECENT_SYNC_OBJECTS = barriers._THREAD_BARRIERS = _ENTRIES
 leases._SAVED_ENDINGS = requests.CLEAN_UP_EACH = _ENTRIES
 addresses.QUARANTINED_REGIONS = planner._MEMORY_GRANTS = 8 * _ENTRIES
 embedded.UNPACKED_REGIONS = 3  # so that a round needs only a few arrays to reach an arena

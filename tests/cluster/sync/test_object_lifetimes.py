@@ -12,7 +12,7 @@ import dsm
 from dsm.base import limits
 from dsm.inspection import ask_status
 from dsm.testing import Cluster
-from dsm.worker.synchronization import objects, table
+from dsm.worker.synchronization import barriers, table
 from helpers.companies import kill_node, wait_protected
 from helpers.etcd import needs_etcd
 from helpers.waiting import wait_until
@@ -21,7 +21,7 @@ _serial = itertools.count()
 
 
 def shrink_caches(node):
-    limits.RECENT_SYNC_OBJECTS = table._CLOSE_BATCH = objects._THREAD_BARRIERS = 1
+    limits.RECENT_SYNC_OBJECTS = table._CLOSE_BATCH = barriers._THREAD_BARRIERS = 1
 
 
 @pytest.fixture(scope="module", params=[0, 1], ids=["plain", "replicas"])

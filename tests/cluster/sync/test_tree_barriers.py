@@ -16,7 +16,7 @@ from dsm.base.limits import BARRIER_STREAK
 from dsm.base.types import JOB_BARRIER
 from dsm.inspection import ask_status
 from dsm.testing import Cluster
-from dsm.worker.synchronization import objects
+from dsm.worker.synchronization import barriers
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("home_based")
@@ -120,7 +120,7 @@ def be_interrupted_after_c(node, name, parties):
         lib.dsm_party_meet(party)
         raise KeyboardInterrupt
 
-    with mock.patch.object(objects, "_party_meet", arrive_and_raise), pytest.raises(KeyboardInterrupt):
+    with mock.patch.object(barriers, "_party_meet", arrive_and_raise), pytest.raises(KeyboardInterrupt):
         node.barrier(name, parties)
 
 

@@ -119,7 +119,7 @@ def test_a_death_affects_every_object_that_the_worker_used():
 
 
 def test_the_numbers_of_operations_are_stable():
-    assert [op.value for op in Op] == [*range(16, 20), *range(32, 55)]
+    assert [op.value for op in Op] == [*range(16, 20), *range(32, 56)]
     assert max(SyncKind) < 16, "replies and notices share the kind byte with operations"
 
 

@@ -207,7 +207,7 @@ def test_a_first_use_after_imports_have_shut_down_says_what_to_do(run):
 
 
 def test_annotations_with_deferred_types_can_be_resolved():
-    methods = {name: each for name, each in vars(dsm.Node).items() if callable(each)}
+    methods = {name: each for name, each in (vars(dsm.Group) | vars(dsm.Node)).items() if callable(each)}
     hints = {name: typing.get_type_hints(method) for name, method in methods.items()}
     assert hints["heap"]["return"] is dsm.Heap
 
