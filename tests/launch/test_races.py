@@ -347,7 +347,9 @@ assert table[:, :2].sum() == 2 * (4096 + 2000)
 
 SPARSE_UPDATES = """
 table = node.array("table", (80_000, 64), "i8")
-table[node.part(table)] = 1
+for filler in range(node.size):  # no rank may claim the next one's part
+    table[node.part(table) if filler == rank else slice(0)] = 1
+    node.barrier()
 draws = np.random.default_rng(0).permutation(80_000)[: 20 * node.size * 500].reshape(20, node.size, 500)
 for step, rows in enumerate([*draws, *draws[:, ::-1]]):
     node.barrier()

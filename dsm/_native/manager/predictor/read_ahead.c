@@ -118,8 +118,10 @@ static bool is_short_step(const struct call *call, stream_t *stream, uint64_t mi
 /* A scan passes over the pages that the node has.  One that writes can lose its latest page to another writer. */
 static bool is_next(const struct call *call, stream_t *stream) {
   uint64_t first = stream->low >> call->record->page_shift, last = stream->high >> call->record->page_shift;
-  if (call->page <= first || call->page < last + !stream->write || call->page > stream->end + SKIPPED_PAGES)
-    return false;
+  /* A first write can open a whole block.  Taken for a stride, that would claim blocks all over other nodes' parts. */
+  uint64_t skipped = stream->write && !call->miss.was_here ? call->record->chunk_pages : 0;
+  if (skipped < SKIPPED_PAGES) skipped = SKIPPED_PAGES;
+  if (call->page <= first || call->page < last + !stream->write || call->page > stream->end + skipped) return false;
   uint64_t next = stream->end;
   while (next < call->page && has_access(call, next)) next++;
   return next >= call->page || is_short_step(call, stream, call->page - next, call->miss.offset - stream->high);
