@@ -183,6 +183,9 @@ class _ThreadHost(SimulatedHost):
     def maybe_begin(self) -> None:
         """Start no calls of imaginary threads."""
 
+    def is_cancelled(self, batch: Batch) -> bool:
+        return False
+
     def try_remote(self, what: tuple, offset: int) -> None:
         thread, region, _, write = what
         pieces = np.array([(offset, 0, 8, 0)], PIECE)
