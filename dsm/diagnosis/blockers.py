@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from dsm.base.text import join_numbers, seconds
-from dsm.base.types import JOB_BARRIER
+from dsm.base.types import GROUP_PREFIX, JOB_BARRIER
 from dsm.protocol.wire.monitoring.status import (
     STOPPED,
     ClusterStatus,
@@ -149,6 +149,8 @@ class ClusterView:
             )
         if wait.kind == "barrier" and self.object_name(wait) == JOB_BARRIER:
             return "the job's barrier"
+        if wait.kind == "barrier" and self.object_name(wait).startswith(GROUP_PREFIX):
+            return "a group's barrier"
         if wait.kind in ("open", "destroy"):
             operation = "opening" if wait.kind == "open" else "destroying"
             return f"{operation} region {wait.object or repr(wait.name)}"
@@ -228,6 +230,7 @@ class Blockers:
         if len(candidates) > missing:
             return  # the status does not show which of these workers use the barrier
         name = "the job's barrier" if barrier.name == JOB_BARRIER else f"barrier {barrier.name!r}"
+        name = "its group's barrier" if barrier.name.startswith(GROUP_PREFIX) else name
         first = max((party.since_s for party in barrier.waiting), default=0.0)
         arrived = f"{len(barrier.waiting)} of {barrier.value} have arrived, the first {seconds(first)} ago"
         deed = f"has not reached {name} ({arrived})"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
@@ -84,7 +85,7 @@ class Group:
     def split(self, color: Any, key: float | None = None, *, timeout: Duration | None = None) -> Group | None:
         """Divide the ranks into groups, and return this rank's.  All ranks must call this method.
 
-        Groups work independently of each other.  A group is closed once the program has no reference to it.
+        Groups work independently of each other.  Each call closes those that are no longer referenced.
 
         Parameters
         ----------
@@ -315,6 +316,8 @@ class Group:
     @property
     def _numba_type_(self) -> Any:
         """Numba reads this to find the type of an argument."""
+        if "numba" not in sys.modules:  # `inspect.getmembers` reads every property
+            raise AttributeError("_numba_type_")
         from dsm.worker.compat import numba_groups
 
         return numba_groups.GROUP

@@ -221,7 +221,7 @@ def test_the_race_check_finds_nothing(name, tmp_path, monkeypatch):
     launcher = [sys.executable, "-m", "dsm", "run", "--check-races", "-n", "2", "--nodes", "2"]
     program = [str(EXAMPLES / f"{name}.py"), *arguments(largest(name)), *consistency(name, "release")]
     done = subprocess.run([*launcher, *program], cwd=tmp_path, capture_output=True, text=True, timeout=90)
-    closing = "nothing to check" if name == "gene_pool" else "no race found"  # it uses versioned pages
+    closing = "nothing to check" if name in ("gene_pool", "spectral") else "no race found"  # no shared arrays
     assert re.fullmatch(f"dsm run: {closing}.*\n", done.stderr), done.stderr
     assert done.returncode == 0
 

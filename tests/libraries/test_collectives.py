@@ -55,6 +55,17 @@ def test_errors_and_interrupts_end_compiled_code(run):
             forever(node, "min" if node.rank else "max")
         with pytest.raises(numba.TypingError, match="Pass it as an argument"):
             numba.njit(lambda: node.barrier())()
+
+        @numba.njit
+        def survive(node, value, op):
+            try:
+                return node.allreduce(value, op)
+            except Exception:
+                return -1
+
+        assert [survive(node, 1, "min" if node.rank else "max") for _ in range(20)] == [-1] * 20
+        assert survive(node, 0.75 if node.rank else 0, "max") == (0.75 if node.rank else -1)
+        assert survive(node, 2**62, "sum") == -1
         signal.signal(signal.SIGALRM, signal.default_int_handler)
         signal.setitimer(signal.ITIMER_REAL, 0.1 * (node.rank == 0))
         with pytest.raises(dsm.BrokenBarrierError if node.rank else KeyboardInterrupt):

@@ -96,7 +96,7 @@ class Team:
         self._actions += 1
         barriers = self._collectives.barriers
         if barriers.failures:  # as after a plain barrier, earlier collective calls need not match
-            barriers.serial = barriers.failures = 0
+            barriers.forget_collectives()
         gathered = self._collectives.share(_CALL, data, None, periodic)
         before, self.ranks = self.ranks, tuple(gathered)
         if self.ranks != before:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import numbers
 import os
@@ -14,11 +15,12 @@ from dsm.base import arguments
 from dsm.base.limits import MAX_COLLECTIVE_RANKS
 from dsm.base.types import GROUP_PREFIX
 from dsm.base.units import Duration
-from dsm.errors import LimitError, UsageError
+from dsm.errors import DSMError, LimitError, UsageError
 from dsm.protocol.wire import control
 from dsm.worker.collectives.operations import Collectives, Process
 from dsm.worker.collectives.rounds import RanksLostError, Rounds
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
+from dsm.worker.synchronization import Atomic
 from dsm.worker.synchronization.barriers import Barriers, GroupBarriers
 from dsm.worker.synchronization.table import ObjectTable
 
@@ -47,7 +49,7 @@ class Groups:
             self._process, barriers, attachment.rank if size > 1 else 0, tuple(range(size))
         )
         #: The other groups.  The next `split` closes unused ones; a finalizer would swallow Ctrl-C.
-        self._split: dict[weakref.ref[Collectives], tuple[Rounds, Barriers]] = {}
+        self._split: dict[weakref.ref[Collectives], tuple[Rounds, Barriers, list[Atomic]]] = {}
 
     def split(
         self, parent: Collectives, color: Any, key: Any, timeout: Duration | None
@@ -85,15 +87,18 @@ class Groups:
         opened = self._objects.request(control.OpenSync("barrier", name, len(job_ranks)))
         barriers = GroupBarriers(self._objects, self._process.attachment, opened)
         group = Collectives(self._process, barriers, rank, job_ranks)
-        self._split[weakref.ref(group)] = group.rounds, barriers
+        self._split[weakref.ref(group)] = group.rounds, barriers, [] if rank else group.atomics
         barriers.open(None, None).join(rank, job_ranks[rank])
         return group
 
     def _close_unused(self) -> None:
         for unused in [each for each in self._split if each() is None]:
-            rounds, barriers = self._split.pop(unused)
+            rounds, barriers, atomics = self._split.pop(unused)
             rounds.disconnect()
             barriers.clear()
+            for atomic in atomics:
+                with contextlib.suppress(DSMError):  # its home may have died
+                    atomic.destroy()
         self._objects.report_closed()
 
     def close(self) -> None:
@@ -108,9 +113,9 @@ class Groups:
             rounds.abandon()
 
     def _clear(self) -> list[Rounds]:
-        for _, barriers in self._split.values():
+        for _, barriers, _ in self._split.values():
             barriers.clear()
-        return [self.job.rounds, *(rounds for rounds, _ in self._split.values())]
+        return [self.job.rounds, *(rounds for rounds, *_ in self._split.values())]
 
 
 def _plain_color(color: Any) -> Any:

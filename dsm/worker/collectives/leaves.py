@@ -8,6 +8,7 @@ same error.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import functools
@@ -40,9 +41,10 @@ def _is_dict(value: Any) -> bool:
 def _rebuilt(like: Any, items: Any) -> Any:
     """Return a dict or a sequence with these items, and if possible the type of `like`."""
     if isinstance(like, dict):
-        result = copy.copy(like)
-        result.update(items)
-        return result
+        with contextlib.suppress(*UNSUPPORTED):  # it may be immutable
+            result = copy.copy(like)
+            result.update(items)
+            return result
     if isinstance(like, tuple):
         return getattr(type(like), "_make", tuple)(items)
     return items
@@ -59,6 +61,8 @@ def operand_of(value: Any, reduction: Reduction) -> Any:
         return _converted(value, reduction)
     if _is_dict(value):
         return _rebuilt(value, {key: operand_of(each, reduction) for key, each in value.items()})
+    if isinstance(value, list | tuple) and value and tensors.is_tensor(value[0]):
+        value = _rebuilt(value, list(map(tensors.values_of, value)))
     array = _as_array(value)
     if isinstance(value, list | tuple):
         if array is None or (array.dtype.hasobject and any(map(_is_dict, array.flat))):

@@ -28,6 +28,7 @@ from dsm.worker.collectives.reductions import UNSUPPORTED, Reduction, fold, redu
 from dsm.worker.collectives.rounds import RanksLostError, Rounds
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.calls import PeriodicCheck
+from dsm.worker.synchronization import Atomic
 from dsm.worker.synchronization.barriers import Barriers
 from dsm.worker.synchronization.contributions import LargeObject, Parcels, Value, WholeObject
 
@@ -52,6 +53,9 @@ class Collectives:
         self.rank, self.size, self.job_ranks = rank, len(job_ranks), job_ranks
         self.process, self.barriers = process, barriers
         self.rounds = Rounds(process.attachment, barriers, rank, self.size)
+        #: The number of calls so far, and the counters of `tasks`, which are destroyed with the group.
+        self.calls = 0
+        self.atomics: list[Atomic] = []
         self._broadcast_calls = [f"broadcast(root={root})" for root in range(self.size)]
 
     # -- the operations ----------------------------------------------------------------------------------
@@ -135,7 +139,7 @@ class Collectives:
             items = list(itertools.islice(objects, self.size + 1))
             if len(items) != self.size:
                 count = len(objects) if isinstance(objects, Sized) else "a different number of"
-                raise UsageError(f"cannot call {call} with {count} items. {advice}")
+                raise UsageError(f"cannot call {call} with {count} item{'s' * (count != 1)}. {advice}")
         except Exception as error:
             self.refuse(call, error, timeout)
         return dict(enumerate(items))
@@ -174,6 +178,7 @@ class Collectives:
             )
         try:
             process.is_in_call = True  # no call follows the test, so no other thread or handler has run
+            self.calls += 1
             while True:
                 try:
                     return operation(call, obj, option, deadline)

@@ -129,7 +129,7 @@ def fold(reduction: Reduction, operands: list[Any]) -> Any:
         kinds = " and ".join(dict.fromkeys(type(each).__name__ for each in operands))
         raise UsageError(
             f"cannot combine values of type {kinds} with op {reduction.name!r}: {type(error).__name__}: "
-            f"{error}. Pass a function that can as op, or use allgather()"
+            f"{error}. Pass another op, or use allgather()"
         ) from error
     return result
 

@@ -104,7 +104,7 @@ class Rounds:
 
     def _check(self, found: list[Contribution], ranks: tuple[int, ...]) -> int:
         """Return the serial number of a round, or raise its error."""
-        self._barriers.serial = self._barriers.failures = 0
+        self._barriers.forget_collectives()
         if not found:
             self._attachment.nodes()  # explains that the node is closed or lost
         for each in found:

@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import hashlib
 import itertools
 import os
+import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NamedTuple, SupportsIndex
 
+from dsm._native import lib
 from dsm.base import arguments
 from dsm.base.settings import settings
 from dsm.base.types import GROUP_PREFIX, JOB_BARRIER
@@ -35,6 +36,8 @@ _CHUNK_S = 0.05
 _GROWTH, _CHUNKS_PER_SHARE = 4, 4
 #: Seconds between a rank's checks whether another has left the loop; more if their home would be too busy.
 _CHECK_S, _CHECK_S_PER_RANK = 0.005, 50e-6
+#: A rank asks for dead ranks after this many of these intervals.
+_INTERVALS_PER_ROLL_CALL = 200
 _REPORT_INTERVAL_S = 0.25
 #: With these limits, the counter cannot overflow.
 _MAX_TASKS, _MAX_CHUNK = 2**62, 2**32
@@ -51,7 +54,7 @@ class _LeftError(Exception):
     """The program has left the loop, because of `cause` or else by ``break`` or ``return``."""
 
     def __init__(self, cause: BaseException | None) -> None:
-        self.cause = None if isinstance(cause, GeneratorExit) else cause
+        self.cause = cause
 
 
 class _Ending(NamedTuple):
@@ -76,10 +79,11 @@ def tasks(
     timeout: Duration | None,
 ) -> Tasks:  # fmt: skip
     """Return this rank's tasks.  `atomic` is `Node.atomic`."""
-    generator = _generate(group, atomic, n, chunk, timeout)
+    consumer = unwinding.Consumer()
+    generator = _generate(group, atomic, n, chunk, timeout, consumer)
     iterator = Tasks(generator)
     iterator.close = functools.partial(_leave, generator, None)
-    iterator._watch = unwinding.watch(functools.partial(_leave, generator))
+    iterator._watch = unwinding.watch(functools.partial(_leave, generator), consumer)
     return iterator
 
 
@@ -92,8 +96,9 @@ def _leave(generator: Any, cause: BaseException | None) -> None:
 
 def _generate(
     group: Collectives, atomic: Callable[..., Atomic], n: SupportsIndex, chunk: SupportsIndex | None,
-    timeout: Duration | None,
+    timeout: Duration | None, consumer: unwinding.Consumer,
 ) -> Generator[int, None, None]:  # fmt: skip
+    consumer.begins(sys._getframe(1))
     try:
         count = arguments.check_count(n, "the number of tasks", 0, _MAX_TASKS)
         size = (
@@ -121,16 +126,21 @@ class _Loop:
         timeout: Duration | None,
     ) -> None:  # fmt: skip
         self._group, self._count, self._chunk, self._timeout = group, count, chunk, timeout
-        self._call, prefix = f"tasks({count})", _prefix_of(group)
-        self._drawn, self._done, self._left = (
-            atomic(f"{prefix}.tasks {name}", relaxed=True) for name in ("drawn", "done", "left")
-        )
+        self._call = f"tasks({count})"
+        if not group.atomics:
+            name = group.barriers.open(None, None).name  # the prefix gives them the barrier's home
+            prefix = name if name.startswith(GROUP_PREFIX) else JOB_BARRIER
+            group.atomics += [
+                atomic(f"{prefix}.tasks {it}", relaxed=True) for it in ("drawn", "done", "left")
+            ]
+        self._drawn, self._done, self._left = group.atomics
         own = self._drawn.load(), self._done.load(), settings.shows_progress
         starts = group.share(self._call, own, timeout)
         self._drawn_before, self._done_before, _ = map(max, zip(*starts.values(), strict=True))
         self._bar_rank = min((rank for rank, (*_, shows) in starts.items() if shows), default=None)
         self._finished = self._reported = 0
-        self._serial, self._thread = group.barriers.serial, (os.getpid(), threading.get_ident())
+        self._serial, self._calls = group.barriers.serial, group.calls
+        self._thread = os.getpid(), threading.get_ident()
 
     def run(self) -> Generator[int, None, None]:
         """Yield the tasks, and then wait for the other ranks."""
@@ -151,7 +161,7 @@ class _Loop:
     def _draw(self) -> Iterator[int]:
         clock, ranks, size = time.monotonic, self._group.size, self._chunk or 1
         interval = max(_CHECK_S, ranks * _CHECK_S_PER_RANK)
-        due = clock() + interval
+        due, roll_call = clock() + interval, clock() + interval * _INTERVALS_PER_ROLL_CALL
         while (start := self._drawn.fetch_add(size) - self._drawn_before) < self._count:
             stop, began = min(start + size, self._count), clock()
             for index in range(start, stop):
@@ -159,12 +169,21 @@ class _Loop:
                     self._check_serial()
                     if self._left.load() == self._drawn_before + 1:
                         return
+                    if clock() >= roll_call:
+                        if self._is_broken():
+                            return
+                        roll_call = clock() + interval * _INTERVALS_PER_ROLL_CALL
                     self._report()
                     due = clock() + interval
                 yield index
                 self._finished += 1
             self._check_serial()
             size = self._chunk or next_chunk(size, clock() - began, self._count - stop, ranks)
+
+    def _is_broken(self) -> bool:
+        """Return whether a rank has died.  With replicas, the others continue."""
+        dead = () if lib.dsm_worker_replicated() else self._group.process.attachment.dead_ranks()
+        return not set(dead).isdisjoint(self._group.job_ranks)
 
     def _report(self) -> None:
         if self._bar_rank is not None and self._finished > self._reported:
@@ -182,7 +201,8 @@ class _Loop:
         """False if the iterator has outlived its loop, and the other ranks no longer wait for this one."""
         is_same_thread = self._thread == (os.getpid(), threading.get_ident())
         is_open = not self._group.process.attachment.closed
-        return is_same_thread and is_open and self._group.barriers.serial == self._serial
+        is_latest = (self._group.barriers.serial, self._group.calls) == (self._serial, self._calls)
+        return is_same_thread and is_open and is_latest
 
     def _end_early(self, cause: BaseException | None) -> None:
         if cause is None:
@@ -210,15 +230,6 @@ class _Loop:
                 f"{lost} of {self._count} tasks may be unfinished, because the job has lost "
                 f"{show_ranks(sorted(set(range(self._group.size)) - endings.keys()))}. Run the loop again"
             )
-
-
-def _prefix_of(group: Collectives) -> str:
-    """Give the atomics the home of the barrier.  They persist, so groups of the same ranks share them."""
-    info = group.barriers.open(None, None).info
-    if not info.name.startswith(GROUP_PREFIX):
-        return JOB_BARRIER
-    members = hashlib.sha256(repr(group.job_ranks).encode()).hexdigest()[:16]
-    return f"{GROUP_PREFIX}{info.home}.{members}"
 
 
 @contextlib.contextmanager

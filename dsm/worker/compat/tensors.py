@@ -27,7 +27,9 @@ def values_of(value: Any) -> Any:
     try:
         return (value if has_numpy_dtype(value) else value.detach().float()).numpy(force=True)
     except (TypeError, RuntimeError) as error:
-        raise UsageError(f"cannot read the tensor's values: {error}. Pass a plain, dense tensor") from error
+        raise UsageError(
+            f"cannot read the tensor's values: {_reason(error)}. Pass a plain, dense tensor"
+        ) from error
 
 
 def view_of(tensor: Any) -> Any:
@@ -38,9 +40,15 @@ def view_of(tensor: Any) -> Any:
             tensor = tensor.view(torch.int16 if tensor.element_size() == 2 else torch.int8)
         return tensor.numpy()
     except (TypeError, RuntimeError) as error:
-        raise UsageError(f"cannot access the tensor's memory: {error}. Pass a dense CPU tensor") from error
+        raise UsageError(
+            f"cannot access the tensor's memory: {_reason(error)}. Pass a dense CPU tensor"
+        ) from error
 
 
 def like(tensor: Any, array: Any) -> Any:
     """Undo `view_of` for a private array that has some of the tensor's items."""
     return sys.modules["torch"].from_numpy(array).view(tensor.dtype)
+
+
+def _reason(error: Exception) -> str:
+    return str(error).rstrip(".")

@@ -1,12 +1,18 @@
 """Tells whether Python frees an object because an exception is leaving its loop or function.
 
 Python hides that exception from ``__del__`` and from generators, but not from the destructor of a capsule.
+
+A comprehension or generator expression keeps its iterator in a variable, which a traceback keeps alive.
+Python then frees the iterator later, without an exception.  After a normal end, it does so in the instruction
+that has run the expression.
 """
 
 from __future__ import annotations
 
 import ctypes
+import sys
 from collections.abc import Callable
+from types import FrameType
 
 from dsm._native import ffi, lib
 from dsm.worker.compat import c_api
@@ -32,13 +38,38 @@ lib.dsm_capsule_hook(
 )
 
 
-def watch(on_freed: Callable[[BaseException | None], None]) -> object:
-    """Return an object that calls `on_freed` with the exception in flight when it is freed.
+class Consumer:
+    """The code that iterates over a watched object."""
 
-    If that raises an error, the thread gets it at its next call or loop iteration.
+    def __init__(self) -> None:
+        #: The instruction that runs it, if it is a comprehension or generator expression.
+        self._instruction: tuple[int, int] | None = None
+
+    def begins(self, frame: FrameType) -> None:
+        """Take the frame that has asked for the first item."""
+        if ".0" in frame.f_code.co_varnames:
+            self._instruction = _instruction_of(frame.f_back)
+
+    def has_failed(self, frame: FrameType | None) -> bool:
+        """Return whether a traceback has kept the object alive until `frame` has freed it."""
+        return self._instruction not in (None, _instruction_of(frame))
+
+
+def _instruction_of(frame: FrameType | None) -> tuple[int, int]:
+    return id(frame), frame.f_lasti if frame else 0
+
+
+def watch(on_freed: Callable[[BaseException | None], None], consumer: Consumer) -> object:
+    """Return an object that calls `on_freed` when it is freed, with the exception that has caused this.
+
+    If that call raises an error, the thread gets it at its next call or loop iteration.
     """
 
     def call(cause: BaseException | None) -> type | None:
+        if isinstance(cause, GeneratorExit):
+            cause = None
+        elif cause is None and consumer.has_failed(sys._getframe().f_back):
+            cause = Exception("an error inside a comprehension or generator expression")
         try:
             on_freed(cause)
         except BaseException as error:

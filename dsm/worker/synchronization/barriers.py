@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm import _native
 from dsm.base import arguments
-from dsm.base.types import JOB_BARRIER, MAX_PARTIES, SyncObject
+from dsm.base.types import GROUP_PREFIX, JOB_BARRIER, MAX_PARTIES, SyncObject
 from dsm.errors import ClosedError, DSMError, UsageError
 from dsm.protocol.wire.calls import ABSENCES_SHIFT, HAS_VALUES, WITH_VALUE, Op, Parties
 from dsm.worker.discovery.process_tree import multiprocessing_parent
@@ -59,6 +59,10 @@ class Barriers:
     def clear(self) -> None:
         """Forget all barriers, because this process is a forked child or has closed its node."""
         self.of_thread = _ThreadHandles()
+
+    def forget_collectives(self) -> None:
+        """Let the next collective call match those of the other ranks, whatever came before."""
+        self.serial = self.failures = 0
 
     def open(self, name: str | None, parties: Any) -> Barrier:
         """Create or open a barrier.
@@ -220,6 +224,8 @@ class Barrier(SyncHandle):
         periodic: calls.PeriodicCheck | None = None,
     ) -> int:
         what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
+        if self.name.startswith(GROUP_PREFIX):
+            what = f"waiting for a group of {self._info.value} ranks"
         result = calls.ask(
             Op.BARRIER_WAIT, self._number, token, self._parties, WITH_VALUE * self._has_value, what=what,
             timeout=timeout, meaning=self._explain, stop=stop, begun=begun, periodic=periodic,
@@ -240,7 +246,7 @@ class Barrier(SyncHandle):
     def _forget_collectives(self) -> None:
         """After a plain round or a reset, the ranks' earlier collective calls need not match."""
         if self._info.round_bytes:
-            self._barriers.serial = self._barriers.failures = 0
+            self._barriers.forget_collectives()
 
     def _fetch_survivors(self, absences: int, what: str) -> tuple[int, ...]:
         ask = functools.partial(calls.ask, what=what, brief=True, meaning=self._explain)

@@ -141,8 +141,8 @@ def _explain_death(info: SyncObject, cause: Cause, node: int, number: int) -> st
 def _explain_break(cause: Cause, node: int, number: int) -> str:
     if cause is Cause.RANK_MISSING:
         return (
-            f"{_worker(number, node)} has exited, died or closed its node. The barrier works again when a "
-            "process attaches with that rank"
+            f"{_worker(number, node)} has exited, died or closed its node. Unless it is a group's, the "
+            "barrier works again when a process attaches with that rank"
         )
     happened = {
         Cause.DIED: f"{_worker(number, node)} died",

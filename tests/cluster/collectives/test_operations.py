@@ -102,7 +102,7 @@ MISMATCHES = [
     ("node.allreduce(threading.Lock())", "node.allreduce(1)", "Pass a value that can be pickled"),
     ("node.allreduce(np.ones(2), max)", "node.allreduce(np.ones(2), max)", "truth value of an array"),
     ("node.gather(1, 1)", "node.gather(1)", "rank 0 called gather(root=1)"),
-    ("node.scatter([1])", "node.scatter()", "cannot call scatter() with 1 items"),
+    ("node.scatter([1])", "node.scatter()", "cannot call scatter() with 1 item"),
     ("node.scatter(iter(int, 1))", "node.scatter()", "a different number of items"),
     ("node.alltoall({0: 1})", "node.alltoall(range(node.size))", "Pass a list with one item for each"),
     ("node.alltoall([threading.Lock()] * node.size)", "node.alltoall(range(node.size))", "cannot pickle"),

@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 import dsm
+from dsm.testing import Cluster
 from dsm.worker.collectives.tasks import next_chunk
 from dsm.worker.files import progress
 from helpers.waiting import wait_until
@@ -81,6 +82,10 @@ def by_closing_a_generator(node, tasks, found):
     by_break(node, forward, found)
 
 
+def by_any(node, tasks, found):
+    assert any(task == 500 and not found.fill(7) for task in tasks()) in (True, False)
+
+
 def search(node, leave, chunk):
     found = node.array(f"found {leave.__name__} {chunk}", 1, consistency="release")
     leave(node, lambda: node.tasks(2**62, chunk=chunk), found)
@@ -88,7 +93,7 @@ def search(node, leave, chunk):
 
 
 @pytest.mark.parametrize("chunk", [None, 10**12])
-@pytest.mark.parametrize("leave", [by_break, by_return, by_close, by_closing_a_generator])
+@pytest.mark.parametrize("leave", [by_break, by_return, by_close, by_closing_a_generator, by_any])
 def test_one_rank_ends_the_loop_for_all_and_it_ends_like_a_barrier(four, leave, chunk):
     assert four.all(search, leave, chunk) == [7] * 4
     assert sum(map(sum, four.all(draw, 50))) == sum(range(50))
@@ -123,6 +128,20 @@ def test_the_other_ranks_learn_of_an_exception(four, failure, kind, text):
     assert sum(map(sum, four.all(draw, 50))) == sum(range(50))
 
 
+def fail_in_an_expression(node, expression):
+    try:
+        eval(expression, {"node": node})
+    except (ZeroDivisionError, dsm.BrokenBarrierError) as error:
+        return type(error)
+    return None
+
+
+@pytest.mark.parametrize("form", ["sum({})", "[{}]"])
+def test_an_exception_in_a_comprehension_is_no_break(two, form):
+    errors = two.all(fail_in_an_expression, form.format("1 / (task - 20) for task in node.tasks(1000)"))
+    assert set(errors) == {ZeroDivisionError, dsm.BrokenBarrierError}
+
+
 def break_or_fail(node):
     both = node.atomic("ranks in a task")
     try:
@@ -140,6 +159,19 @@ def break_or_fail(node):
 
 def test_a_rank_that_breaks_learns_of_an_exception_too(two):
     assert all("'missing'" in message for message in two.all(break_or_fail))
+
+
+def die_or_work(node):
+    for _ in node.tasks(2**62):
+        if node.rank:
+            os._exit(1)
+
+
+def test_the_death_of_a_rank_ends_an_endless_loop():
+    with Cluster(nodes=2) as cluster:
+        survivor, _ = (worker.start(die_or_work) for worker in cluster.workers)
+        with pytest.raises(dsm.BrokenBarrierError, match="rank 1"):
+            survivor.result()
 
 
 def keep_the_iterator(node):
