@@ -193,6 +193,7 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t time
   uint64_t start = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
   if (expects_quick_peers()) spin_ns *= PEER_SPIN_FACTOR;
   if (!load_relaxed(&slot->since)) store_relaxed(&slot->since, start); /* unless dsm_call_wait was called before */
+  if (start - load_relaxed(&slot->since) >= SLICE_NS) spin_ns = 0;     /* a long wait must not poll in every slice */
   if (timeout_ns >= 0 && (uint64_t)timeout_ns < spin_ns) spin_ns = (uint64_t)timeout_ns;
   for (uint64_t now = start; dsm_poll_again(&now, start + spin_ns);) {
     if (is_over(slot, generation, status, result)) return 1;
