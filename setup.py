@@ -8,7 +8,8 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 #: Installed under dsm/share, in the layout of the clone, so that the links between them work.
-SHARED = ("*.md", "docs/**/*.md", "docs/*.png", "examples/**/*.py", "examples/**/*.sh", "examples/*.c")
+SHARED = ("*.md", "docs/**/*.md", "docs/*.png", "examples/**/*.py", "examples/**/*.sh", "examples/*.c",
+          "examples/*.ipynb")  # fmt: skip
 
 if sysconfig.get_config_var("Py_GIL_DISABLED"):
     raise SystemExit(

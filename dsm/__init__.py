@@ -1,9 +1,11 @@
 """Distributed shared memory for Python: numpy arrays that processes on many hosts can read and write.
 
-Start with `attach`, which returns a `Node`; everything else is a method of that node::
+A serial program calls `start`, and one that runs on every rank calls `attach`.  Both return a `Node`, and
+everything else is a method of that node::
 
-    node = dsm.attach()
+    node = dsm.start()
     a = node.array("grid", (4096, 4096), "f8")   # the same memory in every worker of the job
+    node.parallel_for(a, lambda rows: a[rows].fill(1))
 
 ``import dsm`` loads only the errors.  Numpy and the C code are loaded the first time another name is used.
 """
@@ -80,6 +82,7 @@ _LAZY = {
     ],
     "dsm.protocol.wire.monitoring.status": ["ObjectPoolInfo", "ObjectTypeInfo"],
     "dsm.server": ["Server"],
+    "dsm.starter": ["start"],
     "dsm.store.objects.data_object": ["DataObject", "ObjectDifference"],
     "dsm.store.objects.handles": ["ObjectHandle"],
     "dsm.store.objects.pools": ["ObjectPool"],
@@ -112,6 +115,7 @@ if TYPE_CHECKING:
     from dsm.protocol.wire.monitoring.status import ObjectPoolInfo as ObjectPoolInfo
     from dsm.protocol.wire.monitoring.status import ObjectTypeInfo as ObjectTypeInfo
     from dsm.server import Server as Server
+    from dsm.starter import start as start
     from dsm.store.objects.data_object import DataObject as DataObject
     from dsm.store.objects.data_object import ObjectDifference as ObjectDifference
     from dsm.store.objects.handles import ObjectHandle as ObjectHandle

@@ -41,4 +41,4 @@ def test_only_commands_and_plugins_import_extras(imports):
         if module.startswith("dsm") and not module.startswith(exempt)
         for imported in imports[module]
     }
-    assert packages - sys.stdlib_module_names == {"dsm", "cffi", "msgspec", "numpy"}
+    assert packages - sys.stdlib_module_names == {"dsm", "cffi", "cloudpickle", "msgspec", "numpy"}

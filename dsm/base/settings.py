@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, Self, TypeVar, overload
 
@@ -32,6 +33,11 @@ _INTERNAL = (LAUNCHER_PRINTS_PROFILE, LAUNCHER_SOCKET, "DSM_SECRET_PEM", "DSM_TE
 #: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000
 _BOUNDED_ADVICE = ". For bounded staleness, pass consistency= and max_staleness= to each array"
+
+
+def is_notebook() -> bool:
+    """Return whether this process is a Jupyter kernel, whose standard error is not a file."""
+    return type(sys.stderr).__module__.startswith("ipykernel.")
 
 
 class Variable(Generic[T, D]):
@@ -137,7 +143,9 @@ class Settings:
         "The network between hosts: `ib0`, `en*`, `10.1.0.0/16`, or a comma-separated list in order of "
         "preference. By default, the fastest that reaches the first node.",
     )
-    ssh = Variable("DSM_SSH", parsers.text, "ssh", "The command with which `dsm run --hosts` logs in.")
+    ssh = Variable(
+        "DSM_SSH", parsers.text, "ssh", "The command with which `dsm run --hosts` logs in, or `srun`."
+    )
     python = Variable("DSM_PYTHON", parsers.text, "", "The Python on the hosts; by default, the same path.")
     server = Variable("DSM_SERVER", parsers.text, "", "The lease server; by default, `127.0.0.1:7412`.")
     secret = Variable("DSM_SECRET", parsers.text, "", "The secret of a cluster or lease server.", reach=HOST)
@@ -275,7 +283,8 @@ class Settings:
         "DSM_PROGRESS",
         parsers.lenient_switch,
         None,
-        "Show progress in checkpoints, `node.save`, `node.load` and `node.tasks`; by default, on a terminal.",
+        "Show progress in checkpoints, `node.save`, `node.load` and loops; by default, on a terminal or "
+        "in a notebook.",
     )
     profile = Variable(
         "DSM_PROFILE",
@@ -380,8 +389,8 @@ class Settings:
 
     @property
     def shows_progress(self) -> bool:
-        """True if saving and loading show a progress bar."""
-        return os.isatty(2) if self.progress is None else self.progress
+        """True if long work shows a progress bar."""
+        return os.isatty(2) or is_notebook() if self.progress is None else self.progress
 
     @property
     def tls(self) -> bool:

@@ -112,6 +112,7 @@ def _parser() -> CommandParser:
         default="auto",
         help="print the rank before each line of output (auto: on a terminal)",
     )
+    parser.add_argument("--starter-fd", type=int, help=argparse.SUPPRESS)  # dsm.launch.starter
     parser.add_argument("-m", dest="module", action="store_true", help="run a module instead of a file")
     parser.add_argument("program", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     return parser
@@ -156,7 +157,11 @@ def _apply_hosts(options: argparse.Namespace) -> None:
     else:
         options.ranks = 1 if options.ranks is None else options.ranks
         return
-    options.hosts = _place_ranks(parse_hosts(text, source), options.ranks, source)
+    counts = parse_hosts(text, source)
+    if options.starter_fd is not None:  # rank 0 is already running here
+        own = next(filter(ssh.is_local, counts), "localhost")
+        counts = {own: counts.get(own, 1)} | counts
+    options.hosts = _place_ranks(counts, options.ranks, source)
     options.nodes, options.ranks = len(options.hosts), sum(map(len, options.hosts.values()))
     ssh.remote_shell()  # refuse a malformed command before anything starts
     if options.nodes > 1 and parsers.metadata(options.metadata or settings.metadata, "") == "etcd":
@@ -296,9 +301,10 @@ def main(arguments: Sequence[str]) -> int:
     checks_races = settings.check_races
     if checks_races and options.nodes == 1:  # the check would only slow the job down
         os.environ["DSM_CHECK_RACES"] = "off"
+    flags = ["-P"] * (options.starter_fd is not None) + ["-m"] * options.module
     return job.run(
         job.JobOptions(
-            command=[sys.executable, *(["-m"] if options.module else []), *options.program],
+            command=[sys.executable, *flags, *options.program],
             ranks=options.ranks,
             nodes=options.nodes,
             replicas=options.replicas,
@@ -309,5 +315,6 @@ def main(arguments: Sequence[str]) -> int:
             hosts=options.hosts,
             exported=exported,
             checks_races=checks_races,
+            starter_fd=options.starter_fd,
         )
     )

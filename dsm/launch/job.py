@@ -51,6 +51,7 @@ from dsm.launch.losses import NodeLosses
 from dsm.launch.managers import LaunchedManager, ManagerGroup
 from dsm.launch.profile import end_profile
 from dsm.launch.signals import Signals
+from dsm.launch.starter import Starter
 from dsm.launch.stdio import Keyboard, Relay, Sink, output_sinks
 from dsm.launch.stuck import StuckWatch
 from dsm.system import log
@@ -70,7 +71,7 @@ _ENDING = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _FORWARDED = (signal.SIGWINCH, signal.SIGUSR1, signal.SIGUSR2)
 _HANDLED = (signal.SIGINT, signal.SIGTSTP, signal.SIGCONT, *_ENDING, *_FORWARDED)
 
-_AnyWorker = LaunchedWorker | RemoteWorker
+_AnyWorker = LaunchedWorker | RemoteWorker | Starter
 _AnyManager = LaunchedManager | RemoteNode
 
 
@@ -94,6 +95,8 @@ class JobOptions(NamedTuple):
     #: Names of additional variables to set on the hosts.
     exported: Sequence[str] = ()
     checks_races: bool = False
+    #: The socket to rank 0, if that is the process which has called `dsm.start`.
+    starter_fd: int | None = None
 
 
 def run(options: JobOptions) -> int:
@@ -133,6 +136,8 @@ class _ProgramRun:
         may_read = os.isatty(0) or not options.hosts  # a pipe or file is forwarded to rank 0's host
         self._debuggers = DebuggerTurns(self._loop, self._print, self._turn_changed, options.ranks, may_read)
         self._stuck = StuckWatch(options.ranks, self._diagnose, self._print)
+        fd = options.starter_fd
+        self._starter = None if fd is None else Starter(self._loop, fd, self._starter_left)
         #: True once the launcher is stopping the run.  Later failures are consequences, so they are ignored.
         self._ending = False
         self._killed = False
@@ -208,6 +213,11 @@ class _ProgramRun:
                     self._fail(f"cannot start rank {rank}: {error.strerror}")
 
     def _start_worker(self, rank: int, manager: _AnyManager) -> None:
+        if rank == 0 and self._starter:
+            self._add_relays(rank, -1, -1)
+            self._workers.append(self._starter)
+            self._starter.admit(manager.socket, self._options.ranks)
+            return
         stdin, keyboard_pipe = self._open_input() if rank == 0 else (subprocess.DEVNULL, -1)
         try:
             if isinstance(manager, RemoteNode):
@@ -391,6 +401,10 @@ class _ProgramRun:
             is_victim = worker.killed_by or tracebacks.blames_a_peer(bytes(self._errors[worker.rank].tail))
             delay = settings.host_failure_grace if is_victim else BLAME_S
             self._loop.call_later(delay, partial(self._settle, worker))
+
+    def _starter_left(self, is_orderly: bool) -> None:
+        self._duplicates.rank_ended(0, False, False)
+        self._loop.call_later(INTERRUPT_S * is_orderly, lambda: self._stop(signal.SIGTERM))
 
     def _settle(self, worker: _AnyWorker) -> None:
         """Count a worker's failure, unless its node has been lost since."""

@@ -58,9 +58,12 @@ class ClientJoinToken(NamedTuple):
 class _Enrollment:
     """This process's part in one cluster."""
 
-    def __init__(self, client_token: ClientJoinToken, daemon: int | None = None) -> None:
+    def __init__(
+        self, client_token: ClientJoinToken, daemon: int | None = None, rank: int = 0, size: int = 0
+    ) -> None:
         self.client_token = client_token
-        self._node_options = ["--drain-after", str(daemon)] if daemon else []
+        self._rank, self._size = rank, size
+        self.node_options = ["--ranks", str(size), *(["--drain-after", str(daemon)] if daemon else [])]
         self.roles: set[str] = set()
         #: Undoes all changes to this process.
         self.undo = contextlib.ExitStack()
@@ -85,10 +88,12 @@ class _Enrollment:
             raise NodeLostError(reason)
         timeout_s = settings.join_timeout
         try:
-            _ensure_node(self.address, self.client_token.join_token, self._node_options, timeout_s)
+            _ensure_node(self.address, self.client_token.join_token, self.node_options, timeout_s)
         except NodeLostError as error:
             self._failure = str(error), time.monotonic() + timeout_s
             raise
+        if self._size:
+            return Place(self.address, rank=self._rank, size=self._size)
         return Place(self.address, guest=True, elastic=True)
 
 
@@ -96,25 +101,26 @@ _lock = threading.RLock()
 _enrollment: _Enrollment | None = None
 
 
-def found(role: str, loopback: bool = False) -> ClientJoinToken:
+def found(role: str, loopback: bool = False, size: int = 0) -> ClientJoinToken:
     """Start a cluster and attach to it, unless this process already has one.
 
-    With `loopback`, the cluster accepts no other hosts unless DSM_INTERFACE is set.
+    With `loopback`, the cluster accepts no other hosts unless DSM_INTERFACE is set.  With a `size`, it runs a
+    job of so many ranks, and this process is rank 0.
     """
     global _enrollment
     with _lock:
         if _enrollment is None:
             defaults = {name: value for name, value in settings.forwarded(CLUSTER).items() if value}
             node = current_node()
-            if (node and not node.lost) or settings.node.startswith("@"):
+            if not size and ((node and not node.lost) or settings.node.startswith("@")):
                 _enrollment = _Enrollment(ClientJoinToken(attach().cluster, None, defaults))
             else:
-                _enrollment = _start_cluster(defaults, loopback)
+                _enrollment = _start_cluster(defaults, loopback, size)
         _enrollment.roles.add(role)
         return _enrollment.client_token
 
 
-def _start_cluster(defaults: dict[str, str], loopback: bool) -> _Enrollment:
+def _start_cluster(defaults: dict[str, str], loopback: bool, size: int) -> _Enrollment:
     if settings.checkpoints:
         raise UsageError(
             "cannot save checkpoints under Dask or Ray: they need a fixed set of ranks. Unset "
@@ -125,7 +131,7 @@ def _start_cluster(defaults: dict[str, str], loopback: bool) -> _Enrollment:
             "cannot use etcd under Dask or Ray: the cluster must end with its client. Unset DSM_METADATA"
         )
     settings.warn_of_unknown()
-    enrollment = _Enrollment(ClientJoinToken("", None, defaults))
+    enrollment = _Enrollment(ClientJoinToken("", None, defaults), size=size)
     with enrollment.undo as undo, contextlib.ExitStack() as temporary:
         guard, lifeline = socket.socketpair()
         temporary.enter_context(guard)
@@ -133,7 +139,8 @@ def _start_cluster(defaults: dict[str, str], loopback: bool) -> _Enrollment:
         os.register_at_fork(after_in_child=lifeline.close)  # a child must not keep the cluster alive
         if loopback:
             _set_defaults({"DSM_INTERFACE": "127.0.0.1"}, temporary)
-        join_token = start_first(ManagerStart(["--guard-fd", str(guard.fileno())], None, [guard.fileno()]))
+        options = ["--guard-fd", str(guard.fileno()), *enrollment.node_options]
+        join_token = start_first(ManagerStart(options, None, [guard.fileno()]))
         enrollment.client_token = ClientJoinToken("", join_token, defaults)
         enrollment.direct_attach(None)
         node = attach()
@@ -145,12 +152,14 @@ def _start_cluster(defaults: dict[str, str], loopback: bool) -> _Enrollment:
 
 
 def join(
-    role: str, client_token: ClientJoinToken, is_client: bool = False, daemon: int | None = None
-) -> None:
+    role: str, client_token: ClientJoinToken, is_client: bool = False, daemon: int | None = None,
+    rank: int = 0, size: int = 0,
+) -> None:  # fmt: skip
     """Attach to a cluster.  Even if this fails, `dsm.attach` uses no other cluster until `leave`.
 
     A worker or scheduler drops any other node that it has.  A client gets `UsageError` instead.
     If this process starts a node, that node drains itself once the process `daemon` has exited.
+    `size` must be that of `found`.
     """
     global _enrollment
     with _lock:
@@ -167,7 +176,7 @@ def join(
         if _enrollment is None:
             if node is not None and node.cluster != client_token.cluster:
                 node.close()
-            _enrollment = _Enrollment(client_token, daemon)
+            _enrollment = _Enrollment(client_token, daemon, rank, size)
             _set_defaults({**client_token.settings, "DSM_NODE": _enrollment.address}, _enrollment.undo)
             _enrollment.direct_attach(None if is_client else _refuse_new_cluster)
         _enrollment.roles.add(role)

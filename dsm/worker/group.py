@@ -61,7 +61,7 @@ class Group:
     @property
     def ranks(self) -> tuple[int, ...]:
         """The number in the job of each of the group's ranks."""
-        return self._collectives().job_ranks
+        return self._own.job_ranks if type(self) is Group else tuple(range(self.size))
 
     @property
     def survivors(self) -> tuple[int, ...]:

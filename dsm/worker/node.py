@@ -29,6 +29,7 @@ from dsm.worker.arrays import layouts, paging
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.group import Group
+from dsm.worker.parallel import ParallelCalls
 from dsm.worker.runtime import current
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.runtime.current import default_consistency
@@ -98,8 +99,8 @@ def _choices(**given: object) -> dict[str, Any]:
 
 
 @public
-class Node(StoreCalls, Group):
-    """This process's connection to its node.  `dsm.attach` creates it.
+class Node(StoreCalls, ParallelCalls, Group):
+    """This process's connection to its node.  `dsm.start` or `dsm.attach` creates it.
 
     Call `close` to close it, or use it in a ``with`` statement.  If you send it to another process, that
     process receives its own `Node` in the same cluster.
@@ -131,6 +132,8 @@ class Node(StoreCalls, Group):
         )
 
     def _collectives(self) -> operations.Collectives:
+        if self._is_serial:
+            self._refuse_serial("a collective operation")
         return (self._joined.get("groups") or self._groups()).job
 
     @property
@@ -263,7 +266,9 @@ class Node(StoreCalls, Group):
     @step.setter
     def step(self, value: int) -> None:
         step = arguments.check_int64(value, "node.step")
-        if self._on_step:
+        if self._on_step and self._is_serial:  # all ranks take part in a checkpoint
+            self.parallel(setattr, self, "step", step)
+        elif self._on_step:
             self._on_step(step)
         self._step = step
         lib.dsm_publish_step(step)
@@ -963,6 +968,8 @@ class Node(StoreCalls, Group):
         """
         if timeout is not None:
             timeout = arguments.check_timeout(timeout)
+        if self._is_serial and parties is None:
+            self._refuse_serial("a barrier of all ranks")
         return self._barriers.wait(name, parties, timeout)
 
     async def barrier_async(
@@ -1300,12 +1307,17 @@ class Node(StoreCalls, Group):
     def close(self) -> None:
         """Detach from the node.  Accessing its arrays then raises `ClosedError`.
 
-        Calling this method again has no effect.
+        On the node that `dsm.start` has returned, this ends the job.  Calling it again has no effect.
         """
         self._close()
 
     def _close(self, failed: bool = False) -> None:
         """Detach from the node.  If `failed` is true, other workers are told that this one has died."""
+        dispatcher, self._dispatcher = self._dispatcher, None
+        if dispatcher and dispatcher.is_own:
+            with dispatcher.after_close:  # it calls this method again
+                dispatcher.dismiss(self._is_serial)
+                self._close(failed)
         if not self._attachment.claim_close():
             return
         try:

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from dsm.system.capacity import processor_count
 from helpers import documentation, launchers
 from helpers.hosts import engines_only, private_hosts
 
@@ -38,7 +39,9 @@ def _start(command, tmp_path):
 def test_the_first_program_runs_alone_and_with_dsm_run(tmp_path):
     commands = _first_program(tmp_path)
     assert "python first.py" in commands
-    assert _end(_start("python first.py", tmp_path)) == "333332833333500000 from 1 workers\n"
+    assert (
+        _end(_start("python first.py", tmp_path)) == f"333332833333500000 from {processor_count()} workers\n"
+    )
     (run,) = [command for command in commands if command.startswith("dsm run -n")]
     assert _end(_start(run, tmp_path)) == "333332833333500000 from 4 workers\n"
     assert _end(_start(run.replace("-n 4", "-n 3"), tmp_path)) == "333332833333500000 from 3 workers\n"

@@ -145,3 +145,8 @@ def test_the_client_prints_the_profile_of_all_workers(engine, capfd):
     run(engine, "profile")
     output = capfd.readouterr().err
     assert output.count("report on alpha") == 1 and " ranks: " in output
+
+
+@both
+def test_a_serial_script_gets_a_rank_on_each_worker(engine):
+    run(engine, "serial_script")

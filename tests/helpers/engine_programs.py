@@ -15,6 +15,29 @@ import dsm
 
 TIMEOUT_S = 100
 
+#: Follows a call of `dsm.start`.  It prints "serial", the number of ranks, and the host of each.
+SERIAL_SCRIPT = """
+import socket
+import numpy as np
+
+old, new = node.array("old", (42, 600)), node.array("new", (42, 600))
+old[0] = new[0] = 1
+
+def sweep(rows):
+    a = old[rows.start : rows.stop + 2]
+    new[rows.start + 1 : rows.stop + 1] = (a[:-2] + a[2:]) / 2
+
+for step in range(40):
+    node.parallel_for(len(old) - 2, sweep)
+    old, new = new, old
+assert (old[40] == 0.5**40).all()
+try:
+    node.parallel(lambda: 1 / (node.size - 1 - node.rank) + node.barrier())
+except ZeroDivisionError:
+    assert node.map(np.negative, range(50)) == list(range(0, -50, -1))
+    print("serial", node.size, *node.parallel(socket.gethostname))
+"""
+
 
 def _sweep(old, new, first, end):
     rows = old[first - 1 : end + 1]

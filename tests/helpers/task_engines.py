@@ -64,11 +64,14 @@ class DaskEngine(TaskEngine):
         )  # fmt: skip
 
     def connect(self):
+        self.connect_plainly().register_plugin(dsm.dask.Plugin())
+
+    def connect_plainly(self):
         import distributed
 
         self.client = self.enter_context(distributed.Client(self.address, timeout=TIMEOUT_S))
         self.client.wait_for_workers(self._workers or 1, TIMEOUT_S)
-        self.client.register_plugin(dsm.dask.Plugin())
+        return self.client
 
     def disconnect(self):
         self.client.close()
@@ -127,6 +130,13 @@ class RayEngine(TaskEngine):
         self.ray, self.put, self.disconnect = ray, ray.put, ray.shutdown
         self.callback(ray.shutdown)
         ray.init(self.address, runtime_env={"worker_process_setup_hook": hook or dsm.ray.Hook()})
+
+    def connect_plainly(self):
+        import ray
+
+        self.callback(ray.shutdown)
+        ray.init(self.address)
+        return ray
 
     def submit(self, host, function, *args):
         return self.ray.remote(resources={host: 1})(lambda *given: function(*given)).remote(*args)

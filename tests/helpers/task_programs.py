@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import importlib
+import io
 import operator
 import os
 import select
@@ -459,6 +460,20 @@ def one_process(_engine):
         a[0] = ordinary[:] = 5
         total.store(a[1])
     assert (a[1] == 6).all(), "from_array copies only ordinary arrays, and an earlier cluster stays"
+
+
+def serial_script(engine):
+    engine.start(beta=2, gamma=1)
+    given = engine.connect_plainly()
+    for _ in range(2):
+        with dsm.start(given) as node, contextlib.redirect_stdout(io.StringIO()) as output:
+            assert dsm.start(given) is node
+            exec(engine_programs.SERIAL_SCRIPT, {"node": node, "__name__": "__main__"})
+            node.parallel(lambda: print("hello"))
+        assert sorted(output.getvalue().split()) == sorted(
+            ["serial", "4", "alpha", "beta", "beta", "gamma", *["hello"] * 4]
+        )
+        wait_for_managers(0)
 
 
 if __name__ == "__main__":

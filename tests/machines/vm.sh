@@ -11,7 +11,7 @@ cache=$clone/.venv/machines/$arch
 python=$clone/.venv/bin/python
 packages='base-files bash coreutils dash e2fsprogs grep hostname iproute2 kmod mount netbase procps python3 sed util-linux'
 packages+=' libpython3-dev libstdc++6'
-wheels='cffi numpy msgspec matplotlib cryptography ml_dtypes pytest pytest-timeout hypothesis'
+wheels='cffi cloudpickle numpy msgspec matplotlib cryptography ml_dtypes pytest pytest-timeout hypothesis'
 case $arch in
 amd64) cpu=x86_64 console=ttyS0 model='-cpu Nehalem' needs=qemu-system-x86 packages+=' nfs-kernel-server' ;;
 # Neoverse N1 is the core of Graviton 2.  Newer ones have pointer authentication, which is slow to emulate.

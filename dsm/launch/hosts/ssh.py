@@ -21,6 +21,8 @@ _FORWARDED = re.compile(r"PYTHON(?!HOME)\w+|\w+_NUM_THREADS")
 #: ssh uses the first value of an option, so DSM_SSH can override these.  It may reuse a shared connection,
 #: but must not create one, which would end with the job.
 _OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=15", "-o", "ControlMaster=no")
+#: The agent is one task, which may use all of the allocation's processors on its host.
+_SRUN_OPTIONS = ("--quiet", "-N1", "-n1", "--ntasks-per-node=1", "--overlap", "--whole", "--cpu-bind=none")
 
 
 def remote_shell() -> list[str]:
@@ -36,6 +38,12 @@ def _python() -> str:
     return settings.python or sys.executable
 
 
+def is_local(host: str) -> bool:
+    """Return whether a name in a list of hosts stands for this one."""
+    own = socket.gethostname()
+    return host in ("localhost", own, own.partition(".")[0])
+
+
 def agent_command(host: str) -> list[str]:
     """Return the command that starts the agent on `host`.  This host needs no ssh."""
     command = [_python(), "-P", "-m", "dsm.launch.hosts.agent"]
@@ -43,11 +51,13 @@ def agent_command(host: str) -> list[str]:
     if path := environment.get("PYTHONPATH"):
         path = os.pathsep.join(map(os.path.abspath, path.split(os.pathsep)))
         command = ["env", f"PYTHONPATH={path}", *command]
-    own = socket.gethostname()
-    if host in ("localhost", own, own.partition(".")[0]):
+    if is_local(host):
         return [os.path.expanduser(word) for word in command]
     words = ("~/" + shlex.quote(word[2:]) if word.startswith("~/") else shlex.quote(word) for word in command)
-    return [*remote_shell(), *_OPTIONS, host, f"exec {' '.join(words)}"]
+    shell, script = remote_shell(), f"exec {' '.join(words)}"
+    if os.path.basename(shell[0]) == "srun":
+        return [*shell, *_SRUN_OPTIONS, f"--nodelist={host}", "sh", "-c", script]
+    return [*shell, *_OPTIONS, host, script]
 
 
 def forwarded_environment(exported: Sequence[str]) -> dict[str, str]:

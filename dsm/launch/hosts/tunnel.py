@@ -104,7 +104,8 @@ class Tunnel:
         if not self._closed:
             text = json.dumps([verb, *arguments]).encode()
             body = text + data
-            self._sink.write(self, _HEADER.pack(_MARKER, len(text), len(data), zlib.crc32(body)) + body)
+            header = _HEADER.pack(_MARKER, len(text), len(data), zlib.crc32(body))
+            self._sink.write(self, header + body + b"\n")  # srun forwards only whole lines
 
     def receive(self, reads: int = DRAIN_READS) -> None:
         """Handle the messages that have arrived."""

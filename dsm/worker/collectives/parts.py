@@ -20,7 +20,7 @@ _SLACK_PARTS = 100
 
 def part(regions: RegionTable, what: Any, axis: SupportsIndex, rank: SupportsIndex, size: int) -> slice:
     """Return the slice of `rank` in a job of `size` ranks."""
-    shape, axis = _shape_of(what), arguments.check_int64(axis, "axis")
+    shape, axis = shape_of(what), arguments.check_int64(axis, "axis")
     if not -len(shape) <= axis < len(shape):
         raise UsageError(
             f"cannot divide axis {axis} of the shape {shape}. Pass an axis from 0 to {len(shape) - 1}"
@@ -37,7 +37,8 @@ def part(regions: RegionTable, what: Any, axis: SupportsIndex, rank: SupportsInd
     return slice(border(rank), border(rank + 1))
 
 
-def _shape_of(what: Any) -> tuple[int, ...]:
+def shape_of(what: Any) -> tuple[int, ...]:
+    """Return the shape of anything that has one, or a length, or is one."""
     if isinstance(what, tuple) and what and all(isinstance(each, int) for each in what):
         raise UsageError(
             f"cannot divide {arguments.short_repr(what)}: it could be a shape or a sequence. Pass a length"

@@ -13,7 +13,7 @@ import operator
 import os
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -44,6 +44,7 @@ _SCHEDULE = Pattern()
 _TRANSFER = "an operation with large values"
 _ERRORS = {FailureKind.ERROR: UsageError, FailureKind.STOPPED_WAITING: BrokenBarrierError}
 _encode, _write_value = msgspec.msgpack.Encoder().encode, lib.dsm_value_write
+_decode_any = msgspec.msgpack.Decoder().decode
 _rank_of = operator.attrgetter("rank")
 
 
@@ -101,6 +102,17 @@ class Rounds:
                 regular += type(each.value) is not Failure
         barriers.serial = (serial if serial and regular == len(ranks) else self._check(found, ranks)) + 1
         return found
+
+    def swap(self, item: Any, timeout: float | None = None) -> list[Any]:
+        """Pass a round that compares no calls, and return the small items of the survivors in any order."""
+        if len(self._all_ranks) == 1:
+            return [item]
+        data = _encode(item)
+        _write_value(data, len(data))
+        barriers = self._barriers
+        barriers.wait(COLLECTIVE, None, timeout)
+        ranks = self.ranks = barriers.last_survivors or self._all_ranks
+        return self._round_buffer.read(len(ranks), _decode_any)
 
     def _check(self, found: list[Contribution], ranks: tuple[int, ...]) -> int:
         """Return the serial number of a round, or raise its error."""

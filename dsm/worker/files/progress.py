@@ -1,13 +1,14 @@
-"""A progress bar for long work, shown only if standard error is a terminal."""
+"""A progress bar for long work, shown only on a terminal or in a notebook."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import time
 from collections.abc import Callable
 
-from dsm.base.settings import settings
+from dsm.base.settings import is_notebook, settings
 from dsm.base.units import show_bytes
 
 _DELAY_S = 1.0
@@ -48,4 +49,7 @@ class ProgressBar:
 
 def _draw(line: str) -> None:
     with contextlib.suppress(OSError):
-        os.write(2, os.fsencode(f"\x1b[K{line}\r"))
+        if is_notebook():  # it cannot erase a line
+            print(f"\r{line:80}", end="\r", file=sys.stderr, flush=True)
+        else:
+            os.write(2, os.fsencode(f"\x1b[K{line}\r"))

@@ -55,6 +55,8 @@ class Barriers:
         self.last_survivors: tuple[int, ...] | None = None
         #: See the fields of these names in `Contribution`.
         self.serial = self.failures = 0
+        #: The names and parties of the barriers at which a wait has failed, for `repair`.
+        self.failed: set[tuple[str, int]] = set()
 
     def clear(self) -> None:
         """Forget all barriers, because this process is a forked child or has closed its node."""
@@ -63,6 +65,13 @@ class Barriers:
     def forget_collectives(self) -> None:
         """Let the next collective call match those of the other ranks, whatever came before."""
         self.serial = self.failures = 0
+
+    def repair(self, resets_job: bool) -> None:
+        """Undo the effects of failed waits and collective calls.  No rank may be using a barrier."""
+        self.forget_collectives()
+        failed, self.failed = self.failed, set()
+        for name, parties in [(None, None)] * resets_job + [it for it in failed if it[0] != JOB_BARRIER]:
+            self.open(name, parties).reset()
 
     def open(self, name: str | None, parties: Any) -> Barrier:
         """Create or open a barrier.
@@ -226,10 +235,15 @@ class Barrier(SyncHandle):
         what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
         if self.name.startswith(GROUP_PREFIX):
             what = f"waiting for a group of {self._info.value} ranks"
-        result = calls.ask(
-            Op.BARRIER_WAIT, self._number, token, self._parties, WITH_VALUE * self._has_value, what=what,
-            timeout=timeout, meaning=self._explain, stop=stop, begun=begun, periodic=periodic,
-        )  # fmt: skip
+        try:
+            result = calls.ask(
+                Op.BARRIER_WAIT, self._number, token, self._parties, WITH_VALUE * self._has_value, what=what,
+                timeout=timeout, meaning=self._explain, stop=stop, begun=begun, periodic=periodic,
+            )  # fmt: skip
+        except BaseException:
+            if len(self._barriers.failed) < _THREAD_BARRIERS:
+                self._barriers.failed.add((self.name, self._info.value))
+            raise
         absences, index = divmod(result, 1 << ABSENCES_SHIFT)
         if self._parties:
             survivors = self._opened.survivors

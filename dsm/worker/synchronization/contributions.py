@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -116,14 +116,15 @@ class RoundBuffer:
         self._view, self._values = memoryview(ffi.buffer(self._memory)), self._memory + _HEAD_BYTES
         self._count = 0
 
-    def read(self, count: int) -> list[Contribution]:
+    def read(self, count: int, decode: Callable[[Any], Any] = _decode) -> list[Contribution]:
         """Return the contributions to the last round, which had `count` parties, in any order."""
         data = self._view[: _HEAD_BYTES + _read_round_buffer(self._offset, self._values, self._room)]
         while count:
             if count != self._count:
                 data[:_HEAD_BYTES], self._count = _ARRAY_TYPE + count.to_bytes(4, "big"), count
             try:
-                return _decode(data)
+                found: list[Contribution] = decode(data)
+                return found
             except msgspec.DecodeError:  # some parties have brought no value
                 count -= 1
         return []

@@ -1,0 +1,182 @@
+"""Starts the other ranks as tasks of Dask or Ray.  Each task runs its rank in a child process.
+
+A rank needs its own main thread, for signals, and must not keep the engine's worker from answering.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from dsm.base.settings import settings
+from dsm.errors import NodeLostError, UsageError
+from dsm.starter.launcher import child_environment
+from dsm.system.capacity import processor_count
+from dsm.system.processes.interpreter import module_command
+from dsm.worker import elastic
+from dsm.worker.attach import attach
+
+_ROLE = "starter"
+_POLL_S = 0.05
+#: Seconds for which the end of the job waits for the tasks.
+_END_S = 10.0
+_ERROR_LINES = 5
+
+
+class _Engine(Protocol):
+    #: True if no other host can take part.
+    is_local: bool
+
+    def places(self) -> list[tuple[str, Any]]:
+        """Return the host, and the engine's name for it or its worker, of each possible rank."""
+
+    def submit(self, place: Any, *arguments: Any) -> Any:
+        """Start `_run_rank` there."""
+
+    def wait(self, tasks: list[Any], count: int, timeout_s: float) -> list[Any]:
+        """Return the tasks that have ended, once there are `count` of them or the time is over."""
+
+    def result(self, task: Any) -> str:
+        """Return the result of a task that has ended."""
+
+    def cancel(self, task: Any) -> None:
+        """Keep a task from starting, or from starting again."""
+
+
+class _Dask:
+    def __init__(self, client: Any) -> None:
+        self._client, self._distributed = client, sys.modules["distributed"]
+        address = client.scheduler.address
+        self.is_local = address.startswith("inproc:") or "://127." in address or "://[::1]" in address
+
+    def places(self) -> list[tuple[str, Any]]:
+        return [(address.rpartition(":")[0], address) for address in self._client.nthreads()]
+
+    def submit(self, place: Any, *arguments: Any) -> Any:
+        return self._client.submit(_run_on_dask, *arguments, workers=[place], pure=False)
+
+    def wait(self, tasks: list[Any], count: int, timeout_s: float) -> list[Any]:
+        with contextlib.suppress(TimeoutError):
+            self._distributed.wait(tasks, timeout_s, "FIRST_COMPLETED" if count == 1 else "ALL_COMPLETED")
+        return [task for task in tasks if task.done()]
+
+    def result(self, task: Any) -> str:
+        return str(task.result())
+
+    def cancel(self, task: Any) -> None:
+        task.cancel()
+
+
+class _Ray:
+    is_local = False
+
+    def __init__(self, ray: Any) -> None:
+        if not ray.is_initialized():
+            raise UsageError("cannot start a job on Ray: it is not running. Call ray.init() first")
+        self._ray = ray
+
+    def places(self) -> list[tuple[str, Any]]:
+        nodes = [node for node in self._ray.nodes() if node["Alive"]]
+        counts = [int(node["Resources"].get("CPU", 0)) for node in nodes]
+        return [
+            (it["NodeID"], it["NodeID"])
+            for it, count in zip(nodes, counts, strict=True)
+            for _ in range(count)
+        ]
+
+    def submit(self, place: Any, *arguments: Any) -> Any:
+        there = self._ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(place, soft=False)
+        options = {"num_cpus": 1, "max_retries": 0, "scheduling_strategy": there}
+        return self._ray.remote(**options)(_run_rank).remote(*arguments)
+
+    def wait(self, tasks: list[Any], count: int, timeout_s: float) -> list[Any]:
+        return list(self._ray.wait(tasks, num_returns=count, timeout=timeout_s)[0])
+
+    def result(self, task: Any) -> str:
+        return str(self._ray.get(task))
+
+    def cancel(self, task: Any) -> None:
+        self._ray.cancel(task)
+
+
+def _adapter(engine: Any) -> _Engine:
+    if engine is sys.modules.get("ray"):
+        return _Ray(engine)
+    is_dask = isinstance(engine, getattr(sys.modules.get("distributed"), "Client", ()))
+    if is_dask and not engine.asynchronous:
+        return _Dask(engine)
+    raise UsageError(
+        f"cannot start a job on a {type(engine).__name__}. Pass a synchronous Dask client, the module ray, "
+        "or only keyword arguments, such as workers=4"
+    )
+
+
+def start(given: Any, placement: dict[str, Any], undo: contextlib.ExitStack) -> None:
+    """Start a job, and attach to it as rank 0.  `undo` ends it."""
+    engine = _adapter(given)
+    for name in placement.keys() - {"workers"}:
+        raise UsageError(f"cannot use the option {name!r} with Dask or Ray, which place the ranks. Omit it")
+    places = sorted(engine.places())
+    size = placement.get("workers", len(places) + 1)
+    if size > len(places) + 1:
+        raise UsageError(
+            f"cannot start {size} workers: the engine has room for {len(places)} besides this process. Wait "
+            "until more of its workers have started, or pass a smaller number"
+        )
+    places, tasks = places[: size - 1], list[Any]()
+    hosts = [host for host, _ in places]
+    token = elastic.found(_ROLE, engine.is_local, size)
+    undo.callback(_end, engine, tasks)
+    undo.callback(elastic.leave, _ROLE)
+    for rank, (host, place) in enumerate(places, 1):
+        tasks.append(engine.submit(place, token, rank, size, hosts.count(host)))
+    _await_ranks(engine, tasks, size)
+
+
+def _await_ranks(engine: _Engine, tasks: list[Any], size: int) -> None:
+    attachment, deadline = attach()._attachment, time.monotonic() + settings.join_timeout
+    while (count := attachment.count_workers()) < size:
+        for task in engine.wait(tasks, 1, _POLL_S):
+            raise NodeLostError(f"cannot start rank {tasks.index(task) + 1}: {engine.result(task)}")
+        if time.monotonic() > deadline:
+            raise NodeLostError(
+                f"cannot start the job: only {count} of {size} ranks joined within {settings.join_timeout:g} "
+                "s. Check that the engine's workers are idle, or raise DSM_JOIN_TIMEOUT"
+            )
+
+
+def _end(engine: _Engine, tasks: list[Any]) -> None:
+    with contextlib.suppress(Exception):  # the engine may have shut down first
+        ended = engine.wait(tasks, len(tasks), _END_S)
+        for task in (each for each in tasks if each not in ended):
+            engine.cancel(task)
+
+
+def _run_on_dask(token: Any, rank: int, size: int, local_size: int) -> str:
+    distributed = sys.modules["distributed"]
+    distributed.secede()  # the worker's thread is free for other tasks
+    return _run_rank(token, rank, size, local_size, distributed.print)
+
+
+def _run_rank(token: Any, rank: int, size: int, local_size: int, show: Callable[..., None] = print) -> str:
+    """Return the rank's last output once it has exited.  The engine forwards what `show` prints."""
+    defaults = {"OMP_NUM_THREADS": str(max(1, processor_count() // local_size)), "PYTHONUNBUFFERED": "1"}
+    environment = defaults | child_environment()
+    pipe, lines = subprocess.PIPE, list[str]()
+    command = module_command("dsm.starter", "--engine")
+    with subprocess.Popen(
+        command, env=environment, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT
+    ) as child:
+        assert child.stdin and child.stdout
+        pickle.dump((token, rank, size), child.stdin)
+        child.stdin.flush()
+        for line in child.stdout:
+            lines = [*lines[1 - _ERROR_LINES :], line.decode(errors="replace")]
+            show(lines[-1], end="")
+        child.wait()
+    return "".join(lines).strip() or f"it has exited with status {child.returncode}"

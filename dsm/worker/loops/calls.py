@@ -1,0 +1,269 @@
+"""The sequence of a parallel call: `Dispatcher` on rank 0, and `serve` on the others.
+
+1. Rank 0 broadcasts the call.  This round orders memory at its start.
+2. Every rank runs the function.  One that fails cancels it on the others.
+3. All ranks exchange how it has ended, which orders memory again.  A number or None travels in this round.
+4. Only if a rank has more to say, rank 0 gathers the reports.
+
+The rounds belong to a separate group of all ranks, so the function cannot break them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import signal
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol, TypeAlias
+
+import numpy as np
+
+from dsm.base.types import JOB_BARRIER
+from dsm.errors import BrokenBarrierError, DSMError, UsageError
+from dsm.worker.collectives.groups import Groups
+from dsm.worker.collectives.operations import Collectives
+from dsm.worker.loops import reports
+from dsm.worker.loops.cancellation import Cancelled, Watch
+from dsm.worker.loops.captures import Receiver, Sender
+from dsm.worker.loops.reports import HeldOutput, Report
+from dsm.worker.loops.runners import RUNNERS
+from dsm.worker.synchronization import Atomic
+from dsm.worker.synchronization.contributions import show_ranks
+
+#: `signal.signal` converts its arguments to enums, which takes as long as a fifth of a barrier.
+_set_handler: Callable[[int, Any], Any] = sys.modules["_signal"].signal
+_get_handler: Callable[[int], Any] = sys.modules["_signal"].getsignal
+
+#: In the first round, instead of the pickle of a call.
+_LARGE_CALL, _END_OF_JOB = 1, 2
+#: In the second round, a rank brings None if that is its result.  Otherwise, it brings its number, the kind
+#: of its outcome, and any number that it has returned.
+_Outcome: TypeAlias = tuple[int, int, float | None]
+_NUMBER_TYPES = (float, int, np.float64, np.int64)
+_REPORT, _FAILURE = len(_NUMBER_TYPES), len(_NUMBER_TYPES) + 1
+#: Seconds for which the end of the job waits for the other ranks.
+_DISMISS_S = 5.0
+_START_AGAIN = "Arrays on living nodes remain readable. Save them, and call dsm.start() again"
+
+
+class Host(Protocol):
+    """The part of `Node` that parallel calls use."""
+
+    def _groups(self) -> Groups: ...
+    def atomic(self, name: str, initial: int = 0, relaxed: bool = False) -> Atomic: ...
+
+
+class _Rank:
+    """What both sides have.  All ranks of the job must create one."""
+
+    def __init__(self, node: Host, tick: Callable[[], None]) -> None:
+        groups = node._groups()
+        self._node, self._job = node, groups.job
+        group = groups.split(self._job, 0, None, None)
+        assert group is not None
+        self._group: Collectives = group
+        self._rounds, self._size = group.rounds, group.size
+        self._watch = Watch(node.atomic(f"{JOB_BARRIER}.cancelled call", relaxed=True), tick)
+
+    def _swap(self, item: Any, timeout: float | None = None) -> list[Any]:
+        """Pass a round, and return the items that are not None."""
+        items = self._rounds.swap(item, timeout)
+        if len(items) < self._size:
+            lost = sorted(set(range(self._size)) - set(self._rounds.ranks))
+            raise BrokenBarrierError(f"the job has lost {show_ranks(lost)}" if lost else "the node is closed")
+        return list(filter(None, items))
+
+    def _end(self, outcome: _Outcome | None, report: Report | None) -> tuple[list[_Outcome], list[Any]]:
+        """Return the outcomes of all ranks and, on rank 0, any reports."""
+        outcomes, has_reports = self._swap(outcome), False
+        for _, kind, _ in outcomes:
+            has_reports |= kind >= _REPORT
+        if not has_reports:
+            return outcomes, []
+        if any(kind == _FAILURE for _, kind, _ in outcomes):  # no rank is in this function or the next one
+            self._job.barriers.repair(resets_job=self._group.rank == 0)
+        return outcomes, self._group.gather(report and tuple(report), 0, None) or []
+
+
+class Dispatcher(_Rank):
+    """Rank 0.  `after_close` runs once its node has been closed."""
+
+    def __init__(self, node: Host) -> None:
+        super().__init__(node, self._cancel_after_death)
+        self.after_close = contextlib.ExitStack()
+        self._sender = Sender()
+        self._thread = os.getpid(), threading.get_ident()
+        self._interrupts = 0
+        #: Why the job cannot run further calls, if it cannot.
+        self.damage = ""
+
+    @property
+    def is_own(self) -> bool:
+        """False in a forked child."""
+        return self._thread[0] == os.getpid()
+
+    def check_thread(self) -> None:
+        """Only the main thread can be interrupted."""
+        if self._thread != (os.getpid(), threading.get_ident()):
+            raise UsageError(
+                "cannot make a parallel call from another thread or a child process. Make it in the thread "
+                "that has called dsm.start()"
+            )
+
+    def call(self, runner: int, given: Sequence[Any], names: Sequence[str]) -> list[Any]:
+        """Run a function on all ranks, and return its results.  See `Sender.pack` for the arguments."""
+        if self.damage:
+            raise BrokenBarrierError(f"cannot make a parallel call: {self.damage}. {_START_AGAIN}")
+        is_default = _get_handler(signal.SIGINT) is signal.default_int_handler
+        try:
+            message = self._sender.pack(runner, given, names)
+            self._watch.begin()
+            self._interrupts = 0
+            if is_default:
+                _set_handler(signal.SIGINT, self._on_interrupt)
+            return self._results(*self._run(message, given))
+        except BaseException:
+            self._sender.clear()
+            raise
+        finally:
+            if is_default:
+                _set_handler(signal.SIGINT, signal.default_int_handler)
+
+    def _run(
+        self, message: Any, given: Sequence[Any]
+    ) -> tuple[Any, BaseException | None, list[Any], list[Any]]:
+        result = failure = None
+        try:
+            data = None if message[-1] else pickle.dumps(message)  # changes may need dsm's reducers
+            if data and len(data) < self._rounds.root_room:
+                self._swap(data)
+            else:
+                self._swap(_LARGE_CALL)
+                self._group.broadcast(message, 0, None)
+            try:
+                result = self._watch.run(RUNNERS[message[0]], self._node, given)
+                self._sender.check()
+            except BaseException as error:
+                failure = error
+                self._watch.cancel()
+            outcomes, received = self._end(None if failure is None else (0, _FAILURE, None), None)
+        except BaseException as error:
+            self._watch.cancel()
+            if not isinstance(error, DSMError):
+                self.damage = "an earlier one was abandoned while other ranks were still in it"
+                raise
+            self.damage = _reason(error)
+            raise BrokenBarrierError(f"the parallel call failed: {self.damage}. {_START_AGAIN}") from error
+        return result, failure, outcomes, received
+
+    def _results(
+        self, own: Any, failure: BaseException | None, outcomes: list[Any], received: list[Any]
+    ) -> list[Any]:
+        results: list[Any] = [None] * self._size
+        for rank, kind, number in outcomes:
+            if kind < _REPORT:
+                results[rank] = _NUMBER_TYPES[kind](number)
+        results[0] = own
+        if received or self._interrupts:
+            self._read_reports(received, failure, results)
+        return results
+
+    def _read_reports(self, received: list[Any], failure: BaseException | None, results: list[Any]) -> None:
+        failures = [] if failure is None else [failure]
+        sent = [(rank, Report(*fields)) for rank, fields in enumerate(received) if fields]
+        for _, report in sent:
+            reports.show(report.output)
+        for rank, report in sent:
+            results[rank] = report.read(rank)
+            if report.trace:
+                failures.append(results[rank])
+        if self._interrupts:
+            raise failure if type(failure) is KeyboardInterrupt else KeyboardInterrupt
+        if failures:
+            raise min(failures, key=_is_consequence)
+
+    def _cancel_after_death(self) -> None:
+        """A rank that is in the function would not notice."""
+        if self._group.process.attachment.dead_ranks():
+            self._watch.cancel()
+
+    def _on_interrupt(self, *_: object) -> None:
+        """Keep the rounds intact, unless the user insists."""
+        self._interrupts += 1
+        if self._interrupts > 1:
+            raise KeyboardInterrupt
+        self._watch.cancel()
+        self._watch.interrupt(KeyboardInterrupt())
+
+    def dismiss(self, is_idle: bool) -> None:
+        """Let the other ranks exit.  During a call, only the end of this rank tells them."""
+        try:
+            if is_idle and not self.damage:
+                self.damage = "the job has ended"
+                with contextlib.suppress(DSMError):
+                    self._swap(_END_OF_JOB, _DISMISS_S)
+        finally:
+            self._watch.close()
+
+
+def _is_consequence(error: BaseException) -> tuple[bool, bool]:
+    return isinstance(error, Cancelled), isinstance(error, BrokenBarrierError)
+
+
+def _reason(error: DSMError) -> str:
+    """Omit the barrier, which the program does not know, and the advice about it."""
+    text = str(error)
+    return (text.partition(": ")[2] if text.startswith("waiting") else text).partition(". ")[0]
+
+
+class _Server(_Rank):
+    def __init__(self, node: Host, output: HeldOutput) -> None:
+        super().__init__(node, output.release)
+        self._output = output
+        self._receiver = Receiver()
+
+    def serve(self) -> None:
+        try:
+            while (data := self._swap(None)[0]) != _END_OF_JOB:
+                self._watch.begin()
+                message = self._group.broadcast(None, 0, None) if data == _LARGE_CALL else pickle.loads(data)
+                self._end(*self._run(message))
+        except DSMError:
+            self._watch.cancel()
+            raise
+        finally:
+            self._watch.close()
+
+    def _run(self, message: Any) -> tuple[_Outcome | None, Report | None]:
+        try:
+            result = self._watch.run(RUNNERS[message[0]], self._node, self._receiver.unpack(message))
+            self._receiver.check()
+            if not self._output.pieces:
+                kind = type(result)
+                if result is None:
+                    return None, None
+                if kind in _NUMBER_TYPES and (kind is not int or result.bit_length() < 64):
+                    number = float(result) if isinstance(result, float) else int(result)
+                    return (self._group.rank, _NUMBER_TYPES.index(kind), number), None
+            report = Report(reports.pickle_result(result), self._output.take(), [])
+            return (self._group.rank, _REPORT, None), report
+        except BaseException as error:
+            self._watch.cancel()
+            return (self._group.rank, _FAILURE, None), reports.failure_report(error, self._output.take())
+
+
+def serve(node: Host, holds_output: bool) -> None:
+    """Run the calls of rank 0 until it ends the job.
+
+    With `holds_output`, rank 0 prints what this rank has printed during a short call.
+    """
+    signal.signal(signal.SIGINT, lambda *_: None)  # rank 0 decides what Ctrl-C ends
+    with contextlib.closing(HeldOutput()) as output:
+        server = _Server(node, output)
+        if holds_output:
+            output.capture()
+        with contextlib.suppress(DSMError):  # rank 0 reports the cause
+            server.serve()

@@ -1,0 +1,56 @@
+"""How a rank calls the function of `Node.parallel`, `Node.parallel_for` and `Node.map`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from dsm.base import arguments
+from dsm.errors import UsageError
+from dsm.worker.collectives import parts
+from dsm.worker.collectives.encoding import is_shared
+
+
+def extent(what: Any) -> Any:
+    """Return what the ranks need to divide a loop: a shared array, or else only a length."""
+    if (type(what) is int and what >= 0) or (type(what) is np.ndarray and what.ndim and is_shared(what)):
+        return what
+    if isinstance(what, range) and (what.start, what.step) != (0, 1):
+        raise UsageError(
+            f"cannot divide {what}: the body's slices begin at 0. Pass a length, and add the start"
+        )
+    return parts.shape_of(what)[0]
+
+
+def listed(items: Any) -> Sequence[Any]:
+    """Return the items in a form that can be indexed by position."""
+    if type(items) in (list, tuple, range) or (type(items) is np.ndarray and items.ndim):
+        indexed: Sequence[Any] = items
+        return indexed
+    if not np.iterable(items):
+        raise UsageError(f"cannot call map() with {arguments.short_repr(items)}. Pass a list or a range")
+    return list(items)
+
+
+def _once(node: Any, function: Callable[..., Any], *args: Any) -> Any:
+    return function(*args)
+
+
+def _part(node: Any, body: Callable[..., Any], what: Any, *args: Any) -> Any:
+    if type(what) is not int:
+        return body(node.part(what), *args)
+    rank, size = node.rank, node.size
+    return body(slice(what * rank // size, what * (rank + 1) // size), *args)
+
+
+def _tasks(node: Any, function: Callable[[Any], Any], items: Sequence[Any]) -> dict[int, Any]:
+    results = {}
+    for index in node.tasks(len(items)):
+        results[index] = function(items[index])
+    return results
+
+
+ONCE, PARTS, TASKS = range(3)
+RUNNERS: tuple[Callable[..., Any], ...] = (_once, _part, _tasks)

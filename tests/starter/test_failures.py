@@ -1,0 +1,134 @@
+"""Exceptions, interrupts and deaths during a parallel call."""
+
+import pytest
+
+
+def test_an_exception_reaches_the_caller_and_frees_the_other_ranks(run):
+    run("""
+        class Odd(Exception):
+            def __init__(self, first, second):
+                super().__init__(f"{first} and {second}")
+                self.lock = threading.Lock()
+
+        def fail_or(wait, rank):
+            if node.rank == rank:
+                raise Odd(1, 2)
+            wait()
+
+        def wait_for_the_lock():
+            with node.lock("lock"):
+                node.event("never").wait()
+
+        def use_everything():
+            with node.lock("lock"):
+                pass
+            node.barrier(), node.barrier("named")
+            return node.allreduce(np.ones(10**5))[0] + node.allreduce(sum(node.tasks(5)))
+
+        waits = [
+            node.barrier, lambda: node.barrier("named"), lambda: node.allreduce(1), wait_for_the_lock,
+            lambda: list(node.tasks(3)), lambda: time.sleep(1000), lambda: node.split(0),
+        ]
+        for number, wait in enumerate(waits):
+            rank = number % 3
+            with pytest.raises(Odd, match="1 and 2") as caught:
+                node.parallel(fail_or, wait, rank)
+            assert not rank or f"on rank {rank}" in str(caught.value.__cause__)
+            assert not rank or "raise Odd(1, 2)" in str(caught.value.__cause__)
+            assert node.parallel(use_everything) == [13] * 3
+        with pytest.raises(ZeroDivisionError):
+            node.map(lambda n: 1 / (n - 70), range(10**6))
+        with pytest.raises(dsm.UsageError, match="cannot send the function's result"):
+            node.parallel(threading.Lock)
+        assert node.parallel(use_everything) == [13] * 3
+    """)
+
+
+def test_a_misplaced_call_is_refused(run):
+    run("""
+        from concurrent.futures import ThreadPoolExecutor
+
+        for call, message in [
+            (lambda: node.parallel(lambda: node.rank and node.map(abs, [1])), "inside a parallel call"),
+            (lambda: node.parallel(lambda: node.parallel(int)), "inside a parallel call"),
+            (lambda: node.parallel(dsm.start), "inside a parallel call"),
+            (node.barrier, "outside a parallel call"),
+            (lambda: node.allreduce(1), "outside a parallel call"),
+            (lambda: ThreadPoolExecutor().submit(node.parallel, int).result(), "another thread"),
+            (lambda: node.parallel_for(abs, 5), "the length"),
+            (lambda: node.parallel_for(range(1, 5), abs), "begin at 0"),
+            (lambda: node.parallel(5), "Pass a function"),
+            (lambda: node.map(abs, 5), "Pass a list"),
+        ]:
+            with pytest.raises(dsm.UsageError, match=message):
+                call()
+        assert node.parallel(int) == [0] * 3
+        node.close()
+        with pytest.raises(dsm.ClosedError):
+            node.parallel(int)
+        with pytest.raises(dsm.UsageError, match="Use dsm.start"):
+            dsm.attach().parallel(int)
+        with pytest.raises(dsm.UsageError, match="has called dsm.attach"):
+            dsm.start()
+    """)
+
+
+def test_an_interrupt_ends_only_the_call(run):
+    run("""
+        a, starter = node.array("a", 3), os.getpid()
+
+        def sleep(first_rank):
+            a[node.rank] += 1
+            node.barrier()
+            if node.rank == 1:
+                os.kill(starter, signal.SIGINT)
+            time.sleep(1000 * (node.rank >= first_rank))
+
+        for first_rank in 0, 1:
+            with pytest.raises(KeyboardInterrupt) as caught:
+                node.parallel(sleep, first_rank)
+            assert caught.type is KeyboardInterrupt
+        assert node.parallel(lambda: a.sum()) == [6] * 3
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    """)
+
+
+def test_a_second_interrupt_abandons_a_rank_that_does_not_react(run):
+    run("""
+        a, starter = node.array("a", 3, fill=1), os.getpid()
+
+        def resist():
+            while node.rank == 1:
+                try:
+                    os.kill(starter, signal.SIGINT)
+                    time.sleep(1000)
+                except KeyboardInterrupt:
+                    os.kill(starter, signal.SIGINT)
+                    time.sleep(1000)
+
+        with pytest.raises(KeyboardInterrupt):
+            node.parallel(resist)
+        with pytest.raises(dsm.BrokenBarrierError, match="abandoned"):
+            node.parallel(int)
+        assert a.sum() == 3
+    """)
+
+
+@pytest.mark.parametrize("options", ["workers=3, nodes=2", "workers=3, nodes=3, replicas=1"])
+def test_arrays_outlive_a_worker_and_a_new_job_can_start(run, options):
+    run(
+        f"""
+        a = node.array("a", (3, 1000))
+        node.parallel_for(3, lambda rows: a[rows].fill(1))
+        for function in lambda: os._exit(1) if node.rank == 2 else time.sleep(1000), int:
+            with pytest.raises(dsm.BrokenBarrierError, match="rank 2 .*remain readable"):
+                node.parallel(function)
+        assert a.all()
+        assert dsm.start({options}).parallel(int) == [0] * 3 and node.closed
+        """,
+        options,
+    )
+
+
+def test_nothing_remains_of_a_killed_program(run):
+    run("node.parallel(lambda: time.sleep(1000) if node.rank else os.kill(os.getpid(), 9))", status=-9)
