@@ -34,6 +34,7 @@ ROWS = {
     **dict.fromkeys(("save", "syscalls"), "arrays.system_calls"),
     **dict.fromkeys(("npy-save", "npy-load"), "arrays.npy_files"),
     **dict.fromkeys(KERNEL_ROWS, "kernels.rows"),
+    "loops": "kernels.loops",
     "columns": "arrays.columns",
     "turns": "arrays.turns",
     "rows": "arrays.rows",

@@ -28,6 +28,7 @@ def shrink():
     from dsm.bench.faults import latency, steps, topology, transports
     from dsm.bench.harness import rows
     from dsm.bench.jobs import advice, dashboard, profile, programs, races, replicas, starting
+    from dsm.bench.kernels import loops
     from dsm.bench.kernels.programs import KERNELS
     from dsm.bench.services import memory, store
     from helpers.kernels import SMALL
@@ -43,7 +44,7 @@ def shrink():
     for name, (size, count) in SMALL.items():
         KERNELS[name] = KERNELS[name]._replace(size=size, steps=count)
     profile._NAMES = races._NAMES = ("stencil",)
-    collectives._CALLS = 20
+    collectives._CALLS = loops._CALLS = 20
     indexed_rows._SIZE = 5000
     columns._SHAPE, columns._PASSES = (40, 40), 2
     turns._SHAPE, turns._STEPS = (600, 4), 8

@@ -9,7 +9,7 @@ import pytest
 
 from dsm.bench.harness.mpi import find_mpi
 from dsm.bench.harness.rows import combine
-from dsm.bench.kernels import rows
+from dsm.bench.kernels import loops, rows, serial
 from dsm.bench.kernels.programs import KERNELS
 from dsm.bench.kernels.rewritten import REWRITTEN
 from dsm.bench.kernels.running import run_shared
@@ -189,3 +189,9 @@ def test_the_mpi_version_is_correct_with_any_number_of_ranks(monkeypatch, name, 
     run = rows._run_with_mpi(mpirun, name, ranks)
     run.check()
     assert run.ranks == ranks
+
+
+@pytest.mark.parametrize("name", serial.SERIAL)
+def test_a_kernel_with_loops_has_fewer_lines_than_with_ranks(name):
+    with_loops, with_ranks = loops.count_lines(name)
+    assert with_loops < with_ranks

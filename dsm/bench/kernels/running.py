@@ -82,7 +82,7 @@ def run_shared(
     trial = Trial(size, steps or kernel.steps, node.rank, node.size, node.barrier, on_step)
     shared = Shared(node, f"{name} {consistency} {label}: ", consistency)
     result = REWRITTEN[name](trial, shared, node) if is_rewritten else kernel.with_dsm(trial, shared)
-    report = _report(name, trial, result)
+    report = report_of(name, trial, result)
     node.barrier()
     shared.destroy_arrays()
     return report
@@ -93,12 +93,12 @@ def _run_mpi(name: str, size: int, steps: int) -> None:
 
     world = MPI.COMM_WORLD
     trial = Trial(KERNELS[name].fitted(size, world.size), steps, world.rank, world.size, world.Barrier)
-    report = _report(name, trial, KERNELS[name].with_mpi(trial, world))
+    report = report_of(name, trial, KERNELS[name].with_mpi(trial, world))
     if world.rank == 0:
         print(msgspec.json.encode(report).decode())
 
 
-def _report(name: str, trial: Trial, result: Any) -> KernelRun:
+def report_of(name: str, trial: Trial, result: Any) -> KernelRun:
     digest = _digest(result) if trial.rank == 0 else None
     return KernelRun(name, trial.size, trial.steps, trial.ranks, trial.seconds, digest)
 

@@ -1,0 +1,69 @@
+"""Compares serial programs that have parallel loops with the same programs written with ranks."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Iterator
+from statistics import geometric_mean
+from typing import Any
+
+import msgspec
+
+from dsm.bench.harness.mpi import STEADY_ENVIRONMENT, run_with_dsm
+from dsm.bench.harness.processes import output_of
+from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.bench.kernels import programs, serial
+from dsm.bench.kernels.running import KernelRun, run_shared
+from dsm.system.processes.interpreter import module_command, search_path
+
+_CALLS = 5000
+_TIMEOUT_S = 120.0
+#: The functions that only the version with ranks needs.
+_HELPERS: dict[str, Any] = {"stencil": [programs.inner_rows], "cg": [programs.conjugate_gradients]}
+
+
+def _run_serial(name: str, size: int, steps: int) -> Any:
+    command = module_command("dsm.bench.kernels.serial", name, str(size), str(steps))
+    environment = dict(os.environ, PYTHONPATH=search_path(), **STEADY_ENVIRONMENT)
+    return msgspec.json.decode(output_of(command, environment, _TIMEOUT_S).splitlines()[-1])
+
+
+def count_lines(name: str) -> tuple[int, int]:
+    """Return the lines of code of a kernel with parallel loops, and with ranks."""
+
+    def count(functions: list[Callable[..., Any]]) -> int:
+        lines = (line.strip() for each in functions for line in inspect.getsourcelines(each)[0])
+        return sum(bool(line) and not line.startswith('"""') for line in lines)
+
+    return count([serial.SERIAL[name]]), count([programs.KERNELS[name].with_dsm, *_HELPERS.get(name, ())])
+
+
+def _kernel(name: str, progress: Progress) -> BenchRow:
+    """The baseline is the faster of the two versions with ranks."""
+    kernel, values, baselines = programs.KERNELS[name], [], []
+    for _ in rounds(f"{name} with loops", progress):
+        arguments = name, "release", kernel.size, kernel.steps, None, ""
+        plain = run_with_dsm(run_shared, *arguments, False)
+        own = KernelRun(**_run_serial(name, kernel.size, kernel.steps))
+        own.check()
+        values.append(own.seconds * 1000)
+        baselines.append(min(plain.seconds, run_with_dsm(run_shared, *arguments, True).seconds) * 1000)
+    note = "{} lines instead of {}".format(*count_lines(name))
+    return msgspec.structs.replace(combine(f"{name} with loops", "ms", values, baselines), note=note)
+
+
+def _loops(progress: Progress) -> Iterator[BenchRow]:
+    barriers, *times = zip(
+        *(_run_serial("empty", 0, _CALLS) for _ in rounds("empty loop", progress)), strict=True
+    )
+    for label, values in zip(("empty loop", "empty loop, closure over two arrays"), times, strict=True):
+        yield combine(label, "us", values, barriers, target=4.0)
+    rows = [_kernel(name, progress) for name in serial.SERIAL]
+    yield from rows
+    yield BenchRow(
+        "geometric mean with loops", geometric_mean(row.ratio or 1 for row in rows), "ratio", target=1.15
+    )
+
+
+ROWS = {"loops": _loops}
