@@ -10,6 +10,7 @@ that has run the expression.
 from __future__ import annotations
 
 import ctypes
+import opcode
 import sys
 from collections.abc import Callable
 from types import FrameType
@@ -27,6 +28,7 @@ _FUNCTIONS = {
     "make_pending": "PyThreadState_SetAsyncExc",
     "release": "Py_DecRef",
 }
+_FOR_ITER = opcode.opmap["FOR_ITER"]
 _new_capsule = c_api.function("PyCapsule_New", ctypes.py_object, *[ctypes.c_void_p] * 3)
 _DESTRUCTOR = int(ffi.cast("uintptr_t", ffi.addressof(lib, "dsm_capsule_freed")))
 
@@ -47,8 +49,10 @@ class Consumer:
 
     def begins(self, frame: FrameType) -> None:
         """Take the frame that has asked for the first item."""
-        if ".0" in frame.f_code.co_varnames:
-            self._instruction = _instruction_of(frame.f_back)
+        outer = frame.f_back
+        # A loop, which from Python 3.14 on includes `any`, frees a generator in another instruction.
+        if ".0" in frame.f_code.co_varnames and outer and outer.f_code.co_code[outer.f_lasti] != _FOR_ITER:
+            self._instruction = _instruction_of(outer)
 
     def has_failed(self, frame: FrameType | None) -> bool:
         """Return whether a traceback has kept the object alive until `frame` has freed it."""
