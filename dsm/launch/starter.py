@@ -1,4 +1,4 @@
-"""Stands in for rank 0 if that is the process which has started the launcher, by calling `dsm.start`.
+"""Represents rank 0 when that process has started the launcher with `dsm.start`.
 
 They share a socket.  Once the first node is ready, the launcher sends one line of JSON with its address.  The
 starter sends a byte when it has ended the job in order.  If the socket closes without one, it has died.

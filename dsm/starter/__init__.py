@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import copy
 import os
 import sys
 import threading
@@ -87,9 +88,14 @@ def start(
     for name in placement.keys() & {"workers", "nodes"}:
         placement[name] = arguments.check_count(placement[name], name, 1, sys.maxsize)
     variables = _variables(options)
-    is_launched, request = _is_launched(), (engine, placement, variables)
+    is_launched, request = _is_launched(), (engine, copy.deepcopy(placement), variables)
     if node := _reusable_node(is_launched or request == _request):
         return node
+    if is_launched and _request:
+        raise UsageError(
+            "cannot start a second job: the launcher's other ranks have exited with the first one. Call "
+            "dsm.start() once, and keep its node open"
+        )
     with contextlib.ExitStack() as undo:
         launcher.set_variables(variables, undo)
         consistency = settings.consistency if os.environ.get("DSM_CONSISTENCY", "").strip() else "release"

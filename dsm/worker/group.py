@@ -48,6 +48,9 @@ class Group:
     def _collectives(self) -> operations.Collectives:
         return self._own
 
+    def _check_parallel(self, what: str) -> None:
+        """A node refuses `what` in the serial part of a program."""
+
     @property
     def rank(self) -> int:
         """Number of this worker in the group, starting at 0."""
@@ -138,6 +141,8 @@ class Group:
         --------
         >>> a[node.part(a)] += 1  # doctest: +SKIP
         """
+        if rank is None:
+            self._check_parallel("this rank's part")
         return parts.part(self._regions, n_or_array, axis, self.rank if rank is None else rank, self.size)
 
     def tasks(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import uuid
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
 
@@ -41,6 +41,7 @@ from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, S
 from dsm.worker.synchronization.barriers import Barrier, Barriers
 from dsm.worker.synchronization.locks import HeldLocks
 from dsm.worker.synchronization.objects import acquire_memory, release_memory
+from dsm.worker.synchronization.owners import thread_token
 from dsm.worker.synchronization.table import ObjectTable
 
 _T = TypeVar("_T")
@@ -133,7 +134,7 @@ class Node(StoreCalls, ParallelCalls, Group):
 
     def _collectives(self) -> operations.Collectives:
         if self._is_serial:
-            self._refuse_serial("a collective operation")
+            self._check_parallel("a collective operation")
         return (self._joined.get("groups") or self._groups()).job
 
     @property
@@ -930,6 +931,14 @@ class Node(StoreCalls, ParallelCalls, Group):
         timeout = arguments.check_timeout(timeout)
         return Lock(self.cluster, self._objects.get("lock", name), self._held, timeout)
 
+    def _release_locks(self, kept: Container[tuple[int, int]]) -> None:
+        """Release this thread's locks, except those whose keys in `HeldLocks.holds` are `kept`."""
+        for number, token in list(self._held.holds):
+            opened = self._objects.by_number(number)
+            if opened and token == thread_token() and (number, token) not in kept:
+                kind = RWLock if opened.info.kind == "rwlock" else Lock
+                kind(self.cluster, opened, self._held, None)._release(token)
+
     def barrier(
         self,
         name: str | None = None,
@@ -969,7 +978,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         if timeout is not None:
             timeout = arguments.check_timeout(timeout)
         if self._is_serial and parties is None:
-            self._refuse_serial("a barrier of all ranks")
+            self._check_parallel("a barrier of all ranks")
         return self._barriers.wait(name, parties, timeout)
 
     async def barrier_async(
@@ -981,6 +990,8 @@ class Node(StoreCalls, ParallelCalls, Group):
     ) -> int:
         """Like `barrier`, for coroutines.  Cancelling the task breaks the barrier, as a timeout does."""
         seconds = arguments.check_timeout(timeout)
+        if parties is None:
+            self._check_parallel("a barrier of all ranks")
         return await Barrier.wait_async(lambda: self._barriers.open(name, parties), seconds)
 
     def reset_barrier(self, name: str | None = None, parties: SupportsIndex | None = None) -> None:

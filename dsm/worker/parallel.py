@@ -50,7 +50,9 @@ class ParallelCalls:
         self._dispatcher.check_thread()
         return self._dispatcher
 
-    def _refuse_serial(self, what: str) -> None:
+    def _check_parallel(self, what: str) -> None:
+        if not self._is_serial:
+            return
         raise UsageError(
             f"cannot use {what} outside a parallel call: only rank 0 runs this part of the program. Each "
             "parallel call already ends like a barrier. Use it in a function that you pass to node.parallel()"
@@ -69,6 +71,19 @@ class ParallelCalls:
             self._is_serial = True
         return results
 
+    def allow_changes(self, value: T) -> T:
+        """Let the functions of parallel calls change their copies of an object, and return the object.
+
+        Use this for an object that changes when it is only read, as models, data frames and sparse matrices
+        may.  Each rank keeps its changes until the serial part changes the object.
+
+        Examples
+        --------
+        >>> model = node.allow_changes(KNeighborsRegressor().fit(x, y))  # doctest: +SKIP
+        """
+        self._serial_dispatcher("allow_changes()").allow_changes(value)
+        return value
+
     def parallel(self, function: Callable[..., T], *args: Any) -> list[T]:
         """Call ``function(*args)`` once on each rank, and return the results by rank.
 
@@ -76,7 +91,7 @@ class ParallelCalls:
         locks and collective operations work as in a program with ranks.
 
         The function gets the current values of its arguments, closure and global variables.  Shared arrays
-        travel by reference.  Other objects are copies, which it must not change.
+        travel by reference.  Other objects are copies, which it must not change; see `allow_changes`.
 
         Raises
         ------

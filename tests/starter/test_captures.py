@@ -34,6 +34,13 @@ def test_each_call_sees_the_current_values(run):
             assert (a == 4 * scale + 10).all() and len(set(pids)) == 3
             assert readings == tuple(map(Reading, range(3))) and readings[2].scaled() == 2 * scale
             assert all(np.shares_memory(view, a) for view in views)
+        for _ in range(3):
+            assert node.parallel(lambda: Reading(1)) == [Reading(1)] * 3
+        open("config.py", "w").write("size = 1\\ndef double(): return 2 * size")
+        import config
+        for config.size in 5, 6:
+            assert node.parallel(lambda: config.size + config.double()) == [3 * config.size] * 3
+        assert node.parallel(lambda: sys.argv) == [sys.argv] * 3
         os.mkdir("elsewhere"), os.chdir("elsewhere")
         assert node.parallel(os.getcwd) == [os.getcwd()] * 3
     """)
@@ -101,7 +108,8 @@ def test_a_change_that_would_be_lost_names_the_variable_and_the_remedy(run, work
     )
 
 
-def test_reading_an_object_is_no_change(run):
+def test_reading_an_object_is_no_change_unless_it_caches(run):
+    pytest.importorskip("pandas"), pytest.importorskip("scipy")
     run("""
         import functools, logging, pandas, scipy.sparse
 
@@ -117,8 +125,13 @@ def test_reading_an_object_is_no_change(run):
             log.debug("reading")
             return mesh.area + frame.loc[1, "x"] + matrix[1:].max() + matrix.sum() + ("s" in words)
 
+        with pytest.raises(dsm.UsageError, match="'mesh', a private Mesh.*allow_changes"):
+            node.parallel(read)
+        mesh, matrix = node.allow_changes(Mesh()), node.allow_changes(matrix)
         for _ in range(2):
             assert node.parallel(read) == [10] * 3
+        mesh.area = 3
+        assert node.parallel(read) == [11] * 3
     """)
 
 
@@ -155,7 +168,8 @@ def test_a_compiled_body_compiles_once_on_each_rank(run):
         assert (a == 10).all()
         assert node.parallel(lambda: (id(add), len(add.signatures))) == [(each, 1) for each in identities]
         with pytest.raises(dsm.UsageError, match="shared array 'a' as a constant"):
-            node.parallel_for(a, numba.njit(lambda rows: a[rows].sum()))
+            total = numba.njit(lambda: a.sum())
+            node.parallel_for(a, numba.njit(lambda rows: total()))
         """,
         "workers=2",
     )

@@ -36,6 +36,22 @@ def test_an_exception_reaches_the_caller_and_frees_the_other_ranks(run):
             assert not rank or f"on rank {rank}" in str(caught.value.__cause__)
             assert not rank or "raise Odd(1, 2)" in str(caught.value.__cause__)
             assert node.parallel(use_everything) == [13] * 3
+        class Plain(Exception):
+            pass
+
+        def swallow_once():
+            if node.rank == 1:
+                raise Plain("plain")
+            try:
+                node.lock("lock").acquire(0), time.sleep(1000)
+            except BaseException:
+                time.sleep(1000)
+
+        with pytest.raises(Plain, match="plain"):
+            node.parallel(swallow_once)
+        with pytest.raises(dsm.UsageError, match="one has returned"):
+            node.parallel_for(2, lambda rows: rows.start == rows.stop or node.allreduce(1))
+        assert node.parallel(lambda: node.allreduce(1) + (time.sleep(1.5 * node.rank // 2) or 0)) == [3] * 3
         with pytest.raises(ZeroDivisionError):
             node.map(lambda n: 1 / (n - 70), range(10**6))
         with pytest.raises(dsm.UsageError, match="cannot send the function's result"):
@@ -52,10 +68,11 @@ def test_a_misplaced_call_is_refused(run):
             (lambda: node.parallel(lambda: node.rank and node.map(abs, [1])), "inside a parallel call"),
             (lambda: node.parallel(lambda: node.parallel(int)), "inside a parallel call"),
             (lambda: node.parallel(dsm.start), "inside a parallel call"),
+            (lambda: node.part(9), "outside a parallel call"),
             (node.barrier, "outside a parallel call"),
             (lambda: node.allreduce(1), "outside a parallel call"),
             (lambda: ThreadPoolExecutor().submit(node.parallel, int).result(), "another thread"),
-            (lambda: node.parallel_for(abs, 5), "the length"),
+            (lambda: node.parallel_for(abs, 5), "and then the body"),
             (lambda: node.parallel_for(range(1, 5), abs), "begin at 0"),
             (lambda: node.parallel(5), "Pass a function"),
             (lambda: node.map(abs, 5), "Pass a list"),

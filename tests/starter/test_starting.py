@@ -55,6 +55,7 @@ def test_the_portable_script_runs_on_this_machine(run, launcher):
 
 def test_the_exit_status_is_that_of_the_program(run):
     assert "KeyError" in run("raise KeyError", launcher=RUN, status=1).stderr
+    assert "a second job" in run("node.close(), dsm.start()", launcher=RUN, status=1).stderr
     run("sys.exit(7)", status=7)
 
 

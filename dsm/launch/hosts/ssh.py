@@ -22,7 +22,7 @@ _FORWARDED = re.compile(r"PYTHON(?!HOME)\w+|\w+_NUM_THREADS")
 #: but must not create one, which would end with the job.
 _OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=15", "-o", "ControlMaster=no")
 #: The agent is one task, which may use all of the allocation's processors on its host.
-_SRUN_OPTIONS = ("--quiet", "-N1", "-n1", "--ntasks-per-node=1", "--overlap", "--whole", "--cpu-bind=none")
+_SRUN_OPTIONS = ("--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--overlap", "--whole")
 
 
 def remote_shell() -> list[str]:

@@ -38,7 +38,7 @@ def part(regions: RegionTable, what: Any, axis: SupportsIndex, rank: SupportsInd
 
 
 def shape_of(what: Any) -> tuple[int, ...]:
-    """Return the shape of anything that has one, or a length, or is one."""
+    """Return the shape of an array, a sequence or an integer length."""
     if isinstance(what, tuple) and what and all(isinstance(each, int) for each in what):
         raise UsageError(
             f"cannot divide {arguments.short_repr(what)}: it could be a shape or a sequence. Pass a length"

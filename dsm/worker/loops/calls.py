@@ -3,7 +3,7 @@
 1. Rank 0 broadcasts the call.  This round orders memory at its start.
 2. Every rank runs the function.  One that fails cancels it on the others.
 3. All ranks exchange how it has ended, which orders memory again.  A number or None travels in this round.
-4. Only if a rank has more to say, rank 0 gathers the reports.
+4. Only if a rank has a larger result, output or an error, rank 0 gathers the reports.
 
 The rounds belong to a separate group of all ranks, so the function cannot break them.
 """
@@ -17,20 +17,19 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeAlias
+from types import FrameType
+from typing import Any, TypeAlias
 
 import numpy as np
 
 from dsm.base.types import JOB_BARRIER
 from dsm.errors import BrokenBarrierError, DSMError, UsageError
-from dsm.worker.collectives.groups import Groups
 from dsm.worker.collectives.operations import Collectives
 from dsm.worker.loops import reports
 from dsm.worker.loops.cancellation import Cancelled, Watch
 from dsm.worker.loops.captures import Receiver, Sender
 from dsm.worker.loops.reports import HeldOutput, Report
 from dsm.worker.loops.runners import RUNNERS
-from dsm.worker.synchronization import Atomic
 from dsm.worker.synchronization.contributions import show_ranks
 
 #: `signal.signal` converts its arguments to enums, which takes as long as a fifth of a barrier.
@@ -44,29 +43,46 @@ _LARGE_CALL, _END_OF_JOB = 1, 2
 _Outcome: TypeAlias = tuple[int, int, float | None]
 _NUMBER_TYPES = (float, int, np.float64, np.int64)
 _REPORT, _FAILURE = len(_NUMBER_TYPES), len(_NUMBER_TYPES) + 1
+_ATOMICS = "cancelled", "returned"
 #: Seconds for which the end of the job waits for the other ranks.
 _DISMISS_S = 5.0
 _START_AGAIN = "Arrays on living nodes remain readable. Save them, and call dsm.start() again"
 
 
-class Host(Protocol):
-    """The part of `Node` that parallel calls use."""
-
-    def _groups(self) -> Groups: ...
-    def atomic(self, name: str, initial: int = 0, relaxed: bool = False) -> Atomic: ...
-
-
 class _Rank:
     """What both sides have.  All ranks of the job must create one."""
 
-    def __init__(self, node: Host, tick: Callable[[], None]) -> None:
+    def __init__(self, node: Any, tick: Callable[[], None]) -> None:
         groups = node._groups()
         self._node, self._job = node, groups.job
         group = groups.split(self._job, 0, None, None)
         assert group is not None
         self._group: Collectives = group
         self._rounds, self._size = group.rounds, group.size
-        self._watch = Watch(node.atomic(f"{JOB_BARRIER}.cancelled call", relaxed=True), tick)
+        cancelled, returned = (node.atomic(f"{JOB_BARRIER}.{it} call", relaxed=True) for it in _ATOMICS)
+        self._watch = Watch(cancelled, tick, self._free_waiting_ranks)
+        #: The latest call in which a rank has waited long for the others, and in which that was this one.
+        self._returned, self._first_in = returned, 0
+
+    def _execute(self, runner: int, given: Sequence[Any]) -> Any:
+        """Run the function.  An interrupt can arrive between acquiring a lock and entering its block."""
+        held = self._node._held.holds
+        kept = set(held) if held else ()
+        try:
+            return self._watch.run(RUNNERS[runner], self._node, given)
+        except BaseException:
+            self._watch.end()
+            self._watch.cancel()
+            with contextlib.suppress(DSMError):
+                self._node._release_locks(kept)
+            raise
+
+    def _free_waiting_ranks(self) -> None:
+        """This rank has returned, so any rank that is at the job's barrier would wait forever."""
+        number = self._watch.number
+        if self._first_in == number or self._returned.exchange(number) != number:
+            self._first_in = number
+            self._job.barriers.open(None, None).reset()
 
     def _swap(self, item: Any, timeout: float | None = None) -> list[Any]:
         """Pass a round, and return the items that are not None."""
@@ -78,10 +94,9 @@ class _Rank:
 
     def _end(self, outcome: _Outcome | None, report: Report | None) -> tuple[list[_Outcome], list[Any]]:
         """Return the outcomes of all ranks and, on rank 0, any reports."""
-        outcomes, has_reports = self._swap(outcome), False
-        for _, kind, _ in outcomes:
-            has_reports |= kind >= _REPORT
-        if not has_reports:
+        outcomes = self._swap(outcome)
+        self._watch.end()
+        if not outcomes or max([kind for _, kind, _ in outcomes]) < _REPORT:
             return outcomes, []
         if any(kind == _FAILURE for _, kind, _ in outcomes):  # no rank is in this function or the next one
             self._job.barriers.repair(resets_job=self._group.rank == 0)
@@ -91,7 +106,7 @@ class _Rank:
 class Dispatcher(_Rank):
     """Rank 0.  `after_close` runs once its node has been closed."""
 
-    def __init__(self, node: Host) -> None:
+    def __init__(self, node: Any) -> None:
         super().__init__(node, self._cancel_after_death)
         self.after_close = contextlib.ExitStack()
         self._sender = Sender()
@@ -113,6 +128,10 @@ class Dispatcher(_Rank):
                 "that has called dsm.start()"
             )
 
+    def allow_changes(self, value: Any) -> None:
+        """See `Node.allow_changes`."""
+        self._sender.allow_changes(value)
+
     def call(self, runner: int, given: Sequence[Any], names: Sequence[str]) -> list[Any]:
         """Run a function on all ranks, and return its results.  See `Sender.pack` for the arguments."""
         if self.damage:
@@ -120,7 +139,7 @@ class Dispatcher(_Rank):
         is_default = _get_handler(signal.SIGINT) is signal.default_int_handler
         try:
             message = self._sender.pack(runner, given, names)
-            self._watch.begin()
+            self._watch.begin(self._watch.number + 1)
             self._interrupts = 0
             if is_default:
                 _set_handler(signal.SIGINT, self._on_interrupt)
@@ -137,25 +156,29 @@ class Dispatcher(_Rank):
     ) -> tuple[Any, BaseException | None, list[Any], list[Any]]:
         result = failure = None
         try:
-            data = None if message[-1] else pickle.dumps(message)  # changes may need dsm's reducers
+            numbered = self._watch.number, message
+            data = None if message[-1] else pickle.dumps(numbered)  # changes may need dsm's reducers
             if data and len(data) < self._rounds.root_room:
                 self._swap(data)
             else:
                 self._swap(_LARGE_CALL)
-                self._group.broadcast(message, 0, None)
+                self._group.broadcast(numbered, 0, None)
             try:
-                result = self._watch.run(RUNNERS[message[0]], self._node, given)
+                result = self._execute(message[0], given)
                 self._sender.check()
             except BaseException as error:
                 failure = error
                 self._watch.cancel()
             outcomes, received = self._end(None if failure is None else (0, _FAILURE, None), None)
         except BaseException as error:
+            self._watch.end()
             self._watch.cancel()
             if not isinstance(error, DSMError):
                 self.damage = "an earlier one was abandoned while other ranks were still in it"
                 raise
             self.damage = _reason(error)
+            if self._node.lost:
+                raise
             raise BrokenBarrierError(f"the parallel call failed: {self.damage}. {_START_AGAIN}") from error
         return result, failure, outcomes, received
 
@@ -183,20 +206,27 @@ class Dispatcher(_Rank):
         if self._interrupts:
             raise failure if type(failure) is KeyboardInterrupt else KeyboardInterrupt
         if failures:
-            raise min(failures, key=_is_consequence)
+            first = min(failures, key=_is_consequence)
+            if isinstance(first, BrokenBarrierError) and self._returned.load() == self._watch.number:
+                raise UsageError(
+                    "the ranks disagree: one has returned from the function, and another one has waited for "
+                    "it at a barrier or collective operation. All ranks must make these calls, even with an "
+                    "empty slice"
+                ) from first
+            raise first
 
     def _cancel_after_death(self) -> None:
         """A rank that is in the function would not notice."""
         if self._group.process.attachment.dead_ranks():
             self._watch.cancel()
 
-    def _on_interrupt(self, *_: object) -> None:
+    def _on_interrupt(self, _: int, frame: FrameType | None) -> None:
         """Keep the rounds intact, unless the user insists."""
         self._interrupts += 1
         if self._interrupts > 1:
             raise KeyboardInterrupt
         self._watch.cancel()
-        self._watch.interrupt(KeyboardInterrupt())
+        self._watch.interrupt(KeyboardInterrupt(), frame)
 
     def dismiss(self, is_idle: bool) -> None:
         """Let the other ranks exit.  During a call, only the end of this rank tells them."""
@@ -220,7 +250,7 @@ def _reason(error: DSMError) -> str:
 
 
 class _Server(_Rank):
-    def __init__(self, node: Host, output: HeldOutput) -> None:
+    def __init__(self, node: Any, output: HeldOutput) -> None:
         super().__init__(node, output.release)
         self._output = output
         self._receiver = Receiver()
@@ -228,8 +258,9 @@ class _Server(_Rank):
     def serve(self) -> None:
         try:
             while (data := self._swap(None)[0]) != _END_OF_JOB:
-                self._watch.begin()
-                message = self._group.broadcast(None, 0, None) if data == _LARGE_CALL else pickle.loads(data)
+                is_large = data == _LARGE_CALL
+                number, message = self._group.broadcast(None, 0, None) if is_large else pickle.loads(data)
+                self._watch.begin(number)
                 self._end(*self._run(message))
         except DSMError:
             self._watch.cancel()
@@ -239,7 +270,7 @@ class _Server(_Rank):
 
     def _run(self, message: Any) -> tuple[_Outcome | None, Report | None]:
         try:
-            result = self._watch.run(RUNNERS[message[0]], self._node, self._receiver.unpack(message))
+            result = self._execute(message[0], self._receiver.unpack(message))
             self._receiver.check()
             if not self._output.pieces:
                 kind = type(result)
@@ -255,7 +286,7 @@ class _Server(_Rank):
             return (self._group.rank, _FAILURE, None), reports.failure_report(error, self._output.take())
 
 
-def serve(node: Host, holds_output: bool) -> None:
+def serve(node: Any, holds_output: bool) -> None:
     """Run the calls of rank 0 until it ends the job.
 
     With `holds_output`, rank 0 prints what this rank has printed during a short call.

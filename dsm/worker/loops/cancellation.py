@@ -9,7 +9,10 @@ from __future__ import annotations
 import contextlib
 import signal
 import threading
+import time
+import traceback
 from collections.abc import Callable, Sequence
+from types import FrameType
 from typing import Any
 
 from dsm.errors import DSMError
@@ -18,6 +21,10 @@ from dsm.worker.synchronization import Atomic
 _SIGNAL = signal.SIGRTMAX - 2
 #: A call counts as long after one or two of these intervals.
 _INTERVAL_S = 0.1
+_TICKS_PER_IDLE_TICK = 10
+#: A function that is still running after so many seconds has probably swallowed its interrupt.
+_CLEANUP_S = 3.0
+_IDLE, _RUNNING, _RETURNED = range(3)
 
 
 class Cancelled(KeyboardInterrupt):
@@ -25,73 +32,93 @@ class Cancelled(KeyboardInterrupt):
 
 
 class Watch:
-    """Runs one rank's part of each call.  The thread calls `tick` regularly during a long one."""
+    """Runs one rank's part of each call.
 
-    def __init__(self, cancelled: Atomic, tick: Callable[[], None]) -> None:
-        self._cancelled, self._tick = cancelled, tick
-        self._number = self._signalled = 0
-        #: An exception for the next function, which has arrived before it began.
-        self.pending: BaseException | None = None
-        self._is_running = self._is_asleep = self._is_closed = False
+    Parameters
+    ----------
+    cancelled
+        The atomic.
+    tick
+        The thread calls this regularly while the function runs.
+    idle_tick
+        The main thread calls this regularly from then on, until `end`.
+    """
+
+    def __init__(self, cancelled: Atomic, tick: Callable[[], None], idle_tick: Callable[[], None]) -> None:
+        self._cancelled, self._tick, self._idle_tick = cancelled, tick, idle_tick
+        self.number = self._cancelled_number = 0
+        self._state = _IDLE
+        #: The latest exception for the function, and its time.
+        self._pending: tuple[BaseException, float] | None = None
+        self._is_asleep = self._is_closed = False
         self._wake = threading.Event()
         self._previous = signal.signal(_SIGNAL, self._on_signal)
         self._thread = threading.Thread(target=self._watch, name="dsm-calls", daemon=True)
         self._thread.start()
 
-    def begin(self) -> None:
-        """Count a call, before any rank can run it."""
-        self._number += 1
-        self.pending = None
+    def begin(self, number: int) -> None:
+        """Take the number of a call, before this rank runs it."""
+        self.number, self._pending = number, None
 
     def run(self, function: Callable[..., Any], node: Any, arguments: Sequence[Any]) -> Any:
-        """Call a function that `interrupt` can end.  That raises at most one exception, and only here."""
-        try:
-            self._is_running = True
-            if self._is_asleep:
-                self._wake.set()
-            if self.pending:
-                raise self.pending
-            return function(node, *arguments)
-        finally:
-            self._is_running = False
+        """Call a function that `interrupt` can end."""
+        self._state = _RUNNING
+        if self._is_asleep:
+            self._wake.set()
+        if self._pending:
+            raise self._pending[0]
+        result = function(node, *arguments)
+        self._state = _RETURNED
+        return result
 
-    def interrupt(self, error: BaseException) -> None:
+    def end(self) -> None:
+        """Record that all ranks have left the function, or that this one has failed."""
+        self._state = _IDLE
+
+    def interrupt(self, error: BaseException, frame: FrameType | None) -> None:
         """From a signal handler: end this rank's function, or keep it from starting."""
-        self.pending = error
-        if self._is_running:
-            self._is_running = False
+        self._pending = error, time.monotonic()
+        if any(each.f_code is Watch.run.__code__ for each, _ in traceback.walk_stack(frame)):
             raise error
 
     def cancel(self) -> None:
         """End the current call on the other ranks."""
         with contextlib.suppress(DSMError):  # their own reads then fail too
-            self._cancelled.store(self._number)
+            self._cancelled.store(self.number)
 
-    def _on_signal(self, *_: object) -> None:
-        if self._signalled == self._number and not self.pending:
-            self.interrupt(Cancelled())
+    def _on_signal(self, _: int, frame: FrameType | None) -> None:
+        if self._state == _RETURNED:
+            with contextlib.suppress(DSMError):
+                self._idle_tick()
+        elif self._cancelled_number == self.number and (
+            not self._pending or time.monotonic() > self._pending[1] + _CLEANUP_S
+        ):
+            self.interrupt(Cancelled(), frame)
 
     def _watch(self) -> None:
+        ticks = 0
         while not self._is_closed:
-            number = self._number
+            number = self.number
             self._wake.wait(_INTERVAL_S)
-            if number != self._number or self._is_closed:
+            if number != self.number or self._is_closed:
+                ticks = 0
                 continue
-            self._is_asleep = True
-            if not self._is_running:
+            ticks += 1
+            self._is_asleep = self._state == _IDLE
+            if self._state == _IDLE and self._is_asleep:
                 self._wake.wait()
-            elif self._signalled != number and self._is_cancelled(number):
-                self._signalled = number
+            elif self._is_cancelled(number) if self._state == _RUNNING else not ticks % _TICKS_PER_IDLE_TICK:
                 signal.pthread_kill(threading.main_thread().ident or 0, _SIGNAL)
             self._is_asleep = False
             self._wake.clear()
 
     def _is_cancelled(self, number: int) -> bool:
-        try:
+        with contextlib.suppress(DSMError):
             self._tick()
-            return self._cancelled.load() == number
-        except DSMError:
-            return True
+            if self._cancelled.load() != number:
+                return False
+        self._cancelled_number = number
+        return True
 
     def close(self) -> None:
         """Stop the thread."""

@@ -27,6 +27,7 @@ import importlib
 import os
 import sys
 import types
+import weakref
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias
 
@@ -50,11 +51,11 @@ _UNUSED_CALLS = 100
 class _Changes(NamedTuple):
     """What a rank must learn before it can read the tokens."""
 
-    #: The working directory and `sys.path`.
-    place: tuple[str, list[str]]
+    #: The working directory, `sys.path` and `sys.argv`.
+    place: tuple[str, list[str], list[str]]
     #: The objects to forget; None for all.
     dropped: list[int] | None
-    #: The number, the pickle and, for a copy, the name of each new object.
+    #: The number, the pickle and, for a copy that must not change, the name of each new object.
     defined: list[tuple[int, Parts, str]]
 
 
@@ -64,7 +65,6 @@ class _Entry:
 
     value: Any
     token: list[int]
-    name: str
     last_call: int
     snapshot: Snapshot | None = None
     #: For a code object.
@@ -73,10 +73,9 @@ class _Entry:
     shape: tuple[int, ...] | None = None
 
 
-def _check(copies: list[tuple[str, Any, Snapshot]]) -> None:
-    for name, value, snapshot in copies:
-        if not snapshot.is_current():
-            raise UsageError(values.lost_change(name, value))
+def _check(name: str, value: Any, snapshot: Snapshot) -> None:
+    if not snapshot.is_current():
+        raise UsageError(values.lost_change(name, value))
 
 
 class Sender:
@@ -88,6 +87,8 @@ class Sender:
         self._directory = ""
         self._dropped: list[int] | None = None
         self._defined: list[tuple[int, Parts, str]] = []
+        #: By id: the objects that functions may change.  An entry ends with its object, if that is possible.
+        self._changeable: dict[int, object] = {}
         #: For the current call: its functions, the globals of its module, and the copies that it uses.
         self._functions: list[Any] = []
         self._module: dict[str, Any] | None = None
@@ -96,6 +97,16 @@ class Sender:
     def clear(self) -> None:
         """Make the ranks forget everything, because they may have missed a message or changed a copy."""
         self._entries, self._dropped, self._defined, self._copies = {}, None, [], []
+
+    def allow_changes(self, value: Any) -> None:
+        """See `Node.allow_changes`."""
+        key = id(value)
+        if key not in self._changeable:
+            self._drop(key)
+            try:
+                self._changeable[key] = weakref.ref(value, lambda _: self._changeable.pop(key, None))
+            except TypeError:
+                self._changeable[key] = value
 
     def pack(self, runner: int, given: Sequence[Any], names: Sequence[str]) -> Message:
         """Describe a call of ``given[0]`` with the rest.  Errors use `names` for the first of these."""
@@ -120,7 +131,11 @@ class Sender:
     def check(self) -> None:
         """Raise `UsageError` if the function has changed a private value."""
         copies, self._copies = self._copies, []
-        _check(copies)
+        for name, value, snapshot in copies:
+            if id(value) not in self._changeable:
+                _check(name, value, snapshot)
+            elif not snapshot.is_current():  # the next call must not take this for a change by the program
+                self._entries[id(value)].snapshot = Snapshot(value)
 
     def _tokens(self, given: Sequence[Any], names: Template | Sequence[str]) -> list[Any]:
         tokens: list[Any] = []
@@ -164,7 +179,7 @@ class Sender:
 
     def _add(self, value: Any, name: str) -> _Entry:
         if values.is_compiled(value):
-            _refuse_frozen_arrays(value.py_func)
+            _refuse_frozen_arrays(value.py_func, set())
         try:
             snapshot = None if values.is_constant(value) else Snapshot(value)
             parts = snapshot.parts if snapshot else values.pickled(value)
@@ -174,7 +189,7 @@ class Sender:
             raise UsageError(
                 f"cannot send {name} to the other ranks: {error}. Create it inside the function"
             ) from error
-        entry = self._define(value, parts, name if snapshot else "")
+        entry = self._define(value, parts, name if snapshot and id(value) not in self._changeable else "")
         entry.snapshot = snapshot
         entry.shape = value.shape if type(value) is np.ndarray and not snapshot else None
         return entry
@@ -189,7 +204,7 @@ class Sender:
         self._drop(id(value))
         self._last_number = number = self._last_number + 1
         self._defined.append((number, values.sendable(parts), name))
-        entry = self._entries[id(value)] = _Entry(value, [number], name, self._calls)
+        entry = self._entries[id(value)] = _Entry(value, [number], self._calls)
         return entry
 
     def _drop(self, key: int) -> None:
@@ -204,7 +219,7 @@ class Sender:
         directory = os.getcwd()
         if not self._defined and self._dropped == [] and directory == self._directory:
             return None
-        changes = _Changes((directory, sys.path), self._dropped, self._defined)
+        changes = _Changes((directory, sys.path, sys.argv), self._dropped, self._defined)
         self._directory, self._dropped, self._defined = directory, [], []
         return tuple(changes)
 
@@ -213,9 +228,12 @@ class Sender:
         return self._calls - entry.last_call > _UNUSED_CALLS or sys.getrefcount(entry.value) <= own_references
 
 
-def _refuse_frozen_arrays(function: Any) -> None:
+def _refuse_frozen_arrays(function: Any, seen: set[Any]) -> None:
+    seen.add(function)
     template = functions.template_of(function)
     for name, value in zip(template.labels(), functions.values_of(function, template), strict=True):
+        if values.is_compiled(value) and value.py_func not in seen:
+            _refuse_frozen_arrays(value.py_func, seen)
         if type(value) is np.ndarray and values.is_constant(value):
             raise UsageError(
                 f"cannot call {function.__name__}() in parallel: numba would treat the shared array {name} "
@@ -249,8 +267,8 @@ class Receiver:
 
     def check(self) -> None:
         """Raise `UsageError` if the function has changed a private value."""
-        if self._copies:
-            _check([self._snapshots[number] for number in sorted(self._copies)])
+        for number in self._copies:
+            _check(*self._snapshots[number])
 
     def _values(self, tokens: Sequence[Any]) -> list[Any]:
         found = []
@@ -271,7 +289,7 @@ class Receiver:
         return found
 
     def _apply(self, changes: _Changes) -> None:
-        directory, path = changes.place
+        directory, path, sys.argv = changes.place
         with contextlib.suppress(OSError):  # another host may have other directories
             os.chdir(directory)
         sys.path[:0] = [

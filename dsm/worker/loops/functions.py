@@ -30,14 +30,16 @@ class Template(NamedTuple):
     names: tuple[str, ...]
     #: Variables such as ``__name__``, which imports and warnings read.
     module: dict[str, Any]
-    #: Submodules that the function reaches through their package, as in ``scipy.linalg.solve``.
+    #: The variables of the program's own modules that it names, as in ``config.size``.
+    settings: tuple[tuple[str, str], ...]
+    #: Its modules, and the submodules that it reaches through them, as in ``scipy.linalg.solve``.
     imports: tuple[str, ...]
 
     def labels(self) -> list[str]:
         """Name each of the `values_of` the function."""
         function = self.code.co_name
         others = [f"a default argument of {function}()"] * 2 + [f"an attribute of {function}()"]
-        return [*map(repr, self.names + self.code.co_freevars), *others]
+        return [*map(repr, (*self.names, *self.code.co_freevars, *map(".".join, self.settings))), *others]
 
 
 @functools.lru_cache
@@ -56,19 +58,32 @@ def template_of(function: Any) -> Template:
             name = instruction.argval
             if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"):
                 names[name] = variables.get(name)
-            is_store = instruction.opname in _STORES or (instruction.opname in _CELL_STORES and name in free)
-            if is_store and not is_library(code.co_filename):
+            if instruction.opname in _STORES or (instruction.opname in _CELL_STORES and name in free):
                 raise UsageError(
                     f"cannot call {code.co_name}() in parallel: it assigns the "
                     f"{'global' if instruction.opname in _STORES else 'nonlocal'} variable {name!r}, but "
-                    "each rank has its own copy. Return the value, or store it in a shared array"
+                    "each rank has its own copy. Return the value, or store it in a shared array, as in "
+                    f"{name}[...] += 1"
                 )
     used = [*names.values(), *map(_contents, function.__closure__ or ())]
     packages = [each.__name__ for each in used if isinstance(each, types.ModuleType)]
+    packages = [
+        name for name in packages if name != "__main__" and hasattr(sys.modules.get(name), "__file__")
+    ]
     for package in packages:  # the list grows
         packages += [name for each in attributes if (name := f"{package}.{each}") in sys.modules]
     module = {name: variables[name] for name in ("__name__", "__package__", "__file__") if name in variables}
-    return Template(code, tuple(names), module, tuple(name for name in packages if "." in name))
+    settings = tuple(
+        (name, each) for name in packages for each in sorted(attributes) if _is_setting(name, each)
+    )
+    return Template(code, tuple(names), module, settings, tuple(packages))
+
+
+def _is_setting(module: str, name: str) -> bool:
+    variables = getattr(sys.modules.get(module), "__dict__", {})
+    if is_library(variables.get("__file__") or _OWN_FOLDER) or name not in variables or name.startswith("__"):
+        return False
+    return not (callable(variables[name]) or isinstance(variables[name], types.ModuleType))
 
 
 def _nested(code: types.CodeType, free: set[str]) -> Iterator[tuple[types.CodeType, set[str]]]:
@@ -87,12 +102,14 @@ def _contents(cell: types.CellType) -> Any:
 
 
 def values_of(function: Any, template: Template) -> list[Any]:
-    """Return the current values of a function's global variables, cells, defaults and attributes."""
+    """Return the values of a function's global variables, cells, settings, defaults and attributes."""
     variables, values = function.__globals__, []
     for name in template.names:
         values.append(variables.get(name, UNBOUND))
     for cell in function.__closure__ or ():
         values.append(_contents(cell))
+    for module, name in template.settings:
+        values.append(getattr(sys.modules.get(module), name, UNBOUND))
     values += function.__defaults__, function.__kwdefaults__, function.__dict__ or None
     return values
 
@@ -113,6 +130,10 @@ def bind(function: Any, template: Template, values: Sequence[Any]) -> None:
     for cell in function.__closure__ or ():
         if values[position] is not UNBOUND:
             cell.cell_contents = values[position]
+        position += 1
+    for module, name in template.settings:
+        if values[position] is not UNBOUND:
+            setattr(sys.modules[module], name, values[position])
         position += 1
     function.__defaults__, function.__kwdefaults__, attributes = values[position:]
     if attributes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import copy
 import sys
 import traceback
 from typing import Any, NamedTuple, TextIO
@@ -71,8 +72,8 @@ def failure_report(error: BaseException, output: list[tuple[str, str]]) -> Repor
 def _pickle_error(error: BaseException) -> Parts:
     """Many exceptions cannot be rebuilt from their `args`, and some attributes cannot be pickled."""
     with contextlib.suppress(Exception):
-        values.unpickled(values.pickled(error))
-        return values.sendable(values.pickled_result(error))
+        if str(copy.copy(error)) == str(error):  # a copy is rebuilt like a pickle
+            return values.sendable(values.pickled_result(error))
     for rest in (error.args, vars(error)), ((str(error),), {}):
         with contextlib.suppress(Exception):
             return values.sendable(values.pickled_result(_Bare(type(error), *rest)))

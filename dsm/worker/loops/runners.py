@@ -17,6 +17,8 @@ def extent(what: Any) -> Any:
     """Return what the ranks need to divide a loop: a shared array, or else only a length."""
     if (type(what) is int and what >= 0) or (type(what) is np.ndarray and what.ndim and is_shared(what)):
         return what
+    if callable(what):
+        raise UsageError("cannot divide a function. Pass the length or the array first, and then the body")
     if isinstance(what, range) and (what.start, what.step) != (0, 1):
         raise UsageError(
             f"cannot divide {what}: the body's slices begin at 0. Pass a length, and add the start"

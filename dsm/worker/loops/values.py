@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copyreg
 import functools
 import io
 import marshal
@@ -25,13 +26,13 @@ Parts: TypeAlias = list[Any]
 _CONSTANT_TYPES = (
     str, bytes, range, slice, types.ModuleType, types.CodeType, np.ufunc, np.dtype, np.number, np.bool_,
 )  # fmt: skip
-#: The bytes of later versions depend on reference counts.
-_STABLE_MARSHAL = 2
 _CACHED_FUNCTION = type(functools.cache(len))
 
 #: The classes that rank 0 has sent by value, by their id there.
 _sent_classes: weakref.WeakValueDictionary[int, type] = weakref.WeakValueDictionary()
 _class_ids: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
+#: By the id of a code object.  Its bytes would otherwise depend on reference counts.
+_code_bytes: dict[int, bytes] = {}
 
 
 def is_importable(what: Any) -> bool:
@@ -72,8 +73,9 @@ class _Pickler(cloudpickle.Pickler):
             return reduced
         if isinstance(obj, type) and not is_importable(obj):
             self.classes.append(obj)
+            vars(copyreg)["_slotnames"](obj)  # pickling the first instance would add an attribute
         if type(obj) is types.CodeType:  # cloudpickle may drop the file's name, which tracebacks show
-            return marshal.loads, (marshal.dumps(obj, _STABLE_MARSHAL),)
+            return marshal.loads, (_marshalled(obj),)
         if type(obj) is functools.cached_property:  # before Python 3.12, it has a lock
             return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
         if type(obj) is _CACHED_FUNCTION and not is_importable(obj):
@@ -91,6 +93,13 @@ class _ResultPickler(_Pickler):
         if isinstance(obj, type) and obj in _class_ids:
             return _sent_class, (_class_ids[obj],)
         return super().reducer_override(obj)
+
+
+def _marshalled(code: types.CodeType) -> bytes:
+    if id(code) not in _code_bytes:
+        _code_bytes[id(code)] = marshal.dumps(code)
+        weakref.finalize(code, _code_bytes.pop, id(code), None)
+    return _code_bytes[id(code)]
 
 
 def _cached(function: Any, parameters: dict[str, Any]) -> Any:
@@ -142,30 +151,13 @@ class Snapshot:
     def __init__(self, value: Any) -> None:
         self._value = value
         self.parts = [bytearray(each) for each in pickled(value)]
-        self._attributes = set(getattr(value, "__dict__", ()))
 
     def is_current(self) -> bool:
         """Return whether the value still has this state."""
-        return self._equals_value() or (self._drop_caches() and self._equals_value())
-
-    def _equals_value(self) -> bool:
         try:
             return self.parts == pickled(self._value)  # a bytearray compares whole blocks of memory
         except Exception:  # it could be pickled before
             return False
-
-    def _drop_caches(self) -> bool:
-        """Reading an object can add a cached property or, in a sparse matrix of scipy, a private flag."""
-        attributes = getattr(self._value, "__dict__", {})
-        caches = [
-            name
-            for name in attributes.keys() - self._attributes
-            if isinstance(getattr(type(self._value), name, None), functools.cached_property)
-            or (name.startswith("_has_") and isinstance(attributes[name], bool))
-        ]
-        for name in caches:
-            del attributes[name]
-        return bool(caches)
 
 
 def lost_change(name: str, value: Any) -> str:
@@ -180,6 +172,8 @@ def lost_change(name: str, value: Any) -> str:
         )
     else:
         remedy = "Return the new values from the function, or store them in a shared array"
+        if type(owner).__module__ != "builtins":
+            remedy += ". If the object only updates a cache or a counter, pass it to node.allow_changes()"
     return (
         f"the function has changed {name}, a private {type(owner).__name__}. Each rank has its own copy, so "
         f"such changes would be lost. {remedy}"

@@ -111,6 +111,11 @@ class ObjectTable:
         except ClosedError:
             return OpenObject(info)
 
+    def by_number(self, number: int) -> OpenObject | None:
+        """Return an object that this process has open."""
+        opened = (reference() for reference in list(self._references.values()))
+        return next((each for each in opened if each and each.number == number), None)
+
     def fence(self) -> SyncObject:
         """Create or open the atomic behind `Node.acquire` and `Node.release`."""
         if self._fence is None or self._attachment.session.lost:
