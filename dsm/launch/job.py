@@ -216,7 +216,7 @@ class _ProgramRun:
         if rank == 0 and self._starter:
             self._add_relays(rank, -1, -1)
             self._workers.append(self._starter)
-            self._starter.admit(manager.socket, self._options.ranks)
+            self._starter.admit(manager.socket, self._options.ranks, self._processors.get(0, ()))
             return
         stdin, keyboard_pipe = self._open_input() if rank == 0 else (subprocess.DEVNULL, -1)
         try:

@@ -10,7 +10,7 @@ import contextlib
 import json
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from dsm.base.settings import CHECKPOINT_VARIABLES, LAUNCHER_PRINTS_PROFILE
 from dsm.system.loop import Loop
@@ -38,11 +38,11 @@ class Starter(ExitRecord):
 
         loop.watch(fd, read)
 
-    def admit(self, address: str, size: int) -> None:
-        """Let it attach to the node with this socket."""
+    def admit(self, address: str, size: int, processors: Sequence[int]) -> None:
+        """Let it attach to the node with this socket.  `processors` are that node's, if it is bound."""
         variables = {name: os.environ[name] for name in _DERIVED if name in os.environ}
         with contextlib.suppress(ConnectionError):
-            os.write(self._fd, json.dumps([address, size, variables]).encode() + b"\n")
+            os.write(self._fd, json.dumps([address, size, variables, processors]).encode() + b"\n")
 
     def signal_group(self, number: int) -> None:
         """Leave the process alone, because it belongs to the user.  A job that is stopping does not wait."""

@@ -14,6 +14,7 @@ from typing import Any
 from dsm._native import lib
 from dsm.errors import NodeLostError, UsageError
 from dsm.system.capacity import processor_count
+from dsm.system.processes import cpu_binding
 from dsm.system.processes.interpreter import module_command
 from dsm.system.processes.manager_process import manager_environment
 from dsm.system.race_report import RACE_STATUS
@@ -60,7 +61,10 @@ def start(placement: dict[str, Any], undo: contextlib.ExitStack) -> None:
         placement = {"workers": max(processor_count(), placement["nodes"])} | placement
     launcher = _Launcher(_flags(placement), environment)
     undo.callback(launcher.end)
-    address, size, variables = launcher.await_start()
+    address, size, variables, processors = launcher.await_start()
+    if processors:  # several nodes share this machine
+        undo.callback(cpu_binding.bind, os.getpid(), list(os.sched_getaffinity(0)))
+        cpu_binding.bind(os.getpid(), processors)
     set_variables(variables, undo)
     find_node.locate = lambda: Place(address, rank=0, size=size)
     undo.callback(setattr, find_node, "locate", None)
@@ -133,15 +137,14 @@ class _Launcher:
                 data, self._early = self._early, b""
                 self._early = data[os.write(2, data) :]
 
-    def await_start(self) -> tuple[str, int, dict[str, str]]:
-        """Return the socket of rank 0's node, the number of ranks, and the variables for rank 0."""
+    def await_start(self) -> Any:
+        """Return the socket of rank 0's node, the number of ranks, and rank 0's variables and processors."""
         with self._socket.makefile("rb") as file:
             line = file.readline()
         if line:
             self._has_started = True
             self._show(b"")
-            address, size, variables = json.loads(line)
-            return address, size, variables
+            return json.loads(line)
         status = self._process.wait()
         self._relay.join()
         text = self._early.decode(errors="replace").strip()

@@ -40,15 +40,12 @@ def count_lines(name: str) -> tuple[int, int]:
 
 
 def _kernel(name: str, progress: Progress) -> BenchRow:
-    """The baseline is the faster of the two versions with ranks."""
     kernel, values, baselines = programs.KERNELS[name], [], []
     for _ in rounds(f"{name} with loops", progress):
-        arguments = name, "release", kernel.size, kernel.steps, None, ""
-        plain = run_with_dsm(run_shared, *arguments, False)
         own = KernelRun(**_run_serial(name, kernel.size, kernel.steps))
         own.check()
         values.append(own.seconds * 1000)
-        baselines.append(min(plain.seconds, run_with_dsm(run_shared, *arguments, True).seconds) * 1000)
+        baselines.append(run_with_dsm(run_shared, name, "release", kernel.size, kernel.steps).seconds * 1000)
     note = "{} lines instead of {}".format(*count_lines(name))
     return msgspec.structs.replace(combine(f"{name} with loops", "ms", values, baselines), note=note)
 

@@ -6,6 +6,7 @@ compute with the same functions, so they differ only in how data moves.  Each re
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -153,8 +154,13 @@ def _cg_numpy(trial: Trial) -> Any:
 
 def vertices(size: int, block: slice) -> Callable[[Any], Any]:
     """Return the function that computes the next scores of a block of vertices from all current scores."""
-    sources = np.random.default_rng(2).integers(size, size=(8, size))[:, block].copy()
-    bias = noise(3, size)[block]
+    return _vertices(size, block.start, block.stop)
+
+
+@functools.lru_cache(1)
+def _vertices(size: int, first: int, last: int) -> Callable[[Any], Any]:
+    sources = np.random.default_rng(2).integers(size, size=(8, size))[:, first:last].copy()
+    bias = noise(3, size)[first:last]
     return lambda scores: bias + 0.85 * scores[sources].mean(axis=0)
 
 

@@ -7,7 +7,6 @@ This command starts a job on two nodes, and prints the result of one measurement
 
 from __future__ import annotations
 
-import functools
 import sys
 import time
 from collections.abc import Callable
@@ -34,7 +33,8 @@ def _stencil(trial: Trial, node: Any) -> Any:
 
 def _cg(trial: Trial, node: Any) -> Any:
     padded, size = node.array("direction", trial.size + 2 * BANDWIDTH), trial.size
-    direction, (solution, residual, image) = padded[BANDWIDTH:-BANDWIDTH], node.array("vectors", (3, size))
+    solution, residual, image = node.array("vectors", (3, size), align="rows")
+    direction = padded[BANDWIDTH:-BANDWIDTH]
 
     def begin(rows: slice) -> None:
         direction[rows] = residual[rows] = noise(1, size)[rows]
@@ -52,23 +52,22 @@ def _cg(trial: Trial, node: Any) -> Any:
     def turn(rows: slice, ratio: float) -> None:
         direction[rows] = residual[rows] + ratio * direction[rows]
 
-    node.parallel_for(size, begin)
-    error = sum(node.parallel_for(size, advance, 0.0))
+    node.parallel_for(image, begin)
+    error = sum(node.parallel_for(image, advance, 0.0))
     with trial.timed():
         for _ in trial.each_step():
-            length = error / sum(node.parallel_for(size, multiply))
-            last_error, error = error, sum(node.parallel_for(size, advance, length))
-            node.parallel_for(size, turn, error / last_error)
+            length = error / sum(node.parallel_for(image, multiply))
+            last_error, error = error, sum(node.parallel_for(image, advance, length))
+            node.parallel_for(image, turn, error / last_error)
     return solution @ solution
 
 
 def _pagerank(trial: Trial, node: Any) -> Any:
     (old, new), size = node.array("scores", (2, trial.size), fill=1), trial.size
-    rescorer = functools.cache(lambda first, last: vertices(size, slice(first, last)))
-    node.parallel_for(size, lambda r: bool(rescorer(r.start, r.stop)))
+    node.parallel_for(size, lambda r: bool(vertices(size, r)))
     with trial.timed():
         for _ in trial.each_step():
-            node.parallel_for(size, lambda r, a, b: np.copyto(b[r], rescorer(r.start, r.stop)(a)), old, new)
+            node.parallel_for(size, lambda r, a, b: np.copyto(b[r], vertices(size, r)(a)), old, new)
             old, new = new, old
     return old
 

@@ -6,6 +6,7 @@ A call's message describes each value by a *token*:
 token              value
 =================  =========================================================================
 a number, None     itself; so is a short string
+``{0: x}``         the `numpy.float64` x, whose own pickle is slow
 a tuple            a tuple with the values of these tokens
 ``[n]``, n >= 0    the object with that number, which this or an earlier message has defined
 ``[~n]``           the message's function number n
@@ -42,7 +43,7 @@ from dsm.worker.loops.values import Parts, Snapshot
 #: `_Changes`.
 Message: TypeAlias = tuple[int, list[Any], list[Any], Any]
 
-_ATOMS = frozenset({int, float, bool, complex, type(None), np.float64, np.int64})
+_ATOMS = frozenset({int, float, bool, complex, type(None), np.int64})
 _SHORT = 64
 #: The ranks forget an object that so many calls have not used.
 _UNUSED_CALLS = 100
@@ -155,6 +156,8 @@ class Sender:
     def _token(self, value: Any, entry: _Entry | None, names: Template | Sequence[str], position: int) -> Any:
         if value is UNBOUND:
             return []
+        if type(value) is np.float64:
+            return {0: float(value)}
         if type(value) is types.FunctionType and (
             value.__globals__ is self._module or not (entry or values.is_importable(value))
         ):
@@ -275,6 +278,8 @@ class Receiver:
         for token in tokens:
             if type(token) is tuple:
                 token = tuple(self._values(token))
+            elif type(token) is dict:
+                token = np.float64(token[0])
             elif type(token) is not list:
                 pass
             elif not token:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -12,10 +13,14 @@ from dsm.errors import UsageError
 from dsm.worker.collectives import parts
 from dsm.worker.collectives.encoding import is_shared
 
+_last_part: tuple[Callable[[], Any], object, slice] = lambda: None, (), slice(0)
+
 
 def extent(what: Any) -> Any:
     """Return what the ranks need to divide a loop: a shared array, or else only a length."""
-    if (type(what) is int and what >= 0) or (type(what) is np.ndarray and what.ndim and is_shared(what)):
+    if (type(what) is int and what >= 0) or (what is _last_part[0]() and what is not None):
+        return what
+    if type(what) is np.ndarray and what.ndim and is_shared(what):
         return what
     if callable(what):
         raise UsageError("cannot divide a function. Pass the length or the array first, and then the body")
@@ -42,9 +47,17 @@ def _once(node: Any, function: Callable[..., Any], *args: Any) -> Any:
 
 def _part(node: Any, body: Callable[..., Any], what: Any, *args: Any) -> Any:
     if type(what) is not int:
-        return body(node.part(what), *args)
+        return body(_array_part(node, what), *args)
     rank, size = node.rank, node.size
     return body(slice(what * rank // size, what * (rank + 1) // size), *args)
+
+
+def _array_part(node: Any, array: Any) -> slice:
+    """`node.part` takes longer than a barrier, so remember its last result."""
+    global _last_part
+    if _last_part[0]() is not array or _last_part[1] != array.shape:
+        _last_part = weakref.ref(array), array.shape, node.part(array)
+    return _last_part[2]
 
 
 def _tasks(node: Any, function: Callable[[Any], Any], items: Sequence[Any]) -> dict[int, Any]:
