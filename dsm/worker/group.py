@@ -158,7 +158,7 @@ class Group:
         n
             The number of tasks.  All ranks must pass the same one.
         chunk
-            How many consecutive indices a rank takes at once.  None: one at first, and then more if they are
+            How many consecutive indices a rank takes together.  None: one at first, and then more if they are
             quick.
         timeout
             How many seconds to wait for other ranks at the beginning, and at the end; None: no limit.

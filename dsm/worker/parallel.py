@@ -16,7 +16,7 @@ else:
 
 T = TypeVar("T")
 
-#: What errors call the function and its first arguments.
+#: The names of the function and its first arguments in errors.
 _NAMES, _LOOP_NAMES, _MAP_NAMES = ("the function",), ("the body", "the range"), ("the function", "the items")
 
 

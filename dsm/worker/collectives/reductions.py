@@ -16,7 +16,7 @@ from dsm.errors import UsageError
 
 #: A longer name of an op ends with a checksum instead.
 _NAME_BYTES = 60
-#: What libraries raise if they cannot combine two values.
+#: Libraries raise these if they cannot combine two values.
 UNSUPPORTED = (TypeError, ValueError, OverflowError, RuntimeError, AttributeError)
 _NUMERIC = (float, int, np.ndarray, np.generic)
 
