@@ -172,7 +172,8 @@ def _total(node, name):
 @pytest.mark.parametrize("program", [lock, semaphore, atomic])
 def test_synchronization_beside_an_array_runs_no_python(cluster, program):
     found = cost(cluster, program)
-    assert found.faults == 0 and found.python_events <= STRAY_EVENTS
+    # These steps wait twice, so more of their items meet a heartbeat.  Python would see hundreds.
+    assert found.faults == 0 and found.python_events <= 2 * STRAY_EVENTS
     assert set(cluster.all(_total, program.__name__)) == {len(cluster.workers) * (WARM_UP + STEPS)}
 
 
