@@ -227,15 +227,29 @@ def test_the_server_stops_reading_from_a_client_that_does_not_read(server, clien
         assert lease.get(0, 10) == bytes(10) and stands_still()
 
 
-def _moved_during_a_get(server, lease):
-    """Return how many bytes other clients moved during a short GET."""
-    service = server._service
-    before = service.context.bytes_in + service.context.bytes_out
-    lease.get(0, 4096)
-    return service.context.bytes_in + service.context.bytes_out - before
+@pytest.fixture
+def moved_before_a_get(client, monkeypatch):
+    """A function that makes a short GET, and returns what other clients moved while it was unread."""
+    first, moved, turn = [], [0], ClientConnection.turn
+
+    def counted(self, events=0):
+        first[:] = first or [self]
+        before = self._context.bytes_in + self._context.bytes_out
+        turn(self, events)
+        if self is not first[0] and not first[0].closed and select.select([first[0].sock], [], [], 0)[0]:
+            moved[0] += self._context.bytes_in + self._context.bytes_out - before
+
+    def get():
+        moved[0] = 0
+        small.get(0, 4096)
+        return moved[0]
+
+    monkeypatch.setattr(ClientConnection, "turn", counted)
+    with client.clone() as polite, polite.lease(4096, 60) as small:
+        yield get
 
 
-def test_long_transfers_delay_short_ones_by_a_few_turns_only(server, client):
+def test_long_transfers_delay_short_ones_by_a_few_turns_only(client, moved_before_a_get):
     stop = threading.Event()
 
     def work():
@@ -248,15 +262,14 @@ def test_long_transfers_delay_short_ones_by_a_few_turns_only(server, client):
     threads = [threading.Thread(target=work) for _ in range(2)]
     for thread in threads:
         thread.start()
-    with client.lease(4096, 60) as small:
-        moved = [_moved_during_a_get(server, small) for _ in range(100)]
+    moved = [moved_before_a_get() for _ in range(100)]
     stop.set()
     for thread in threads:
         thread.join(30)
     assert sorted(moved)[50] <= 4 * limits.LEASE_TURN_BYTES, "a get waits for turns, not for whole transfers"
 
 
-def test_an_endless_stream_of_requests_does_not_starve_others(server, client, lease):
+def test_an_endless_stream_of_requests_does_not_starve_others(server, lease, moved_before_a_get):
     stop = threading.Event()
     with RawLeaseClient(server.address) as greedy:
         batch = b"".join(request_header(LeaseOp.GET, 1, token=_token(lease), count=4096) for _ in range(500))
@@ -274,13 +287,12 @@ def test_an_endless_stream_of_requests_does_not_starve_others(server, client, le
         threads = [threading.Thread(target=each) for each in (write, read)]
         for thread in threads:
             thread.start()
-        moved = [_moved_during_a_get(server, lease) for _ in range(20)]
+        moved = [moved_before_a_get() for _ in range(20)]
         stop.set()
         greedy.sock.shutdown(socket.SHUT_RDWR)
         for thread in threads:
             thread.join(10)
-    # A sample also counts the turns during which this thread waits for a processor.
-    assert sorted(moved)[5] <= 4 * limits.LEASE_TURN_BYTES
+    assert sorted(moved)[10] <= 4 * limits.LEASE_TURN_BYTES
 
 
 def test_a_turn_is_bounded_for_any_number_of_requests(server, client, lease, monkeypatch):
