@@ -103,7 +103,7 @@ def obstacles_of(options: RegionOptions) -> set[Obstacle]:
         return {"replicas"}
     if options.consistency == "bounded":
         return {"bounded"}
-    return {"home-based"} if options.consistency == "release" and not options.has_subscribers else set()
+    return {"home-based"} if options.is_home_based else set()
 
 
 def paths_off(obstacles: Iterable[Obstacle]) -> FastPath:

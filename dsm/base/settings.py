@@ -232,8 +232,14 @@ class Settings:
         "DSM_CHECK_RACES",
         parsers.switch,
         False,
-        "Report bytes of `release` arrays that two nodes change without synchronization.",
+        "Report reads and writes of the same bytes that no synchronization orders.",
         flag="--check-races",
+    )
+    check_all_writes = Variable(
+        "DSM_CHECK_ALL_WRITES",
+        parsers.switch,
+        True,
+        "If off, the race check only samples the accesses to `release` arrays, which is faster.",
     )
     mesh_nodes = Variable(
         "DSM_MESH_NODES",

@@ -118,6 +118,11 @@ class RegionOptions(msgspec.Struct, frozen=True):
         """True if untouched pages need not be filled."""
         return not self.fill and self.source is None
 
+    @property
+    def is_home_based(self) -> bool:
+        """True if the region uses the home-based protocol."""
+        return self.consistency == "release" and not self.has_subscribers
+
 
 class RegionInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """Describes a region in the metadata store and in all processes of the cluster."""

@@ -52,7 +52,8 @@ def apply_node_flags(options: argparse.Namespace, is_local: bool = True) -> None
     """
     settings.warn_of_unknown()
     export_flags(options, NODE_FLAGS)
-    _ = settings.metadata, settings.tls, settings.memory_limit, settings.check_races
+    _ = settings.metadata, settings.tls, settings.memory_limit
+    _ = settings.check_races, settings.check_all_writes
     if options.page_timeout is not None:
         Settings.page_timeout.parse(options.page_timeout, "--page-timeout")
     if options.replicas is not None:

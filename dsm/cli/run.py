@@ -298,9 +298,6 @@ def main(arguments: Sequence[str]) -> int:
     except UsageError as error:
         parser.error(str(error))
     log.identify("run")
-    checks_races = settings.check_races
-    if checks_races and options.nodes == 1:  # the check would only slow the job down
-        os.environ["DSM_CHECK_RACES"] = "off"
     flags = ["-P"] * (options.starter_fd is not None) + ["-m"] * options.module
     return job.run(
         job.JobOptions(
@@ -314,7 +311,7 @@ def main(arguments: Sequence[str]) -> int:
             secret=secret,
             hosts=options.hosts,
             exported=exported,
-            checks_races=checks_races,
+            checks_races=settings.check_races,
             starter_fd=options.starter_fd,
         )
     )

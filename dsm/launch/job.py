@@ -550,8 +550,6 @@ class _ProgramRun:
         from dsm.launch import races  # other jobs start faster without msgspec
         from dsm.system import race_report
 
-        if self._options.nodes == 1:
-            return races.one_node()
         managers: list[_AnyManager] = [*self._managers]
         verdicts: list[tuple[int, list[str]]] = []
         if asked := next((it for it in managers if not it.has_ended()), None):

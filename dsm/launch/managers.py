@@ -299,7 +299,7 @@ class ManagerGroup:
                 [*self._command, *options],
                 self._environment,
                 self._ready,
-                report_fd=self._report_end if self._nodes > 1 else None,
+                report_fd=self._report_end,
             )
         except OSError as error:
             self._failed(None, f"cannot start the manager of node {number}: {error.strerror}")

@@ -17,11 +17,6 @@ def verdict(report: RaceReport) -> tuple[int, list[str]]:
     return race_report.RACE_STATUS * race_report.has_failed(report), list(race_report.messages(report))
 
 
-def one_node() -> tuple[int, list[str]]:
-    """Return the verdict on a job with one node."""
-    return verdict(RaceReport(is_final=True, nodes=1))
-
-
 def no_answer() -> tuple[int, list[str]]:
     """Return the verdict if the nodes provide no report."""
     return verdict(race_report.unanswered())

@@ -213,7 +213,8 @@ def main(argv: list[str]) -> int:
         secret = load_secret(os.environ) if has_secret else None
         tls = node_identity(os.environ) if options.listen or options.join else None
         # Refuse these invalid values before joining too.
-        _ = settings.memory_limit, settings.hints, settings.failure_timeout, settings.check_races
+        _ = settings.memory_limit, settings.hints, settings.failure_timeout
+        _ = settings.check_races, settings.check_all_writes
         if options.join and not options.listen:
             options.listen = "127.0.0.1:0"
         manager = Manager(

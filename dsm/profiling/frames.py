@@ -18,6 +18,11 @@ def program_frame(frames: Iterable[tuple[str, int]]) -> tuple[str, int]:
     return ("", 0) if file.endswith("/threading.py") and _LIBRARY.search(file) else (file, line)
 
 
+def is_library(file: str) -> bool:
+    """Return whether a file belongs to Python or to an installed package."""
+    return _distance(file)[1]
+
+
 @functools.lru_cache(1024)
 def _distance(file: str) -> tuple[bool, bool]:
     return bool(_NUMPY_OR_DSM.search(file)), bool(_LIBRARY.search(file))

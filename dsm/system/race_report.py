@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dsm.base.text import printable
-from dsm.protocol.wire.races import Author, Race, RaceReport, WritePlace
+from dsm.protocol.wire.races import Author, Line, Race, RaceReport
 from dsm.system.files.source_text import source_text
 
 #: The exit status of a job with a race, or with an incomplete check.  ThreadSanitizer uses the same.
@@ -14,9 +14,15 @@ _MAX_SOURCE_LENGTH = 100
 #: Time for the coordinator to gather the other nodes' races, after it has stopped waiting for a silent one.
 _GATHERING_S = 5.0
 _ADVICE = (
-    "Two nodes changed the same bytes without synchronization, so an update can be lost. Order the writes "
-    "with a lock or barrier. Each line is where a rank began to write to the page; the racing write may be a "
-    "later one"
+    "Two ranks used the same bytes without synchronization, so the result depends on their timing. Order "
+    "them with a barrier or lock"
+)
+_NOTHING = (
+    "nothing to check for races: no two ranks used shared arrays. To check heaps, pools or task engines, use "
+    'consistency="release" and several nodes'
+)
+_INEXACT = (
+    ". Where no barriers are named, a line is a rank's first write to the page; a later one may be racing"
 )
 
 
@@ -39,7 +45,8 @@ def messages(report: RaceReport) -> Iterator[str]:
     """Yield the messages to print.  Each may have several lines."""
     yield from map(_describe, report.races)
     if count := len(report.races):
-        yield f"found {'more than ' * report.has_more}{count} race{'s' * (count > 1)}. {_ADVICE}"
+        advice = _ADVICE + _INEXACT * any(it.between is None for it in report.races)
+        yield f"found {'more than ' * report.has_more}{count} race{'s' * (count > 1)}. {advice}"
     if report.is_final and report.gaps:
         yield f"the race check is incomplete: {'; '.join(report.gaps)}. Run the job again"
     elif report.is_final and not report.has_races:
@@ -47,18 +54,12 @@ def messages(report: RaceReport) -> Iterator[str]:
 
 
 def _closing_line(report: RaceReport) -> str:
-    if report.nodes < 2:
-        return "nothing to check for races: the job has one node. Try `dsm run -n 2 --nodes 2`"
-    if not report.has_release_memory:
-        return (
-            'nothing to check for races: no array has consistency="release". Pass --consistency release, or '
-            "set DSM_HEAP_CONSISTENCY=release for heaps. A consistency= argument in the program overrides "
-            "both"
-        )
-    if len(report.writers) < 2:
-        who = f"only node {report.writers[0]}" if report.writers else "no node"
-        return f'no race found: {who} changed arrays with consistency="release"'
-    return f"no race found in the writes of {len(report.writers)} nodes"
+    checked = [f"a sample of the accesses of {report.sampled_ranks} ranks"] * (report.sampled_ranks > 1)
+    checked += [f"the writes of {len(report.writers)} nodes"] * (len(report.writers) > 1)
+    line = f"no race found in {', or in '.join(checked)}"
+    if not checked:
+        line = _NOTHING
+    return printable(line + "".join(f". Not checked: {it}" for it in report.limits))
 
 
 def _describe(race: Race) -> str:
@@ -67,19 +68,33 @@ def _describe(race: Race) -> str:
     for author in race.authors:
         first, *alternatives = _origins(author)
         lines += [f"  {first}", *(f"    or {each}" for each in alternatives)]
+    if race.between:
+        lines += _missing_barrier(*race.between)
     return "\n".join(map(printable, lines))
 
 
+def _missing_barrier(start: Line | None, end: Line | None) -> list[str]:
+    if start and start == end:
+        return [f"  a barrier is missing between two synchronizations at {_source(*start)}"]
+    return [
+        f"  a barrier is missing between {_source(*start) if start else 'the start of the program'}",
+        f"    and {_source(*end) if end else 'the end of the program'}",
+    ]
+
+
 def _origins(author: Author) -> list[str]:
-    origins = [f"rank {place.rank} (node {author.node}) at {_line(place)}" for place in author.places]
+    verb = "reads" if author.is_read else "writes"
+    origins = [
+        f"rank {it.rank} (node {author.node}) {verb} at {_source(it.file, it.line, it.is_old)}"
+        for it in author.places
+    ]
     if author.is_addition:
         origins.insert(0, f"a call of add_at, served by node {author.node}")
-    return origins or [f"node {author.node} at an unknown line"]
+    return origins or [f"node {author.node} writes at an unknown line"]
 
 
-def _line(place: WritePlace) -> str:
-    if not place.file:
+def _source(file: str, line: int, is_old: bool = False) -> str:
+    if not file:
         return "an unknown line"
-    caveat = " or in a later step" if place.is_old else ""
-    source = source_text(place.file, place.line)[:_MAX_SOURCE_LENGTH]
-    return f"{place.file}:{place.line}{caveat}  {source}".rstrip()
+    caveat = " or in a later step" if is_old else ""
+    return f"{file}:{line}{caveat}  {source_text(file, line)[:_MAX_SOURCE_LENGTH]}".rstrip()

@@ -130,7 +130,7 @@ def _open_node() -> Node:
                 _prepare()
                 node = Node(find_node.join(_current_raiser()))
                 try:
-                    races.refuse_unchecked_node()
+                    races.start_check(node._attachment)
                     node._regions.views.inherit()
                     node._attachment.start_profile()
                     _start_checkpoints(node)

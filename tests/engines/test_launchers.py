@@ -161,5 +161,5 @@ def test_the_examples_have_no_race(engine, hosts, monkeypatch, tmp_path):
     with checked(engine, hosts) as launcher:
         batch = "sbatch", "--wait", "-D", ROOT, "-o", log, script
         done = launcher.run(*batch) if engine is slurm else launcher.run(script, "alpha:2,beta:2")
-    assert "no race found in the writes of 2 nodes" in done.stderr + log.read_text()
+    assert "no race found" in done.stderr + log.read_text()
     assert done.returncode == 0

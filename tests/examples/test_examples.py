@@ -214,14 +214,19 @@ def test_the_result_is_right(name, row, tmp_path):
     assert nodes > 1 or set(MOVED.findall(output)) <= {"0"}
 
 
+@pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.usefixtures("forked")
-def test_the_race_check_finds_nothing(name, tmp_path, monkeypatch):
-    monkeypatch.setenv("DSM_CONSISTENCY", "release")
+def test_the_race_check_finds_nothing(name, model, tmp_path, monkeypatch):
+    monkeypatch.setenv("DSM_CONSISTENCY", model)
     launcher = [sys.executable, "-m", "dsm", "run", "--check-races", "-n", "2", "--nodes", "2"]
-    program = [str(EXAMPLES / f"{name}.py"), *arguments(largest(name)), *consistency(name, "release")]
+    program = [str(EXAMPLES / f"{name}.py"), *arguments(largest(name)), *consistency(name, model)]
     done = subprocess.run([*launcher, *program], cwd=tmp_path, capture_output=True, text=True, timeout=90)
-    closing = "nothing to check" if name in ("gene_pool", "spectral") else "no race found"  # no shared arrays
+    if (name, model) == ("dashboard", "sequential"):  # its viewer reads without synchronization, on purpose
+        assert (" reads at " in done.stderr, done.returncode) == (True, 66), done.stderr
+        return
+    is_unchecked = name in ("gene_pool", "spectral") or (name, model) == ("pool", "sequential")
+    closing = "nothing to check" if is_unchecked else "no race found"
     assert re.fullmatch(f"dsm run: {closing}.*\n", done.stderr), done.stderr
     assert done.returncode == 0
 

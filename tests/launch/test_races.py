@@ -1,4 +1,4 @@
-"""`--check-races` in real jobs: what it reports, what it accepts, and how the job ends."""
+"""`--check-races` on `release` memory: which writes it reports and accepts, and how the job ends."""
 
 import contextlib
 import os
@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import sys
+from functools import partial
 
 import numpy as np
 import pytest
@@ -17,61 +18,29 @@ from dsm.system.network import control_socket
 from dsm.testing import Cluster
 from dsm.testing.cluster import Worker
 from helpers.kernels import SMALL
+from helpers.race_jobs import PREAMBLE, assert_clean, races_in, run_checked
 from helpers.release_programs import count_hit
 
-PREAMBLE = """\
-import os, signal, time, dsm, numpy as np
-node = dsm.attach()
-rank, turn = node.rank, node.atomic("turn", relaxed=True)
-
-def wait_for(number):  # a relaxed atomic fixes the timing, but orders no memory
-    while turn.load() < number:
-        time.sleep(0.001)
-"""
 # Ranks add different amounts, because the check may miss two stores of the same value.
 COUNTER = 'hits = node.array("hits", 1, "i8")\nhits[0] += 2**rank\n'
-CLEAN = "dsm run: no race found in the writes of 2 nodes\n"
 
 
 @pytest.fixture
 def check(tmp_path, monkeypatch, forked_commands):
     monkeypatch.setenv("DSM_CONSISTENCY", "release")
-
-    def run(code, *options, ranks=2, nodes=2):
-        (tmp_path / "job.py").write_text(PREAMBLE + code)
-        command = [
-            sys.executable,
-            "-m",
-            "dsm",
-            "run",
-            "--check-races",
-            "-n",
-            str(ranks),
-            "--nodes",
-            str(nodes),
-        ]
-        command += ["--timeout", "100", *options, "job.py"]
-        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-
-    return run
-
-
-def races_in(done):
-    """Map each race to its writers, without file names and line numbers."""
-    found = re.findall(r"race in (.*)\n((?:  .*\n)+)", re.sub(r" at \S*job.py:\d+ ", ":", done.stderr))
-    return {title: [line.strip() for line in lines.splitlines()] for title, lines in found}
+    return partial(run_checked, tmp_path)
 
 
 def both(source):
-    return [f"rank {rank} (node {rank}): {source}" for rank in range(2)]
+    return [f"rank {rank} (node {rank}) writes: {source}" for rank in range(2)]
 
 
 CLASSICS = """
 hits, grid = node.array("hits", 3, "i8"), node.array("grid", (100, 90))
 halves = node.array("halves", (2, 1024))
+total = grid.sum()
 node.barrier()
 wait_for({wait})
-total = grid.sum()
 for _ in range(1000):
     hits[2] += 2**rank
 grid[50 * rank :][:52] = rank + 1.1
@@ -100,8 +69,8 @@ def test_the_report_names_elements_ranks_and_lines(check, wait, then, options):
             "grid[50 * rank :][:52] = rank + 1.1"
         ),
         "array 'halves', element [0, 0] (and others up to element [1, 1023])": [
-            "rank 0 (node 0): halves[rank] = 2.1",
-            "rank 1 (node 1): halves[1 - rank] = 3.7",
+            "rank 0 (node 0) writes: halves[rank] = 2.1",
+            "rank 1 (node 1) writes: halves[1 - rank] = 3.7",
         ],
     }, done.stderr
     assert "found 3 races" in done.stderr
@@ -161,7 +130,7 @@ with node.pin(a, write=True):
 def test_all_workers_of_a_node_that_could_have_written_are_named(check):
     done = check(COUNTER + "turn.fetch_add(1); wait_for(3)", ranks=3)
     (writers,) = races_in(done).values()
-    assert [it.partition(":")[0] for it in writers] == [
+    assert [it.partition(" writes")[0] for it in writers] == [
         "rank 0 (node 0)",
         "or rank 1 (node 0)",
         "rank 2 (node 1)",
@@ -316,7 +285,7 @@ node.barrier()
 @pytest.mark.parametrize(("ranks", "options"), [(2, ()), (4, ()), (2, ("--replicas", "1"))])
 def test_every_kind_of_synchronization_orders_writes(check, ranks, options):
     done = check(ORDERED, "-x", "PYTHONWARNINGS=ignore::DeprecationWarning", *options, ranks=ranks)
-    assert (done.stderr, done.returncode) == (CLEAN, 0)
+    assert_clean(done)
 
 
 def test_the_kernels_have_no_race(check):
@@ -328,7 +297,7 @@ for name, (size, steps) in {SMALL}.items():
         if rank == 0:
             run.check()
 """)
-    assert (done.stderr, done.returncode) == (CLEAN, 0)
+    assert_clean(done)
 
 
 def test_scattered_writes_are_checked(check):
@@ -367,7 +336,8 @@ node.barrier()
 assert (table[draws.ravel()] == 3).all() and table.sum() == 64 * (80_000 + 2 * draws.size)
 """
     done = check(SPARSE_UPDATES + code, ranks=nodes, nodes=nodes)
-    assert (done.stderr, done.returncode) == (CLEAN.replace("2", str(nodes)), 0), done.stderr
+    assert_clean(done)
+    assert f"the writes of {nodes} nodes" in done.stderr
 
 
 @pytest.mark.parametrize("first", [0, 1])
@@ -417,14 +387,12 @@ for node.step in range(node.step, node.step + 3):
 """
     for _ in range(2):
         done = check(code, "--checkpoint", "saved", "--every", "0", "--resume")
-        assert done.stderr.endswith(CLEAN)
+        assert "no race found" in done.stderr.splitlines()[-1]
 
 
 def test_a_job_with_nothing_to_check_is_told_so(check):
-    done = check(COUNTER, nodes=1)
-    assert (done.stderr.count("nothing to check for races: the job has one node"), done.returncode) == (1, 0)
-    done = check(COUNTER, "-x", "DSM_CONSISTENCY=sequential")
-    assert ("nothing to check for races: no array has" in done.stderr, done.returncode) == (True, 0)
+    done = check(COUNTER, ranks=1, nodes=1)
+    assert (done.stderr.count("nothing to check for races"), done.returncode) == (1, 0)
 
 
 def test_a_failed_job_gets_the_report_and_keeps_its_status(check):
@@ -503,7 +471,7 @@ def test_the_first_node_decides_and_each_job_gets_its_own_report(monkeypatch):
         apart = 'node.array("apart", 2)[rank] = 1'
         assert [run_rank(cluster, rank, apart) for rank in range(2)] == [
             (0, ""),
-            (0, CLEAN.replace(" run", "")),
+            (0, "dsm: no race found in a sample of the accesses of 2 ranks, or in the writes of 2 nodes\n"),
         ]
 
 

@@ -17,7 +17,7 @@ def test_calls_have_the_same_numbers():
     assert numbers == {name: calls.Op[name] for name in numbers}
 
 
-@pytest.mark.parametrize("name", ["RELEASING", "WAITING"])
+@pytest.mark.parametrize("name", ["RELEASING", "ACQUIRING", "WAITING"])
 def test_sets_have_the_same_calls(name):
     (members,) = re.findall(rf"#define DSM_{name}_CALLS (.*)", HEADER)
     assert {calls.Op[member] for member in re.findall(r"DSM_CALL\((\w+)\)", members)} == getattr(calls, name)

@@ -83,4 +83,59 @@ void dsm_region_log_writes(uint32_t number);
 /* If this process exits with status 0, exit with `status` instead (linger.c). */
 int dsm_fail_at_exit(int status);
 
+/* ---- sampled accesses (sampler.c and segments.c) ---- */
+
+enum {
+  DSM_LOGGED_ACCESSES = 32768,
+  DSM_LOGGED_SEGMENTS = 512,
+  DSM_SUSPECTS = 8,
+  DSM_NO_SITE = 65535,
+  DSM_NO_STAMP = -1
+};
+
+/* Python and the wire use the same layout. */
+struct dsm_access {
+  uint64_t address;
+  uint32_t bytes; /* 0 if only the page is certain */
+  uint32_t region;
+  uint32_t site; /* the number of its stack */
+  uint16_t is_write, page_shift;
+};
+
+struct dsm_sync_point {
+  int64_t stamp;
+  uint64_t time;
+  uint32_t site;
+};
+
+struct dsm_segment {
+  uint64_t number;
+  struct dsm_sync_point acquire, release; /* while it continues, the release is a lower bound without a site */
+  uint32_t end;                           /* its accesses are those before this index that no earlier segment has */
+};
+
+struct dsm_access_log {
+  uint32_t access_count, segment_count;
+  struct dsm_access accesses[DSM_LOGGED_ACCESSES];
+  struct dsm_segment segments[DSM_LOGGED_SEGMENTS];
+};
+
+/* The pages that contain `address`, plus any multiple of `stride`, below `end`. */
+struct dsm_suspect {
+  uint64_t address, stride, end;
+};
+
+struct dsm_sample;
+
+int dsm_sampler_start(void);
+void dsm_sampler_stop(void);
+int dsm_sampler_can_step(void);
+void dsm_sampler_job_barrier(uint32_t object);
+void dsm_region_sample(uint32_t number);
+/* Empty the log.  Returns the number of its segments. */
+uint32_t dsm_sampler_take(struct dsm_access_log *out);
+const struct dsm_sample *dsm_site_stack(uint32_t site);
+/* Replace the suspects.  Call this regularly, because it also arms long segments. */
+void dsm_sampler_suspect(const struct dsm_suspect *suspects, uint32_t count);
+
 #endif

@@ -5,6 +5,7 @@
  */
 #include "common/cell.h"
 #include "worker/signal_safe/profile/timer.h"
+#include "worker/signal_safe/races/sampler.h"
 #include "worker/worker.h"
 
 #include <linux/futex.h>
@@ -69,6 +70,7 @@ static bool is_attached(bool has_just_answered) {
 static int acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
   uint64_t held = held_word(number, token), result;
   if (held && acquire_cell(number, held, (uint64_t)timeout_ns)) {
+    if (dsm_is_sampling) dsm_sampler_after_call(DSM_OP_LOCK_ACQUIRE, number, 0, true);
     if (is_attached(false)) return 0;
     release_cell(number, held);
   }
@@ -101,7 +103,11 @@ int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
 int dsm_lock_release(uint32_t number, uint64_t token) {
   if (!dsm_worker_runs() || load_ordered(&dsm_worker.node->replicated)) return 0;
   uint64_t held = held_word(number, token);
-  if (held && release_cell(number, held)) return 1;
+  if (dsm_is_sampling) dsm_sampler_before_call(DSM_OP_LOCK_RELEASE, number, 0);
+  if (held && release_cell(number, held)) {
+    if (dsm_is_sampling) dsm_sampler_after_call(DSM_OP_LOCK_RELEASE, number, 0, true);
+    return 1;
+  }
   if (dsm_worker_checks_races() || dsm_call_post(DSM_OP_LOCK_RELEASE, number, token, 0, 0) != 0) return 0;
   last_release.number = number;
   last_release.time = dsm_now();

@@ -9,6 +9,7 @@
  * the gap is reserved too (a bridge), and the kernel merges all three maps.  So a program can keep any number of stale
  * views without running out of maps.
  */
+#include "worker/signal_safe/races/sampler.h"
 #include "worker/worker.h"
 
 #include <fcntl.h>
@@ -368,6 +369,7 @@ static bool is_writable(struct dsm_region *region, uint64_t page, uint64_t end) 
 }
 
 int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int pin) {
+  if (pin < 0 && dsm_is_armed(region)) return 0; /* the race check wants their faults */
   uint32_t attempt = 0;
   while (page < end) {
     dsm_maps_check();

@@ -79,6 +79,7 @@ static void in_child(void) {
   dsm_worker.service_runs = false;
   empty_control_blocks();
   dsm_poison_reset();
+  dsm_sampler_stop();
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
     close_in_child(region);
   }

@@ -13,6 +13,9 @@
  *   pages.c         page locks, and changing the access to locked pages
  *   self_invalidation.c  dropping the access to pages in advance
  *   maps.c          staying below the kernel's limit of memory maps
+ *   instruction.c   which bytes a faulting instruction accesses
+ *   segments.c      the log of sampled accesses
+ *   sampler.c       sampling accesses, for the race check
  *   pending.c       making an exception pending in a Python thread
  *   threads.c       sending all other threads into the fault handler
  *   pkey.c          making poison inaccessible to other threads
@@ -104,6 +107,7 @@ struct dsm_region {
   _Atomic bool has_guards; /* true once a page has had one */
 
   bool logs_writes; /* write_log.c */
+  bool is_sampled;  /* sampler.c */
 
   /* poison.c */
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */

@@ -18,6 +18,7 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from dsm.base.limits import MAX_CONTROL_BYTES
+from dsm.base.settings import settings
 from dsm.base.types import RegionInfo, RegionOptions, RetiredRegion
 from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
 from dsm.manager.coordinator.answers import Answer, AnswerBook
@@ -355,9 +356,10 @@ class Coordinator:
             options = replace(
                 options, replicas=self._replicas if is_array else self._store.group_config().replicas
             )
-        is_checked = self._members.checks_races and options.consistency == "release"  # that needs diffs
+        is_checked = self._members.checks_races and options.consistency == "release"
         may_pack = is_packable(options) and not is_checked
-        if is_checked or options.replicas or options.consistency != "release":
+        needs_diffs = is_checked and (settings.check_all_writes or options.use != "array")
+        if needs_diffs or options.replicas or options.consistency != "release":
             options = replace(options, has_subscribers=False)
         region, created = self._store.create_region(options, self._store.nodes(), ready, address, may_pack)
         if not created:

@@ -243,7 +243,7 @@ class PageDriver:
             try:
                 resources.check_region(region, self.engine.node)
                 # The twins of the home-based protocol cannot follow their frames to another file.
-                may_use_memory = region.options.consistency != "release" or region.options.has_subscribers
+                may_use_memory = not region.options.is_home_based
                 frames = self.frames[region.region] = Frames(region, self._disk, may_use_memory)
                 try:
                     self.access.add_region(frames)

@@ -1,6 +1,6 @@
 """Tracks which ranks can write to each page, and at which source lines they got that access.
 
-The workers log this in their control blocks (``dsm/_native/worker/signal_safe/profile/write_log.c``).
+The workers log this in their control blocks (``dsm/_native/worker/signal_safe/races/write_log.c``).
 """
 
 from __future__ import annotations
@@ -19,15 +19,13 @@ from dsm.manager.profile.source import program_line
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import distinct
-from dsm.protocol.wire.races import MAX_PLACE_SETS, MAX_PLACES, Places, WritePlace
+from dsm.protocol.wire.races import MAX_PATH_LENGTH, MAX_PLACE_SETS, MAX_PLACES, Places, WritePlace
 
 _HEAD_WORDS = 5
 _SAME_STACK = 0xFFFFFFFF
 #: In `WritePlaces.known`, 0 means no places and 1 means too many.  The other numbers come in pairs, and the
 #: odd one marks old places.
 _TOO_MANY = 1
-#: A report must fit into one answer.
-_MAX_PATH_LENGTH = 400
 
 
 @dataclass
@@ -87,7 +85,7 @@ class WritePlaces:
             at += _HEAD_WORDS
             if length != _SAME_STACK:
                 file, line = program_line(ffi.buffer(self._buffer)[4 * at : 4 * (at + length)])
-                log.slots[slot] = self._number((WritePlace(session.rank, file[-_MAX_PATH_LENGTH:], line),))
+                log.slots[slot] = self._number((WritePlace(session.rank, file[-MAX_PATH_LENGTH:], line),))
                 at += length
             if not count:
                 log.remote_store = log.slots.get(slot, _TOO_MANY)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from dsm.base.dtypes import MissingExtensionError, decode_dtype
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.protocol.races.checker import Conflict
-from dsm.protocol.wire.races import MAX_RACES, Race, Spot
+from dsm.protocol.wire.races import MAX_RACES, Line, Member, ObjectMembers, Race, Spot
 
 
 class Findings:
@@ -39,10 +40,39 @@ class Findings:
             self.has_more = True
 
 
-def describe(info: RegionInfo, conflict: Conflict) -> Race:
+def describe(
+    info: RegionInfo, conflict: Conflict, between: tuple[Line | None, Line | None] | None = None
+) -> Race:
     """Name the memory and the bytes of a conflict."""
     first, last = (Spot(info.address + at, _name_byte(info, at)) for at in (conflict.first, conflict.last))
-    return Race(_name_memory(info), first, last, (min(conflict.authors), max(conflict.authors)))
+    one, other = sorted(conflict.authors, key=lambda it: (it.is_read, it))
+    return Race(_name_memory(info), first, last, (one, other), between)
+
+
+def name_members(race: Race, objects: Iterable[ObjectMembers]) -> Race:
+    """If a race is in one of these shared objects, name its members instead of bytes."""
+    members = [each for it in objects if _name_memory(it.region) == race.memory for each in it.members]
+
+    def named(spot: Spot) -> Spot:
+        names = (_name_in_member(it, spot.address) for it in members)
+        return Spot(spot.address, next(filter(None, names), spot.name))
+
+    return replace(race, first=named(race.first), last=named(race.last))
+
+
+def _name_in_member(member: Member, address: int) -> str | None:
+    axes = list(zip(member.strides, member.shape, strict=False))
+    offset = address - member.address - sum(stride * (size - 1) for stride, size in axes if stride < 0)
+    index = [0] * len(axes)
+    for axis in sorted(range(len(axes)), key=lambda it: -abs(axes[it][0])):
+        stride, size = axes[axis]
+        if stride and offset >= 0:
+            steps = min(offset // abs(stride), size - 1)
+            offset -= steps * abs(stride)
+            index[axis] = steps if stride > 0 else size - 1 - steps
+    if not 0 <= offset < member.item_bytes:
+        return None
+    return f"{member.name}, element [{', '.join(map(str, index)) or '()'}]"
 
 
 def in_block(address: int, block: int) -> str:

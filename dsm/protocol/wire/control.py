@@ -19,7 +19,7 @@ from dsm.protocol.wire.monitoring.administration import Administer, Administered
 from dsm.protocol.wire.monitoring.observation import Observe
 from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileText, StartProfile
 from dsm.protocol.wire.monitoring.status import SilentNode
-from dsm.protocol.wire.races import RaceReport, ReportRaces
+from dsm.protocol.wire.races import AccessBatch, ObjectMembers, RaceReport, ReportRaces
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
@@ -414,7 +414,7 @@ Request = (
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
     | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
     | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses | StartProfile | EndProfile
-    | ReportRaces
+    | ReportRaces | AccessBatch | ObjectMembers
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply

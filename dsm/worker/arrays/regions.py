@@ -585,6 +585,8 @@ class RegionTable:
                 region_labels.note_closed(info.region)
                 self._session.post(control.CloseRegion(info.region))
             raise
+        if self._attachment.sampler:
+            self._attachment.sampler.add_region(info)
         self._restrict(region, created)
         self._open[info.region] = region
 

@@ -18,9 +18,11 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
+from dsm._native import lib
 from dsm.base.limits import MIN_PAGE_BYTES
 from dsm.base.types import PickledObject, RegionOptions
 from dsm.errors import DSMError, UsageError
+from dsm.protocol.wire.races import ObjectMembers
 from dsm.worker.arrays import data_frames, layouts
 from dsm.worker.arrays.paging import byte_bounds  # type: ignore[attr-defined]
 from dsm.worker.arrays.pickling import PROTOCOL, Array, ArrayPickler, ArrayUnpickler, bytes_at
@@ -129,7 +131,13 @@ def _signature(arrays: list[Array]) -> int:
 
 def rebuild(region: Region) -> Any:
     """Return a new object whose arrays use the region's memory."""
-    return _load(region)[0]
+    obj = _load(region)[0]
+    if lib.dsm_worker_checks_races():
+        from dsm.worker.arrays.members import find_members  # other jobs start faster without it
+
+        members = find_members(obj, region.address, region.address + region._info.size)
+        region._table._attachment.session.post(ObjectMembers(region._info, members))
+    return obj
 
 
 def _load(region: Region) -> tuple[Any, int]:

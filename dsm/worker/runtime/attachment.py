@@ -25,6 +25,7 @@ from dsm.worker.runtime.threads import Watcher
 
 if TYPE_CHECKING:
     from dsm.worker.runtime.profiling import WorkerProfile
+    from dsm.worker.runtime.sampler import Sampler
 
 #: Advice to include in an error message when the size of the job is unknown.
 HOW_TO_START = (
@@ -73,6 +74,8 @@ class Attachment:
     def _connect(self, forked: bool, timeout_s: float | Callable[[], float] | None = None) -> None:
         #: True for a forked child, and for other processes that hold no rank.
         self.is_guest = forked
+        #: Set while the race check samples this process's accesses.
+        self.sampler: Sampler | None = None
         self.session = session.connect(self.address)
         self._watcher = Watcher({self.session.fileno(): self.session.receive}, lambda: self._upkeep())
         try:

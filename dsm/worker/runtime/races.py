@@ -16,9 +16,18 @@ from dsm.worker.runtime.attachment import Attachment
 _FAILED_TIMEOUT_S = 2.0
 
 
-def refuse_unchecked_node() -> None:
-    """Raise `UsageError` if this process asks for a check that its cluster does not run."""
-    if settings.check_races and not lib.dsm_worker_checks_races():
+def start_check(attachment: Attachment) -> None:
+    """Start sampling in a rank.  Raise `UsageError` if this process asks for a check that its cluster lacks.
+
+    Pools and task engines order their processes in ways that dsm cannot see, so these are not sampled.
+    """
+    if lib.dsm_worker_checks_races():
+        is_rank = attachment.is_main and not (attachment.is_guest or attachment.attached.shares_rank)
+        if is_rank and (attachment.job_size or 0) > 1:
+            from dsm.worker.runtime.sampler import Sampler  # other jobs start faster without it
+
+            attachment.sampler = Sampler(attachment.session, attachment.rank, attachment.node_id)
+    elif settings.check_races:
         raise UsageError(
             "cannot attach with DSM_CHECK_RACES: the cluster does not check for races. Start its first node "
             "with --check-races or the same variable"
@@ -26,10 +35,14 @@ def refuse_unchecked_node() -> None:
 
 
 def report_races(attachment: Attachment, failed: bool) -> None:
-    """Have this node's last writes checked, because the program is ending or closing its node."""
-    if not lib.dsm_worker_checks_races() or attachment.session.lost or _leaves_report(attachment):
+    """Have this node's last accesses checked, because the program is ending or closing its node."""
+    if not lib.dsm_worker_checks_races():
         return
     node_timeout_s = _FAILED_TIMEOUT_S if failed else settings.page_timeout
+    if attachment.sampler:
+        attachment.sampler.stop(node_timeout_s)
+    if attachment.session.lost or _leaves_report(attachment):
+        return
     request = ReportRaces(attachment.rank, attachment.job_size or 1, node_timeout_s)
     timeout_s = race_report.answer_timeout_s(node_timeout_s)
     try:

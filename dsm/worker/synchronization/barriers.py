@@ -97,6 +97,8 @@ class Barriers:
             )
         kind = Parties.THREADS
         if count == size:
+            if attachment.sampler and info.name.startswith(JOB_BARRIER):
+                _native.lib.dsm_sampler_job_barrier(info.object)
             if launched and (is_default or info.name == JOB_BARRIER):
                 kind = Parties.RANKS
             elif is_default or _stands_for_rank(attachment):

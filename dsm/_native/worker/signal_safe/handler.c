@@ -20,6 +20,7 @@
  */
 #include "worker/signal_safe/access.h"
 #include "worker/signal_safe/profile/timer.h"
+#include "worker/signal_safe/races/sampler.h"
 #include "worker/worker.h"
 
 #include <setjmp.h>
@@ -268,7 +269,9 @@ SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, ucontext_t *context
   fault.need = access == ACCESS_WRITE ? DSM_WRITE : DSM_READ;
   fault.mask = escape ? NULL : &context->uc_sigmask; /* an abandoned copy raises nothing, so it would lose Ctrl-C */
   bool is_timed = dsm_is_timing() && dsm_time_access(DSM_WAIT_ACCESS, region, address, access == ACCESS_WRITE);
+  uint64_t sampled_since = dsm_is_armed(region) ? dsm_now() : 0;
   serve_fault(&fault);
+  if (sampled_since) dsm_sample_access(region, address, fault.need, context, sampled_since);
   if (is_timed) dsm_timer_stop();
   return true;
 }

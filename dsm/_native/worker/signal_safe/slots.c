@@ -9,6 +9,7 @@
  */
 #include "common/signal_safe/local_barrier.h"
 #include "worker/signal_safe/profile/timer.h"
+#include "worker/signal_safe/races/sampler.h"
 #include "worker/worker.h"
 
 #include <poll.h>
@@ -247,6 +248,7 @@ int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
   bool is_timed = dsm_is_timing() && dsm_time_call(op, object, abc);
+  if (dsm_is_sampling) dsm_sampler_before_call(op & ~DSM_OP_NO_REPLY, object, c);
   if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_self_invalidate();
   if (is_timed) dsm_timer_unmapped();
   int call = post_call(op, object, abc);
@@ -278,10 +280,11 @@ int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t 
 void dsm_call_end(uint32_t call) {
   uint32_t slot;
   if (!dsm_worker.control_block || !find_slot(call, load_ordered(&dsm_worker.generation), &slot)) return;
+  const struct dsm_slot *own = &dsm_worker.control_block->slots[slot];
+  bool is_done = load_acquire(&own->state) == DSM_SLOT_DONE, answered = is_done || local_result(own) >= 0;
+  if (dsm_is_sampling) dsm_sampler_after_call(own->op, own->object, own->c, is_done ? !own->status : answered);
   /* Until the manager has answered, it may still write to the slot.  So the slot stays taken, unless it never
    * answers. */
-  bool answered = load_acquire(&dsm_worker.control_block->slots[slot].state) == DSM_SLOT_DONE;
-  answered |= local_result(&dsm_worker.control_block->slots[slot]) >= 0;
   if (answered || load_ordered(&dsm_worker.lost) || load_ordered(&dsm_worker.ended)) dsm_slot_free(slot);
 }
 

@@ -8,6 +8,7 @@
  */
 #include "common/signal_safe/huge.h"
 #include "worker/signal_safe/profile/timer.h"
+#include "worker/signal_safe/races/sampler.h"
 #include "worker/worker.h"
 
 #include <sys/mman.h>
@@ -160,8 +161,10 @@ SIGNAL_SAFE void dsm_add_neighbours(struct dsm_region *region, struct dsm_mappin
   if (mapping->scan == SCAN_OF_HOLES && try_huge(region, page)) mapping->scan = SCAN_OF_FRAMES;
   bool is_logged = region->logs_writes && need == DSM_WRITE;
   uint64_t most = is_logged ? dsm_logged_fault_bytes() : most_bytes_for(region, page, mapping->scan);
-  lock_neighbours(region, &mapping->first, &mapping->end, level | bits, most, now);
+  bool is_armed = dsm_is_armed(region); /* the race check wants a fault for any other access */
+  if (!is_armed) lock_neighbours(region, &mapping->first, &mapping->end, level | bits, most, now);
   if (bits & DSM_PROBE) use_piece(region, mapping, need);
+  if (is_armed) mapping->level &= need;
   if (bits & DSM_SELF_BITS) dsm_drop_later(region, mapping->first, mapping->end);
 }
 

@@ -1,0 +1,301 @@
+/* Samples the accesses of a rank for the race check (docs/internals/races.md).
+ *
+ * To sample a segment, the rank *arms* its arrays: it makes their pages inaccessible, without telling the manager.  A
+ * fault then maps only its own page, with only the access that it needs.  So the first read and the first write of
+ * each page are recorded.  On a page that the checker suspects, the thread executes one instruction and the page
+ * closes again, so all accesses are recorded.
+ *
+ * Both are paid from a credit of time, which grows while the program computes.
+ */
+#include "worker/signal_safe/races/sampler.h"
+
+#define MOST_EARLIER_NS INT64_C(500000000) /* of the time before the start that counts, as in a notebook */
+#define LEAST_RANGE_NS INT64_C(100000000)
+#define EARNING_PERIOD_NS 1000000 /* reading the processor time is a system call */
+#define SEGMENT_NS 100000         /* the checker's time for a segment */
+/* Entering and leaving a handler cannot be timed, and is slow in some virtual machines.  So the time since the thread's
+ * previous signal counts as such, up to this limit. */
+#define LONGEST_SIGNAL_NS 20000
+#define LONGEST_FAULT_NS 100000 /* the program would have had a longer wait without the sampler, too */
+
+#define CLOSED_RUN_PAGES 4096 /* most pages locked at the same time */
+#define STEPPED_PAGES 4       /* of one instruction; further ones stay open */
+
+bool dsm_is_sampling;
+
+static struct {
+  uint64_t main_thread;
+  _Atomic uint32_t job_barrier; /* its number; 0: not open yet */
+  _Atomic bool is_armed;
+  /* Processor time of the program, and the costs of sampling: all, of this segment, and of the dearest one. */
+  _Atomic int64_t own_ns, spent_ns, segment_ns, dearest_ns;
+  _Atomic uint64_t earned_at;
+  _Atomic int64_t cpu_ns; /* the processor time without all costs, at that time */
+  /* A thread may read a suspect while it changes, and then steps on a harmless page. */
+  struct dsm_suspect suspects[DSM_SUSPECTS];
+  struct sigaction previous_trap;
+} sampler;
+
+/* The addresses that the thread's current instruction has opened. */
+THREAD_LOCAL struct {
+  uint64_t addresses[STEPPED_PAGES];
+  uint32_t count;
+  uint64_t left_at; /* when the thread last left a handler of the sampler */
+} step;
+
+/* ---- credit ---- */
+
+SIGNAL_SAFE static uint64_t at_most(uint64_t value, uint64_t limit) { return value < limit ? value : limit; }
+
+SIGNAL_SAFE static void earn(uint64_t now) {
+  uint64_t last = load_relaxed(&sampler.earned_at);
+  if (now < last + EARNING_PERIOD_NS || !atomic_compare_exchange_strong(&sampler.earned_at, &last, now)) return;
+  struct timespec cpu;
+  clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &cpu);
+  int64_t cpu_ns = (int64_t)cpu.tv_sec * 1000000000 + cpu.tv_nsec - load_relaxed(&sampler.spent_ns);
+  int64_t gained = cpu_ns - atomic_exchange(&sampler.cpu_ns, cpu_ns); /* costs include waits, so it can be negative */
+  if (gained > 0) add_relaxed(&sampler.own_ns, last || gained < MOST_EARLIER_NS ? gained : MOST_EARLIER_NS);
+}
+
+/* Each nanosecond of the program's own processor time earns 1.5, and allows a debt of 0.5 more.  So sampling makes a
+ * long program at most three times slower.  The initial credit pays for the first phases, whatever their numbers. */
+SIGNAL_SAFE static int64_t credit(void) {
+  return LEAST_RANGE_NS + load_relaxed(&sampler.own_ns) * 3 / 2 - load_relaxed(&sampler.spent_ns);
+}
+
+SIGNAL_SAFE static int64_t most_debt(void) { return 2 * LEAST_RANGE_NS + load_relaxed(&sampler.own_ns) / 2; }
+
+/* A segment is finished on debt if possible, because a race may be anywhere in it. */
+SIGNAL_SAFE static void spend(uint64_t ns, uint64_t now) {
+  add_relaxed(&sampler.spent_ns, (int64_t)ns);
+  int64_t segment_ns = add_relaxed(&sampler.segment_ns, (int64_t)ns);
+  if (segment_ns > load_relaxed(&sampler.dearest_ns)) store_relaxed(&sampler.dearest_ns, segment_ns);
+  earn(now);
+  if (credit() < -most_debt()) store_relaxed(&sampler.is_armed, false);
+}
+
+/* Ranks must sample the same phases, without communicating.  So each phase needs a credit that follows from its number.
+ * The range of these credits is several segments wide, so that small differences between ranks rarely matter. */
+static bool can_afford(uint64_t phase) {
+  int64_t range = 4 * load_relaxed(&sampler.dearest_ns), debt = most_debt();
+  range = range < LEAST_RANGE_NS ? LEAST_RANGE_NS : range > debt ? debt : range;
+  uint64_t hash = phase * UINT64_C(0x9e3779b97f4a7c15);
+  hash = (hash ^ hash >> 29) * UINT64_C(0xbf58476d1ce4e5b9);
+  return credit() >= range / 256 * (int64_t)(hash >> 56) - range / 2;
+}
+
+/* ---- arming ---- */
+
+SIGNAL_SAFE bool dsm_is_armed(const struct dsm_region *region) {
+  return region->is_sampled && load_relaxed(&sampler.is_armed);
+}
+
+/* Make pages of an entered region inaccessible, unless they are pinned. */
+SIGNAL_SAFE static void close_pages(struct dsm_region *region, uint64_t page, uint64_t end) {
+  while ((page = dsm_next_mapped(region, page, end)) < end) {
+    uint64_t after = page;
+    for (; after < end && after - page < CLOSED_RUN_PAGES; after++) {
+      uint8_t applied = dsm_page_lock(region, after);
+      if (applied & DSM_LEVEL && !(applied & (DSM_PINNED | DSM_POISONED))) continue;
+      dsm_page_unlock(region, after, applied);
+      break;
+    }
+    if (after > page) dsm_change_access(region, page, after, DSM_NONE, -1);
+    page = after > page ? after : page + 1;
+  }
+}
+
+SIGNAL_SAFE static void close_page_at(uint64_t address) {
+  struct dsm_region *region = dsm_registry_find(address);
+  if (!region || !dsm_region_enter(region, DSM_OPEN)) return;
+  uint64_t page = (address - region->address) >> region->page_shift;
+  if (region->is_sampled) close_pages(region, page, page + 1);
+  dsm_region_leave(region);
+}
+
+static void arm(void) {
+  uint64_t start = dsm_now();
+  store_relaxed(&sampler.segment_ns, 0);
+  store_relaxed(&sampler.is_armed, true);
+  for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
+    if (!region->is_sampled || !dsm_region_enter(region, DSM_OPEN)) continue;
+    close_pages(region, 0, region->pages);
+    dsm_region_leave(region);
+  }
+  uint64_t now = dsm_now();
+  spend(now - start + SEGMENT_NS, now);
+}
+
+static void begin_segment(void) {
+  earn(dsm_now());
+  if (can_afford(dsm_phase())) {
+    arm();
+  } else {
+    store_relaxed(&sampler.is_armed, false);
+  }
+}
+
+/* ---- stepping ---- */
+
+SIGNAL_SAFE static void handle_trap(int signal, siginfo_t *info, void *context) {
+  int saved = errno;
+  if (step.count || info->si_code == TRAP_TRACE) {
+    dsm_set_single_step(context, false);
+    while (step.count) close_page_at(step.addresses[--step.count]);
+    uint64_t now = dsm_now();
+    spend(now - step.left_at, now);
+    step.left_at = now;
+  } else { /* the program uses this signal, so stepping ends */
+    sigaction(signal, &sampler.previous_trap, NULL);
+    raise(signal);
+  }
+  errno = saved;
+}
+
+SIGNAL_SAFE static bool has_trap_handler(void) {
+  struct sigaction action;
+  return sigaction(SIGTRAP, NULL, &action) == 0 && action.sa_sigaction == handle_trap;
+}
+
+SIGNAL_SAFE static bool is_suspect(uint64_t start, uint64_t end) {
+  for (uint32_t i = 0; i < DSM_SUSPECTS; i++) {
+    const struct dsm_suspect it = ((volatile struct dsm_suspect *)sampler.suspects)[i];
+    uint64_t skipped = it.stride && it.address < start ? (start - it.address + it.stride - 1) / it.stride : 0;
+    uint64_t address = it.address + skipped * it.stride;
+    if (start <= address && address < end && address < it.end) return true;
+  }
+  return false;
+}
+
+/* Close the page again after the faulting instruction.  Without our handler, the trap would end the process. */
+SIGNAL_SAFE static bool try_step(uint64_t address, ucontext_t *context) {
+  if (step.count == STEPPED_PAGES || sigismember(&context->uc_sigmask, SIGTRAP) || !has_trap_handler()) return false;
+  if (!dsm_set_single_step(context, true)) return false;
+  step.addresses[step.count++] = address;
+  return true;
+}
+
+/* ---- faults ---- */
+
+/* False if the fault has failed, or the page was revoked again. */
+SIGNAL_SAFE static bool is_granted(struct dsm_region *region, uint64_t page, uint32_t need) {
+  if ((need == DSM_WRITE && load_relaxed(&region->refusal)) || !dsm_region_enter(region, DSM_OPEN)) return false;
+  uint8_t applied = load_relaxed(&region->applied[page]);
+  dsm_region_leave(region);
+  return (applied & need) == need && !(applied & DSM_POISONED);
+}
+
+SIGNAL_SAFE void dsm_sample_access(struct dsm_region *region, uint64_t address, uint32_t need, ucontext_t *context,
+                                   uint64_t start) {
+  uint64_t page = (address - region->address) >> region->page_shift;
+  uint64_t low = region->address + (page << region->page_shift), high = low + (UINT64_C(1) << region->page_shift);
+  bool is_stepping = false;
+  if (is_granted(region, page, need)) {
+    struct dsm_operand operand = dsm_operand_of(context, address, need == DSM_WRITE);
+    uint64_t first = operand.address > low ? operand.address : low, end = operand.address + operand.bytes;
+    if (end > high) end = high;
+    const struct dsm_access access = {.address = end > first ? first : address,
+                                      .bytes = end > first ? (uint32_t)(end - first) : 0,
+                                      .region = region->number,
+                                      .is_write = need == DSM_WRITE,
+                                      .page_shift = (uint16_t)region->page_shift};
+    if (!dsm_segment_add(access)) store_relaxed(&sampler.is_armed, false);
+    is_stepping = !operand.is_string && is_suspect(low, high) && try_step(address, context);
+  }
+  uint64_t now = dsm_now(), ns = now - start;
+  spend((is_stepping ? ns : at_most(ns, LONGEST_FAULT_NS)) + at_most(start - step.left_at, LONGEST_SIGNAL_NS), now);
+  step.left_at = now;
+}
+
+/* ---- synchronization ---- */
+
+static bool is_job_barrier(uint32_t op, uint32_t object) {
+  return op == DSM_OP_BARRIER_WAIT && object == load_relaxed(&sampler.job_barrier);
+}
+
+static bool is_among(uint32_t op, uint64_t c, uint64_t calls) {
+  bool is_relaxed = op >= DSM_OP_ATOMIC_LOAD && op <= DSM_OP_ATOMIC_COMPARE_EXCHANGE && c;
+  return !is_relaxed && dsm_is_among(op, calls);
+}
+
+void dsm_sampler_before_call(uint32_t op, uint32_t object, uint64_t c) {
+  if (!is_among(op, c, DSM_RELEASING_CALLS)) return;
+  sigset_t mask;
+  dsm_block_signals(&mask);
+  if (is_job_barrier(op, object)) {
+    dsm_segment_arrive();
+  } else {
+    dsm_segment_release();
+  }
+  dsm_restore_signals(&mask);
+}
+
+void dsm_sampler_after_call(uint32_t op, uint32_t object, uint64_t c, bool has_succeeded) {
+  if (!is_among(op, c, DSM_RELEASING_CALLS | DSM_ACQUIRING_CALLS)) return;
+  sigset_t mask;
+  dsm_block_signals(&mask);
+  if (is_job_barrier(op, object)) {
+    dsm_segment_depart(has_succeeded && dsm_thread_id() == sampler.main_thread);
+  } else if (dsm_is_among(op, DSM_ACQUIRING_CALLS)) {
+    dsm_segment_acquire();
+  }
+  begin_segment();
+  dsm_restore_signals(&mask);
+}
+
+/* ---- for Python ---- */
+
+int dsm_sampler_start(void) {
+  int result = dsm_segments_open();
+  if (result < 0) return result;
+  if (!has_trap_handler()) {
+    struct sigaction action = {.sa_sigaction = handle_trap, .sa_flags = SA_SIGINFO | SA_ONSTACK | SA_RESTART};
+    sigfillset(&action.sa_mask);
+    sigaction(SIGTRAP, &action, &sampler.previous_trap);
+  }
+  sampler.main_thread = (uint64_t)getpid();
+  memset(sampler.suspects, 0, sizeof sampler.suspects);
+  store_relaxed(&sampler.job_barrier, 0);
+  store_relaxed(&sampler.is_armed, true);
+  earn(dsm_now());
+  dsm_is_sampling = true;
+  return 0;
+}
+
+void dsm_sampler_stop(void) {
+  dsm_is_sampling = false;
+  store_relaxed(&sampler.is_armed, false);
+}
+
+int dsm_sampler_can_step(void) { return has_trap_handler() && dsm_set_single_step(&(ucontext_t){0}, false); }
+
+void dsm_sampler_job_barrier(uint32_t object) { store_relaxed(&sampler.job_barrier, object); }
+
+void dsm_region_sample(uint32_t number) {
+  sigset_t old;
+  dsm_lock(&old);
+  struct dsm_region *region = dsm_registry_number(number);
+  if (region) region->is_sampled = true;
+  dsm_unlock(&old);
+}
+
+uint32_t dsm_sampler_take(struct dsm_access_log *out) {
+  sigset_t mask;
+  dsm_block_signals(&mask);
+  uint32_t count = dsm_segments_take(out);
+  dsm_restore_signals(&mask);
+  return count;
+}
+
+void dsm_sampler_suspect(const struct dsm_suspect *suspects, uint32_t count) {
+  sigset_t mask;
+  dsm_block_signals(&mask);
+  for (uint32_t i = 0; i < DSM_SUSPECTS; i++) sampler.suspects[i] = i < count ? suspects[i] : (struct dsm_suspect){0};
+  earn(dsm_now());
+  if (load_relaxed(&sampler.is_armed)) {
+    for (uint32_t i = 0; i < count; i++) close_page_at(suspects[i].address);
+  } else if (dsm_is_sampling && credit() > load_relaxed(&sampler.dearest_ns) + LEAST_RANGE_NS) { /* in a long segment */
+    arm();
+  }
+  dsm_restore_signals(&mask);
+}
