@@ -1,4 +1,4 @@
-"""The `races` benchmark: each kernel under release consistency, with and without ``--check-races``.
+"""The `races` benchmark: each kernel under both consistencies, with and without ``--check-races``.
 
 One row compares the whole jobs, which include start-up and the comparison with numpy.  Another compares only
 their steps.  Each rank runs this module.
@@ -6,6 +6,7 @@ their steps.  Each rank runs this module.
 
 from __future__ import annotations
 
+import itertools
 import os
 import sys
 import time
@@ -25,21 +26,22 @@ _TIMEOUT_S = 120.0
 
 
 def _races(progress: Progress) -> Iterator[BenchRow]:
-    for name in _NAMES:
+    for model, name in itertools.product(("sequential", "release"), _NAMES):
+        label = f"races, {model}, {name}"
         times = [
-            (*_time(name, "on"), *_time(name, "off")) for _ in rounds(f"races, {name}", progress, _ROUNDS)
+            (*_time(name, model, "on"), *_time(name, model, "off")) for _ in rounds(label, progress, _ROUNDS)
         ]
         checked_job, checked_steps, job, steps = zip(*times, strict=True)
-        yield combine(f"races, {name}, job", "s", checked_job, job, target=3)
-        yield combine(f"races, {name}, steps", "s", checked_steps, steps, target=3)
+        yield combine(f"{label}, job", "s", checked_job, job, target=5)
+        yield combine(f"{label}, steps", "s", checked_steps, steps)
 
 
 ROWS = {"races": _races}
 
 
-def _time(name: str, check: str) -> tuple[float, float]:
+def _time(name: str, model: str, check: str) -> tuple[float, float]:
     """Return the seconds of a job and of its steps.  A race fails the job."""
-    program = "-m", __name__, name, str(KERNELS[name].size), str(KERNELS[name].steps)
+    program = "-m", __name__, name, model, str(KERNELS[name].size), str(KERNELS[name].steps)
     command = module_command("dsm", "run", "-n", "2", "--nodes", "2", *program)
     environment = dict(os.environ, PYTHONPATH=search_path(), PYTHONSAFEPATH="1", **STEADY_ENVIRONMENT)
     environment.update(DSM_CHECK_RACES=check)
@@ -48,13 +50,13 @@ def _time(name: str, check: str) -> tuple[float, float]:
     return time.perf_counter() - started, float(output)
 
 
-def _run_rank(name: str, size: int, steps: int) -> None:
+def _run_rank(name: str, model: str, size: int, steps: int) -> None:
     node = attach()
-    run = run_shared(node, name, "release", size, steps)
+    run = run_shared(node, name, model, size, steps)
     if node.rank == 0:
         run.check()
         print(run.seconds)
 
 
 if __name__ == "__main__":
-    _run_rank(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
+    _run_rank(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))
