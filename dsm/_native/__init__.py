@@ -103,6 +103,11 @@ def wanted_bytes(pages: int, expires: bool) -> int:
     return int(lib.dsm_wanted_bytes(pages, expires))
 
 
+def slab_flags_at(pages: int, expires: bool) -> int:
+    """Return where a wanted table's file has a flag for each slab that may have a huge page."""
+    return int(lib.dsm_slab_flags_at(pages, expires))
+
+
 def worker_control_block_bytes() -> int:
     """Return the size of a worker control block's file."""
     return int(lib.dsm_worker_control_block_bytes())
@@ -374,6 +379,14 @@ class Tables:
             return []
         check(count, f"revoke access to {len(runs)} runs of pages of region {self.region}")
         return self._sequences(count)
+
+    def count_moved(self, nbytes: int, is_requested: bool = True) -> None:
+        """Count traffic for profiles.  Only the bytes that this node has requested get a source line."""
+        lib.dsm_count_moved(self._tables, nbytes, is_requested)
+
+    def take_moved(self, drops_unclaimed: bool = False) -> int:
+        """Return the traffic since the last call.  If it is dropped, no line can claim it any more."""
+        return int(lib.dsm_take_moved(self._tables, drops_unclaimed))
 
     def set_gate(self, section_pages: int) -> None:
         """Restrict workers to the open sections, whose size is a power of two; 0 lifts the restriction."""

@@ -156,6 +156,8 @@ struct dsm_tables; /* the wanted table of a region, and the applied tables of it
 
 /* The size of a wanted table's file, which includes expiries if the region's copies expire. */
 uint64_t dsm_wanted_bytes(uint64_t pages, int expires);
+/* Where that file has a flag for each slab that may have a huge page. */
+uint64_t dsm_slab_flags_at(uint64_t pages, int expires);
 struct dsm_tables *dsm_tables_new(struct dsm_control_block *control_block, uint32_t region, uint64_t pages,
                                   int wanted_fd, int expires);
 void dsm_tables_free(struct dsm_tables *tables);
@@ -183,6 +185,11 @@ void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_
 _Bool dsm_has_probe(struct dsm_tables *tables, uint64_t page);
 /* The same, but also end the probe. */
 _Bool dsm_end_probe(struct dsm_tables *tables, uint64_t page);
+/* Count a region's traffic for profiles; `tables` is NULL in the simulator.  The next line that waits for the region
+ * claims the bytes that this node has requested. */
+void dsm_count_moved(struct dsm_tables *tables, uint64_t bytes, _Bool is_requested);
+/* Return the bytes that were counted since the last call. */
+uint64_t dsm_take_moved(struct dsm_tables *tables, _Bool drops_unclaimed);
 /* Change and read a region's struct dsm_gate. */
 void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);
@@ -195,6 +202,8 @@ _Bool dsm_is_open(struct dsm_tables *tables, uint64_t page);
 void dsm_flag_open(struct dsm_tables *tables, const int64_t *pages, uint64_t count, _Bool *flags);
 /* Let scans ask for huge pages. */
 void dsm_allow_huge(struct dsm_tables *tables);
+/* If they may, call dsm_fill_slab (huge.h) for the bytes [low, high) of the manager's frames. */
+_Bool dsm_fill_slabs(struct dsm_tables *tables, uint64_t frames, uint32_t page_size, uint64_t low, uint64_t high);
 
 /* dsm.base.fast_paths.FastPath, as far as C must know. */
 enum dsm_fast_path {

@@ -16,7 +16,7 @@ _MAX_STATES = 64
 #: The fields that accumulate.
 _SUMS = {
     RankRecording: ("seconds", "runnable_s"),
-    SiteTotal: ("seconds", "count", "write_s", "indexed_s", "jump_s", "backward_s", "hot_s"),
+    SiteTotal: ("seconds", "count", "write_s", "indexed_s", "jump_s", "backward_s", "hot_s", "moved_bytes"),
 }
 _Sums = TypeVar("_Sums", RankRecording, SiteTotal)
 
@@ -53,7 +53,9 @@ def _difference(states: Sequence[Recording]) -> Recording:
     recent = [
         replace(it, rounds=[*rounds[it.site, it.rank].values()] or it.rounds) for it in totals if it.seconds
     ]
-    return replace(latest, began=earlier.ended, ranks=ranks, totals=recent)
+    old_bytes = {it.name: it.moved_bytes for it in earlier.arrays}
+    arrays = [replace(it, moved_bytes=it.moved_bytes - old_bytes.get(it.name, 0)) for it in latest.arrays]
+    return replace(latest, began=earlier.ended, ranks=ranks, totals=recent, arrays=arrays)
 
 
 def _new_rounds(states: Sequence[Recording]) -> dict[tuple[int, int], dict[int, SampledRound]]:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import uuid
 import warnings
-from collections.abc import Callable, Container
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Container, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
 
 import numpy as np
@@ -23,7 +23,7 @@ from dsm.base.parsers import is_on, spelled
 from dsm.base.public import public
 from dsm.base.types import CONDITION_LOCK, CONSISTENCIES, MAX_UNITS, PLACEMENTS, RegionOptions
 from dsm.base.units import Duration
-from dsm.errors import UsageError
+from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire import control
 from dsm.worker.arrays import layouts, paging
 from dsm.worker.arrays.regions import Region, RegionTable
@@ -1300,6 +1300,35 @@ class Node(StoreCalls, ParallelCalls, Group):
         """Return the current counters of this node."""
         reply, _ = self._attachment.session.call(control.GetStatistics(), control.NodeCounters)
         return statistics_module.statistics_of(reply.values, reply.latency_ns_log2)
+
+    @contextmanager
+    def profile(self) -> Iterator[None]:
+        """Return a context manager that limits the job's profile to its block.
+
+        The profile then leaves out everything else, such as reading the input or compiling.  It adds up all
+        such blocks, and covers only the processes that enter one.  In the serial part of a job from
+        `dsm.start`, the block applies to all ranks.
+
+        This has no effect without ``--profile`` or ``DSM_PROFILE``.  It does not synchronize ranks.
+
+        Examples
+        --------
+        >>> with node.profile():  # doctest: +SKIP
+        ...     for _ in range(100):
+        ...         step()
+        """
+        self._count_profile_section(1)
+        try:
+            yield
+        finally:
+            self._count_profile_section(-1)
+
+    def _count_profile_section(self, change: int) -> None:
+        if self._is_serial and self._attachment.is_profiled:
+            with suppress(DSMError):  # the job has failed, or this is not the main thread
+                self.parallel(Node._count_profile_section, self, change)
+                return
+        self._attachment.count_profile_section(change)
 
     def check(self) -> None:
         """If one of this thread's memory accesses has failed and its error is still pending, raise it now."""

@@ -56,3 +56,12 @@ def test_ranks_sample_the_same_rounds_in_any_order():
     chosen = sample(range(1, 10_000))
     assert chosen == sample(range(9999, 0, -1))
     assert min(np.histogram(chosen, 4, (0, 10_000))[0]) >= 8
+
+
+def test_the_period_of_a_site_omits_a_pause_after_its_first_waits():
+    table = SiteTable(SimpleNamespace(object_name=str))
+    for second in (1, *range(60, 70)):
+        times = {"began": second * 10**9, "ended": (second + 1) * 10**9}
+        site = ffi.new("struct dsm_site *", {"kind": lib.DSM_WAIT_LOCK, "totals": {"ns": 10**8}, **times})
+        table.add(site, 1, 0, "/", False, 0)
+    assert table.totals()[0].active_s == pytest.approx(11)

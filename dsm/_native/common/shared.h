@@ -52,6 +52,7 @@
 #include "shim.h"
 
 #include <stdatomic.h>
+#include <stddef.h>
 #include <stdint.h>
 
 #define DSM_MAGIC 0x314d5344u /* "DSM1" */
@@ -97,15 +98,18 @@ SIGNAL_SAFE static inline uint64_t dsm_skip_zones(const _Atomic uint8_t *zones, 
 
 /* The gate comes next.  Pages of a closed section count as DSM_NONE, whatever their wanted level (ordering rule 68). */
 struct dsm_gate {
+  _Atomic uint64_t unclaimed;  /* bytes that have moved, and that a profile has yet to charge to a line */
   _Atomic uint8_t order;       /* a section has 1 << (order - 1) pages; 0: all sections are open */
   _Atomic uint8_t allows_huge; /* scans may ask for huge pages (huge.c) */
   _Atomic uint8_t has_retired; /* true once a page has been retired */
   _Atomic uint8_t paths_off;   /* enum dsm_fast_path */
   _Atomic uint8_t open[];
 };
-#define DSM_GATE_AT(pages, expires) (DSM_ZONES_AT(pages, expires) + DSM_ZONES(pages))
+#define DSM_GATE_AT(pages, expires) ((DSM_ZONES_AT(pages, expires) + DSM_ZONES(pages) + 7) / 8 * 8)
 /* `open` has four tables of `pages` bytes each: sections, retired pages, slabs on disk, and slabs with huge pages. */
-#define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + 4 * (pages))
+#define DSM_OPEN_AT(pages, expires) (DSM_GATE_AT(pages, expires) + offsetof(struct dsm_gate, open))
+#define DSM_SLAB_FLAGS_AT(pages, expires) (DSM_OPEN_AT(pages, expires) + 3 * (pages))
+#define DSM_WANTED_BYTES(pages, expires) (DSM_OPEN_AT(pages, expires) + 4 * (pages))
 
 SIGNAL_SAFE static inline bool dsm_is_off(const struct dsm_gate *gate, enum dsm_fast_path path) {
   return load_ordered(&gate->paths_off) & path;

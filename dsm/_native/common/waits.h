@@ -47,7 +47,8 @@ struct dsm_sample {
 struct dsm_page_sample {
   uint64_t key, ns, faults, writes;
   uint32_t first_written, last_written; /* the lowest and highest offset of a write fault */
-  uint64_t first_writes;                /* how many were at the lowest */
+  uint32_t first_writes;                /* how many were at the lowest */
+  uint32_t first_read;                  /* the lowest offset of a read fault */
 };
 
 struct dsm_round_sample {
@@ -57,7 +58,7 @@ struct dsm_round_sample {
 
 /* The waits at one site. */
 struct dsm_totals {
-  uint64_t ns, count;
+  uint64_t ns, count, bytes;
   uint64_t write_ns, indexed_ns, planned_ns, jump_ns, backward_ns; /* parts of `ns` */
   struct dsm_page_sample pages[DSM_SITE_SAMPLES], hot_pages[DSM_SITE_SAMPLES];
   struct dsm_round_sample rounds[DSM_SITE_SAMPLES];
@@ -66,7 +67,7 @@ struct dsm_totals {
 /* A Python stack, a kind of wait and its region or object. */
 struct dsm_site {
   uint32_t kind, object;
-  uint64_t written_at;
+  uint64_t began, ended, written_at;                       /* its first wait, its last one, and its first write */
   uint64_t recent_pages[DSM_RECENT_PAGES];                 /* of remote faults, the latest first */
   _Bool has_read_last, has_jumped, has_jumped_back;        /* in the latest of them */
   uint8_t read[DSM_USAGE_BYTES], written[DSM_USAGE_BYTES]; /* a bit for each cell of the region */

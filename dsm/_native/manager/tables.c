@@ -22,6 +22,7 @@ struct dsm_tables {
   uint32_t count;
   uint64_t pages;
   uint64_t wanted_bytes;
+  uint64_t moved_bytes;
   _Atomic uint8_t *wanted;
   _Atomic uint64_t *expiries; /* NULL: none */
   _Atomic uint8_t *zones;
@@ -35,6 +36,8 @@ struct dsm_tables {
 /* ---- tables ---- */
 
 uint64_t dsm_wanted_bytes(uint64_t pages, int expires) { return DSM_WANTED_BYTES(pages, expires); }
+
+uint64_t dsm_slab_flags_at(uint64_t pages, int expires) { return DSM_SLAB_FLAGS_AT(pages, expires); }
 
 struct dsm_tables *dsm_tables_new(struct dsm_control_block *control_block, uint32_t region, uint64_t pages,
                                   int wanted_fd, int expires) {
@@ -118,6 +121,21 @@ bool dsm_end_probe(struct dsm_tables *tables, uint64_t page) {
 void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, uint64_t time) {
   if (!tables->expiries || page >= tables->pages || count > tables->pages - page) return;
   for (uint64_t p = page; p < page + count; p++) store_ordered(&tables->expiries[p], time);
+}
+
+/* ---- traffic ---- */
+
+void dsm_count_moved(struct dsm_tables *tables, uint64_t bytes, bool is_requested) {
+  if (!tables) return;
+  tables->moved_bytes += bytes;
+  if (is_requested) add_relaxed(&tables->gate->unclaimed, bytes);
+}
+
+uint64_t dsm_take_moved(struct dsm_tables *tables, bool drops_unclaimed) {
+  uint64_t bytes = tables->moved_bytes;
+  tables->moved_bytes = 0;
+  if (drops_unclaimed && load_relaxed(&tables->gate->unclaimed)) store_relaxed(&tables->gate->unclaimed, 0);
+  return bytes;
 }
 
 /* ---- the gate ---- */

@@ -135,6 +135,8 @@ class RowDriver:
     def pack(self, batch: Batch, pieces: Pieces) -> memoryview:
         """Return the data of some pieces without gaps, for the next message."""
         size, items = batch.operation.value_bytes, count_items(pieces)
+        if batch.waiter is not None:  # the caller's node counts both directions
+            self._pages.access.count_moved(batch.region, items * size)
         if items:
             (_, first, _, _), (_, last, count, _) = pieces.item(0), pieces.item(-1)
             if last + count - first == items:  # there are no gaps, as with a sorted index
@@ -145,6 +147,7 @@ class RowDriver:
 
     def unpack(self, batch: Batch, pieces: Pieces, packed: memoryview) -> None:
         """Copy loaded bytes into the batch's data."""
+        self._pages.access.count_moved(batch.region, len(packed))
         lib.dsm_pieces_unpack(*_native(pieces), ffi.from_buffer(batch.data), ffi.from_buffer(packed))
 
     def has_memory(self, region: int, pieces: Pieces) -> Flags | bool:

@@ -423,12 +423,14 @@ class PageDriver:
 
     def _store_diff(self, message: Message, payload: memoryview, frames: Frames) -> None:
         """Report a complete diff to the engine; raise `WireError` if it is malformed."""
+        self.access.count_moved(message.region, len(payload), is_requested=False)
         self.engine.diff_arrived(message, frames.named(payload), payload, time.monotonic_ns())
         self.perform()
 
     def _installed(self, message: Message, frames: Frames) -> None:
         self.pages_in += message.count
         self.bytes_in += message.count * frames.page_size
+        self.access.count_moved(message.region, message.count * frames.page_size)
         self.engine.received(message, time.monotonic_ns())
         self.perform()
 

@@ -44,6 +44,9 @@ class NodeProfiler:
         #: The profile that is being recorded, and the workers that have started it but not ended it.
         self._options: wire.StartProfile | None = None
         self._active: set[int] = set()
+        #: The ranks that have started it, and the workers that are inside a section.
+        self._ranks: set[int] = set()
+        self._in_section: dict[int, WorkerSession] = {}
         self._period_s = _PERIOD_S
         #: When the next update is due, by the recording's age, and when the dashboard's interest ends.
         self._update_at_s = 0.0
@@ -57,6 +60,7 @@ class NodeProfiler:
             self.collector.update,
         )
         core.sessions.on(wire.StartProfile, self._start)
+        core.sessions.on(wire.ProfileSection, self._switch_section)
         core.sessions.on(wire.EndProfile, self._end)
         core.sessions.on_leaving.subscribe(self._leave)
 
@@ -110,6 +114,8 @@ class NodeProfiler:
         if not self._options:  # the dashboard's questions empty the logs
             return
         began = time.thread_time()
+        for session in self._in_section.values():  # its log may have been busy when it entered
+            recorder.add(session)
         recorder.drain(3 * self._period_s)  # a busy log is skipped
         self._period_s = max(_PERIOD_S, (time.thread_time() - began) / _COST_SHARE)
         if self._active and recorder.age_s >= self._update_at_s:
@@ -119,11 +125,28 @@ class NodeProfiler:
 
     def _start(self, session: WorkerSession, number: int, body: wire.StartProfile) -> None:
         recorder = self._recorder if self._recorder and self._options else self._new_recorder()
-        self._options = self._options or body
-        recorder.add(session)
+        if not self._options:
+            self._options, self._ranks = body, set()
+        if not recorder.has_sections:
+            recorder.add(session)
+        self._ranks.add(session.rank)
         self._active.add(session.worker)
         if len(self._active) == 1:
             self._send()
+        session.answer(number, control.Done())
+
+    def _switch_section(self, session: WorkerSession, number: int, body: wire.ProfileSection) -> None:
+        """From the first section on, record only the workers that are inside one."""
+        if (recorder := self._recorder) and session.worker in self._active:
+            if not recorder.has_sections:
+                options, recorder = self._options, self._new_recorder()
+                self._options, recorder.has_sections = options, True
+            if body.is_inside:
+                self._in_section[session.worker] = session
+                recorder.add(session)
+            else:
+                self._in_section.pop(session.worker, None)
+                recorder.remove(session.worker)
         session.answer(number, control.Done())
 
     def _end(self, session: WorkerSession, number: int, body: wire.EndProfile) -> None:
@@ -148,6 +171,7 @@ class NodeProfiler:
         """Stop recording a worker; return whether it was being profiled."""
         if self._recorder:
             self._recorder.remove(worker)
+        self._in_section.pop(worker, None)
         was_active = worker in self._active
         self._active.discard(worker)
         return was_active
@@ -181,5 +205,5 @@ class NodeProfiler:
         pause_s = min(_MAX_PAUSE_S, max(_MIN_PAUSE_S, recorder.age_s / 10, affordable_s))
         self._update_at_s = recorder.age_s + pause_s
         return wire.ProfileUpdate(
-            node, time.monotonic_ns(), self._options, data, len(recorder.ranks), bool(self._active), request
+            node, time.monotonic_ns(), self._options, data, len(self._ranks), bool(self._active), request
         )

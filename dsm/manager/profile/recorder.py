@@ -42,6 +42,7 @@ class Recorder:
         self, control_block: ControlBlock, targets: Targets, count_evicted: Callable[[], int]
     ) -> None:
         self._control_block = control_block
+        self._targets = targets
         self._count_evicted = count_evicted
         self._ended = time.monotonic_ns()
         self._epoch_s = time.time() - self._ended / 1e9
@@ -49,6 +50,7 @@ class Recorder:
         self.sites = SiteTable(targets)
         self._log = ffi.new("struct dsm_wait_log *")
         self._has_had_peers = False
+        self.has_sections = False
         self.ranks: dict[int, RankRecording] = {}
         self.workers: dict[int, _Recorded] = {}
 
@@ -61,6 +63,8 @@ class Recorder:
         """Start recording a worker, unless that has begun."""
         if session.worker in self.workers or not self._take_log(session.worker, is_last=False):
             return
+        if not self.workers:
+            self._targets.take_traffic(drops_unclaimed=True)
         rank = session.rank if session.rank in self.ranks or len(self.ranks) < MAX_WORKERS_PER_NODE else -1
         directory = "/"
         with contextlib.suppress(OSError):
@@ -79,12 +83,15 @@ class Recorder:
         if worker in self.workers:
             self._drain(worker, is_last=True)
             del self.workers[worker]
+            self.sites.add_traffic()
 
     def drain(self, next_s: float = 0.0) -> None:
         """Empty all logs, and make room in them for the next `next_s` seconds."""
         self._timelines.extend_to(time.monotonic_ns() + int(next_s * 1e9))
         for worker in self.workers:
             self._drain(worker, is_last=False)
+        if self.workers:
+            self.sites.add_traffic()
 
     def _take_log(self, worker: int, is_last: bool) -> bool:
         timelines = self._timelines
@@ -146,4 +153,5 @@ class Recorder:
             timelines.bin_ns / 1e9,
             timelines.waits() if has_timelines else [],
             not self._has_had_peers,
+            self.has_sections,
         )

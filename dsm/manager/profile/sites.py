@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import linecache
 import os
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import Any
 
 from msgspec.structs import replace
@@ -27,11 +27,39 @@ from dsm.system.files.source_text import source_text
 MAX_SITES, MAX_TOTALS = 1024, 8192
 #: A line with more targets than this leaves room for later lines.
 _MAX_LINE_TARGETS = 32
+#: Among more arrays than this, one that has only traffic is left out.
+_MAX_IDLE_ARRAYS = 256
 _MAX_KEYS = 1 << 16
 #: About this many totals of barriers, and as many of accesses, include their samples.
 _SAMPLED_TOTALS = 256
 #: An access needs this share of the costliest one's time for that.
 _SAMPLED_SHARE = 0.01
+#: A site's period begins after at most this share of its waits.
+_START_UP_SHARE = 0.25
+
+
+class _Period:
+    """The time during which a site waits.  It omits the first waits, because compiling often follows them."""
+
+    def __init__(self) -> None:
+        #: Possible beginnings, each with the site's nanoseconds until then.  These grow geometrically.
+        self._marks: list[tuple[int, int]] = []
+        self._ended = 0
+
+    def extend(self, began: int, ended: int, earlier_ns: int, total_ns: int) -> None:
+        """Add the waits between two times, which have raised the site's total."""
+        if not self._marks or earlier_ns > (1 + _START_UP_SHARE) * self._marks[-1][1]:
+            self._marks.append((began, earlier_ns))
+        while len(self._marks) > 1 and self._marks[1][1] <= _START_UP_SHARE * total_ns:
+            del self._marks[0]
+        self._ended = max(self._ended, ended)
+
+    def seconds(self, total_ns: int) -> float:
+        """Return its length, as if the omitted waits had been as frequent as the others."""
+        if not self._marks:
+            return 0.0
+        began, omitted_ns = self._marks[0]
+        return (self._ended - began) / 1e9 * total_ns / max(1, total_ns - omitted_ns)
 
 
 class SiteTable:
@@ -48,6 +76,7 @@ class SiteTable:
         self.by_key: dict[int, int] = {}
         #: (site, rank) -> ``struct dsm_totals``.
         self._totals: dict[tuple[int, int], Any] = {}
+        self._periods: dict[tuple[int, int], _Period] = defaultdict(_Period)
         linecache.clearcache()  # the program may have been edited since the last job
 
     def add(self, logged: Any, key: int, rank: int, directory: str, is_evicting: bool, epoch_s: float) -> int:
@@ -66,7 +95,10 @@ class SiteTable:
             kind = "eviction"
         line = program_line(ffi.buffer(logged.source.stack)[: 4 * logged.source.words])
         number = self._find(Site(*line, kind, target), rank, directory)
-        lib.dsm_totals_add(self._totals[number, rank], totals)
+        known = self._totals[number, rank]
+        if logged.began:
+            self._periods[number, rank].extend(logged.began, logged.ended, known.ns, known.ns + totals.ns)
+        lib.dsm_totals_add(known, totals)
         if array and self.sites[number].target:
             self._add_usage(array, number, logged, epoch_s)
         if len(self.by_key) >= _MAX_KEYS:
@@ -92,10 +124,21 @@ class SiteTable:
             self._totals[number, rank] = ffi.new("struct dsm_totals *")
         return number
 
-    def _add_usage(self, array: ArrayRecording, number: int, logged: Any, epoch_s: float) -> None:
+    def add_traffic(self) -> None:
+        """Add the bytes that have moved since the last call to their arrays."""
+        for number, nbytes in self._targets.take_traffic():
+            array = self._targets.array(number)
+            if array and (array.name in self.arrays or len(self.arrays) < _MAX_IDLE_ARRAYS):
+                self._known(array).moved_bytes += nbytes
+
+    def _known(self, array: ArrayRecording) -> ArrayRecording:
         known = self.arrays.setdefault(array.name, array)
         if known.pages != array.pages:  # the program has reused the name
-            known = self.arrays[array.name] = array
+            known = self.arrays[array.name] = replace(array, moved_bytes=known.moved_bytes)
+        return known
+
+    def _add_usage(self, array: ArrayRecording, number: int, logged: Any, epoch_s: float) -> None:
+        known = self._known(array)
         known.obstacles = by_cost(known.obstacles + array.obstacles)
         written = ffi.buffer(logged.written)[:]
         known.read = _union(known.read, ffi.buffer(logged.read)[:])
@@ -122,6 +165,7 @@ class SiteTable:
         it = self._totals[number, rank]
         parts = it.write_ns, it.indexed_ns, it.jump_ns, it.backward_ns, lib.dsm_totals_hot_ns(it)
         total = SiteTotal(number, rank, it.ns / 1e9, it.count, *(ns / 1e9 for ns in parts))
+        total.moved_bytes, total.active_s = it.bytes, self._periods[number, rank].seconds(it.ns)
         if has_samples and self.sites[number].kind == "barrier":
             total.rounds = [self.round(each) for each in it.rounds if each.key]
         elif has_samples:
@@ -135,6 +179,7 @@ class SiteTable:
                     each.first_written,
                     each.last_written,
                     each.first_writes,
+                    each.first_read,
                 )
                 for key, each in pages.items()
             ]

@@ -24,16 +24,27 @@ class Targets:
         self.remembers = False
         self._arrays: OrderedDict[int, ArrayRecording | None] = OrderedDict()
         self._objects: OrderedDict[int, SyncObject] = OrderedDict()
+        #: The traffic of destroyed regions that `take_traffic` has yet to return.
+        self._traffic: OrderedDict[int, int] = OrderedDict()
         pages.events.on_ending.subscribe(self._remember_array)
         sync.on_removed.subscribe(self._remember_object)
 
     def _remember_array(self, number: int) -> None:
         if self.remembers:
             _remember(self._arrays, number, self.array(number))
+            if tables := self._pages.access.tables.get(number):
+                _remember(self._traffic, number, tables.take_moved())
 
     def _remember_object(self, info: SyncObject) -> None:
         if self.remembers:
             _remember(self._objects, info.object, info)
+
+    def take_traffic(self, drops_unclaimed: bool = False) -> list[tuple[int, int]]:
+        """Return the regions that have had traffic since the last call, each with its bytes."""
+        tables = self._pages.access.tables.items()
+        traffic = [*self._traffic.items(), *((at, it.take_moved(drops_unclaimed)) for at, it in tables)]
+        self._traffic.clear()
+        return [(number, nbytes) for number, nbytes in traffic if nbytes]
 
     def object_name(self, number: int) -> str:
         """Return the name of a synchronization object; empty if it is unknown or belongs to the job."""

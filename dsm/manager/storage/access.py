@@ -55,6 +55,11 @@ class WorkerAccess:
         for regions in self._mapped.values():
             regions.discard(region)
 
+    def count_moved(self, region: int, nbytes: int, is_requested: bool = True) -> None:
+        """Count a region's traffic for profiles, unless the region was dropped."""
+        if tables := self.tables.get(region):
+            tables.count_moved(nbytes, is_requested)
+
     def map_region(self, region: int, worker: int, applied_fd: int) -> None:
         """Attach the applied table of a worker that is about to map a region."""
         self.tables[region].add(worker, applied_fd)

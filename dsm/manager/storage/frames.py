@@ -209,8 +209,7 @@ class Frames:
         return self.allows_huge and os.pread(self.wanted_fd, 1, self._flag_offset(page)) == b"\1"
 
     def _flag_offset(self, page: int) -> int:
-        pages = self.region.pages
-        return _native.wanted_bytes(pages, self.live) - pages + page * self.page_size // SLAB_BYTES
+        return _native.slab_flags_at(self.region.pages, self.live) + page * self.page_size // SLAB_BYTES
 
     def reserve(self, page: int, count: int) -> None:
         """Reserve disk space for frames, before workers may map them.

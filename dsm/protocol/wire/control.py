@@ -17,7 +17,7 @@ from dsm.protocol.wire.files import AskAboutFile, FileAnswer
 from dsm.protocol.wire.memory import heaps, mapped_leases
 from dsm.protocol.wire.monitoring.administration import Administer, Administered
 from dsm.protocol.wire.monitoring.observation import Observe
-from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileText, StartProfile
+from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileSection, ProfileText, StartProfile
 from dsm.protocol.wire.monitoring.status import SilentNode
 from dsm.protocol.wire.races import AccessBatch, ObjectMembers, RaceReport, ReportRaces
 
@@ -413,7 +413,8 @@ Request = (
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenStore
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
     | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
-    | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses | StartProfile | EndProfile
+    | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses
+    | StartProfile | ProfileSection | EndProfile
     | ReportRaces | AccessBatch | ObjectMembers
 )  # fmt: skip
 Reply = (

@@ -105,12 +105,22 @@ class Attachment:
         """False in a forked child, and in any child of multiprocessing."""
         return os.getpid() == self._first_pid and not is_multiprocessing_child()
 
+    @property
+    def is_profiled(self) -> bool:
+        """Whether this process has started a profile."""
+        return self._profile is not None
+
     def start_profile(self) -> None:
         """Start profiling this process if DSM_PROFILE is set."""
         if directory := settings.profile:
             from dsm.worker.runtime.profiling import WorkerProfile  # other jobs start faster without it
 
             self._profile = WorkerProfile(self.session, directory, self.node_id == 0)
+
+    def count_profile_section(self, change: int) -> None:
+        """Enter or leave a section of the profile, if there is one; see `WorkerProfile.count_section`."""
+        if self._profile:
+            self._profile.count_section(change)
 
     def end_profile(self, failed: bool) -> None:
         """Stop profiling, and print the summary if the job ends with this process."""

@@ -21,13 +21,14 @@ from dsm.errors import DSMError
 from dsm.profiling.directory import prepare_directory
 from dsm.profiling.frames import program_frame
 from dsm.protocol.wire import control
-from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileText, StartProfile
+from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileSection, ProfileText, StartProfile
 from dsm.worker.runtime.session import ManagerSession
 from dsm.worker.runtime.threads import Watcher
 
 #: The mean time between two samples.  It varies, so that the samples do not follow the program's steps.
 _SAMPLE_S = 0.05
-_MAX_DEPTH = 100
+#: As in samples.c.
+_MAX_DEPTH = 128
 
 
 class WorkerProfile:
@@ -38,10 +39,20 @@ class WorkerProfile:
         directory = prepare_directory(directory) if is_first_node else os.path.abspath(directory)
         os.environ["DSM_PROFILE"] = directory  # children may have other working directories
         self._session = session
+        #: The number of open sections, which may nest or belong to several threads.
+        self._sections = 0
         self._random = random.Random()
         session.call(StartProfile(os.fsencode(directory), awaits_launcher), control.Done)
         self._sampled_at = time.monotonic_ns()
         self._sampler: Watcher | None = Watcher({}, self._sample)
+
+    def count_section(self, change: int) -> None:
+        """Enter a section with 1, or leave one with -1.  A forked child leaves sections that it lacks."""
+        before, self._sections = self._sections, max(0, self._sections + change)
+        if self._sampler and bool(before) != bool(self._sections):
+            self._sampled_at = time.monotonic_ns()
+            with contextlib.suppress(DSMError, OSError):  # the program's next call reports a lost node
+                self._session.call(ProfileSection(not before), control.Done)
 
     def end(self, ends_job: bool) -> None:
         """Stop, and print the summary if the job ends with this process.  Later calls do nothing."""

@@ -11,9 +11,6 @@ SIGNAL_SAFE bool dsm_fill_slab(_Atomic uint8_t *flags, uint64_t frames, uint64_t
 /* Allocate and map small pages for a scan.  If that is slower than huge pages were, they are tried again. */
 SIGNAL_SAFE void dsm_fill_small(void *start, uint64_t bytes);
 
-struct dsm_tables;
-/* The same for the bytes [low, high) of the manager's frames, if scans may ask for huge pages (tables.c). */
-bool dsm_fill_slabs(struct dsm_tables *tables, uint64_t frames, uint32_t page_size, uint64_t low, uint64_t high);
 /* Replace the small entries of a huge page in this process's page table with one.  It must lie in one memory map. */
 SIGNAL_SAFE bool dsm_map_whole(uint64_t address);
 

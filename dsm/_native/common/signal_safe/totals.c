@@ -11,6 +11,9 @@
 SIGNAL_SAFE static bool displaces(uint64_t key, uint64_t old) { return key && (!old || dsm_mix(key) < dsm_mix(old)); }
 
 SIGNAL_SAFE static void merge_page(struct dsm_page_sample *to, const struct dsm_page_sample *from) {
+  bool has_read = to->faults > to->writes;
+  if (from->faults > from->writes && (!has_read || from->first_read < to->first_read))
+    to->first_read = from->first_read;
   to->ns += from->ns;
   to->faults += from->faults;
   if (!from->writes) return;
@@ -58,6 +61,7 @@ SIGNAL_SAFE void dsm_totals_add_round(struct dsm_totals *totals, const struct ds
 void dsm_totals_add(struct dsm_totals *to, const struct dsm_totals *from) {
   to->ns += from->ns;
   to->count += from->count;
+  to->bytes += from->bytes;
   to->write_ns += from->write_ns;
   to->indexed_ns += from->indexed_ns;
   to->planned_ns += from->planned_ns;

@@ -327,7 +327,9 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
   if (header->kind == DATA) {
     io->payloads -= !payload;
     io->path->pages_in += header->count;
-    io->path->bytes_in += header->count * find_region(io->path, header->region)->page_size;
+    const region_t *region = find_region(io->path, header->region);
+    io->path->bytes_in += header->count * region->page_size;
+    dsm_count_moved(region->tables, header->count * region->page_size, true);
   }
   return true;
 }

@@ -51,6 +51,7 @@ void dsm_on_update(updates_t *updates, struct input in) {
     }
     uint64_t page = region ? page_of_block(region, dsm_entry_block(entry)) : 0;
     if (!region || region->states[page] == INVALID || is_lost(region, page)) continue;
+    dsm_count_moved(region->tables, bytes, false);
     if (region->states[page] != READING) {
       store_entry(updates, region, entry, stamp);
       if (page != counted) dsm_count_update(updates, region, counted = page, in.header->request);

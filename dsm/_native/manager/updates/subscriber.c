@@ -132,6 +132,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
   if (in.header->flags & MOVES) await_move(updates, run);
   updates->status.counts.pages_in += run.end - run.page;
   updates->status.counts.bytes_in += (run.end - run.page) << region->page_shift;
+  dsm_count_moved(region->tables, (run.end - run.page) << region->page_shift, true);
   dsm_grant(updates, run);
 }
 

@@ -56,6 +56,8 @@ class SampledPage(msgspec.Struct, frozen=True, array_like=True):
     first_written: int
     last_written: int = 0
     first_writes: int = 0
+    #: The lowest offset at which a read faulted.
+    first_read: int = 0
 
 
 class SampledRound(msgspec.Struct, frozen=True, array_like=True):
@@ -84,6 +86,10 @@ class SiteTotal(msgspec.Struct, omit_defaults=True):
     jump_s: float = 0.0
     backward_s: float = 0.0
     hot_s: float = 0.0
+    #: The pages and rows that the node received or sent for these waits.
+    moved_bytes: int = 0
+    #: The length of the period in which the site waited, or 0 if it is unknown.
+    active_s: float = 0.0
     pages: list[SampledPage] = []
     rounds: list[SampledRound] = []
 
@@ -129,6 +135,8 @@ class ArrayRecording(msgspec.Struct):
     initialized: bytes = b""
     #: Why fast paths were off while workers waited for pages.
     obstacles: tuple[Obstacle, ...] = ()
+    #: The bytes of all sites, and the diffs that the node received.
+    moved_bytes: int = 0
 
 
 class Recording(msgspec.Struct, frozen=True):
@@ -150,6 +158,8 @@ class Recording(msgspec.Struct, frozen=True):
     waits: list[tuple[int, int, float, float]] = []
     #: True if the cluster has no other node.
     is_alone: bool = False
+    #: True if it covers only the blocks of `Node.profile`.
+    has_sections: bool = False
 
 
 class StartProfile(msgspec.Struct, frozen=True, tag=True):
@@ -159,6 +169,12 @@ class StartProfile(msgspec.Struct, frozen=True, tag=True):
     directory: bytes
     #: True if only `dsm run` may end the profile, so that it can print the summary after all other output.
     awaits_launcher: bool
+
+
+class ProfileSection(msgspec.Struct, frozen=True, tag=True):
+    """A worker enters or leaves a block of `Node.profile`.  Answer: `Done`."""
+
+    is_inside: bool
 
 
 class EndProfile(msgspec.Struct, frozen=True, tag=True):

@@ -173,5 +173,6 @@ SIGNAL_SAFE void dsm_prepare_neighbours(struct dsm_region *region, const struct 
     bool is_huge = mapping->scan == SCAN_OF_FRAMES && complete_huge(region, mapping->page, mapping->end);
     if (!is_huge) prepare_writes(region, mapping->page, mapping->end, mapping->scan);
   }
+  if (dsm_is_timing()) dsm_timer_claim(region);
   if (mapping->allocating_since) dsm_timer_exclude(mapping->allocating_since); /* private memory costs this too */
 }

@@ -124,7 +124,7 @@ SIGNAL_SAFE static void add_fault(struct dsm_site *site, const struct dsm_timer 
   uint64_t at = timer->address - timer->region->address, page = at >> shift, offset = at - (page << shift);
   bool has_ended = timer->end, has_written = has_ended && timer->is_write;
   struct dsm_page_sample sample = {
-      ((uint64_t)timer->object << KEY_SHIFT) + page, ns, has_ended, has_written, offset, offset, has_written};
+      ((uint64_t)timer->object << KEY_SHIFT) + page, ns, has_ended, has_written, offset, offset, has_written, offset};
   dsm_totals_add_page(&site->totals, &sample);
   if (!timer->is_request) return;
   bool is_upgrade = timer->is_write && site->has_read_last && page == site->recent_pages[0]; /* as in `a[i] += 1` */
@@ -181,6 +181,9 @@ SIGNAL_SAFE void dsm_log_wait(const struct dsm_timer *timer, uint64_t now, const
   struct dsm_site *site = find_site(log, timer->kind, timer->object);
   if (timer->kind == DSM_WAIT_ACCESS) log->last_access = 1 + (uint32_t)(site - log->sites);
   charge(log, site, ns);
+  if (!site->began) site->began = timer->start;
+  site->ended = end;
+  site->totals.bytes += timer->bytes;
   site->totals.count += timer->is_request && !timer->is_counted;
   if (timer->is_main) log->unsampled_ns -= (int64_t)(now - timer->start);
   if (timer->region) add_access(site, timer, ns, rows, count);

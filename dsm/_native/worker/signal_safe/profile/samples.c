@@ -9,7 +9,7 @@
  */
 #include "worker/worker.h"
 
-#define MAX_DEPTH 16
+#define MAX_DEPTH 128
 #define TAG_BITS ((uintptr_t)3) /* Python 3.14 keeps flags in the low bits of a frame's references */
 
 static struct dsm_frame_layout layout; /* all zero until dsm_samples_hook */
@@ -24,20 +24,41 @@ SIGNAL_SAFE static char *innermost_frame(void) {
   return at;
 }
 
+SIGNAL_SAFE static bool contains(const uint32_t *text, uint32_t length, const char *part) {
+  for (uint32_t start = 0; start < length; start++) {
+    uint32_t i = 0;
+    while (part[i] && start + i < length && text[start + i] == (uint32_t)part[i]) i++;
+    if (!part[i]) return true;
+  }
+  return false;
+}
+
+/* dsm/profiling/frames.py chooses among the recorded frames, and has the exact rule. */
+SIGNAL_SAFE static bool is_library(const uint32_t *file, uint32_t length) {
+  return contains(file, length, "-packages/") || contains(file, length, "/python3") ||
+         contains(file, length, "<frozen");
+}
+
+/* Libraries may fill only half of the sample, so that the program's frame fits below any number of theirs. */
 SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample) {
   uint32_t used = 0;
-  char *frame = innermost_frame();
+  char *frame = innermost_frame(), *inner_file = NULL;
   for (uint32_t depth = 0; frame && depth < MAX_DEPTH; depth++, frame = pointer_at(frame, layout.previous)) {
     char *code = (char *)((uintptr_t)pointer_at(frame, layout.code) & ~TAG_BITS);
     if (!code || pointer_at(code, layout.type) != layout.code_type) continue; /* marks a call from C */
     char *file = pointer_at(code, layout.file);
+    if (file == inner_file) continue; /* only the innermost line of a file is ever chosen */
     int line = layout.line_of(code, (int)(pointer_at(frame, layout.instruction) - (code + layout.bytecode)));
     if (line <= 0) continue; /* no source line, as in the "<shim>" frame with which Python 3.12 marks a call from C */
+    inner_file = file;
     intptr_t length = layout.length_of(file);
     if (used + 2 + length > DSM_STACK_WORDS) break;
+    uint32_t *name = sample->stack + used + 2;
+    for (intptr_t i = 0; i < length; i++) name[i] = layout.character_of(file, i);
+    if (used && used + length > DSM_STACK_WORDS / 2 && is_library(name, (uint32_t)length)) continue;
     sample->stack[used++] = (uint32_t)line;
     sample->stack[used++] = (uint32_t)length;
-    for (intptr_t i = 0; i < length; i++) sample->stack[used++] = layout.character_of(file, i);
+    used += (uint32_t)length;
   }
   sample->words = used;
 }

@@ -23,6 +23,7 @@ SIGNAL_SAFE void dsm_timer_lap(void) {
   if (now - timer.start < LAP_NS) return;
   dsm_log_wait(&timer, now, NULL, 0);
   timer.start = now;
+  timer.bytes = 0;
   timer.is_counted = true;
 }
 
@@ -41,14 +42,33 @@ SIGNAL_SAFE bool dsm_timer_start(uint32_t kind, uint32_t object) {
   return true;
 }
 
-SIGNAL_SAFE void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count) {
+SIGNAL_SAFE static void stop(const uint64_t *rows, uint64_t count) {
   if (!timer.start) return;
   dsm_log_wait(&timer, dsm_now(), rows, count);
   timer.start = timer.address = 0;
   if (timer.is_main) store_relaxed(&dsm_worker.control_block->is_main_waiting, false);
 }
 
-SIGNAL_SAFE void dsm_timer_stop(void) { dsm_timer_stop_rows(NULL, 0); }
+SIGNAL_SAFE void dsm_timer_stop(void) { stop(NULL, 0); }
+
+/* ---- traffic ---- */
+
+SIGNAL_SAFE void dsm_timer_claim(struct dsm_region *region) {
+  if (timer.start && load_relaxed(&region->gate->unclaimed))
+    timer.bytes += atomic_exchange(&region->gate->unclaimed, 0);
+}
+
+static void enter_and_claim(struct dsm_region *region) {
+  sigset_t mask;
+  if (!region || !dsm_block_and_enter(region, &mask)) return;
+  dsm_timer_claim(region);
+  dsm_leave_and_unblock(region, &mask);
+}
+
+void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count) {
+  enter_and_claim(timer.region);
+  stop(rows, count);
+}
 
 /* ---- accesses ---- */
 
@@ -86,12 +106,16 @@ static uint32_t kind_of(uint32_t op) {
   return dsm_is_among(op, DSM_WAITING_CALLS) ? DSM_WAIT_SIGNAL : DSM_WAIT_CALL;
 }
 
+static struct dsm_region *recent_region(uint32_t number) {
+  struct dsm_region *region = load_acquire(&dsm_worker.recent_regions[number % DSM_RECENT_REGIONS]);
+  return region && region->number == number ? region : NULL;
+}
+
 bool dsm_time_call(uint32_t op, uint32_t object, const uint64_t *abc) {
   if (!dsm_timer_start(kind_of(op & ~DSM_OP_NO_REPLY), object)) return false;
   timer.is_request = abc;
   if (!abc || timer.kind != DSM_WAIT_TRANSFER) return true;
-  struct dsm_region *region = load_acquire(&dsm_worker.recent_regions[object % DSM_RECENT_REGIONS]);
-  if (region && region->number == object) timer.region = region;
+  timer.region = recent_region(object);
   timer.is_write = abc[2];
   timer.page = abc[0];
   timer.end = abc[0] + abc[1];
@@ -106,4 +130,5 @@ void dsm_timer_unmapped(void) {
 void dsm_timer_answered(bool is_over) {
   if (!timer.object) return; /* the call is a part of a longer operation in Python */
   timer.is_over = is_over;
+  if (timer.start && timer.kind == DSM_WAIT_TRANSFER) enter_and_claim(recent_region(timer.object));
 }

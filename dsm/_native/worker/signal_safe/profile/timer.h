@@ -16,6 +16,7 @@ struct dsm_timer {
   struct dsm_region *region; /* NULL unless the thread is accessing memory */
   uint64_t address;          /* of a fault */
   uint64_t page, end;        /* the pages that it has mapped */
+  uint64_t bytes;            /* the traffic that it has claimed */
   uint32_t object;
   uint8_t kind;
   bool is_main, is_write;
@@ -38,7 +39,9 @@ SIGNAL_SAFE void dsm_timer_asked(void); /* the fault needs the manager */
 SIGNAL_SAFE void dsm_timer_mapped(uint64_t page, uint64_t end);
 SIGNAL_SAFE void dsm_timer_exclude(uint64_t since); /* this part of the fault counts as computing */
 SIGNAL_SAFE void dsm_timer_abandon(void);           /* the thread jumps out of the fault handler */
-SIGNAL_SAFE void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count);
+/* Charge a region's unclaimed traffic to this wait.  The thread must have entered the region. */
+SIGNAL_SAFE void dsm_timer_claim(struct dsm_region *region);
+void dsm_timer_stop_rows(const uint64_t *rows, uint64_t count);
 
 /* A call is timed in parts: its posting, which has the operands, and each wait for its answer. */
 bool dsm_time_call(uint32_t op, uint32_t object, const uint64_t *abc);
