@@ -62,28 +62,24 @@ Obstacle: TypeAlias = Literal[
 class _Effect(NamedTuple):
     off: FastPath
     reason: str
-    remedy: str = ""
 
 
 #: The costliest obstacles come first.
 _EFFECTS: dict[Obstacle, _Effect] = {
-    "disabled": _Effect(_ALL_C | FastPath.SYNCHRONIZATION, "DSM_FAST_PATH is off", "unset DSM_FAST_PATH"),
+    "disabled": _Effect(_ALL_C | FastPath.SYNCHRONIZATION, "DSM_FAST_PATH is off"),
     "replicas": _Effect(
         _ALL_C | FastPath.REMOTE_ACCESS | FastPath.SYNCHRONIZATION,
         "it has replicas",
-        "create the array with replicas=0 if you can compute it again",
     ),
-    "bounded": _Effect(_ALL_C | FastPath.REMOTE_ACCESS, "its copies expire", 'use consistency="release"'),
+    "bounded": _Effect(_ALL_C | FastPath.REMOTE_ACCESS, "its copies expire"),
     "home-based": _Effect(
         _ALL_C | FastPath.SYNCHRONIZATION,
         "it uses the home-based protocol",
-        "run without --check-races and DSM_SINGLE_WRITER=off",
     ),
-    "node number": _Effect(_ALL_C, "the node's number is above 62", 'use consistency="release"'),
+    "node number": _Effect(_ALL_C, "the node's number is above 62"),
     "evicting": _Effect(
         FastPath.ANNOUNCEMENTS | _READ_AHEAD | FastPath.HUGE_PAGES,
         "the node is evicting its pages",
-        "raise --memory, or add nodes",
     ),
     "spilled": _Effect(
         FastPath.HUGE_PAGES | FastPath.REMOTE_ACCESS | FastPath.CLOSED_SECTIONS,
@@ -131,8 +127,3 @@ def explain(obstacle: Obstacle, known: Iterable[Obstacle] = ()) -> str:
 def prevents_prefetching(obstacle: Obstacle) -> bool:
     """Return whether an obstacle turns off plans or announcements."""
     return bool(_EFFECTS[obstacle].off & _PREFETCHING)
-
-
-def remedy_for(obstacle: Obstacle) -> str:
-    """Return what a user can do about an obstacle that prevents prefetching."""
-    return _EFFECTS[obstacle].remedy

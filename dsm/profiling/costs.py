@@ -18,8 +18,10 @@ from dsm.protocol.wire.monitoring.profile import (
     SiteTotal,
 )
 
+_SYNCHRONIZING = "barrier", "collective", "lock", "signal"
 
-@dataclass
+
+@dataclass(eq=False)
 class SiteCost:
     """The time of all ranks at one site."""
 
@@ -33,6 +35,11 @@ class SiteCost:
     def count(self) -> int:
         """The number of calls, or of faults that needed the manager."""
         return sum(total.count for _, total in self.parts)
+
+    @property
+    def moved_bytes(self) -> int:
+        """The bytes that have moved between nodes for these waits."""
+        return sum(total.moved_bytes for _, total in self.parts)
 
     def share_of(self, name: Literal["write_s", "indexed_s", "jump_s", "backward_s", "hot_s"]) -> float:
         """Return a field of `SiteTotal` as a fraction of the site's time."""
@@ -62,6 +69,13 @@ class JobCosts:
         self.arrays: dict[str, dict[int, ArrayRecording]] = defaultdict(dict)
         for recording in recordings:
             self._add(recording)
+        calls = sum(it.count for site, it in self.sites.items() if site.kind in _SYNCHRONIZING)
+        #: How often the average rank has synchronized with others.
+        self.steps = calls / max(1, len(self.ranks))
+
+    def moved_bytes(self, name: str) -> int:
+        """Return the bytes of an array that have moved between nodes."""
+        return sum(it.moved_bytes for it in self.arrays[name].values())
 
     def _add(self, recording: Recording) -> None:
         for array in recording.arrays:

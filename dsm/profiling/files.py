@@ -26,6 +26,7 @@ def write_profile(directory: str, encoded: Sequence[bytes], incomplete: Sequence
     `incomplete` lists the nodes whose recordings end early.
     """
     recordings = [msgspec.msgpack.decode(each, type=Recording) for each in encoded]
+    recordings = [it for it in recordings if it.has_sections] or recordings
     trim_written(recordings)
     summary = summarize(recordings, incomplete)
     if incomplete:

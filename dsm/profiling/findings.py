@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from dsm.profiling.barriers import BarrierAnalysis
 from dsm.profiling.costs import JobCosts, SiteCost, short_place
-from dsm.profiling.model import Diagnosis, Finding
-from dsm.profiling.pages import PageAnalysis
+from dsm.profiling.model import Cause, Diagnosis, Finding
+from dsm.profiling.pages import explain_accesses
 from dsm.protocol.wire.monitoring.profile import Site, WaitKind
 
 #: A call that waits for no other thread takes less than this: on its own node, between nodes, and with
@@ -22,12 +22,19 @@ _FEW_LOCKS = 4
 #: Fewer calls from each rank are slow rather than frequent.
 _MANY_CALLS = 100
 _MAX_TARGETS = 8
+#: A line that runs for less time is no loop.
+_MIN_ACTIVE_S = 0.1
 
+#: The causes whose cost grows with the length of a loop.
+_RECURRING: set[Cause] = {
+    "false sharing", "true sharing", "transpose", "scattered reads", "scattered writes", "slow path",
+    "eviction",
+}  # fmt: skip
 _BY_KIND: dict[WaitKind, Diagnosis] = {
     "eviction": Diagnosis(
         "eviction",
         "the pages do not fit into the node's memory limit",
-        "raise --memory, add nodes, or finish each block of the array before the next",
+        "raise --memory",
     ),
     "transfer": Diagnosis("transfer", "this call moves data between nodes"),
     "collective": Diagnosis("transfer", "this call moves data between ranks"),
@@ -53,11 +60,16 @@ def find_causes(job: JobCosts, total_s: float) -> list[Finding]:
         if part.seconds > 0:
             groups[part.cost.site.file, part.cost.site.line, part.diagnosis.cause].append(part)
     findings = []
-    for (file, line, _), parts in groups.items():
+    for (file, line, cause), parts in groups.items():
         seconds, induced_s = sum(it.seconds for it in parts), sum(it.induced_s for it in parts)
         targets = list(dict.fromkeys(it.cost.site.target for it in parts if it.cost.site.target))
         place = file, line, parts[0].cost.text, targets[:_MAX_TARGETS]
-        findings.append(Finding(seconds / total_s, seconds, induced_s, *place, *parts[0].diagnosis))
+        finding = Finding(seconds / total_s, seconds, induced_s, *place, *parts[0].diagnosis)
+        finding.moved_bytes = sum(it.moved_bytes for it in {part.cost for part in parts})
+        active_s = max(total.active_s for part in parts for _, total in part.cost.parts)
+        if cause in _RECURRING and active_s >= _MIN_ACTIVE_S:
+            finding.own_share = min(1.0, (seconds - induced_s) / min(total_s, active_s * len(job.ranks)))
+        findings.append(finding)
     return sorted(findings, key=lambda it: -it.seconds)
 
 
@@ -83,7 +95,7 @@ def _explain(job: JobCosts) -> Iterator[_Charge]:
 
 def _diagnose_sites(job: JobCosts) -> dict[Site, Diagnosis]:
     """Explain all waits except those at barriers."""
-    pages, diagnoses = PageAnalysis(job), {}
+    diagnoses = explain_accesses(job)
     users: dict[str, list[SiteCost]] = defaultdict(list)
     locks: dict[tuple[str, int], int] = defaultdict(int)
     for site, cost in job.sites.items():
@@ -91,9 +103,7 @@ def _diagnose_sites(job: JobCosts) -> dict[Site, Diagnosis]:
             users[site.target].append(cost)
             locks[site.file, site.line] += 1
     for site, cost in job.sites.items():
-        if site.kind == "access":
-            diagnoses[site] = pages.explain(cost)
-        elif site.kind == "lock":
+        if site.kind == "lock":
             diagnoses[site] = _explain_lock(cost, users[site.target], locks[site.file, site.line])
         elif site.kind == "call":
             diagnoses[site] = _explain_calls(cost)
@@ -107,7 +117,7 @@ def _find_diffed(job: JobCosts, diagnoses: dict[Site, Diagnosis]) -> Site | None
     sites = [
         site
         for site, diagnosis in diagnoses.items()
-        if diagnosis.cause in ("false sharing", "true sharing", "scattered writes")
+        if diagnosis.cause in ("false sharing", "true sharing", "transpose", "scattered writes")
         and any(it.consistency == "release" for it in job.arrays.get(site.target, {}).values())
     ]
     return max(sites, key=lambda site: job.sites[site].seconds, default=None)

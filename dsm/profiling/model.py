@@ -11,7 +11,7 @@ from dsm.protocol.wire.monitoring.profile import Activity
 Cause = Literal[
     "false sharing", "true sharing", "scattered reads", "scattered writes", "one holder", "eviction",
     "late rank", "contended lock", "latency", "start", "first use", "transfer", "signal",
-    "checkpoint", "file", "slow path",
+    "checkpoint", "file", "slow path", "transpose", "unclear",
 ]  # fmt: skip
 ACTIVITY_LABELS: dict[Activity, str] = {
     "computing": "computing",
@@ -50,6 +50,10 @@ class Finding(msgspec.Struct):
     remedy: str
     #: True if ranks wait once, at the end of the job, for one that is still working.
     is_closing: bool = False
+    #: The bytes that have moved between nodes for these waits.
+    moved_bytes: int = 0
+    #: For pages that keep moving, the line's waits as a share of the period in which it runs; otherwise 0.
+    own_share: float = 0.0
 
 
 class RankTimes(msgspec.Struct):
@@ -69,6 +73,8 @@ class LineTimes(msgspec.Struct):
     line: int
     text: str
     seconds: dict[Activity, float]
+    #: The pages and rows that have moved between nodes for it.
+    moved_bytes: int = 0
 
 
 class ArrayTimes(msgspec.Struct):
@@ -76,6 +82,8 @@ class ArrayTimes(msgspec.Struct):
 
     name: str
     seconds: dict[Activity, float]
+    #: Those of all lines, and the changes that a `release` array has sent.
+    moved_bytes: int = 0
 
 
 class Summary(msgspec.Struct):

@@ -1,19 +1,27 @@
-"""Finds out why a line waits for pages.  The first rule that fits decides."""
+"""Finds out why a line waits for pages (docs/internals/profiler.md).
+
+Writers cause the waits of all lines that keep using an array, so these lines get one diagnosis.  A remedy
+needs evidence that it applies, and a program in tests/helpers/slow_programs.py that proves it.  Without such
+evidence, a diagnosis states only the facts.
+"""
 
 from __future__ import annotations
 
 import itertools
 import json
-from collections import defaultdict
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from functools import reduce
+from operator import and_, or_
+from typing import Literal
 
 from dsm.base import fast_paths
-from dsm.profiling.costs import JobCosts, SiteCost
-from dsm.profiling.model import Diagnosis
-from dsm.protocol.wire.monitoring.profile import KEY_BITS, USAGE_CELLS, ArrayRecording, SampledPage, Site
+from dsm.profiling.axes import Division, memory_axes, read_division, stride_of, written_division
+from dsm.profiling.costs import JobCosts, SiteCost, short_place
+from dsm.profiling.model import Cause, Diagnosis
+from dsm.protocol.wire.monitoring.profile import KEY_BITS, USAGE_CELLS, SampledPage, Site
 
-#: A rank's first read and first write of a page are unavoidable.
-_FIRST_FAULTS = 2
+#: A line *recurs* if a rank faults this often on one page.
+_RECURRING_FAULTS = 8
 #: Fewer faults show no pattern.
 _MIN_SCATTERED = 64
 #: Writes to a page are random if at most one in so many is at the lowest offset.
@@ -22,138 +30,286 @@ _VARIED_WRITES = 6
 _HELD_SHARE = 0.9
 #: The share of a line's cells that several writers must use for it to count as sharing.
 _SHARED_CELLS = 0.75
+#: With more rows in a page, aligning them would waste too much memory.
+_MOST_ALIGNED_ROWS = 8
+#: Latency dominates while a step moves at most this share of an array, or this many pages for each rank.
+_BORDER_SHARE, _BORDER_PAGES = 1 / 8, 16
+#: One step may read and write a page, and lose it to a neighbour in between.
+_FAULTS_PER_STEP = 4
+#: Scattered writes *thrash* if they move the whole array this often.
+_THRASHING_MOVES = 8
+#: Only an array's costliest lines are compared with each other.
+_MAX_PAIRED = 6
 
-_PRODUCED = Diagnosis(
-    "true sharing",
-    "one node keeps writing pages that another one reads",
-    "read the other ranks' data less often, or read less of it",
-)
-_APART = Diagnosis("false sharing", "nodes write different bytes of the same pages")
-_CONTENDED = Diagnosis(
-    "true sharing",
-    "several nodes keep writing the same bytes",
-    "add up in private arrays, and combine them with node.allreduce()",
-)
-_SCATTERED_READS = Diagnosis(
-    "scattered reads",
-    "scattered reads fetch pages for a few bytes each",
-    "collect the indices, and read all rows with one node.take(array, indices)",
-)
-_SCATTERED_WRITES = Diagnosis(
-    "scattered writes",
-    "scattered writes wait for the nodes that have their pages",
-    "collect the changes, and send them with one node.add_at(array, indices, values)",
-)
-#: Plans and announcements hide most of these waits, unless they are off.
-_PREFETCHABLE = _PRODUCED, _SCATTERED_READS, _SCATTERED_WRITES
-_BY_ROWS = 'give each rank whole rows or, to divide by columns, create the array with order="F"'
+_RELEASE = 'use consistency="release" if `dsm run --check-races ...` finds no race'
+_READ_ROWS = "read all rows in one call: node.take(array, indices)"
+_WRITE_ROWS = "write all rows in one call: node.add_at(array, indices, values) or array[indices] = values"
+_FIRST_USE = Diagnosis("first use", "the first access to a page allocates or fetches it")
+
+#: How several nodes write to one page.
+_Overlap = Literal["same bytes", "other rows", "unclear"]
 
 
-class PageAnalysis:
-    """Explains the sites of the kind "access"."""
+def explain_accesses(job: JobCosts) -> dict[Site, Diagnosis]:
+    """Return the main cause of each site of the kind "access"."""
+    by_array = defaultdict(list)
+    for cost in sorted(job.sites.values(), key=lambda it: -it.seconds):
+        if cost.site.kind == "access":
+            by_array[cost.site.target].append(cost)
+    diagnoses: dict[Site, Diagnosis] = {}
+    for name, costs in by_array.items():
+        if len(job.recordings) == 1 and job.recordings[0].is_alone:
+            alone = _FIRST_USE._replace(explanation="the first access to a page allocates or maps it")
+            diagnoses |= {it.site: alone for it in costs}
+        elif name in job.arrays:
+            analysis = _ArrayAnalysis(job, name, costs)
+            diagnoses |= {it.site: analysis.explain(it) for it in costs}
+        else:
+            diagnoses |= {it.site: Diagnosis("unclear", "pages move between nodes") for it in costs}
+    return diagnoses
 
-    def __init__(self, job: JobCosts) -> None:
+
+class _ArrayAnalysis:
+    """Explains the sites of one array.  `costs` has them all, the costliest first."""
+
+    def __init__(self, job: JobCosts, name: str, costs: list[SiteCost]) -> None:
         self._job = job
-        #: Page -> the sampled write faults of each site and node.
-        self._writes: dict[int, list[tuple[Site, int, SampledPage]]] = defaultdict(list)
-        for cost in job.sites.values():
-            for recording, total in cost.parts:
-                for page in total.pages:
-                    if page.writes:
-                        self._writes[page.key].append((cost.site, recording.node, page))
+        self._costs = costs
+        self._by_node = job.arrays[name]
+        self._array = array = next(iter(self._by_node.values()))
+        self._name = repr(name) if array.is_array and name[0] != "(" else name
+        self._row_bytes = max(1, stride_of(array, memory_axes(array)[0])) if array.shape else 1
+        self._moved_bytes = job.moved_bytes(name)
+        # The pages of a `release` array stop faulting, but its diffs show that they are still in use.
+        has_diffs = self._moved_bytes - sum(it.moved_bytes for it in costs) > array.nbytes
+        has_diffs &= array.consistency == "release"
+        self._recurring = [
+            it
+            for it in costs
+            if _most_faults(it) >= _RECURRING_FAULTS or (has_diffs and (it is costs[0] or _writes(it)))
+        ]
+        self._divisions = {it: found for it in costs if (found := written_division(it, array))}
+        #: Page -> the sampled write faults of each site and node, from the lowest offset.
+        self._writes: dict[int, list[tuple[SiteCost, int, SampledPage]]] = defaultdict(list)
+        samples = [(it, each.node, page) for it in costs for each, total in it.parts for page in total.pages]
+        for sample in sorted(samples, key=lambda it: it[2].first_written):
+            if sample[2].writes:
+                self._writes[sample[2].key].append(sample)
+        writers = (self._explain_writers(it) for it in self._recurring if not _is_random(it))
+        self._common = self._explain_transpose() or next(filter(None, writers), None)
 
     def explain(self, cost: SiteCost) -> Diagnosis:
         """Return the main cause of a site's waits."""
-        arrays = self._job.arrays.get(cost.site.target, {})
-        pattern = self._explain_pattern(cost, arrays)
-        obstacles = fast_paths.by_cost(it for array in arrays.values() for it in array.obstacles)
-        obstacle = next(filter(fast_paths.prevents_prefetching, obstacles), None)
-        if obstacle is None or pattern not in _PREFETCHABLE:
-            return pattern
-        remedy = f"{fast_paths.remedy_for(obstacle)}; or else {pattern.remedy}"
-        return Diagnosis("slow path", f"the array has {fast_paths.explain(obstacle)}", remedy)
-
-    def _explain_pattern(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> Diagnosis:
-        if len(self._job.recordings) == 1 and self._job.recordings[0].is_alone:
-            return Diagnosis("first use", "the first access to a page allocates or maps it")
-        if not arrays and not cost.count:  # only pages that move in every step arrive before their faults
-            return _PRODUCED._replace(explanation="pages move between nodes at each of these calls")
-        may_be_scattered = cost.count >= _MIN_SCATTERED and cost.share_of("hot_s") < 0.5
-        scattered = _SCATTERED_WRITES if cost.share_of("write_s") else _SCATTERED_READS
-        if _is_random(cost):
-            return scattered
-        if diagnosis := self._explain_writers(cost, arrays):
+        recurs = cost in self._recurring
+        division = self._divisions.get(cost)
+        # Random faults miss only the other ranks' blocks, so they seem to divide the first axis too.
+        if _is_random(cost) and not (division and (division.is_inner or cost.share_of("indexed_s"))):
+            return self._explain_slow_path() or self._explain_scattered(cost)
+        if diagnosis := (recurs and self._common) or self._explain_writers(cost):
             return diagnosis
-        if self._has_several_writers(cost, arrays):
-            return _APART._replace(remedy=_separate(next(iter(arrays.values()))))
-        if may_be_scattered and cost.share_of("jump_s") > 0.6:
-            return scattered
-        repeated_s = _seconds(cost, lambda page: page.faults > _FIRST_FAULTS)
-        if cost.share_of("hot_s") > 0.3 or repeated_s > 0.4 * _seconds(cost, lambda page: True):
-            return _PRODUCED
-        if (holder := self._find_holder(cost, arrays)) is not None:
+        if recurs or cost.share_of("hot_s") > 0.3:
+            return self._common or self._explain_slow_path() or self._explain_exchange(cost)
+        if (holder := self._find_holder(cost)) is not None:
             return Diagnosis(
                 "one holder",
-                f"node {holder} wrote all the data, so the others must fetch it",
+                f"node {holder} wrote all of {self._name}, so the others must fetch it",
                 "let each rank initialize the part that it uses, as in array[node.part(array)] = ...",
             )
-        return Diagnosis("first use", "the first access to a page allocates or fetches it")
+        if division and division.is_inner:
+            return _FIRST_USE._replace(explanation=f"{self._divides(division)}, and keep using new pages")
+        return _FIRST_USE
 
-    def _explain_writers(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> Diagnosis | None:
-        """Compare where several nodes begin to write in the site's pages.
+    # -- the layout --------------------------------------------------------------------------------------
 
-        Blocks of an array share a page at each border.  These matter only if they take much of the time.
-        """
-        keys = {page.key for _, total in cost.parts for page in total.pages}
-        shared = {key: found for key in keys if len(found := self._lowest_writes(key, cost.site)) > 1}
+    def _divides(self, division: Division) -> str:
+        return f"ranks divide axis {division.axis} of {self._name}"
+
+    def _explain_transpose(self) -> Diagnosis | None:
+        """Recognize recurring lines that divide different axes, so that no layout suits both."""
+        first_sites = {self._initializer(node) for node in self._by_node}
+        costs = [
+            it for it in self._recurring if it not in first_sites or _most_faults(it) >= _RECURRING_FAULTS
+        ]
+        for writer, other in itertools.product(costs[:_MAX_PAIRED], repeat=2):
+            first, second = self._divisions.get(writer), self._divisions.get(other)
+            if not (first and first.has_blocks):
+                continue
+            if not second or second.axis == first.axis:
+                second = read_division(other, self._array, besides=first.axis)
+            if second and second.has_blocks:
+                return Diagnosis(
+                    "transpose",
+                    f"{self._divides(first)} at {short_place(writer.site)}, "
+                    f"but axis {second.axis} at {short_place(other.site)}",
+                    "keep each rank's block in a private array, and transpose with node.alltoall()",
+                )
+        return None
+
+    def _move_axis(self, division: Division) -> str:
+        """Return how to make an inner axis the slowest, or nothing if the ranks would still share as much."""
+        array, axis = self._array, division.axis
+        assert array.shape
+        if not division.has_blocks and array.nbytes // array.shape[axis] < 2 * array.page_size:
+            return ""
+        if axis in (0, len(array.shape) - 1):
+            return f'create {self._name} with order="{"F" if axis else "C"}"'
+        moved = [axis, *(it for it in range(len(array.shape)) if it != axis)]
+        shape = tuple(array.shape[it] for it in moved)
+        back = tuple(moved.index(it) for it in range(len(moved)))
+        return f"store that axis first: node.array({self._argument()}, {shape}, ...).transpose{back}"
+
+    def _separate_rows(self, cost: SiteCost, is_small: bool) -> str:
+        array = self._array
+        if array.name.startswith("(heap ") and is_small:
+            return f"give each rank its own block from heap.alloc(..., align={array.page_size})"
+        if not (array.is_array and array.shape) or array.has_aligned_rows:
+            return ""
+        rows = array.shape[memory_axes(array)[0]]
+        is_affordable = rows <= max(_MOST_ALIGNED_ROWS * array.pages, len(self._job.ranks))
+        if array.order == "C" and is_affordable and _most_faults(cost) >= _RECURRING_FAULTS:
+            return f'give each row its own pages: node.array({self._argument()}, ..., align="rows")'
+        has_room = array.pages >= 4 * len(self._job.ranks)
+        return "give each rank a block of consecutive indices, as node.part() does" if has_room else ""
+
+    def _argument(self) -> str:
+        return "None" if self._array.name[0] == "(" else json.dumps(self._array.name, ensure_ascii=False)
+
+    # -- several writers ---------------------------------------------------------------------------------
+
+    def _explain_writers(self, cost: SiteCost) -> Diagnosis | None:
+        """Explain a site if several nodes write to its pages, apart from the borders of their blocks."""
         written = {page.key for _, total in cost.parts for page in total.pages if page.writes}
+        overlaps = Counter(filter(None, (self._overlap(key, cost) for key in written)))
         borders = len({recording.node for recording, _ in cost.parts}) - 1
-        are_many = len(written & shared.keys()) > borders + 1 or 2 * len(shared) > len(keys)
-        shared_s = _seconds(cost, lambda page: page.key in shared)
-        if not are_many and 3 * shared_s < cost.seconds:
+        is_small = self._is_small(cost, overlaps.total())
+        most_borders = 0 if is_small else max(2 * borders + 1, len(written) / 4)
+        are_many = overlaps.total() > most_borders or 2 * overlaps["same bytes"] > len(written)
+        are_many = are_many or self._has_several_writers(cost)
+        division, recurs = self._divisions.get(cost), cost in self._recurring
+        if not division and are_many:  # a read has made the pages writable
+            division = read_division(cost, self._array)
+        is_costly = are_many or recurs or cost.moved_bytes > self._array.nbytes / 3
+        if division and division.is_inner and is_costly:
+            explanation = f"{self._divides(division)}, so their parts alternate in memory"
+            return self._false_sharing(cost, explanation, self._move_axis(division))
+        if not are_many or (division and not is_small):
             return None
-        array = next(iter(arrays.values()), None)
-        remedy = _BY_ROWS if array and _shares_rows(array, shared) else _separate(array)
-        apart = _APART._replace(remedy=remedy)
-        verdicts = {key: _explain_overlap(writes) or apart for key, writes in shared.items()}
-        return max(
-            (_CONTENDED, _SCATTERED_WRITES, apart),
-            key=lambda diagnosis: _seconds(cost, lambda page: verdicts.get(page.key) is diagnosis),
-        )
+        if is_small and not all(map(_writes, self._recurring)):
+            return None  # the readers would still fetch each writer's page
+        overlap = max(overlaps, key=overlaps.__getitem__, default="unclear")
+        if overlap == "same bytes":
+            remedy = (
+                "collect the changes in a private array, and combine them less often with node.allreduce()"
+            )
+            explanation = f"several ranks write the same elements of {self._name}"
+            return (
+                Diagnosis("true sharing", explanation, remedy * self._is_written_by_all()) if recurs else None
+            )
+        if overlap == "unclear":
+            return self._false_sharing(cost, f"several ranks write to the same pages of {self._name}", "")
+        axes = memory_axes(self._array)
+        parts = f"indices of axis {axes[0]}" if axes and self._array.is_array else "bytes"
+        explanation = f"ranks write different {parts} in the same pages of {self._name}"
+        return self._false_sharing(cost, explanation, self._separate_rows(cost, is_small))
 
-    def _has_several_writers(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> bool:
+    def _is_small(self, cost: SiteCost, shared_pages: int) -> bool:
+        """Return whether the ranks' parts are at most a page each.  In a heap, only the faults show that."""
+        if self._array.is_array:
+            return self._array.pages <= len(self._job.ranks)
+        pages = {page.key for _, total in cost.parts for page in total.pages}
+        return shared_pages == len(pages) <= len(self._job.ranks)
+
+    def _false_sharing(self, cost: SiteCost, explanation: str, remedy: str) -> Diagnosis:
+        remedies = filter(None, (remedy, self._release(cost)))
+        return Diagnosis("false sharing", explanation, "; or ".join(remedies))
+
+    def _overlap(self, key: int, cost: SiteCost) -> _Overlap | None:
+        """Compare where the nodes begin to write in a page.  Another line may only initialize it."""
+        lowest: dict[int, tuple[SiteCost, SampledPage]] = {}
+        for writer, node, page in self._writes[key]:
+            if writer is cost or page.writes >= _RECURRING_FAULTS:
+                lowest.setdefault(node, (writer, page))
+        pages = [page for _, page in lowest.values()]
+        if len(pages) < 2:
+            return None
+        if 2 * len({it.first_written for it in pages}) <= len(pages):
+            return "same bytes" if all(writer is cost for writer, _ in lowest.values()) else None
+        # Interleaved slices overlap too, but each one keeps beginning at the same byte.
+        overlap = any(low.last_written >= high.first_written for low, high in itertools.pairwise(pages))
+        vary = sum(it.writes for it in pages) >= _VARIED_WRITES * sum(it.first_writes for it in pages)
+        start = key % (1 << KEY_BITS) * self._array.page_size
+        rows = {(start + it.first_written) // self._row_bytes for it in pages}
+        return "unclear" if (overlap and vary) or len(rows) < len(pages) else "other rows"
+
+    def _is_written_by_all(self) -> bool:
+        """Return whether all writers use the same cells.  In a transpose, each node has some of its own."""
+        cells = [int.from_bytes(it.written) for it in self._by_node.values() if it.written_at] or [0]
+        return reduce(and_, cells).bit_count() >= _SHARED_CELLS * reduce(or_, cells).bit_count()
+
+    def _has_several_writers(self, cost: SiteCost) -> bool:
         """Return whether several nodes update the same parts of a `release` array, all in this one line.
 
         Such pages fault only once, and a read can make them writable, so the samples may show no two writers.
         """
-        if any(
-            it.kind == "access" and it.target == cost.site.target and it != cost.site
-            for it in self._job.sites
-        ):
-            return False
         once = twice = 0
-        for array in arrays.values():
+        for array in self._by_node.values() if self._costs == [cost] else ():
             if array.is_array and array.consistency == "release" and array.written_at:
                 cells = int.from_bytes(array.read) | int.from_bytes(array.written)
                 once, twice = once | cells, twice | once & cells
         return twice.bit_count() > max(_MIN_SCATTERED, _SHARED_CELLS * once.bit_count())
 
-    def _lowest_writes(self, key: int, site: Site) -> list[SampledPage]:
-        """Return each node's lowest writes to a page, in order.  Another line may only initialize it."""
-        lowest: dict[int, SampledPage] = {}
-        for writer, node, page in sorted(self._writes.get(key, ()), key=lambda it: it[2].first_written):
-            if writer == site or page.writes > _FIRST_FAULTS:
-                lowest.setdefault(node, page)
-        return list(lowest.values())
+    # -- exchanges ---------------------------------------------------------------------------------------
 
-    def _find_holder(self, cost: SiteCost, arrays: dict[int, ArrayRecording]) -> int | None:
-        """Return the node that alone initialized nearly all of an array, if mostly others wait at a site."""
-        writers = [(it.written_at, node) for node, it in arrays.items() if it.written_at and it.is_array]
-        if not writers:
+    def _release(self, cost: SiteCost) -> str:
+        """Recommend `release` if the pages move in steps that synchronization separates."""
+        steps = self._job.steps
+        is_ordered = steps >= _RECURRING_FAULTS and _most_faults(cost) <= _FAULTS_PER_STEP * steps
+        may_switch = self._array.consistency == "sequential" and not self._explain_slow_path()
+        return _RELEASE if may_switch and is_ordered else ""
+
+    def _explain_exchange(self, cost: SiteCost) -> Diagnosis:
+        """`release` saves the faults of an exchange, but not its bytes."""
+        array, step_bytes = self._array, self._moved_bytes / max(1, self._job.steps)
+        border_bytes = _BORDER_PAGES * array.page_size * len(self._job.ranks)
+        if step_bytes > max(_BORDER_SHARE * array.nbytes, border_bytes):
+            return Diagnosis("true sharing", f"ranks keep exchanging much of {self._name}")
+        explanation = f"ranks keep exchanging a few pages of {self._name}, such as the borders of their parts"
+        return Diagnosis("true sharing", explanation, self._release(cost))
+
+    def _explain_scattered(self, cost: SiteCost) -> Diagnosis:
+        """Rows by index help if the line waits for each short row.  dsm already batches fancy indices."""
+        array = self._array
+        cause: Cause = "scattered writes" if _writes(cost) else "scattered reads"
+        is_short = self._row_bytes <= array.page_size or cost.share_of("jump_s") > 0.7
+        if is_short and cost.share_of("indexed_s") < 0.05:
+            remedy = _WRITE_ROWS if _writes(cost) else _READ_ROWS
+        else:
+            thrashes = _writes(cost) and cost.moved_bytes > _THRASHING_MOVES * array.nbytes
+            remedy = self._release(cost) if thrashes else ""
+        return Diagnosis(cause, f"ranks access {self._name} at scattered places", remedy)
+
+    def _explain_slow_path(self) -> Diagnosis | None:
+        """Plans and announcements hide most waits of exchanges and fancy indices, unless they are off."""
+        obstacles = fast_paths.by_cost(it for array in self._by_node.values() for it in array.obstacles)
+        obstacle = next(filter(fast_paths.prevents_prefetching, obstacles), None)
+        if obstacle is None:
+            return None
+        remedy = "create the array with replicas=0 if you can compute it again" * (obstacle == "replicas")
+        return Diagnosis("slow path", f"the array has {fast_paths.explain(obstacle)}", remedy)
+
+    def _initializer(self, node: int) -> SiteCost | None:
+        """Return the site at which a node first wrote to the array."""
+        number, sites = self._by_node[node].initializer, self._job.sites
+        recording = next(it for it in self._job.recordings if it.node == node)
+        return None if number is None else sites.get(recording.sites[number])
+
+    def _find_holder(self, cost: SiteCost) -> int | None:
+        """Return the node that alone initialized nearly all of the array, if mostly others wait at a site."""
+        writers = [(it.written_at, node) for node, it in self._by_node.items() if it.written_at]
+        if not writers or not self._array.is_array:
             return None
         _, node = min(writers)
-        array, sites = arrays[node], next(it.sites for it in self._job.recordings if it.node == node)
-        initializer = self._job.sites.get(sites[array.initializer or 0])
+        array, initializer = self._by_node[node], self._initializer(node)
         if initializer and any(recording.node != node for recording, _ in initializer.parts):
             return None
         held = int.from_bytes(array.initialized).bit_count() / min(array.pages, USAGE_CELLS)
@@ -161,55 +317,20 @@ class PageAnalysis:
         return node if held >= _HELD_SHARE and 2 * own_s < cost.seconds else None
 
 
+def _most_faults(cost: SiteCost) -> int:
+    """Return how often a rank has faulted on one page, at most."""
+    return max((page.faults for _, total in cost.parts for page in total.pages), default=0)
+
+
+def _writes(cost: SiteCost) -> bool:
+    return cost.share_of("write_s") > 0
+
+
 def _is_random(cost: SiteCost) -> bool:
     """Return whether a site uses fancy indices, or faults in a random order."""
-    indexed = cost.share_of("indexed_s")
-    if indexed > 0.05 and indexed + cost.share_of("jump_s") > 0.5:  # announced pages may leave again
+    indexed, jumps = cost.share_of("indexed_s"), cost.share_of("jump_s")
+    if indexed > 0.05 and indexed + jumps > 0.5:  # announced pages may leave again
         return True
-    # Every second random fault goes to a lower page.  Pages that a plan fetches show no order.
-    return cost.count >= _MIN_SCATTERED and 2 * cost.share_of("backward_s") > max(
-        0.15, 0.4 * (1 - cost.share_of("hot_s"))
-    )
-
-
-def _seconds(cost: SiteCost, condition: Callable[[SampledPage], bool]) -> float:
-    """Return the time of the sampled pages that meet a condition."""
-    return sum(page.seconds for _, total in cost.parts for page in total.pages if condition(page))
-
-
-def _explain_overlap(writes: list[SampledPage]) -> Diagnosis | None:
-    """Explain the nodes' writes to one page, unless they seem to be to different bytes."""
-    if 2 * len({it.first_written for it in writes}) <= len(writes):
-        return _CONTENDED
-    # Interleaved slices overlap too, but each one keeps beginning at the same byte.
-    overlap = any(low.last_written >= high.first_written for low, high in itertools.pairwise(writes))
-    vary = sum(it.writes for it in writes) >= _VARIED_WRITES * sum(it.first_writes for it in writes)
-    return _SCATTERED_WRITES if overlap and vary else None
-
-
-def _shares_rows(array: ArrayRecording, shared: dict[int, list[SampledPage]]) -> bool:
-    """Return whether different nodes often write to the same row of a matrix."""
-    if not array.shape or len(array.shape) < 2 or array.order != "C" or not array.nbytes:
-        return False
-    row_bytes, split = array.nbytes // array.shape[0], 0
-    for key, writes in shared.items():
-        start = key % (1 << KEY_BITS) * array.page_size
-        split += len({(start + it.first_written) // row_bytes for it in writes}) < len(writes)
-    return 4 * split >= len(shared)
-
-
-def _separate(array: ArrayRecording | None) -> str:
-    """Return the remedy for false sharing, without the options that the array has or cannot have."""
-    options = []
-    if array and array.is_array and array.shape and array.order == "C" and not array.has_aligned_rows:
-        rows_per_page = array.shape[0] / array.pages
-        if rows_per_page <= 8 or array.shape[0] <= USAGE_CELLS:  # otherwise, the padding would be excessive
-            name = json.dumps(array.name, ensure_ascii=False) if array.name[0] != "(" else "None"
-            options.append(f'node.array({name}, ..., align="rows")')
-    if array and not array.is_array and array.name.startswith("(heap "):
-        options.append(f"give each rank its own block from heap.alloc(..., align={array.page_size})")
-    if not options:
-        options.append("give each rank whole pages with node.part(array)")
-    if not array or array.consistency == "sequential":
-        options.append('consistency="release" if it passes --check-races')
-    return ", or ".join(options)
+    # Every second random fault goes to a lower page.  A loop over a few slices returns to the same pages.
+    is_unordered = jumps > 0.4 and 0.35 * jumps < cost.share_of("backward_s") < 0.7 * jumps
+    return cost.count >= _MIN_SCATTERED and is_unordered and cost.share_of("hot_s") < 0.5

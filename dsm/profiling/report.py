@@ -15,6 +15,7 @@ from importlib import resources
 from itertools import islice
 from string import Template
 
+from dsm.profiling.costs import JobCosts
 from dsm.profiling.encoding import encode, first_within
 from dsm.profiling.model import Summary
 from dsm.profiling.pictures import picture_of
@@ -32,9 +33,17 @@ def render_report(summary: Summary, recordings: Sequence[Recording]) -> bytes:
     """Return the contents of report.html."""
     timelines = align(recordings, _MAX_TOTAL_BINS)
     arrays = _arrays_by_cost(summary, recordings)
-    waits = {it.name: it.seconds for it in summary.arrays}
+    costs = defaultdict(list)
+    for site, cost in JobCosts(recordings).sites.items():
+        costs[site.target].append(cost)
+    times = {it.name: it for it in summary.arrays}
     pictures = (
-        {"name": name, "seconds": waits.get(name, {}), "picture": picture_of(nodes) if nodes else None}
+        {
+            "name": name,
+            "seconds": times[name].seconds if name in times else {},
+            "moved_bytes": sum(it.moved_bytes for it in nodes.values()),
+            "picture": picture_of(nodes, costs[name]) if nodes else None,
+        }
         for name, nodes in arrays.items()
     )
     profile = {

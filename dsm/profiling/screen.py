@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 
 from dsm.base.text import printable, table
+from dsm.base.units import show_bytes
 from dsm.profiling.model import Finding, Summary
 from dsm.profiling.summary import percent
 
-_MAX_FINDINGS = 5
+_MAX_FINDINGS, _MAX_ARRAYS = 5, 3
 _TEXT_WIDTH, _TARGET_WIDTH = 30, 16
 
 
@@ -19,7 +21,9 @@ def render_screen(summary: Summary) -> str:
     if findings := [it for it in summary.findings if it in largest]:
         arrays = {it.name for it in summary.arrays}
         kind = "array" if all(arrays.issuperset(it.targets) for it in findings) else "object"
-        head, *rows = table((" share", "line", kind, "cause"), map(_cells, findings)).split("\n")
+        head, *rows = table(
+            (" share", " own", "    moved", "line", kind, "cause"), map(_cells, findings)
+        ).split("\n")
         lines += ["", head]
         for row, finding in zip(rows, findings, strict=True):
             lines.append(row)
@@ -27,14 +31,23 @@ def render_screen(summary: Summary) -> str:
             if finding.remedy and advice not in lines:
                 lines.append(advice)
         lines.append("")
+        if moved := sorted((it for it in summary.arrays if it.moved_bytes), key=lambda it: -it.moved_bytes):
+            sizes = (f"{_bytes(it.moved_bytes)} of {_shorten(it.name, _TARGET_WIDTH)}" for it in moved)
+            lines.append(f"moved between nodes: {', '.join(itertools.islice(sizes, _MAX_ARRAYS))}")
     return "\n".join(lines) + "\n"
 
 
-def _cells(finding: Finding) -> tuple[str, str, str, str]:
+def _cells(finding: Finding) -> tuple[str, ...]:
     place = f"{os.path.basename(finding.file)}:{finding.line}" if finding.file else "(unknown line)"
     line = f"{printable(place)}  {_shorten(finding.text, _TEXT_WIDTH)}"
     targets = _shorten(", ".join(finding.targets), _TARGET_WIDTH)
-    return percent(finding.share).rjust(6), line, targets, finding.explanation
+    own = percent(finding.own_share) if finding.own_share else ""
+    numbers = percent(finding.share).rjust(6), own.rjust(4), _bytes(finding.moved_bytes).rjust(9)
+    return *numbers, line, targets, printable(finding.explanation)
+
+
+def _bytes(nbytes: int) -> str:
+    return show_bytes(nbytes) if nbytes else ""
 
 
 def _shorten(text: str, width: int) -> str:

@@ -37,13 +37,14 @@ def summarize(recordings: Sequence[Recording], incomplete: Sequence[int] = ()) -
     seconds = {activity: sum(it.seconds[activity] for it in ranks) for activity in ACTIVITIES}
     total_s = sum(seconds.values())
     waited_s = total_s - seconds["computing"]
-    if _is_small(waited_s, total_s, len(ranks)):
+    causes = find_causes(job, total_s)
+    if _is_small(waited_s, total_s, len(ranks)) and not _slow_lines(causes, len(ranks)):
         findings: list[Finding] = []
         notes = [f"dsm's share is small: {_mean_wait(waited_s, len(ranks))}."]
         if waited_s > SMALL_SHARE * total_s:
             notes.append("This run is too short for advice.")
     else:
-        findings, notes = _select(find_causes(job, total_s), total_s, len(ranks))
+        findings, notes = _select(causes, total_s, len(ranks))
     # A rank that polls for an answer yields its processor, so only the excess is certain to delay computing.
     runnable_s = sum(it.runnable_s for recording in recordings for it in recording.ranks) - waited_s
     if not _is_small(runnable_s, total_s, len(ranks)):
@@ -51,7 +52,11 @@ def summarize(recordings: Sequence[Recording], incomplete: Sequence[int] = ()) -
             f"Computing includes at least {percent(runnable_s / total_s)} spent waiting for a processor."
         )
     elapsed_s = max((it.ended - it.began for it in recordings), default=0.0)
-    notes += _early_end([it for it in recordings if it.node not in incomplete], elapsed_s)
+    if any(it.has_sections for it in recordings):
+        elapsed_s = min(elapsed_s, max((sum(it.seconds.values()) for it in ranks), default=0.0))
+        notes.append("The profile covers only the blocks of node.profile().")
+    else:
+        notes += _early_end([it for it in recordings if it.node not in incomplete], elapsed_s)
     headline = _headline(elapsed_s, len(ranks), seconds)
     return Summary(
         headline, elapsed_s, seconds, not findings, notes, findings, ranks, _lines(job), _arrays(job)
@@ -60,6 +65,15 @@ def summarize(recordings: Sequence[Recording], incomplete: Sequence[int] = ()) -
 
 def _is_small(seconds: float, total_s: float, ranks: int) -> bool:
     return seconds <= max(SMALL_SHARE * total_s, SMALL_S * ranks)
+
+
+def _slow_lines(findings: list[Finding], ranks: int) -> list[Finding]:
+    """Return the findings that matter while their lines run, however long the rest of the job is."""
+    slow = [it for it in findings if it.own_share >= _LISTED_SHARE]
+    matter = (
+        sum(it.own_share for it in slow) > SMALL_SHARE and sum(it.seconds for it in slow) > SMALL_S * ranks
+    )
+    return slow if matter else []
 
 
 def _mean_wait(waited_s: float, ranks: int) -> str:
@@ -78,13 +92,18 @@ def _select(findings: list[Finding], total_s: float, ranks: int) -> tuple[list[F
     once = [it for it in once if it.seconds >= max(_ADVISED_SHARE * total_s, SMALL_S)]
     # Even equal work ends a few percent apart.  That is no cost of dsm, so it is judged separately.
     late_s = sum(it.seconds for it in rest if it.cause == "late rank")
+    notes = []
     if _is_small(max(late_s, rest_s - late_s), total_s, ranks):
-        return once, [f"Between the start and the end, dsm's share is small: {_mean_wait(rest_s, ranks)}."]
-    rest[1:] = [it for it in rest[1:] if it.share >= _LISTED_SHARE]
+        if not (slow := _slow_lines(rest, ranks)):
+            return once, [
+                f"Between the start and the end, dsm's share is small: {_mean_wait(rest_s, ranks)}."
+            ]
+        rest, notes = slow, ["The whole job waits little, but these lines wait for much of their own time."]
+    rest[1:] = [it for it in rest[1:] if max(it.share, it.own_share) >= _LISTED_SHARE]
     for finding in rest[1:]:
-        if finding.share < _ADVISED_SHARE:
+        if max(finding.share, finding.own_share) < _ADVISED_SHARE:
             finding.remedy = ""
-    return rest + once, []
+    return rest + once, notes
 
 
 def _early_end(recordings: Sequence[Recording], elapsed_s: float) -> list[str]:
@@ -117,11 +136,12 @@ def _lines(job: JobCosts) -> list[LineTimes]:
     for site, cost in job.sites.items():
         line = lines.setdefault((site.file, site.line), LineTimes(site.file, site.line, cost.text, no_time()))
         line.seconds[ACTIVITY_OF[site.kind]] += cost.seconds
+        line.moved_bytes += cost.moved_bytes
     return _costliest(lines.values())
 
 
 def _arrays(job: JobCosts) -> list[ArrayTimes]:
-    arrays = {name: ArrayTimes(name, no_time()) for name in job.arrays}
+    arrays = {name: ArrayTimes(name, no_time(), job.moved_bytes(name)) for name in job.arrays}
     for site, cost in job.sites.items():
         if site.target in arrays and (activity := ACTIVITY_OF[site.kind]) in ("pages", "memory"):
             arrays[site.target].seconds[activity] += cost.seconds
@@ -129,4 +149,4 @@ def _arrays(job: JobCosts) -> list[ArrayTimes]:
 
 
 def _costliest(rows: Iterable[T]) -> list[T]:
-    return sorted(rows, key=lambda it: -sum(it.seconds.values()))[:_MAX_ROWS]
+    return sorted(rows, key=lambda it: (-sum(it.seconds.values()), -it.moved_bytes))[:_MAX_ROWS]

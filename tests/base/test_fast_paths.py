@@ -5,7 +5,7 @@ from typing import get_args
 import pytest
 
 from dsm._native import lib
-from dsm.base.fast_paths import FastPath, Obstacle, by_cost, explain, prevents_prefetching, remedy_for
+from dsm.base.fast_paths import FastPath, Obstacle, by_cost, explain
 
 
 def test_c_uses_the_same_bits():
@@ -18,10 +18,9 @@ def test_c_uses_the_same_bits():
 
 
 @pytest.mark.parametrize("obstacle", get_args(Obstacle))
-def test_each_obstacle_has_a_reason_and_a_costly_one_has_a_remedy(obstacle):
+def test_each_obstacle_has_a_reason(obstacle):
     assert by_cost([obstacle, obstacle]) == (obstacle,)
     assert ", because " in explain(obstacle)
-    assert bool(remedy_for(obstacle)) == prevents_prefetching(obstacle)
 
 
 def test_a_path_is_named_only_with_its_costliest_obstacle():

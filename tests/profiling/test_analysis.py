@@ -1,5 +1,6 @@
 """The analysis of constructed recordings.  Each rank has its own node, and runs for 10 s."""
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
@@ -21,9 +22,9 @@ ACCESS, BARRIER, OTHER_BARRIER = range(3)
 SITES = [Site("p.py", 1, "access", "a"), Site("p.py", 2, "barrier", ""), Site("p.py", 3, "barrier", "")]
 
 
-def job(*ranks, waits=(), began=(0, 0), shape=(100, 900), name="a"):
+def job(*ranks, waits=(), began=(0, 0), shape=(100, 900), name="a", order="C"):
     """Each rank is a list of functions that make its totals."""
-    array = ArrayRecording(name, shape, 720_000, 176, "sequential", is_array=shape is not None)
+    array = ArrayRecording(name, shape, 720_000, 176, "sequential", is_array=shape is not None, order=order)
     sites = [replace(it, target=name) if it.target == "a" else it for it in SITES]
     return summarize(
         [
@@ -43,6 +44,14 @@ def rounds(each_s, count=10, blocked_s=0, unsampled_s=0, site=BARRIER):
 
 def faults(seconds, *pages, **parts):
     return lambda rank: SiteTotal(ACCESS, rank, seconds, 1000, pages=list(pages), **parts)
+
+
+def writes(*offsets, pages=range(1, 60), last=0, first_writes=40):
+    """Each rank keeps writing to the same pages, from its own offset on."""
+    return (
+        [faults(5, *(SampledPage(key, 0.05, 40, 40, at, last, first_writes) for key in pages), write_s=5)]
+        for at in offsets
+    )
 
 
 def causes(summary):
@@ -97,7 +106,7 @@ def test_the_wait_at_the_end_hides_no_other_cost(fault_s, lines):
 
 @pytest.mark.parametrize(("offset", "cause"), [(0, "true sharing"), (1, "false sharing")])
 def test_the_first_written_bytes_tell_false_from_true_sharing(offset, cause):
-    summary = job(*([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, offset)))
+    summary = job(*writes(0, offset))
     assert causes(summary) == [(1, cause, 10)]
 
 
@@ -107,26 +116,62 @@ def test_one_border_page_does_not_make_an_exchange_false_sharing():
     assert causes(summary) == [(1, "true sharing", 10)]
 
 
-def test_heap_blocks_are_advised_to_take_a_page_each():
-    ranks = ([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, 8))
-    assert "heap.alloc(..., align=4096)" in job(*ranks, shape=None, name="(heap h)").findings[0].remedy
+@pytest.mark.parametrize("pages", [[1], range(60)])
+def test_only_small_heap_blocks_are_advised_to_take_a_page_each(pages):
+    (finding,) = job(*writes(0, 8, pages=pages), shape=None, name="(heap h)").findings
+    assert ("heap.alloc(..., align=4096)" in finding.remedy) == (len(pages) == 1)
 
 
 def test_short_rows_are_not_advised_to_take_a_page_each():
-    summary = job(*([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, 8)), shape=(90_000,))
-    assert "node.part" in summary.findings[0].remedy and "align" not in summary.findings[0].remedy
+    (finding,) = job(*writes(0, 8), shape=(90_000,)).findings
+    assert "node.part" in finding.remedy and "align" not in finding.remedy
 
 
-@pytest.mark.parametrize(("offset", "remedy"), [(1000, 'order="F"'), (7200 - 4096, 'align="rows"')])
-def test_the_remedy_depends_on_whether_the_nodes_share_rows(offset, remedy):
-    summary = job(*([faults(5, SampledPage(1, 5, 900, 900, at))] for at in (0, offset)))
-    assert remedy in summary.findings[0].remedy
+@pytest.mark.parametrize("first_writes", [1, 20])
+def test_random_writes_to_the_same_pages_get_no_remedy_for_interleaved_slices(first_writes):
+    (finding,) = job(*writes(0, 8, last=4000, first_writes=first_writes), shape=(90_000,)).findings
+    assert bool(finding.remedy) == (first_writes == 20)
 
 
-@pytest.mark.parametrize(("first_writes", "cause"), [(1, "scattered writes"), (20, "false sharing")])
-def test_random_writes_to_one_page_differ_from_interleaved_slices(first_writes, cause):
-    summary = job(*([faults(5, SampledPage(1, 5, 40, 40, at, 4000, first_writes))] for at in (0, 8)))
-    assert causes(summary) == [(1, cause, 10)]
+def parts(shape, order, select):
+    """Each of two ranks faults where its part of a page begins.  `select` returns the index of its part."""
+    offsets = np.arange(90_000).reshape(shape, order=order) * 8
+    for rank in range(2):
+        own = np.sort(offsets[select(rank)], axis=None)
+        firsts = own[np.unique(own // 4096, return_index=True)[1]].tolist()
+        yield [faults(5, *(SampledPage(at // 4096, 0.02, 9, 9, at % 4096, 0, 9) for at in firsts), write_s=5)]
+
+
+@pytest.mark.parametrize(
+    ("shape", "order", "select", "explanation", "remedy"),
+    [
+        ((100, 900), "C", lambda it: np.s_[:, 450 * it : 450 * it + 450], "divide axis 1", 'order="F"'),
+        ((900, 100), "F", lambda it: np.s_[450 * it : 450 * it + 450], "divide axis 0", 'order="C"'),
+        ((9000, 10), "C", lambda it: np.s_[:, 5 * it + 2], "divide axis 1", 'order="F"'),
+        (
+            (3, 3, 100, 100), "C", lambda it: np.s_[:, :, 50 * it : 50 * it + 50], "divide axis 2",
+            "(100, 3, 3, 100), ...).transpose(1, 2, 0, 3)",
+        ),
+        ((100, 900), "C", lambda it: np.s_[it::2], "indices of axis 0", 'align="rows"'),
+        ((100, 900), "C", lambda it: np.s_[50 * it : 50 * it + 50], "borders", ""),
+    ],
+)  # fmt: skip
+def test_the_advice_follows_the_divided_axis(shape, order, select, explanation, remedy):
+    (finding,) = job(*parts(shape, order, select), shape=shape, order=order).findings
+    assert explanation in finding.explanation
+    assert remedy in finding.remedy and bool(remedy) == bool(finding.remedy)
+
+
+@pytest.mark.parametrize("steps", [2, 100])
+def test_release_is_advised_only_if_synchronization_separates_the_faults(steps):
+    ranks = ([faults(5, SampledPage(1, 5, 200, 0, 0)), rounds(1e-5, steps)] for _ in range(2))
+    assert ("--check-races" in job(*ranks).findings[0].remedy) == (steps == 100)
+
+
+@pytest.mark.parametrize("active_s", [0.5, 10])
+def test_a_line_is_judged_by_the_time_in_which_it_runs(active_s):
+    summary = job(*([faults(0.3, SampledPage(1, 0.3, 200, 0, 0), active_s=active_s)] for _ in range(2)))
+    assert [it.own_share for it in summary.findings] == [0.6] * (active_s < 1)
 
 
 def test_a_rank_that_ends_early_is_mentioned():

@@ -1,71 +1,109 @@
-"""Real jobs: a profile names each planted cause at its line, and the cause's remedy removes it."""
+"""Real jobs: a profile gives the right advice first, and following it removes the cost."""
+
+import json
 
 import pytest
 
 from helpers import slow_programs
 
+RELEASE = 'consistency="release" if `dsm run --check-races ...` finds no race'
+#: Program -> a part of the explanation, and a part of each remedy by the name of the version that follows it.
+ADVICE = {
+    "lattice": (
+        "ranks divide axis 1 of 'f'",
+        {"transpose": 'node.array("f", (200, 9, 100), ...).transpose(1, 0, 2)', "release": RELEASE},
+    ),
+    "task_columns": ("ranks divide axis 1 of 'y'", {"order": 'order="F"'}),
+    "column_blocks": ("ranks divide axis 2 of 'box'", {"order": 'order="F"', "release": RELEASE}),
+    "fft": (", but axis ", {"alltoall": "node.alltoall"}),
+    "transpose": (", but axis ", {"alltoall": "node.alltoall"}),
+    "counters": ("indices of axis 0 in the same pages of 'counts'", {"align": 'align="rows"'}),
+    "alternate_rows": ("indices of axis 0", {"align": 'align="rows"', "release": RELEASE}),
+    "alternate_elements": ("indices of axis 0", {"part": "node.part", "release": RELEASE}),
+    "heap_blocks": ("different bytes in the same pages", {"align": "heap.alloc(..., align=4096)"}),
+    "solver": ("borders", {"release": RELEASE}),
+    "multigrid": ("borders", {"release": RELEASE}),
+    "running_total": ("the same elements of 'total'", {"private": "node.allreduce"}),
+    "optimizer": ("the same elements of 'weights'", {"private": "node.allreduce"}),
+    "lookups": ("'table' at scattered places", {"take": "node.take"}),
+    "increments": ("'table' at scattered places", {"add_at": "node.add_at"}),
+    "stores": ("'table' at scattered places", {"index": "array[indices] = values"}),
+    "marks": ("'seen' at scattered places", {"release": RELEASE}),
+    "replicas": ("because it has replicas", {"off": "replicas=0"}),
+    "one_holder": ("node 0 wrote all of 'data'", {"part": "array[node.part(array)]"}),
+}
+
+
+def run(profile, *words):
+    """Return the findings that have advice, and the costs of each version."""
+    job = profile(*words)
+    findings = job.summary()["findings"]
+    print(job.stdout)
+    return [it for it in findings if it["remedy"]], json.loads(job.stdout)
+
+
+def on_arrays(findings):
+    """On a busy machine, the waits at barriers can have any length."""
+    return [it for it in findings if it["targets"]]
+
+
+def halves(slow, cured):
+    return (
+        any(2 * cured[it] <= slow[it] for it in ("bytes", "faults")) and cured["bytes"] < 1.1 * slow["bytes"]
+    )
+
+
+@pytest.mark.parametrize("name", ADVICE)
+def test_the_first_advice_halves_the_bytes_or_the_faults(profile, name):
+    explanation, remedies = ADVICE[name]
+    findings, costs = run(profile, slow_programs.__file__, name, "none", *remedies)
+    first, *others = on_arrays(findings)
+    assert first["text"].endswith("# slow") and explanation in first["explanation"]
+    assert all(it["remedy"] == first["remedy"] for it in others if it["text"].endswith("# slow"))
+    for advice, (cure, expected) in zip(first["remedy"].split("; or "), remedies.items(), strict=True):
+        assert expected in advice and halves(costs["none"], costs[cure]), cure
+
+
+def test_more_memory_halves_the_bytes_of_eviction(profile):
+    findings, costs = run(profile, "--memory", "40M", slow_programs.__file__, "eviction", "none")
+    first = on_arrays(findings)[0]
+    assert first["text"].endswith("# slow") and first["remedy"] == "raise --memory"
+    _, cured = run(profile, "--memory", "200M", slow_programs.__file__, "eviction", "memory")
+    assert halves(costs["none"], cured["memory"])
+
 
 @pytest.mark.parametrize(
-    ("cause", "target", "remedy"),
-    [
-        ("false sharing", "counts", 'node.array("counts", ..., align="rows")'),
-        ("true sharing", "total", "node.allreduce"),
-        ("scattered reads", "table", "node.take"),
-        ("scattered writes", "table", "node.add_at"),
-        ("one holder", "data", "array[node.part(array)]"),
-        ("eviction", "data", "--memory"),
-        ("late rank", None, "node.tasks"),
-        ("contended lock", "results", "outside the lock"),
-    ],
+    ("cause", "remedy", "cure"),
+    [("late rank", "node.tasks", "tasks"), ("contended lock", "outside the lock", "outside")],
 )
-def test_the_remedy_removes_the_cause(profile, cause, target, remedy):
-    def find(version, memory):
-        options = ("--memory", memory) if cause == "eviction" else ()
-        summary = profile(*options, slow_programs.__file__, cause.replace(" ", "_"), version).summary()
-        # On a busy machine, ranks reach the barriers after their start and their setup at any time.
-        return [it for it in summary["findings"] if it["text"] != "node.barrier()" and it["remedy"]]
+def test_the_remedy_shortens_a_wait_without_traffic(profile, cause, remedy, cure):
+    def find(version):
+        findings, _ = run(profile, slow_programs.__file__, cause.replace(" ", "_"), version)
+        return [it for it in findings if it["text"].endswith("# slow")]
 
-    first = find("slow", "40M")[0]
-    assert first["text"].endswith("# slow")
-    assert (first["cause"], first["targets"]) == (cause, [target] if target else [])
-    assert remedy in first["remedy"]
-    left_s = sum(it["seconds"] for it in find("cured", "200M") if it["cause"] == cause)
-    assert left_s < first["seconds"] / 3
+    first = find("none")[0]
+    assert first["cause"] == cause and remedy in first["remedy"]
+    assert sum(it["seconds"] for it in find(cure) if it["cause"] == cause) < first["seconds"] / 3
 
 
 def test_a_late_rank_is_named_with_the_line_that_delays_it(profile):
-    summary = profile("-n", "4", slow_programs.__file__, "late_rank", "slow").summary()
+    summary = profile("-n", "4", slow_programs.__file__, "late_rank", "none").summary()
     (work,) = [it["line"] for it in summary["lines"] if it["text"].endswith("# work")]
     first = next(it for it in summary["findings"] if it["cause"] != "start")
     assert first["explanation"] == "waiting for rank 3, the last in 100 % of the rounds"
     assert first["remedy"].endswith(f"rank 3 takes longer at slow_programs.py:{work}")
 
 
-@pytest.mark.parametrize("consistency", ["sequential", "release"])
-def test_false_sharing_is_found_although_its_pages_move_at_barriers(profile, consistency):
+def test_false_sharing_is_found_although_release_pages_stop_faulting(profile):
     code = """
         node = dsm.attach()
-        mine = node.array("a", (600, 900))[node.rank :: 2]
+        mine = node.array("a", (600, 900), consistency="release")[node.rank :: 2]
         for _ in range(100):
             mine += 1
             node.barrier()
     """
-    findings = profile(code=code, DSM_CONSISTENCY=consistency).summary()["findings"]
-    first = next(it for it in findings if it["cause"] not in ("start", "late rank"))
+    summary = profile(code=code).summary()
+    first = on_arrays(summary["findings"])[0]
     assert (first["text"], first["cause"]) == ("mine += 1", "false sharing")
-    assert ("release" in first["remedy"]) == (consistency == "sequential")
-
-
-def test_a_disabled_fast_path_is_blamed_instead_of_the_program(profile):
-    code = """
-        node = dsm.attach()
-        table = node.array("table", 2_000_000, replicas=1)
-        table[node.part(table)] = 1
-        node.barrier()
-        table[np.random.default_rng(node.rank).integers(len(table), size=2000)] += 1
-        node.barrier()
-    """
-    findings = profile(code=code).summary()["findings"]
-    first = next(it for it in findings if "+= 1" in it["text"])
-    assert first["cause"] == "slow path" and "because it has replicas" in first["explanation"]
-    assert "replicas=0" in first["remedy"] and "add_at" in first["remedy"]
+    assert "release" not in first["remedy"]
+    assert summary["arrays"][0]["moved_bytes"] > 10 * 600 * 900 * 8

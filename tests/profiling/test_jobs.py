@@ -137,3 +137,70 @@ def test_many_lines_and_destroyed_arrays_leave_the_files_small(profile):
 def test_off_is_not_a_directory(profile, tmp_path):
     job = profile(code="dsm.attach()", launcher=PYTHON, DSM_PROFILE="off")
     assert (job.status(), job.stderr) == (0, "") and not (tmp_path / "off").exists()
+
+
+def test_each_line_and_array_has_its_bytes(profile):
+    code = """
+        node = dsm.attach()
+        a, b = node.array("a", 1 << 20), node.array("b", (4096, 512))
+        if node.rank == 0:
+            a[:] = b[:] = 1
+        node.barrier()
+        if node.rank == 1:
+            a.sum()
+            node.take(b, np.arange(0, 4096, 16))
+            node.prefetch(b)
+        node.barrier()
+    """
+    summary = profile(code=code).summary()
+    lines = {it["text"]: it["moved_bytes"] / 2**20 for it in summary["lines"] if it["moved_bytes"]}
+    expected = {"a.sum()": 8, "node.take(b, np.arange(0, 4096, 16))": 1, "node.prefetch(b)": 16}
+    assert lines == pytest.approx(expected, rel=0.1)
+    arrays = {it["name"]: it["moved_bytes"] / 2**20 for it in summary["arrays"]}
+    assert arrays == pytest.approx({"a": 8, "b": 17}, rel=0.1)
+
+
+def test_a_profile_covers_only_its_sections(profile):
+    code = """
+        node = dsm.attach()
+        a, lock = node.array("a", 1 << 20), node.lock("l")
+        a[node.part(a)] = 1
+        node.barrier()  # outside
+        a.sum()  # outside
+        for _ in range(2):
+            time.sleep(0.5)  # outside
+            with node.profile():
+                with node.profile():
+                    node.barrier()  # nested
+                with lock:
+                    pass
+        node.barrier()  # outside
+    """
+    job = profile("-n", "4", code=code)
+    summary = job.summary()
+    assert seconds_at(summary, "# nested", "barriers") > 0 and seconds_at(summary, "with lock", "objects") > 0
+    assert not any("# outside" in it["text"] for it in summary["lines"])
+    assert len(summary["ranks"]) == 4 and not any(it["moved_bytes"] for it in summary["arrays"])
+    assert "only the blocks of node.profile()" in job.stderr
+
+
+def test_a_section_of_one_rank_leaves_out_the_others(profile):
+    job = profile(code="node = dsm.attach()\nif node.rank:\n    with node.profile(): time.sleep(0.1)")
+    assert [it["rank"] for it in job.summary()["ranks"]] == [1]
+
+
+def test_a_section_of_a_serial_program_covers_all_ranks(profile):
+    code = """
+        with dsm.start(workers=2, nodes=2) as node:
+            node.parallel(lambda: node.barrier())  # outside
+            with node.profile():
+                node.parallel(lambda: node.barrier())  # inside
+    """
+    summary = profile(code=code, launcher=PYTHON).summary()
+    assert len(summary["ranks"]) == 2 and seconds_at(summary, "# inside", "barriers") > 0
+    assert not seconds_at(summary, "# outside", "barriers")
+
+
+def test_a_section_does_nothing_without_a_profile(profile):
+    job = profile(code="with dsm.attach().profile(): print('ran')", launcher=PYTHON, DSM_PROFILE="off")
+    assert (job.status(), job.stdout, job.stderr) == (0, "ran\n", "")

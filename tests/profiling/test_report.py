@@ -6,7 +6,15 @@ import pytest
 
 from dsm.profiling.model import ACTIVITY_LABELS
 from dsm.profiling.report import render_report
-from dsm.protocol.wire.monitoring.profile import ACTIVITIES, ArrayRecording, RankRecording, Recording
+from dsm.protocol.wire.monitoring.profile import (
+    ACTIVITIES,
+    ArrayRecording,
+    RankRecording,
+    Recording,
+    SampledPage,
+    Site,
+    SiteTotal,
+)
 from helpers.browsers import checked_browser, find
 from helpers.constructed_profiles import BEGAN, bitmap, noisy_job, summary_of, timeline
 
@@ -111,6 +119,19 @@ def test_a_small_array_is_a_strip_that_ends_inside_its_last_page(browser, show):
     show(writers((40, 16), [0], [1]))
     assert find(browser, ".written svg").size["height"] < 30
     assert tooltip(browser, ".written svg", 0.9) == "[32:40] written by node 1"
+
+
+def test_a_divided_inner_axis_gets_its_own_picture(browser, show):
+    recordings = writers((40, 8, 512), range(320), range(320))
+    for node, it in enumerate(recordings):
+        pages = [SampledPage(8 * row + 4 * node, 0.1, 1, 1, 0) for row in range(40)]
+        it.ranks.append(RankRecording(node, 1))
+        it.sites.append(Site("p.py", 1, "access", "a"))
+        it.texts.append("")
+        it.totals.append(SiteTotal(0, node, 1, 40, pages=pages))
+    show(recordings)
+    assert "divide axis 1" in find(browser, ".divided").text
+    assert tooltip(browser, ".divided svg", 0.9) == "[:, 4:8] written by node 1"
 
 
 def test_a_heap_has_no_picture(browser, show):

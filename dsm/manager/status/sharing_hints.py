@@ -27,8 +27,8 @@ _SILENCE_NS = 600_000_000_000
 #: A contended page has this many write faults between two checks, and 3 for every 4 synchronizations.
 _MIN_FAULTS = 4
 _REMEDY = (
-    "Give each worker its own rows, in whole pages of {page_size} bytes. If locks or barriers order the "
-    'accesses to each element, create the array with consistency="release". DSM_HINTS=off hides this hint'
+    "Nodes share memory in pages of {page_size} bytes. `dsm run --profile DIR` shows the cause, and whether "
+    'another layout or consistency="release" would help. DSM_HINTS=off hides this hint'
 )
 
 

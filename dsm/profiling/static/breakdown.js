@@ -1,6 +1,6 @@
 // The parts of a summary (dsm/profiling/model.py) that both the report and the dashboard show.
 
-import { clipped, element, number, sum } from "./elements.js";
+import { bytes, clipped, element, number, sum } from "./elements.js";
 
 export const ACTIVITY_LABELS = {
   computing: "computing",
@@ -53,12 +53,13 @@ export function finding(it) {
   const targets = it.targets.filter(Boolean).slice(0, MAX_TARGETS).map((name) => clipped("code.pill", name));
   const more = it.targets.length > MAX_TARGETS ? `+${it.targets.length - MAX_TARGETS}` : "";
   const induced = it.induced_s > it.seconds / 20 ? `includes ${timeSpent(it.induced_s)} that other ranks lost at barriers` : "";
+  const facts = [it.moved_bytes && `${bytes(it.moved_bytes)} moved`, it.own_share && `waits for ${percent(it.own_share)} of its own time`, induced];
   return element(
     "article.finding",
     element("div.number", element("div.share", percent(it.share)), element("div.muted", timeSpent(it.seconds))),
     element(
       "div",
-      element("div.bar", element("h3", it.cause), targets, element("span.grow", more), element("span.muted", induced)),
+      element("div.bar", element("h3", it.cause), targets, element("span.grow", more), element("span.muted", facts.filter(Boolean).join(" · "))),
       sourceLine(it),
       element("p.explanation", it.explanation),
       it.remedy && element("p", element("strong.good", "Try: "), it.remedy),

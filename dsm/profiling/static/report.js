@@ -1,7 +1,7 @@
 // Fills report.html with the profile that it contains.
 
 import { computingShare, finding, overview, percent, sourceLine, split, timeSpent, total, waited } from "./breakdown.js";
-import { UNTOUCHED, button, byId, chip, element, number, plural, table } from "./elements.js";
+import { UNTOUCHED, button, byId, bytes, chip, element, number, plural, table } from "./elements.js";
 import { arrayRow, soleUsers } from "./pictures.js";
 import { meanTrack, rankTrack, timeAxis } from "./timeline.js";
 
@@ -32,6 +32,7 @@ function showLines() {
     "#Share": (it) => percent(total(it.seconds) / (total(profile.seconds) || 1)),
     "#Waiting": (it) => timeSpent(waited(it.seconds)),
     "#Computing": (it) => timeSpent(it.seconds.computing),
+    "#Moved": (it) => it.moved_bytes ? bytes(it.moved_bytes) : "–",
   }, "", Infinity));
 }
 
