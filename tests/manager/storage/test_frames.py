@@ -10,7 +10,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from dsm._native import SLAB_BYTES
+from dsm._native import SLAB_BYTES, ControlBlock, Tables, lib, node_control_block_bytes
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.manager.arrays import files
 from dsm.manager.storage import frames
@@ -21,6 +21,7 @@ from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.wire.files import FileAnswer
 from dsm.system.libc import libc
 from helpers.frames import MADV_COLLAPSE, aligned_map
+from helpers.waiting import wait_until
 
 MIB = 1 << 20
 
@@ -116,6 +117,37 @@ def test_freeing_huge_pages_leaves_their_contents_in_a_socket(huge, free):
         free(memory)
         for start in starts:
             assert receiver.recv(4096, socket.MSG_WAITALL) == data[start : start + 4096]
+
+
+@pytest.mark.parametrize("extra_pages", [0, 1, 5])
+def test_frames_know_which_slab_has_asked_for_a_huge_page(extra_pages):
+    """C sets the flag, and Python reads it.  With another slab's flag, freeing would zero pages in flight."""
+    memory = Frames(_region(8 * SLAB_BYTES + extra_pages * 4096))
+    with open(os.memfd_create("node"), "r+b") as node, open(os.eventfd(0), "rb") as doorbell:
+        node.truncate(node_control_block_bytes())
+        control_block = ControlBlock(node.fileno(), doorbell.fileno())
+    tables = Tables(control_block, 7, memory.region.pages, memory.wanted_fd)
+    try:
+        memory.allow_huge_pages()
+        lib.dsm_allow_huge(tables.native)
+        memory.write(4 * 512, memoryview(b"\1" * SLAB_BYTES))
+
+        def scan():  # slow requests cause a pause
+            lib.dsm_fill_slabs(tables.native, memory.address, 4096, 5 * SLAB_BYTES, 6 * SLAB_BYTES)
+            return [slab for slab in range(8) if memory.may_be_huge(slab * 512)]
+
+        wait_until(scan)
+        memory.write(5 * 512, memoryview(b"\2" * SLAB_BYTES))
+        sender, receiver = socket.socketpair()
+        with sender, receiver:
+            assert os.sendfile(sender.fileno(), memory.frames_fd, 5 * SLAB_BYTES, 4096) == 4096
+            memory.free(5 * 512, 1)
+            assert receiver.recv(4096, socket.MSG_WAITALL) == b"\2" * 4096
+        assert scan() == [5]
+    finally:
+        tables.close()
+        control_block.close()
+        _close(memory)
 
 
 def test_splitting_a_huge_page_frees_all_but_the_kept_frames(huge):
