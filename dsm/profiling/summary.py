@@ -15,7 +15,7 @@ T = TypeVar("T", LineTimes, ArrayTimes)
 
 #: dsm's share is small if the ranks wait for less than this share of their time, or this long on average.
 SMALL_SHARE, SMALL_S = 0.1, 0.05
-#: Smaller findings are left out, or get no remedy unless they come first.
+#: Smaller findings are left out, or get no remedy unless they come first or move the most bytes.
 _LISTED_SHARE, _ADVISED_SHARE = 0.01, 0.05
 #: Ranks that end closer together than this may only have started at different times.
 _EARLY_S = 1.0
@@ -100,8 +100,9 @@ def _select(findings: list[Finding], total_s: float, ranks: int) -> tuple[list[F
             ]
         rest, notes = slow, ["The whole job waits little, but these lines wait for much of their own time."]
     rest[1:] = [it for it in rest[1:] if max(it.share, it.own_share) >= _LISTED_SHARE]
+    heaviest = max(rest, key=lambda it: it.moved_bytes)  # a real network is slower than one host
     for finding in rest[1:]:
-        if max(finding.share, finding.own_share) < _ADVISED_SHARE:
+        if max(finding.share, finding.own_share) < _ADVISED_SHARE and finding is not heaviest:
             finding.remedy = ""
     return rest + once, notes
 
