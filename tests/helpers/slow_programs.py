@@ -1,7 +1,8 @@
 """Slow programs, each with the versions that follow the profile's advice: ``slow_programs.py NAME CURE...``.
 
 The job runs one version for each CURE, and profiles only the one named "none".  Rank 0 prints a line of JSON
-with the traffic and the faults of each.  The lines with the cause end in ``# slow``.
+with the traffic, the faults and a checksum of each.  The lines with the cause end in ``# slow``.  A program
+returns the rank's part of its result, unless it checks that itself or has none.
 """
 
 import contextlib
@@ -36,6 +37,7 @@ def lattice(node, cure):
         node.barrier()
         f[:, mine] = old[:, : mine.stop - mine.start] + 1  # slow
         node.barrier()
+    return f[:, mine]
 
 
 def task_columns(node, cure):
@@ -61,6 +63,7 @@ def column_blocks(node, cure):
     for _ in range(250):
         box[..., node.part(400)] += 1  # slow
         node.barrier()
+    return box[..., node.part(400)]
 
 
 def fft(node, cure):
@@ -79,6 +82,7 @@ def fft(node, cure):
         else:
             u[:, mine] = np.fft.fft(u[:, mine], axis=0, norm="ortho")  # slow
         node.barrier()
+    return u[mine]
 
 
 def transpose(node, cure):
@@ -106,15 +110,17 @@ def counters(node, cure):
     for _ in range(3000):
         counts[node.rank] += 1  # slow
         time.sleep(1e-5)
+    return counts[node.rank]
 
 
 def alternate_rows(node, cure):
-    """Ranks take long rows in turn."""
+    """Ranks take rows of less than a page in turn."""
     align = "rows" if cure == "align" else None
-    a = node.array("a", (300, 900), align=align, consistency=_consistency(cure))
-    for _ in range(100):
+    a = node.array("a", (900, 300), align=align, consistency=_consistency(cure))
+    for _ in range(200):
         a[node.rank :: node.size] += 1  # slow
         node.barrier()
+    return a[node.part(a)]
 
 
 def alternate_elements(node, cure):
@@ -124,6 +130,7 @@ def alternate_elements(node, cure):
     for _ in range(400):
         a[mine] += 1  # slow
         node.barrier()
+    return a[node.part(a)]
 
 
 def heap_blocks(node, cure):
@@ -136,6 +143,7 @@ def heap_blocks(node, cure):
         counts += 1  # slow
         time.sleep(1e-5)
     node.barrier()
+    return counts
 
 
 def solver(node, cure):
@@ -147,13 +155,14 @@ def solver(node, cure):
         v[1:-1, 1:-1] = (u[:-2, 1:-1] + u[2:, 1:-1] + u[1:-1, :-2] + u[1:-1, 2:]) / 4 + 1  # slow
         node.barrier()
         old, new = new, old
+    return old[node.part(old)]
 
 
 def multigrid(node, cure):
     """Smoothing on four grids.  The first call of each function takes long, as if numba compiled it."""
     sizes = 256, 128, 64, 32
     grids = [node.array(f"u{n}", (n + 2, n + 2), consistency=_consistency(cure)) for n in sizes]
-    compiling_s = dict.fromkeys(sizes, 1.2) if cure == "none" else {}
+    compiling_s = dict.fromkeys(sizes, 1.5) if cure == "none" else {}
 
     def smooth(u, n):
         time.sleep(compiling_s.pop(n, 0))
@@ -163,9 +172,10 @@ def multigrid(node, cure):
         u[rows.start + 1 : rows.stop + 1] = mean + 1  # slow
         node.barrier()
 
-    for _ in range(250):
+    for _ in range(800):
         for u, n in zip(grids, sizes, strict=True):
             smooth(u, n)
+    return np.concatenate([u[node.part(u)].ravel() for u in grids])
 
 
 # -- ranks update the same elements ----------------------------------------------------------------------
@@ -213,6 +223,11 @@ def _table(node):
     return table, np.random.default_rng(node.rank)
 
 
+def _own_rows(node, random, array, count):
+    """Return random rows that no other rank gets, so that writing them is no race."""
+    return random.integers(len(array) // node.size, size=count) * node.size + node.rank
+
+
 def lookups(node, cure):
     """A loop reads random rows."""
     table, random = _table(node)
@@ -226,26 +241,28 @@ def increments(node, cure):
     """A loop adds to random rows."""
     table, random = _table(node)
     for _ in range(16):
-        rows = random.integers(len(table), size=200)
+        rows = _own_rows(node, random, table, 200)
         if cure == "add_at":
             node.add_at(table, rows, 1.0)
         else:
             for row in rows:
                 table[row] += 1  # slow
         node.barrier()
+    return table[node.part(table)]
 
 
 def stores(node, cure):
     """A loop replaces random rows."""
     table, random = _table(node)
     for step in range(16):
-        rows = random.integers(len(table) // node.size, size=400) * node.size + node.rank
+        rows = _own_rows(node, random, table, 400)
         if cure == "index":
             table[rows] = step
         else:
             for row in rows:
                 table[row] = step  # slow
         node.barrier()
+    return table[node.part(table)]
 
 
 def marks(node, cure):
@@ -253,8 +270,9 @@ def marks(node, cure):
     seen = node.array("seen", 500_000, "i4", consistency=_consistency(cure))
     random = np.random.default_rng(node.rank)
     for step in range(1, 200):
-        seen[random.integers(len(seen) // node.size, size=20_000) * node.size + node.rank] = step  # slow
+        seen[_own_rows(node, random, seen, 20_000)] = step  # slow
         node.barrier()
+    return seen[node.part(seen)]
 
 
 def replicas(node, cure):
@@ -262,7 +280,8 @@ def replicas(node, cure):
     table = node.array("table", 2_000_000, replicas=int(cure == "none"))
     table[node.part(table)] = 1
     node.barrier()
-    table[np.random.default_rng(node.rank).integers(len(table), size=2000)] += 1  # slow
+    table[_own_rows(node, np.random.default_rng(node.rank), table, 2000)] += 1  # slow
+    return table[node.part(table)]
 
 
 # -- memory ----------------------------------------------------------------------------------------------
@@ -276,7 +295,8 @@ def one_holder(node, cure):
     elif node.rank == 0:
         data[:] = 1
     node.barrier()
-    assert data[node.part(data)].min() == 1  # slow
+    for _ in range(10):
+        assert data[node.part(data)].min() == 1  # slow
 
 
 def eviction(node, _cure):
@@ -327,14 +347,19 @@ def _costs(node):
     )
 
 
+def _checksum(node, part):
+    values = np.abs(np.ravel(0 if part is None else part))
+    return node.allreduce(float(np.sum(values * (1 + np.arange(len(values)) % 7))))
+
+
 def main(name, *cures):
     node, costs = dsm.attach(), {}
     for cure in cures:
         before = _costs(node)
         with node.profile() if cure == "none" else contextlib.nullcontext():
-            globals()[name](node, cure)
+            part = globals()[name](node, cure)
         nbytes, faults = (_costs(node) - before).tolist()
-        costs[cure] = {"bytes": nbytes, "faults": faults}
+        costs[cure] = {"bytes": nbytes, "faults": faults, "checksum": _checksum(node, part)}
         for array in node.arrays() if node.rank == 0 else ():
             node.destroy(array, force=True)
     if node.rank == 0:

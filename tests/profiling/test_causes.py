@@ -62,6 +62,7 @@ def test_the_first_advice_halves_the_bytes_or_the_faults(profile, name):
     assert all(it["remedy"] == first["remedy"] for it in others if it["text"].endswith("# slow"))
     for advice, (cure, expected) in zip(first["remedy"].split("; or "), remedies.items(), strict=True):
         assert expected in advice and halves(costs["none"], costs[cure]), cure
+        assert costs[cure]["checksum"] == pytest.approx(costs["none"]["checksum"], rel=1e-12), cure
 
 
 def test_more_memory_halves_the_bytes_of_eviction(profile):
