@@ -36,7 +36,7 @@ _MOST_ALIGNED_ROWS = 8
 _BORDER_SHARE, _BORDER_PAGES = 1 / 8, 16
 #: One step may read and write a page, and lose it to a neighbour in between.
 _FAULTS_PER_STEP = 4
-#: Scattered writes *thrash* if they move the whole array this often.
+#: Writes *thrash* if they move the whole array this often.
 _THRASHING_MOVES = 8
 #: Only an array's costliest lines are compared with each other.
 _MAX_PAIRED = 6
@@ -191,7 +191,7 @@ class _ArrayAnalysis:
         is_costly = are_many or recurs or cost.moved_bytes > self._array.nbytes / 3
         if division and division.is_inner and is_costly:
             explanation = f"{self._divides(division)}, so their parts alternate in memory"
-            return self._false_sharing(cost, explanation, self._move_axis(division))
+            return self._false_sharing(cost, explanation, self._move_axis(division), self._thrashes(cost))
         if not are_many or (division and not is_small):
             return None
         if is_small and not all(map(_writes, self._recurring)):
@@ -219,8 +219,10 @@ class _ArrayAnalysis:
         pages = {page.key for _, total in cost.parts for page in total.pages}
         return shared_pages == len(pages) <= len(self._job.ranks)
 
-    def _false_sharing(self, cost: SiteCost, explanation: str, remedy: str) -> Diagnosis:
-        remedies = filter(None, (remedy, self._release(cost)))
+    def _false_sharing(
+        self, cost: SiteCost, explanation: str, remedy: str, thrashes: bool = False
+    ) -> Diagnosis:
+        remedies = filter(None, (remedy, self._release(cost, thrashes)))
         return Diagnosis("false sharing", explanation, "; or ".join(remedies))
 
     def _overlap(self, key: int, cost: SiteCost) -> _Overlap | None:
@@ -260,12 +262,18 @@ class _ArrayAnalysis:
 
     # -- exchanges ---------------------------------------------------------------------------------------
 
-    def _release(self, cost: SiteCost) -> str:
-        """Recommend `release` if the pages move in steps that synchronization separates."""
+    def _thrashes(self, cost: SiteCost) -> bool:
+        return _writes(cost) and cost.moved_bytes > _THRASHING_MOVES * self._array.nbytes
+
+    def _release(self, cost: SiteCost, needs_no_steps: bool = False) -> str:
+        """Recommend `release` if the pages move in steps that synchronization separates.
+
+        Ranks that write disjoint parts need no such steps.
+        """
         steps = self._job.steps
         is_ordered = steps >= _RECURRING_FAULTS and _most_faults(cost) <= _FAULTS_PER_STEP * steps
         may_switch = self._array.consistency == "sequential" and not self._explain_slow_path()
-        return _RELEASE if may_switch and is_ordered else ""
+        return _RELEASE if may_switch and (is_ordered or needs_no_steps) else ""
 
     def _explain_exchange(self, cost: SiteCost) -> Diagnosis:
         """`release` saves the faults of an exchange, but not its bytes."""
@@ -284,8 +292,7 @@ class _ArrayAnalysis:
         if is_short and cost.share_of("indexed_s") < 0.05:
             remedy = _WRITE_ROWS if _writes(cost) else _READ_ROWS
         else:
-            thrashes = _writes(cost) and cost.moved_bytes > _THRASHING_MOVES * array.nbytes
-            remedy = self._release(cost) if thrashes else ""
+            remedy = self._release(cost) if self._thrashes(cost) else ""
         return Diagnosis(cause, f"ranks access {self._name} at scattered places", remedy)
 
     def _explain_slow_path(self) -> Diagnosis | None:

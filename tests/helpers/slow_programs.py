@@ -46,10 +46,12 @@ def task_columns(node, cure):
     def column(c):
         return np.fft.fft(np.arange(4000) % (c + 1))
 
-    y = node.array("y", (4000, 300), complex, order="F" if cure == "order" else "C")
+    order = "F" if cure == "order" else "C"
+    y = node.array("y", (4000, 300), complex, order=order, consistency=_consistency(cure))
     node.barrier()
     before = node.statistics().bytes_in
     for c in node.tasks(y.shape[1]):
+        time.sleep(2e-3)  # otherwise, one rank may finish before a busy machine runs the other
         y[:, c] = column(c)  # slow
     moved = sum(dict(node.allgather((node.node_id, node.statistics().bytes_in - before))).values())
     assert all(np.array_equal(y[:, c], column(c)) for c in range(node.rank, 300, 7))

@@ -13,7 +13,7 @@ ADVICE = {
         "ranks divide axis 1 of 'f'",
         {"transpose": 'node.array("f", (200, 9, 100), ...).transpose(1, 0, 2)', "release": RELEASE},
     ),
-    "task_columns": ("ranks divide axis 1 of 'y'", {"order": 'order="F"'}),
+    "task_columns": ("ranks divide axis 1 of 'y'", {"order": 'order="F"', "release": RELEASE}),
     "column_blocks": ("ranks divide axis 2 of 'box'", {"order": 'order="F"', "release": RELEASE}),
     "fft": (", but axis ", {"alltoall": "node.alltoall"}),
     "transpose": (", but axis ", {"alltoall": "node.alltoall"}),
