@@ -31,7 +31,7 @@ LINTED := dsm tests examples setup.py
 VERSION_SENSITIVE := $(patsubst %,tests/worker/runtime/test_%.py,errors fork handlers other_threads) tests/worker/compat \
 	tests/cluster/processes/test_exit.py tests/cli/test_internals.py tests/cluster/collectives/test_tasks.py \
 	tests/starter/test_captures.py tests/starter/test_failures.py
-MEMORY_TESTS := tests/large/test_cgroup.py tests/machines tests/system/test_capacity.py tests/system/spill \
+MEMORY_TESTS := tests/large/test_cgroup.py tests/machines/test_overcommit.py tests/system/test_capacity.py tests/system/spill \
 	tests/cluster/arrays/test_memory_settings.py
 
 # Variables of the caller must not change what the interpreter in .venv imports.
@@ -51,7 +51,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test unprivileged slow docs newer versions libraries engines matrix lint scale simulate chaos soak busy old-kernel histories large nfs arm cgroup2 wheel dashboard fuzz bench compare clean stale
+.PHONY: help setup demo test unprivileged slow docs newer versions libraries engines matrix lint scale simulate chaos soak busy old-kernel histories large nfs arm cgroup2 rdma wheel dashboard fuzz bench compare clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -179,6 +179,9 @@ arm: setup  ## run the demo and tests on aarch64, for hours (needs qemu): MACHIN
 
 cgroup2: setup  ## run the memory tests with cgroup v2, and with strict overcommit (needs qemu)
 	@tests/machines/pytest.sh amd64 $(or $(TESTS),$(MEMORY_TESTS)) $(PYTEST_ARGS)
+
+rdma: setup  ## read and write registered pools with real verbs over Soft-RoCE (needs qemu)
+	@tests/machines/pytest.sh amd64 tests/machines/test_rdma.py $(PYTEST_ARGS)
 
 wheel: setup  ## build a manylinux wheel in dist/, and try it with glibc 2.28 and no compiler (needs micromamba)
 	@tests/packaging/wheel.sh

@@ -55,7 +55,7 @@ _ALL_C = FastPath.FAULTS | _PREFETCHING
 
 Obstacle: TypeAlias = Literal[
     "disabled", "replicas", "bounded", "home-based", "node number", "evicting", "spilled", "shed",
-    "large fill", "oversized", "small limit", "loaded",
+    "large fill", "oversized", "small limit", "loaded", "registered",
 ]  # fmt: skip
 
 
@@ -90,6 +90,7 @@ _EFFECTS: dict[Obstacle, _Effect] = {
     "oversized": _Effect(FastPath.LONG_WINDOWS, "it exceeds a memory limit that is below 1 GiB"),
     "small limit": _Effect(FastPath.HUGE_PAGES, "the memory limit is below 1 GiB"),
     "loaded": _Effect(FastPath.HUGE_PAGES, "it was loaded from a file"),
+    "registered": _Effect(FastPath.HUGE_PAGES, "it is registered with a device"),
 }
 
 

@@ -38,10 +38,11 @@ class NodeFeatures:
         self.leases = HeldLeases(attachment, regions)
         self.served = self._new_servers()
         self.heaps = HeapTable(HeapContext(attachment, regions, acquire, release))
-        self.object_heaps = ObjectHeaps(attachment, regions, self.heaps)
+        self.object_heaps = ObjectHeaps(attachment, regions, self.heaps, pins)
 
     def stop(self) -> None:
         """Stop the background work, because the program is ending or the node is about to close."""
+        self.object_heaps.registrations.close()
         self.leases.drop_callbacks()
         numpy_memory.stop()
 
@@ -56,6 +57,7 @@ class NodeFeatures:
 
     def renew(self) -> None:
         """Reopen the heaps and leases after a forked child has attached."""
+        self.object_heaps.registrations.forget()
         self.heaps.renew()
         self.leases.renew()
         self.served = self._new_servers()

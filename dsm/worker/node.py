@@ -741,7 +741,8 @@ class Node(StoreCalls, ParallelCalls, Group):
         Use this when the kernel or a device accesses the memory directly, as with O_DIRECT, io_uring and
         RDMA.  Ordinary I/O on files, pipes and sockets needs no pin.  Other nodes that need the pages may
         have to wait until the ``with`` block ends, so keep it short.  With ``consistency="release"``, a
-        thread that holds a pin can release a lock, but it cannot acquire one or wait at a barrier.
+        thread that holds a pin can release a lock, but it cannot acquire one or wait at a barrier.  For
+        memory that stays registered with a device, see `DataObject.registration`.
 
         Parameters
         ----------

@@ -2,6 +2,7 @@
 
 import contextlib
 import signal
+import sys
 
 import pytest
 
@@ -163,3 +164,12 @@ def test_the_examples_have_no_race(engine, hosts, monkeypatch, tmp_path):
         done = launcher.run(*batch) if engine is slurm else launcher.run(script, "alpha:2,beta:2")
     assert "no race found" in done.stderr + log.read_text()
     assert done.returncode == 0
+
+
+@pytest.mark.parametrize("engine", [openmpi, mpich])
+def test_the_example_moves_objects_through_mpi_windows(engine, hosts):
+    pytest.importorskip("mpi4py")
+    library = ["env", f"MPI4PY_LIBMPI={sys.prefix}/mpich/lib/libmpi.so.12"] if engine is mpich else []
+    with checked(engine, hosts) as launcher:
+        said = launcher.output(*launcher.python(2, *library), EXAMPLES / "clusters/mpi_windows.py")
+    assert sorted(said.splitlines()) == [f"rank {rank}: 12 objects, registrations: 1" for rank in range(2)]

@@ -13,7 +13,8 @@ packages='base-files bash coreutils dash e2fsprogs grep hostname iproute2 kmod m
 packages+=' libpython3-dev libstdc++6'
 wheels='cffi cloudpickle numpy msgspec matplotlib cryptography ml_dtypes pytest pytest-timeout hypothesis'
 case $arch in
-amd64) cpu=x86_64 console=ttyS0 model='-cpu Nehalem' needs=qemu-system-x86 packages+=' nfs-kernel-server' ;;
+amd64) cpu=x86_64 console=ttyS0 model='-cpu Nehalem' needs=qemu-system-x86
+    packages+=' nfs-kernel-server ibverbs-providers python3-pyverbs' ;;
 # Neoverse N1 is the core of Graviton 2.  Newer ones have pointer authentication, which is slow to emulate.
 arm64) cpu=aarch64 console=ttyAMA0 model='-M virt -cpu neoverse-n1' packages+=' etcd-server gcc libc6-dev'
     needs='qemu-system-arm gcc-aarch64-linux-gnu libc6-dev-arm64-cross' ;;
@@ -25,6 +26,10 @@ if ! hash "qemu-system-$cpu" "$cpu-linux-gnu-gcc" apt-get cpio xz 2>/dev/null ||
 fi
 
 system=$cache/system-$(md5sum <<<"$packages, $wheels" | cut -c -16).cpio
+modules='/(netfs|fscache|sunrpc|lockd|nfs[^/]*|dns_resolver|ext4|jbd2)/'
+modules+='|/(veth|bridge|stp|llc|sch_(netem|tbf)|brd|loop|mbcache|crc(16|32c?_generic))\.'
+modules+='|/(rdma_rxe|ib_core|ib_uverbs|(ip6_)?udp_tunnel)\.'
+kernel=$cache/$flavor-$(md5sum <<<"$modules" | cut -c -16)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 archive() { cpio --quiet -o -H newc -R 0:0; }
@@ -56,20 +61,18 @@ download_kernel() (
     newest=$(apt cache pkgnames linux-image- | grep -E "[0-9]\.[0-9]+\..*[0-9]-$flavor\$" | sort -V | tail -n 1)
     apt get download -qq "$newest"
     unpack kernel "$work"/linux-image-*.deb
-    find usr/lib/modules -name '*.ko*' |
-        grep -vE '/(netfs|fscache|sunrpc|lockd|nfs[^/]*|dns_resolver|ext4|jbd2)/' |
-        grep -vE '/(veth|bridge|stp|llc|sch_(netem|tbf)|brd|loop|mbcache|crc(16|32c_generic))\.' | xargs rm
+    find usr/lib/modules -name '*.ko*' | grep -vE "$modules" | xargs rm
     find usr/lib/modules -name '*.xz' -exec xz -d {} +
-    find usr/lib/modules | archive >"$cache/$flavor.cpio"
-    mv boot/vmlinuz-* "$cache/$flavor.kernel"
+    find usr/lib/modules | archive >"$kernel.cpio"
+    mv boot/vmlinuz-* "$kernel.kernel"
 )
 
-if [ ! -e "$system" ] || [ ! -e "$cache/$flavor.kernel" ]; then
+if [ ! -e "$system" ] || [ ! -e "$kernel.kernel" ]; then
     echo "downloading Debian for $flavor into $cache ..."
     mkdir -p "$cache" "$work"/{lists,archives}/partial
     apt get update -qq
     [ -e "$system" ] || download_system
-    [ -e "$cache/$flavor.kernel" ] || download_kernel
+    [ -e "$kernel.kernel" ] || download_kernel
 fi
 (($#)) || exit 0
 
@@ -104,11 +107,11 @@ stty onlcr # waits until the output is written; the kernel then panics, which en
 END
 chmod +x "$work/root/init"
 [ ! -d "$work/root/tmp" ] || chmod 1777 "$work/root/tmp"
-(cd "$work/root" && find . | archive) | cat "$system" "$cache/$flavor.cpio" - >"$work/initramfs"
+(cd "$work/root" && find . | archive) | cat "$system" "$kernel.cpio" - >"$work/initramfs"
 
 # With -icount, the clock counts instructions and skips idle time, so a slow or busy host causes no timeouts.
 "qemu-system-$cpu" $model -m 8G -icount shift=0,sleep=off -nodefaults -display none -serial stdio -no-reboot \
-    -kernel "$cache/$flavor.kernel" -initrd "$work/initramfs" </dev/null \
+    -kernel "$kernel.kernel" -initrd "$work/initramfs" </dev/null \
     -append "console=$console loglevel=0 panic=-1 mitigations=off norandmaps cryptomgr.notests init_on_alloc=0 \
         brd.rd_nr=1 brd.rd_size=$((4 << 20))" | tee "$work/console" | sed -u '/^exit status [0-9]*\r*$/,$d'
 status=$(sed -n 's/^exit status \([0-9]*\).*/\1/p' "$work/console")

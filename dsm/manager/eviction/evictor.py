@@ -38,7 +38,7 @@ class Evictor:
         self._changed = changed
         #: The regions under the budget's control: all of them, or none if everything fits.
         self.gated: dict[int, RegionSections] = {}
-        #: The regions in which an eager heap has locked pages.
+        #: The regions in which an eager heap has locked pages, or which a worker has registered.
         self.locking: set[int] = set()
         self.budget = Budget(self, 0, timeout_ticks)
         self.offers = PageOffers(pages, self.budget, self.keys, changed)

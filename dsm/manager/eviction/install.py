@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dsm.manager.core import Core
+from dsm.manager.eviction.fixed_frames import FixedFrames
 from dsm.manager.eviction.memory_limit import MemoryWatch
 from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.pages.driver import PageDriver
@@ -17,6 +18,7 @@ def install_eviction(core: Core, pages: PageDriver) -> tuple[ResidencyDriver, Me
     core.loop.before_wait.insert(0, residency.renew_allowance)  # the hand-over of pages may use it
     memory = MemoryWatch(residency.memory_limit, core.members, sessions.workers, call_later)
     memory.on_sample.subscribe(residency.evictor.pressure.sample)
+    FixedFrames(core, pages, residency.evictor)
     offers = residency.evictor.offers
     core.inbox.families[Family.ROOM] = offers.receive
     core.peering.on_connected.subscribe(offers.link_opened)

@@ -83,7 +83,9 @@ class RegionSections:
         return page, min(count * self.pages, self.region.table.pages - page)
 
     def pins(self) -> list[tuple[int, int]]:
-        """Return the pinned and locked ranges as (page, count)."""
+        """Return the pinned, locked and registered ranges as (page, count)."""
+        if self.frames.registrations:
+            return [(0, self.frames.region.pages)]
         runs = [(page, end - page) for page, end, _ in self.region.pins]
         return [*runs, (0, self.locked)] if self.locked else runs
 

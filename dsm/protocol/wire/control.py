@@ -139,6 +139,18 @@ class CloseRegion(msgspec.Struct, frozen=True, tag=True):
     region: int
 
 
+class FixFrames(msgspec.Struct, frozen=True, tag=True):
+    """Keep a pinned region's frames in place until the worker unfixes them or leaves.  Answer: `Done`."""
+
+    region: int
+
+
+class UnfixFrames(msgspec.Struct, frozen=True, tag=True):
+    """Undo this worker's `FixFrames`, if there was one.  Answer: `Done`."""
+
+    region: int
+
+
 class DestroyRegion(msgspec.Struct, frozen=True, tag=True):
     """Destroy a region on all nodes.  Answer: `Done`, once no worker can access its pages."""
 
@@ -413,7 +425,7 @@ Request = (
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenStore
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
     | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
-    | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses
+    | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses | FixFrames | UnfixFrames
     | StartProfile | ProfileSection | EndProfile
     | ReportRaces | AccessBatch | ObjectMembers
 )  # fmt: skip

@@ -23,7 +23,7 @@ from dsm.protocol.wire.store import objects as wire
 from dsm.store.objects.files import ObjectFile
 from dsm.store.objects.handles import ObjectHandle
 from dsm.store.objects.memory import byte_view
-from dsm.store.objects.pools import DEFAULT_POOL, ObjectPool, open_pool, required_name
+from dsm.store.objects.pools import DEFAULT_POOL, ObjectPool, RegistrationFunctions, open_pool, required_name
 from dsm.store.objects.runner import operation
 from dsm.store.objects.scheduler import settle
 from dsm.store.objects.session import ObjectReference
@@ -103,7 +103,7 @@ class CommonObjectCalls(TransferCalls[F]):
     @operation
     def wrap_object(
         self, array: Any, cleanup: Callback | None = None, *, meta: Any = None, tag: str = "",
-        meta_size: int | str | None = None,
+        meta_size: int | str | None = None, pool: ObjectPool | str | None = None,
     ) -> Steps[DataObject]:  # fmt: skip
         """Wrap existing memory in a data object, without copying.  The object cannot outlive this process.
 
@@ -115,6 +115,8 @@ class CommonObjectCalls(TransferCalls[F]):
             Called once with `array`, in a background thread, after the last reference in any process is gone.
         meta, tag, meta_size
             As in `new_object`.
+        pool
+            A pool whose functions register the array, until just before `cleanup`.
         """
         import numpy as np
 
@@ -126,7 +128,7 @@ class CommonObjectCalls(TransferCalls[F]):
         data = byte_view(array, "the array")
         typed = array if isinstance(array, np.ndarray) else np.asarray(memoryview(array))
         plan = ObjectPlan(tag, *encode_meta(meta, meta_size), *array_schema(typed.shape, typed.dtype))
-        return (yield from plan.adopt(self, data, cleanup, array))
+        return (yield from plan.adopt(self, data, cleanup, array, pool))
 
     @operation
     def load_object(
@@ -154,19 +156,39 @@ class CommonObjectCalls(TransferCalls[F]):
     def pool(
         self, name: str = DEFAULT_POOL, *, kind: str | None = None, manager: str | None = None,
         min_system_alloc: int | str | None = None, max_bytes: int | str | None = None,
-        page_size: int | str | None = None,
+        page_size: int | str | None = None, register: Callable[[Any], Any] | None = None,
+        deregister: Callable[[Any], object] | None = None,
     ) -> Steps[ObjectPool]:  # fmt: skip
         """Start a pool for data objects, or open the running one with that name.
 
         The options and their defaults are the same as for `Node.heap`.  If the pool is already running, any
         options that you pass must match its settings.
+
+        Parameters
+        ----------
+        register, deregister
+            For workers only: functions that register this process's memory with an RDMA library.
+            ``register(memory)`` gets an array of bytes and returns a handle, and ``deregister(handle)`` is
+            called once for each handle.  See `DataObject.registration`.
         """
+        functions = None
+        if register is not None or deregister is not None:
+            if self._object_heaps is None:
+                raise UsageError("cannot register memory in a remote client: it has copies. Use a worker")
+            if register is None or deregister is None:
+                raise UsageError("cannot register memory with one function. Pass register and deregister")
+            _check_plain_function(register)
+            _check_plain_function(deregister)
+            functions = RegistrationFunctions(register, deregister)
         pool = yield from open_pool(
             self, name, kind=kind, manager=manager, min_system_alloc=min_system_alloc, max_bytes=max_bytes,
             page_size=page_size,
         )  # fmt: skip
         if self._object_heaps is not None:
-            self._object_heaps.heap(pool._number)  # an eager pool gets its memory now
+            heap = self._object_heaps.heap(pool._number)  # an eager pool gets its memory now
+            if functions:
+                is_eager = heap.options.kind == "eager"
+                self._object_heaps.registrations.set_functions(pool._number, functions, is_eager)
         return pool
 
     # -- the name directory ------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ the effect of `resize`.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import mmap
@@ -26,7 +27,7 @@ from dsm.base.limits import (
     MAX_REGION_BYTES,
     OBJECT_PIECE_BYTES,
 )
-from dsm.base.parsers import spelled
+from dsm.base.parsers import is_on, spelled
 from dsm.base.public import public
 from dsm.base.units import bytes_of
 from dsm.errors import ClosedError, LimitError, PageLostError, TooLargeError, UnknownNameError, UsageError
@@ -36,7 +37,7 @@ from dsm.store.objects import fields
 from dsm.store.objects.files import pieces, write_file
 from dsm.store.objects.handles import ObjectHandle
 from dsm.store.objects.memory import HEADER, ObjectMemory
-from dsm.store.objects.pools import DEFAULT_POOL, ObjectPool, open_pool, required_name
+from dsm.store.objects.pools import DEFAULT_POOL, ObjectPool, Registration, open_pool, required_name
 from dsm.store.objects.runner import ObjectRunner, operation
 from dsm.store.objects.scheduler import scheduler
 from dsm.store.objects.session import ObjectReference
@@ -319,6 +320,33 @@ class DataObject:
         region = record.block.region if record.block else None
         return ObjectHandle(record.number, record.node, region, *self._range(spelled(section, _SECTIONS)))
 
+    @contextlib.contextmanager
+    def registration(self, write: bool = True) -> Iterator[Registration]:
+        """Let a device access the data during a ``with`` block, which gets its `Registration`.
+
+        The block pins the object's pages, so other nodes wait for its end and then see the device's writes.
+        All transfers must be complete by then.
+
+        Parameters
+        ----------
+        write
+            Pass False if the device only reads.  Other nodes can then read at the same time.
+
+        Raises
+        ------
+        UsageError
+            This process has passed no functions to the object's pool, or the memory belongs to another node.
+        LimitError
+            The node cannot keep the memory around the object within its limit.
+        """
+        data, cluster = self._bytes("data"), self._runner._object_heaps
+        if cluster is None or self.is_copy:
+            raise UsageError(
+                "cannot register the object: this process has only a copy. Register a deep_copy() in a worker"
+            )
+        with cluster.registrations.use(self._record, data, is_on(write)) as registration:
+            yield registration
+
     def push(self) -> Any:
         """Wait for this process's operations on the object; then, if `is_copy`, upload the whole copy."""
         return self._runner._run_after(scheduler.drained(self._record.number), self._live().exchange("put"))
@@ -414,6 +442,11 @@ def opened(runner: ObjectRunner, reference: ObjectReference) -> Steps[DataObject
     return DataObject(runner, body)
 
 
+def _check_own(runner: ObjectRunner, pool: ObjectPool) -> None:
+    if pool._runner._blocking_store() is not runner._blocking_store():
+        raise UsageError(f"cannot use {pool!r}: another node or client opened it. Pass its name")
+
+
 @dataclass
 class ObjectPlan:
     """Everything about a new object except its data."""
@@ -468,8 +501,7 @@ class ObjectPlan:
         session = runner._object_session()
         reference, cluster = ObjectReference(session), session.cluster
         record = self._record(reference.token)
-        if pool._runner._blocking_store() is not runner._blocking_store():
-            raise UsageError(f"cannot use {pool!r}: another node or client opened it. Pass its name")
+        _check_own(runner, pool)
         if cluster is not None:
             block, fresh = cluster.allocate(pool._number, record.padded_size)
             record = replace(record, block=block)
@@ -485,21 +517,30 @@ class ObjectPlan:
         return self._finish(runner, reference.granted(answer))
 
     def adopt(
-        self, runner: ObjectRunner, data: memoryview, cleanup: Callback | None, argument: Any
-    ) -> Steps[DataObject]:
+        self, runner: ObjectRunner, data: memoryview, cleanup: Callback | None, argument: Any,
+        pool: ObjectPool | str | None,
+    ) -> Steps[DataObject]:  # fmt: skip
         """Create an object that wraps `data` without copying it."""
         session, pid = runner._object_session(), os.getpid()
         reference = ObjectReference(session)
         record = self._record(reference.token)
+        if pool is not None:
+            if session.cluster is None:
+                raise UsageError("cannot register memory in a remote client. Leave out the pool")
+            pool = pool if isinstance(pool, ObjectPool) else (yield from open_pool(runner, pool))
+            _check_own(runner, pool)
         answer = yield wire.CreateObject(record, None, b"", 0)
         refusal = session.cluster.refusal(data) if session.cluster else ""
         memory = ObjectMemory(memoryview(bytearray(record.border)), data, refusal)
+        callbacks, last_calls = session.callbacks, [(cleanup, argument)] if cleanup is not None else []
+        if pool is not None and session.cluster:
+            session.cluster.registrations.wrap(pool._number, record.number, data)
+            last_calls.insert(0, (session.cluster.registrations.unwrap, record.number))
         session.wrapped[record.number] = memory
-        callbacks = session.callbacks
 
         def unused() -> None:
-            if cleanup is not None and os.getpid() == pid:
-                callbacks.call(cleanup, argument)
+            for call in last_calls if os.getpid() == pid else ():
+                callbacks.call(*call)
 
         weakref.finalize(memory, unused).atexit = False
         return self._finish(runner, reference.granted(answer))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -27,6 +28,42 @@ def required_name(name: str, what: str) -> str:
     return name
 
 
+class RegistrationFunctions(NamedTuple):
+    """The arguments of `Node.pool` with the same names."""
+
+    register: Callable[[Any], Any]
+    deregister: Callable[[Any], object]
+
+
+@public
+class Registration(NamedTuple):
+    """Where a device finds the data of an object; see `DataObject.registration`."""
+
+    #: The value that the pool's `register` function has returned for the memory around the object.
+    handle: Any
+    #: The distance of the data from the start of that memory, in bytes.
+    offset: int
+    #: The address and size of the data.
+    address: int
+    nbytes: int
+
+
+@public
+class ObjectPoolUsage(ObjectPoolInfo):
+    """An `ObjectPoolInfo` with the registrations of this process.
+
+    Attributes
+    ----------
+    registrations
+        How often the pool's `register` function has succeeded.  Closing the pool resets this number.
+    registered_bytes
+        The size of the memory that is registered now.
+    """
+
+    registrations: int = 0
+    registered_bytes: int = 0
+
+
 @public
 class ObjectPool:
     """A named allocator for data objects; see `Node.pool`.  With an asyncio client, await its methods."""
@@ -47,9 +84,12 @@ class ObjectPool:
         return self._runner._object_heaps.heap(self._number)
 
     @operation
-    def info(self) -> Steps[ObjectPoolInfo]:
+    def info(self) -> Steps[ObjectPoolUsage]:
         """Return usage statistics.  Raise `ClosedError` if the pool is closed and empty."""
-        return msgspec.convert((yield wire.DescribePool(self._number)), ObjectPoolInfo)
+        usage = msgspec.convert((yield wire.DescribePool(self._number)), ObjectPoolUsage)
+        if cluster := self._runner._object_heaps:
+            usage.registrations, usage.registered_bytes = cluster.registrations.totals(self._number)
+        return usage
 
     @operation
     def check(self) -> Steps[None]:
@@ -65,7 +105,10 @@ class ObjectPool:
         """Close the pool for all processes, and return the number of objects that are still alive.
 
         These objects stay valid.  The pool's memory returns to the system when the last one is freed.
+        This process first ends its registrations of the pool.
         """
+        if cluster := self._runner._object_heaps:
+            cluster.registrations.close_pool(self._number)
         return int((yield wire.ClosePool(self._number)))
 
 

@@ -95,6 +95,8 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
     shutdown()
     discarded_errors.check_at_end()
     if node := current_node():
+        if used := node._used_features:
+            used.object_heaps.registrations.close()
         node._attachment.raiser.check()  # instead of its `atexit` function
     if _failed_child != os.getpid():  # only now, because the process can be killed while its threads run
         _report(failed=False)

@@ -30,6 +30,7 @@ from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.heaps.heap import Heap, HeapTable
 from dsm.worker.runtime import region_labels
 from dsm.worker.runtime.attachment import Attachment
+from dsm.worker.store.registrations import Registrations
 
 #: A copy fetches this many bytes at a time.
 _STEP_BYTES = 64 << 20
@@ -100,7 +101,10 @@ class MappedObject(ObjectMemory):
 class ObjectHeaps:
     """A worker's `dsm.store.objects.memory.ClusterMemory`."""
 
-    def __init__(self, attachment: Attachment, regions: RegionTable, heaps: HeapTable) -> None:
+    def __init__(
+        self, attachment: Attachment, regions: RegionTable, heaps: HeapTable, pins: paging.PinTable
+    ) -> None:
+        self.registrations = Registrations(attachment, regions, pins)
         self._attachment = attachment
         self._regions = regions
         self._heaps = heaps
@@ -165,6 +169,7 @@ class ObjectHeaps:
     def map(self, record: ObjectRecord) -> MappedObject:
         """Return the memory of an object.  The caller must keep the object alive."""
         assert record.block is not None
+        self.registrations.note_mapped(record.block)
         view = self._view(record.block)[record.block.nbytes - record.size :]
         return MappedObject(view, self._regions, self._release_for(record.block))
 
