@@ -41,7 +41,7 @@ _THRASHING_MOVES = 8
 #: Only an array's costliest lines are compared with each other.
 _MAX_PAIRED = 6
 
-_RELEASE = 'use consistency="release" if `dsm run --check-races ...` finds no race'
+_RELEASE = 'use consistency="release" if `dsm run --consistency release --check-races ...` finds no race'
 _READ_ROWS = "read all rows in one call: node.take(array, indices)"
 _WRITE_ROWS = "write all rows in one call: node.add_at(array, indices, values) or array[indices] = values"
 _FIRST_USE = Diagnosis("first use", "the first access to a page allocates or fetches it")

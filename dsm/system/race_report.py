@@ -15,14 +15,16 @@ _MAX_SOURCE_LENGTH = 100
 _GATHERING_S = 5.0
 _ADVICE = (
     "Two ranks used the same bytes without synchronization, so the result depends on their timing. Order "
-    "them with a barrier or lock"
+    "them with a barrier or lock. If a flag, a pipe or MPI already orders them, call node.release() before "
+    "sending and node.acquire() after receiving"
 )
 _NOTHING = (
     "nothing to check for races: no two ranks used shared arrays. To check heaps, pools or task engines, use "
     'consistency="release" and several nodes'
 )
 _INEXACT = (
-    ". Where no barriers are named, a line is a rank's first write to the page; a later one may be racing"
+    ". If a race names no synchronization, its lines are each rank's first write to the page, and the racing "
+    "write may be a later one"
 )
 
 

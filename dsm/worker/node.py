@@ -1110,7 +1110,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         Locks, barriers, conditions, events, semaphores and atomics do this automatically.  Call this method
         only if workers synchronize in another way, for example through a pipe, a queue, a file or a socket.
         The sender calls `release` before it sends, and the receiver calls `acquire` after it has received.
-        Sequentially consistent arrays need neither call.
+        Sequentially consistent arrays need neither call, except under the race check.
 
         Examples
         --------

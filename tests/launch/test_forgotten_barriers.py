@@ -258,7 +258,18 @@ traps = []
 signal.signal(signal.SIGTRAP, lambda *_: traps.append(1))
 signal.raise_signal(signal.SIGTRAP)
 """
-    assert_clean(check(f"meet = node.barrier\n{code}{STEPS}{PROGRAMS['red-black']}assert traps == [1]"))
+    done = check(f"meet = node.barrier\n{code}{STEPS}{PROGRAMS['red-black']}assert traps == [1]")
+    assert ("Not checked: any but the first read" in done.stderr, done.returncode) == (True, 0), done.stderr
+
+
+def test_a_barrier_in_another_thread_is_listed_as_a_limit(check):
+    done = check("""
+import threading
+node.array("a", 2)[rank] = 1
+(thread := threading.Thread(target=node.barrier)).start()
+thread.join()
+""")
+    assert "Not checked: accesses on different hosts after a barrier" in done.stderr
 
 
 @can_step

@@ -6,7 +6,7 @@ import pytest
 
 from helpers import slow_programs
 
-RELEASE = 'consistency="release" if `dsm run --check-races ...` finds no race'
+RELEASE = 'consistency="release" if `dsm run --consistency release --check-races ...` finds no race'
 #: Program -> a part of the explanation, and a part of each remedy by the name of the version that follows it.
 ADVICE = {
     "lattice": (

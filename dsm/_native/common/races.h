@@ -114,7 +114,11 @@ struct dsm_segment {
   uint32_t end;                           /* its accesses are those before this index that no earlier segment has */
 };
 
+/* Why the sample leaves out accesses; dsm/worker/runtime/sampler.py explains each. */
+enum { DSM_GAP_SINGLE_STEP = 1, DSM_GAP_KINDS = 2, DSM_GAP_SITES = 4, DSM_GAP_STAMPS = 8 };
+
 struct dsm_access_log {
+  uint32_t gaps;
   uint32_t access_count, segment_count;
   struct dsm_access accesses[DSM_LOGGED_ACCESSES];
   struct dsm_segment segments[DSM_LOGGED_SEGMENTS];
@@ -129,7 +133,6 @@ struct dsm_sample;
 
 int dsm_sampler_start(void);
 void dsm_sampler_stop(void);
-int dsm_sampler_can_step(void);
 void dsm_sampler_job_barrier(uint32_t object);
 void dsm_region_sample(uint32_t number);
 /* Empty the log.  Returns the number of its segments. */

@@ -15,6 +15,7 @@
  *   maps.c          staying below the kernel's limit of memory maps
  *   instruction.c   which bytes a faulting instruction accesses
  *   segments.c      the log of sampled accesses
+ *   credit.c        the time that sampling may take
  *   sampler.c       sampling accesses, for the race check
  *   pending.c       making an exception pending in a Python thread
  *   threads.c       sending all other threads into the fault handler

@@ -27,7 +27,7 @@ from dsm.system.files.source_text import source_text
 MAX_SITES, MAX_TOTALS = 1024, 8192
 #: A line with more targets than this leaves room for later lines.
 _MAX_LINE_TARGETS = 32
-#: Among more arrays than this, one that has only traffic is left out.
+#: Beyond this many arrays, omit those that have traffic but no waits.
 _MAX_IDLE_ARRAYS = 256
 _MAX_KEYS = 1 << 16
 #: About this many totals of barriers, and as many of accesses, include their samples.

@@ -1,4 +1,4 @@
-"""Gathers the races of all nodes when a program or a job ends, and brings sampled accesses to their checker.
+"""Gathers the races of all nodes when a program or a job ends.
 
 `dsm run` asks once, after all workers have exited.  Under other launchers, each rank asks as it ends.  All
 requests go to the coordinator's node.  It answers them one at a time, and lists each race only once.
@@ -21,6 +21,7 @@ from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.peers.rpc import TIMEOUT_S, Fanout
+from dsm.manager.races.samples import SampleRouter
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.races.accesses import AccessChecker
 from dsm.protocol.races.findings import Findings, in_block, name_members
@@ -35,13 +36,10 @@ from dsm.protocol.wire.races import (
     RaceReport,
     ReportRaces,
     Spot,
-    Suspect,
     TakeRaces,
 )
 
 _NODE_LOST = "a node died or left"
-#: A node drops samples while this many wait for the coordinator, which remembers this many shared objects.
-_MAX_UNANSWERED, _MAX_OBJECTS = 256, 1024
 _Reply = Callable[[RaceReport], None]
 #: Yields each question with the nodes to ask.  Receives the answers, and the live nodes that gave none.
 _Steps = Generator[tuple[RaceQuestion, set[int]], tuple[list[RaceReport], set[int]], None]
@@ -94,11 +92,7 @@ class RaceReports:
         self._loop = core.loop
         self._find_block = find_block
         self._job = _JobResults(False)
-        #: By region, oldest first.
-        self._objects: dict[int, ObjectMembers] = {}
-        #: The coordinator's latest answer to a sample, and the number of those that are still due.
-        self._suspects: list[Suspect] = []
-        self._unanswered = 0
+        samples = self._samples = SampleRouter(lambda *asked: self._ask(members.coordinator, *asked))
         #: The first report is in progress.
         self._reports: deque[_QueuedReport] = deque()
         self._handlers: dict[type, Callable[[Any, _Reply], None]] = {
@@ -106,13 +100,13 @@ class RaceReports:
             FlushChanges: lambda _, reply: release.release(lambda _: reply(RaceReport())),
             TakeRaces: lambda _, reply: reply(replace(take(), workers=len(core.sessions.workers))),
             NameBlocks: self._name_blocks,
-            AccessBatch: self._check_accesses,
-            ObjectMembers: self._note_members,
+            AccessBatch: lambda batch, reply: reply(samples.check(self._job.accesses, batch)),
+            ObjectMembers: lambda found, reply: reply(samples.note_members(found)),
         }
         self._fanout = Fanout(members, core.loop.call_later, MetaKind.ASK_RACES, MetaKind.RACES, self._answer)
         core.sessions.on(ReportRaces, self._requested)
-        core.sessions.on(AccessBatch, self._forward)
-        core.sessions.on(ObjectMembers, self._forward)
+        core.sessions.on(AccessBatch, samples.forward)
+        core.sessions.on(ObjectMembers, samples.forward)
         pages.events.on_added.subscribe(self._note_region)
         members.on_node_lost.subscribe(self._note_loss)
 
@@ -141,19 +135,6 @@ class RaceReports:
         began = time.monotonic()
         self._fanout.ask([self._members.node], FlushChanges(), forward, timeout_s=request.timeout_s)
 
-    def _forward(self, session: WorkerSession, number: int, request: AccessBatch | ObjectMembers) -> None:
-        """The worker does not wait for the coordinator.  Its later `ReportRaces` follows on the same link."""
-
-        def answered(report: RaceReport | None) -> None:
-            self._unanswered -= 1
-            if report and isinstance(request, AccessBatch):
-                self._suspects = report.suspects
-
-        if self._unanswered < _MAX_UNANSWERED:
-            self._unanswered += 1
-            self._ask(self._members.coordinator, request, answered)
-        session.answer(number, RaceReport(suspects=self._suspects))
-
     # -- questions between nodes -------------------------------------------------------------------------
 
     def _ask(self, node: int, question: RaceQuestion, then: Callable[[RaceReport | None], None]) -> None:
@@ -174,16 +155,6 @@ class RaceReports:
         reply(RaceReport([it for it in races if it not in question.races]))
 
     # -- on the coordinator's node -----------------------------------------------------------------------
-
-    def _check_accesses(self, batch: AccessBatch, reply: _Reply) -> None:
-        self._job.accesses.receive(batch)
-        reply(RaceReport(suspects=self._job.accesses.suspects.current(time.monotonic())))
-
-    def _note_members(self, members: ObjectMembers, reply: _Reply) -> None:
-        self._objects[members.region.region] = members
-        if len(self._objects) > _MAX_OBJECTS:
-            del self._objects[next(iter(self._objects))]
-        reply(RaceReport())
 
     def _enqueue(self, request: ReportRaces, reply: _Reply) -> None:
         self._reports.append(_QueuedReport(self._report(request, reply), request.timeout_s, time.monotonic()))
@@ -239,7 +210,7 @@ class RaceReports:
             parts, _ = yield NameBlocks(races), nodes - silent
             named = {(it.first.address, it.authors): it for part in parts for it in part.races}
             races = [named.get((it.first.address, it.authors), it) for it in races]
-            races = [name_members(it, self._objects.values()) for it in races]
+            races = [name_members(it, self._samples.objects.values()) for it in races]
         if not is_alone:
             job.listed += len(races)
         is_bystander = is_alone and workers > 1  # it must leave the results to the job that is running

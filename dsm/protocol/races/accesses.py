@@ -22,6 +22,9 @@ from dsm.protocol.wire.races import MAX_RACES, AccessBatch, Author, Line, Race, 
 _Indices = npt.NDArray[np.intp]
 #: A region, and two source lines.
 _Key = tuple[int, frozenset[Line]]
+_OTHER_CALLS = (
+    "accesses on different hosts between which both ranks used a lock, an atomic, or a named or group barrier"
+)
 
 
 @dataclass
@@ -59,7 +62,7 @@ class AccessChecker:
         """Return what could not be checked."""
         limits = set(self._limits)
         if len(self._segments.clocks) > 1 and self._segments.trusts_stamps:
-            limits.add("reads on different hosts, if both ranks make other calls than the job's barriers")
+            limits.add(_OTHER_CALLS)
         if not self._segments.trusts_stamps:
             limits.add("reads that did not overlap the write on one host, because a rank attached twice")
         return sorted(limits)
@@ -112,7 +115,7 @@ def _is_among(values: npt.NDArray[np.int64], ascending: npt.NDArray[np.int64]) -
 
 
 def _written_and_used(writer: Sample, user: Sample) -> npt.NDArray[np.int64]:
-    written = writer.pages[writer.accesses["is_write"] > 0]
+    written: npt.NDArray[np.int64] = writer.pages[writer.accesses["is_write"] > 0]
     return written[_is_among(written, user.pages)]
 
 
@@ -135,7 +138,7 @@ def _starts_inside(inner: Accesses, outer: Accesses) -> tuple[_Indices, _Indices
 def _by_cause(
     one: Sample, other: Sample, ours: Accesses, theirs: Accesses
 ) -> Iterator[tuple[_Key, _Indices]]:
-    """Group pairs of accesses.  A pair in two regions is none: a new region has reused the address."""
+    """Group pairs of accesses.  Skip pairs from different regions, of which one has reused the address."""
     causes = ours["region"].astype(np.int64) << 32 | ours["site"] << 16 | theirs["site"]
     for cause in np.unique(causes[ours["region"] == theirs["region"]]):
         group = np.flatnonzero((causes == cause) & (ours["region"] == theirs["region"]))

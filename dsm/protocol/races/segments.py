@@ -37,6 +37,8 @@ ACCESS = np.dtype(
 )
 #: A rank's history is at most this long.  It must cover the lead of one rank over another.
 _KEPT_SEGMENTS, _KEPT_ACCESSES = 2048, 1 << 18
+#: Merging larger samples would delay the manager's other work.
+_MERGED_ACCESSES = 1 << 13
 
 Accesses = npt.NDArray[np.void]
 
@@ -48,19 +50,22 @@ def pages_of(accesses: Accesses) -> npt.NDArray[np.int64]:
 
 
 class Sample:
-    """The accesses that one message has for a segment, by ascending address."""
+    """Some accesses of a segment, by ascending address."""
 
-    def __init__(self, segment: Segment, batch: AccessBatch, data: bytes) -> None:
-        if len(data) % ACCESS.itemsize:
-            raise WireError("malformed accesses")
-        accesses = np.frombuffer(data, ACCESS)
-        self.segment = segment
-        self.accesses = accesses[np.argsort(accesses["address"], kind="stable")]
+    def __init__(
+        self, segment: Segment, accesses: Accesses, lines: dict[int, Line], regions: dict[int, RegionInfo]
+    ) -> None:
+        self.segment, self.lines, self.regions = segment, lines, regions
+        accesses = accesses[np.lexsort((accesses["is_write"], accesses["site"], accesses["address"]))]
+        self.accesses = accesses[np.append(True, accesses[1:] != accesses[:-1])]
         self.pages = pages_of(self.accesses)
         self.has_writes = bool(accesses["is_write"].any())
         self.low, self.high = int(self.pages[0]), int(self.pages[-1])
-        self.lines: dict[int, Line] = batch.lines
-        self.regions: dict[int, RegionInfo] = batch.regions
+
+    def merged(self, other: Sample) -> Sample:
+        """Return the accesses of both samples."""
+        accesses = np.concatenate([self.accesses, other.accesses])
+        return Sample(self.segment, accesses, self.lines | other.lines, self.regions | other.regions)
 
 
 @dataclass(eq=False)
@@ -89,14 +94,24 @@ class History:
         segment, sample = self.segments[-1], None
         segment.release = part.release
         if part.accesses:
-            segment.samples.append(sample := Sample(segment, batch, part.accesses))
-            self._accesses += len(sample.accesses)
+            if len(part.accesses) % ACCESS.itemsize:
+                raise WireError("malformed accesses")
+            sample = Sample(segment, np.frombuffer(part.accesses, ACCESS), batch.lines, batch.regions)
+            self._store(segment.samples, sample)
         while len(self.segments) > _KEPT_SEGMENTS or self._accesses > _KEPT_ACCESSES:
             if oldest := self.segments[0].samples:
                 self._accesses -= len(oldest.pop(0).accesses)
             else:
                 del self.segments[0]
         return segment, sample
+
+    def _store(self, samples: list[Sample], sample: Sample) -> None:
+        """Merge samples of similar sizes, so that a long segment has only a few to compare."""
+        while samples and len(samples[-1].accesses) <= min(2 * len(sample.accesses), _MERGED_ACCESSES):
+            self._accesses -= len(samples[-1].accesses)
+            sample = samples.pop().merged(sample)
+        samples.append(sample)
+        self._accesses += len(sample.accesses)
 
 
 class Segments:

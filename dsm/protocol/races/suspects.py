@@ -1,7 +1,7 @@
 """Chooses the few pages on which ranks record every access.
 
 A page is suspicious if concurrent segments have used it, and one of them has written to it.  Recording is
-slow, so such pages take turns, and pages with the same cause (an array and two source lines) share one queue.
+slow, so such pages are queued.  Pages with the same cause (an array and two source lines) share one queue.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ _ROUND_S = 0.05
 _MAX_CAUSES, _QUEUE_LENGTH = 64, 32
 #: A moving cause is watched in one of this many rows.  That spreads the cost, so it lasts until a rank that
 #: lags behind reaches the same rows.
-_ROW_STEP = 16
+_ROW_STRIDE = 16
 
 
 @dataclass
 class _Cause:
     info: RegionInfo
-    #: The lowest and highest address so far, and at the cause's latest turn.
+    #: The lowest and highest address so far, and when the cause was last served.
     span: tuple[int, int]
     last_span: tuple[int, int] | None = None
     #: Page -> an address in it, oldest first.
@@ -35,7 +35,7 @@ class Suspects:
     """The queues of suspicious pages."""
 
     def __init__(self) -> None:
-        #: In the order of their next turns.
+        #: In the order in which they are served.
         self._causes: dict[Hashable, _Cause] = {}
         self._current: deque[Suspect] = deque(maxlen=MAX_SUSPECTS)
         self._next_round_s = 0.0
@@ -55,13 +55,13 @@ class Suspects:
         if now_s >= self._next_round_s:
             for key in [key for key, it in self._causes.items() if it.queue][: MAX_SUSPECTS // 2]:
                 cause = self._causes[key] = self._causes.pop(key)
-                if (suspect := _take_turn(cause)) not in self._current:
+                if (suspect := _next_suspect(cause)) not in self._current:
                     self._current.append(suspect)
                 self._next_round_s = now_s + _ROUND_S
         return list(self._current)
 
 
-def _take_turn(cause: _Cause) -> Suspect:
+def _next_suspect(cause: _Cause) -> Suspect:
     """A cause that keeps reaching new pages may never return to them, so watch the same place in all rows."""
     info, address = cause.info, cause.queue.pop(next(iter(cause.queue)))
     page_bytes, end = info.options.page_size, info.address + info.size
@@ -72,5 +72,5 @@ def _take_turn(cause: _Cause) -> Suspect:
     layout = info.options.layout
     rows = layout.shape[-1 if layout.order == "F" else 0] if layout and layout.shape else info.pages
     row_bytes = max(1, info.options.nbytes // rows)
-    stride = _ROW_STEP * row_bytes * -(-page_bytes // row_bytes)
+    stride = _ROW_STRIDE * row_bytes * -(-page_bytes // row_bytes)
     return Suspect(info.address + (address - info.address) % row_bytes, stride, end)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 from collections import deque
 from collections.abc import Iterator
+from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -27,8 +29,8 @@ def find_members(obj: object, start: int, end: int) -> list[Member]:
         if (layout := _layout_of(each)) and start <= layout[0] < end:
             label = name if is_final else f"member {name}" if name else "its array"
             members.setdefault(layout[:2], Member(label[:_MAX_NAME_LENGTH], *layout))
-        for part, child, names_all in _children(each):
-            if id(child) not in seen and len(seen) < _MAX_OBJECTS:
+        for part, child, names_all in itertools.islice(_children(each), _MAX_OBJECTS - len(seen)):
+            if id(child) not in seen:
                 seen[id(child)] = child
                 label = (
                     name if is_final else f"{part}{' of ' * bool(name)}{name}" if names_all else name + part
@@ -63,7 +65,7 @@ def _children(obj: Any) -> Iterator[tuple[str, object, bool]]:
     elif issubclass(type(obj), list | tuple):
         fields = [f".{it}" for it in getattr(obj, "_fields", ())]
         yield from ((fields[at] if fields else f"[{at}]", value, False) for at, value in enumerate(obj))
-    elif not issubclass(type(obj), type | type(sys)):
+    elif not issubclass(type(obj), type | ModuleType | FunctionType) and type(obj).__module__ != "dsm":
         for name, value in _attributes(obj):
             if name in _TORCH_TABLES and isinstance(value, dict):
                 yield from ((f".{key}", item, False) for key, item in value.items())

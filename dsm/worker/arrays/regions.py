@@ -629,6 +629,8 @@ class RegionTable:
         (self._open if region._arena is None else self._packed).pop(number, None)
         if region.name is not None and self._numbers_by_name.get(region.name) == number:
             self._numbers_by_name.pop(region.name, None)
+        if self._attachment.sampler:
+            self._attachment.sampler.remove_region(number)
         for callback in self.on_drop:
             callback(region)
 

@@ -7,6 +7,7 @@ checkpoints, all of this is raw memory.
 
 from __future__ import annotations
 
+import contextlib
 import io
 import pickle
 import warnings
@@ -135,8 +136,10 @@ def rebuild(region: Region) -> Any:
     if lib.dsm_worker_checks_races():
         from dsm.worker.arrays.members import find_members  # other jobs start faster without it
 
-        members = find_members(obj, region.address, region.address + region._info.size)
-        region._table._attachment.session.post(ObjectMembers(region._info, members))
+        # The search runs the program's methods.  If one fails, the report names bytes instead.
+        with contextlib.suppress(Exception):
+            members = find_members(obj, region.address, region.address + region._info.size)
+            region._table._attachment.session.post(ObjectMembers(region._info, members))
     return obj
 
 

@@ -25,7 +25,7 @@ from dsm.worker.runtime.threads import Watcher
 
 if TYPE_CHECKING:
     from dsm.worker.runtime.profiling import WorkerProfile
-    from dsm.worker.runtime.sampler import Sampler
+    from dsm.worker.runtime.sampler import AccessSampler
 
 #: Advice to include in an error message when the size of the job is unknown.
 HOW_TO_START = (
@@ -75,7 +75,7 @@ class Attachment:
         #: True for a forked child, and for other processes that hold no rank.
         self.is_guest = forked
         #: Set while the race check samples this process's accesses.
-        self.sampler: Sampler | None = None
+        self.sampler: AccessSampler | None = None
         self.session = session.connect(self.address)
         self._watcher = Watcher({self.session.fileno(): self.session.receive}, lambda: self._upkeep())
         try:

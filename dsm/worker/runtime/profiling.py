@@ -41,18 +41,23 @@ class WorkerProfile:
         self._session = session
         #: The number of open sections, which may nest or belong to several threads.
         self._sections = 0
+        self._counting = threading.RLock()
         self._random = random.Random()
         session.call(StartProfile(os.fsencode(directory), awaits_launcher), control.Done)
         self._sampled_at = time.monotonic_ns()
         self._sampler: Watcher | None = Watcher({}, self._sample)
 
     def count_section(self, change: int) -> None:
-        """Enter a section with 1, or leave one with -1.  A forked child leaves sections that it lacks."""
-        before, self._sections = self._sections, max(0, self._sections + change)
-        if self._sampler and bool(before) != bool(self._sections):
-            self._sampled_at = time.monotonic_ns()
-            with contextlib.suppress(DSMError, OSError):  # the program's next call reports a lost node
-                self._session.call(ProfileSection(not before), control.Done)
+        """Enter a section with 1, or leave one with -1.
+
+        A forked child may leave a section that only its parent has entered, so the count stops at 0.
+        """
+        with self._counting:
+            before, self._sections = self._sections, max(0, self._sections + change)
+            if self._sampler and bool(before) != bool(self._sections):
+                self._sampled_at = time.monotonic_ns()
+                with contextlib.suppress(DSMError, OSError):  # the program's next call reports a lost node
+                    self._session.call(ProfileSection(not before), control.Done)
 
     def end(self, ends_job: bool) -> None:
         """Stop, and print the summary if the job ends with this process.  Later calls do nothing."""

@@ -24,9 +24,9 @@ def start_check(attachment: Attachment) -> None:
     if lib.dsm_worker_checks_races():
         is_rank = attachment.is_main and not (attachment.is_guest or attachment.attached.shares_rank)
         if is_rank and (attachment.job_size or 0) > 1:
-            from dsm.worker.runtime.sampler import Sampler  # other jobs start faster without it
+            from dsm.worker.runtime.sampler import AccessSampler  # other jobs start faster
 
-            attachment.sampler = Sampler(attachment.session, attachment.rank, attachment.node_id)
+            attachment.sampler = AccessSampler(attachment.session, attachment.rank, attachment.node_id)
     elif settings.check_races:
         raise UsageError(
             "cannot attach with DSM_CHECK_RACES: the cluster does not check for races. Start its first node "

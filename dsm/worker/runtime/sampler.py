@@ -5,7 +5,6 @@ A thread empties the shim's log regularly, adds source lines, and passes the che
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
 import threading
@@ -38,9 +37,19 @@ _PERIOD_S = 0.02
 _BATCH_ACCESSES, _BATCH_PARTS = 2048, 64
 _WORKER_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _LOOPS_PACKAGE = _WORKER_PACKAGE + "loops" + os.sep
+#: What the closing message lists as not checked.
+_GAPS = {
+    lib.DSM_GAP_SINGLE_STEP: "any but the first read and write of each page, because single steps need "
+    "x86-64 and a program that does not handle SIGTRAP",
+    lib.DSM_GAP_KINDS: "reads, and writes within a node, because the kernel does not tell them apart",
+    lib.DSM_GAP_SITES: "the accesses of some lines, because the program has too many",
+    lib.DSM_GAP_STAMPS: "accesses on different hosts after a barrier that failed or ran in another thread",
+}
+_UNKNOWN_FRAMES = "reads, and writes within a node, because dsm does not know this Python's frames"
+_TOO_LARGE = "some samples, because they did not fit into a message"
 
 
-class Sampler:
+class AccessSampler:
     """The sampler of a rank's main process."""
 
     def __init__(self, session: ManagerSession, rank: int, node: int) -> None:
@@ -52,16 +61,14 @@ class Sampler:
         self._sites: dict[int, tuple[Line, bool]] = {}
         self._stopping = threading.Event()
         self._pid = os.getpid()
-        limits = []
-        if not source_lines.knows_frames():
-            limits.append("reads, and writes within a node, because dsm does not know this Python's frames")
-        else:
-            check(lib.dsm_sampler_start(), "start the race check")
-            if not lib.dsm_sampler_can_step():
-                limits.append("any but the first read of each page, because this processor cannot be stepped")
+        #: Regions that were closed.  The log may still have accesses to them.
+        self._closed: list[int] = []
         self._is_sampling = source_lines.knows_frames()
+        self._limits = set() if self._is_sampling else {_UNKNOWN_FRAMES}
+        if self._is_sampling:
+            check(lib.dsm_sampler_start(), "start the race check")
         process = int.from_bytes(os.urandom(7))
-        self._empty = AccessBatch(rank, node, process, _clock_identity(), limits=limits)
+        self._empty = AccessBatch(rank, node, process, _clock_identity(), limits=list(self._limits))
         session.post(self._empty)  # the checker must know of this process before it passes a barrier
         self._thread = threading.Thread(target=self._run, name="dsm-sampler", daemon=True)
         self._thread.start()
@@ -72,6 +79,10 @@ class Sampler:
         if self._is_sampling and options.use == "array" and options.consistency != "bounded":
             self._regions[info.region] = replace(info, options=replace(options, fill=b""))
             lib.dsm_region_sample(info.region)
+
+    def remove_region(self, number: int) -> None:
+        """Forget a region that was closed."""
+        self._closed.append(number)
 
     def stop(self, timeout_s: float | None) -> None:
         """Send the last accesses."""
@@ -86,12 +97,19 @@ class Sampler:
         is_last = False
         while not is_last and not self._session.lost:
             is_last = self._stopping.wait(_PERIOD_S)
+            closed = len(self._closed)
             for batch in self._batches() if self._is_sampling else ():
-                with contextlib.suppress(DSMError):  # the manager has exited, or the batch is too large
-                    suspects = self._session.call(batch, RaceReport)[0].suspects
-                    lib.dsm_sampler_suspect(
-                        [(it.address, it.stride, it.end) for it in suspects], len(suspects)
-                    )
+                self._send(batch)
+            for _ in range(closed):
+                self._regions.pop(self._closed.pop(0), None)
+
+    def _send(self, batch: AccessBatch) -> None:
+        try:
+            suspects = self._session.call(batch, RaceReport)[0].suspects
+        except DSMError:  # if the manager has exited instead, no later batch arrives
+            self._limits.add(_TOO_LARGE)
+        else:
+            lib.dsm_sampler_suspect([(it.address, it.stride, it.end) for it in suspects], len(suspects))
 
     def _batches(self) -> Iterator[AccessBatch]:
         """Empty the log.  Yield at least one batch, because its answer has the suspects."""
@@ -108,6 +126,7 @@ class Sampler:
     def _parts(self) -> Iterator[SegmentPart]:
         log, first = self._log, 0
         count = lib.dsm_sampler_take(log)
+        self._limits.update(text for gap, text in _GAPS.items() if log.gaps & gap)
         accesses = np.frombuffer(ffi.buffer(log.accesses), ACCESS, log.access_count)
         is_kept = np.isin(
             accesses["site"], [it for it in set(accesses["site"].tolist()) if not self._site(it)[1]]
@@ -123,7 +142,7 @@ class Sampler:
         accesses = np.frombuffer(b"".join(it.accesses for it in parts), ACCESS)
         lines = {it: self._site(it)[0] for it in set(accesses["site"].tolist())}
         regions = {it: self._regions[it] for it in set(accesses["region"].tolist())}
-        return replace(self._empty, parts=parts, lines=lines, regions=regions)
+        return replace(self._empty, parts=parts, lines=lines, regions=regions, limits=list(self._limits))
 
     def _point(self, point: Any) -> SyncPoint:
         line = None if point.site == lib.DSM_NO_SITE else self._site(point.site)[0]

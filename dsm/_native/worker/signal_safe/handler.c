@@ -271,7 +271,10 @@ SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, ucontext_t *context
   bool is_timed = dsm_is_timing() && dsm_time_access(DSM_WAIT_ACCESS, region, address, access == ACCESS_WRITE);
   uint64_t sampled_since = dsm_is_armed(region) ? dsm_now() : 0;
   serve_fault(&fault);
-  if (sampled_since) dsm_sample_access(region, address, fault.need, context, sampled_since);
+  if (sampled_since) {
+    uint32_t reported = dsm_access_of(context) == ACCESS_UNKNOWN ? DSM_NONE : fault.need;
+    dsm_sample_access(region, address, reported, context, sampled_since);
+  }
   if (is_timed) dsm_timer_stop();
   return true;
 }

@@ -35,8 +35,8 @@ SIGNAL_SAFE static bool contains(const uint32_t *text, uint32_t length, const ch
 
 /* dsm/profiling/frames.py chooses among the recorded frames, and has the exact rule. */
 SIGNAL_SAFE static bool is_library(const uint32_t *file, uint32_t length) {
-  return contains(file, length, "-packages/") || contains(file, length, "/python3") ||
-         contains(file, length, "<frozen");
+  return contains(file, length, "-packages/") || contains(file, length, "/lib/python3") ||
+         contains(file, length, "/lib64/python3") || contains(file, length, "<frozen");
 }
 
 /* Libraries may fill only half of the sample, so that the program's frame fits below any number of theirs. */

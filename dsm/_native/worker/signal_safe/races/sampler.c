@@ -5,14 +5,11 @@
  * each page are recorded.  On a page that the checker suspects, the thread executes one instruction and the page
  * closes again, so all accesses are recorded.
  *
- * Both are paid from a credit of time, which grows while the program computes.
+ * Both are paid from a credit of time (credit.c).
  */
 #include "worker/signal_safe/races/sampler.h"
 
-#define MOST_EARLIER_NS INT64_C(500000000) /* of the time before the start that counts, as in a notebook */
-#define LEAST_RANGE_NS INT64_C(100000000)
-#define EARNING_PERIOD_NS 1000000 /* reading the processor time is a system call */
-#define SEGMENT_NS 100000         /* the checker's time for a segment */
+#define SEGMENT_NS 100000 /* the checker's time for a segment */
 /* Entering and leaving a handler cannot be timed, and is slow in some virtual machines.  So the time since the thread's
  * previous signal counts as such, up to this limit. */
 #define LONGEST_SIGNAL_NS 20000
@@ -27,13 +24,9 @@ static struct {
   uint64_t main_thread;
   _Atomic uint32_t job_barrier; /* its number; 0: not open yet */
   _Atomic bool is_armed;
-  /* Processor time of the program, and the costs of sampling: all, of this segment, and of the dearest one. */
-  _Atomic int64_t own_ns, spent_ns, segment_ns, dearest_ns;
-  _Atomic uint64_t earned_at;
-  _Atomic int64_t cpu_ns; /* the processor time without all costs, at that time */
+  _Atomic bool lacks_kinds; /* the kernel does not tell reads from writes, as under gVisor */
   /* A thread may read a suspect while it changes, and then steps on a harmless page. */
   struct dsm_suspect suspects[DSM_SUSPECTS];
-  struct sigaction previous_trap;
 } sampler;
 
 /* The addresses that the thread's current instruction has opened. */
@@ -41,47 +34,12 @@ THREAD_LOCAL struct {
   uint64_t addresses[STEPPED_PAGES];
   uint32_t count;
   uint64_t left_at; /* when the thread last left a handler of the sampler */
-} step;
-
-/* ---- credit ---- */
+} single_step;
 
 SIGNAL_SAFE static uint64_t at_most(uint64_t value, uint64_t limit) { return value < limit ? value : limit; }
 
-SIGNAL_SAFE static void earn(uint64_t now) {
-  uint64_t last = load_relaxed(&sampler.earned_at);
-  if (now < last + EARNING_PERIOD_NS || !atomic_compare_exchange_strong(&sampler.earned_at, &last, now)) return;
-  struct timespec cpu;
-  clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &cpu);
-  int64_t cpu_ns = (int64_t)cpu.tv_sec * 1000000000 + cpu.tv_nsec - load_relaxed(&sampler.spent_ns);
-  int64_t gained = cpu_ns - atomic_exchange(&sampler.cpu_ns, cpu_ns); /* costs include waits, so it can be negative */
-  if (gained > 0) add_relaxed(&sampler.own_ns, last || gained < MOST_EARLIER_NS ? gained : MOST_EARLIER_NS);
-}
-
-/* Each nanosecond of the program's own processor time earns 1.5, and allows a debt of 0.5 more.  So sampling makes a
- * long program at most three times slower.  The initial credit pays for the first phases, whatever their numbers. */
-SIGNAL_SAFE static int64_t credit(void) {
-  return LEAST_RANGE_NS + load_relaxed(&sampler.own_ns) * 3 / 2 - load_relaxed(&sampler.spent_ns);
-}
-
-SIGNAL_SAFE static int64_t most_debt(void) { return 2 * LEAST_RANGE_NS + load_relaxed(&sampler.own_ns) / 2; }
-
-/* A segment is finished on debt if possible, because a race may be anywhere in it. */
 SIGNAL_SAFE static void spend(uint64_t ns, uint64_t now) {
-  add_relaxed(&sampler.spent_ns, (int64_t)ns);
-  int64_t segment_ns = add_relaxed(&sampler.segment_ns, (int64_t)ns);
-  if (segment_ns > load_relaxed(&sampler.dearest_ns)) store_relaxed(&sampler.dearest_ns, segment_ns);
-  earn(now);
-  if (credit() < -most_debt()) store_relaxed(&sampler.is_armed, false);
-}
-
-/* Ranks must sample the same phases, without communicating.  So each phase needs a credit that follows from its number.
- * The range of these credits is several segments wide, so that small differences between ranks rarely matter. */
-static bool can_afford(uint64_t phase) {
-  int64_t range = 4 * load_relaxed(&sampler.dearest_ns), debt = most_debt();
-  range = range < LEAST_RANGE_NS ? LEAST_RANGE_NS : range > debt ? debt : range;
-  uint64_t hash = phase * UINT64_C(0x9e3779b97f4a7c15);
-  hash = (hash ^ hash >> 29) * UINT64_C(0xbf58476d1ce4e5b9);
-  return credit() >= range / 256 * (int64_t)(hash >> 56) - range / 2;
+  if (!dsm_credit_spend(ns, now)) store_relaxed(&sampler.is_armed, false);
 }
 
 /* ---- arming ---- */
@@ -115,7 +73,7 @@ SIGNAL_SAFE static void close_page_at(uint64_t address) {
 
 static void arm(void) {
   uint64_t start = dsm_now();
-  store_relaxed(&sampler.segment_ns, 0);
+  dsm_credit_begin_segment();
   store_relaxed(&sampler.is_armed, true);
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
     if (!region->is_sampled || !dsm_region_enter(region, DSM_OPEN)) continue;
@@ -127,26 +85,25 @@ static void arm(void) {
 }
 
 static void begin_segment(void) {
-  earn(dsm_now());
-  if (can_afford(dsm_phase())) {
+  if (dsm_can_afford_phase(dsm_phase())) {
     arm();
   } else {
     store_relaxed(&sampler.is_armed, false);
   }
 }
 
-/* ---- stepping ---- */
+/* ---- single steps ---- */
 
 SIGNAL_SAFE static void handle_trap(int signal, siginfo_t *info, void *context) {
   int saved = errno;
-  if (step.count || info->si_code == TRAP_TRACE) {
+  if (single_step.count || info->si_code == TRAP_TRACE) {
     dsm_set_single_step(context, false);
-    while (step.count) close_page_at(step.addresses[--step.count]);
+    while (single_step.count) close_page_at(single_step.addresses[--single_step.count]);
     uint64_t now = dsm_now();
-    spend(now - step.left_at, now);
-    step.left_at = now;
-  } else { /* the program uses this signal, so stepping ends */
-    sigaction(signal, &sampler.previous_trap, NULL);
+    spend(now - single_step.left_at, now);
+    single_step.left_at = now;
+  } else {
+    sigaction(signal, &(struct sigaction){.sa_handler = SIG_DFL}, NULL);
     raise(signal);
   }
   errno = saved;
@@ -168,10 +125,11 @@ SIGNAL_SAFE static bool is_suspect(uint64_t start, uint64_t end) {
 }
 
 /* Close the page again after the faulting instruction.  Without our handler, the trap would end the process. */
-SIGNAL_SAFE static bool try_step(uint64_t address, ucontext_t *context) {
-  if (step.count == STEPPED_PAGES || sigismember(&context->uc_sigmask, SIGTRAP) || !has_trap_handler()) return false;
+SIGNAL_SAFE static bool try_single_step(uint64_t address, ucontext_t *context) {
+  if (single_step.count == STEPPED_PAGES || sigismember(&context->uc_sigmask, SIGTRAP) || !has_trap_handler())
+    return false;
   if (!dsm_set_single_step(context, true)) return false;
-  step.addresses[step.count++] = address;
+  single_step.addresses[single_step.count++] = address;
   return true;
 }
 
@@ -190,7 +148,10 @@ SIGNAL_SAFE void dsm_sample_access(struct dsm_region *region, uint64_t address, 
   uint64_t page = (address - region->address) >> region->page_shift;
   uint64_t low = region->address + (page << region->page_shift), high = low + (UINT64_C(1) << region->page_shift);
   bool is_stepping = false;
-  if (is_granted(region, page, need)) {
+  if (need == DSM_NONE) {
+    store_relaxed(&sampler.lacks_kinds, true);
+    store_relaxed(&sampler.is_armed, false);
+  } else if (is_granted(region, page, need)) {
     struct dsm_operand operand = dsm_operand_of(context, address, need == DSM_WRITE);
     uint64_t first = operand.address > low ? operand.address : low, end = operand.address + operand.bytes;
     if (end > high) end = high;
@@ -200,11 +161,12 @@ SIGNAL_SAFE void dsm_sample_access(struct dsm_region *region, uint64_t address, 
                                       .is_write = need == DSM_WRITE,
                                       .page_shift = (uint16_t)region->page_shift};
     if (!dsm_segment_add(access)) store_relaxed(&sampler.is_armed, false);
-    is_stepping = !operand.is_string && is_suspect(low, high) && try_step(address, context);
+    is_stepping = !operand.is_string && is_suspect(low, high) && try_single_step(address, context);
   }
   uint64_t now = dsm_now(), ns = now - start;
-  spend((is_stepping ? ns : at_most(ns, LONGEST_FAULT_NS)) + at_most(start - step.left_at, LONGEST_SIGNAL_NS), now);
-  step.left_at = now;
+  spend((is_stepping ? ns : at_most(ns, LONGEST_FAULT_NS)) + at_most(start - single_step.left_at, LONGEST_SIGNAL_NS),
+        now);
+  single_step.left_at = now;
 }
 
 /* ---- synchronization ---- */
@@ -248,16 +210,18 @@ void dsm_sampler_after_call(uint32_t op, uint32_t object, uint64_t c, bool has_s
 int dsm_sampler_start(void) {
   int result = dsm_segments_open();
   if (result < 0) return result;
-  if (!has_trap_handler()) {
-    struct sigaction action = {.sa_sigaction = handle_trap, .sa_flags = SA_SIGINFO | SA_ONSTACK | SA_RESTART};
+  struct sigaction action;
+  sigaction(SIGTRAP, NULL, &action);
+  if (action.sa_handler == SIG_DFL && dsm_set_single_step(&(ucontext_t){0}, false)) {
+    action = (struct sigaction){.sa_sigaction = handle_trap, .sa_flags = SA_SIGINFO | SA_ONSTACK | SA_RESTART};
     sigfillset(&action.sa_mask);
-    sigaction(SIGTRAP, &action, &sampler.previous_trap);
+    sigaction(SIGTRAP, &action, NULL);
   }
   sampler.main_thread = (uint64_t)getpid();
   memset(sampler.suspects, 0, sizeof sampler.suspects);
   store_relaxed(&sampler.job_barrier, 0);
   store_relaxed(&sampler.is_armed, true);
-  earn(dsm_now());
+  dsm_credit_earn(dsm_now());
   dsm_is_sampling = true;
   return 0;
 }
@@ -266,8 +230,6 @@ void dsm_sampler_stop(void) {
   dsm_is_sampling = false;
   store_relaxed(&sampler.is_armed, false);
 }
-
-int dsm_sampler_can_step(void) { return has_trap_handler() && dsm_set_single_step(&(ucontext_t){0}, false); }
 
 void dsm_sampler_job_barrier(uint32_t object) { store_relaxed(&sampler.job_barrier, object); }
 
@@ -284,6 +246,8 @@ uint32_t dsm_sampler_take(struct dsm_access_log *out) {
   dsm_block_signals(&mask);
   uint32_t count = dsm_segments_take(out);
   dsm_restore_signals(&mask);
+  if (!has_trap_handler()) out->gaps |= DSM_GAP_SINGLE_STEP;
+  if (load_relaxed(&sampler.lacks_kinds)) out->gaps |= DSM_GAP_KINDS;
   return count;
 }
 
@@ -291,10 +255,9 @@ void dsm_sampler_suspect(const struct dsm_suspect *suspects, uint32_t count) {
   sigset_t mask;
   dsm_block_signals(&mask);
   for (uint32_t i = 0; i < DSM_SUSPECTS; i++) sampler.suspects[i] = i < count ? suspects[i] : (struct dsm_suspect){0};
-  earn(dsm_now());
   if (load_relaxed(&sampler.is_armed)) {
     for (uint32_t i = 0; i < count; i++) close_page_at(suspects[i].address);
-  } else if (dsm_is_sampling && credit() > load_relaxed(&sampler.dearest_ns) + LEAST_RANGE_NS) { /* in a long segment */
+  } else if (dsm_is_sampling && dsm_can_afford_more()) { /* in a long segment */
     arm();
   }
   dsm_restore_signals(&mask);

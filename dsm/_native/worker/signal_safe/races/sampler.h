@@ -28,13 +28,24 @@ void dsm_segment_depart(bool has_passed);
 uint64_t dsm_phase(void); /* the number of barriers that this rank has passed */
 uint32_t dsm_segments_take(struct dsm_access_log *out);
 
+/* ---- credit.c ---- */
+
+SIGNAL_SAFE void dsm_credit_earn(uint64_t now);
+void dsm_credit_begin_segment(void);
+/* False if sampling must pause. */
+SIGNAL_SAFE bool dsm_credit_spend(uint64_t ns, uint64_t now);
+/* Whether to sample a segment from its start, and whether to resume in the middle of one. */
+bool dsm_can_afford_phase(uint64_t phase);
+bool dsm_can_afford_more(void);
+
 /* ---- sampler.c ---- */
 
 extern bool dsm_is_sampling;
 
 /* True if a fault in this region must map no more than its own access needs. */
 SIGNAL_SAFE bool dsm_is_armed(const struct dsm_region *region);
-/* Call this at the end of a fault in an armed region, which began at `start`. */
+/* Call this at the end of a fault in an armed region, which began at `start`.  `need` is DSM_NONE if the kernel
+ * has not reported it. */
 SIGNAL_SAFE void dsm_sample_access(struct dsm_region *region, uint64_t address, uint32_t need, ucontext_t *context,
                                    uint64_t start);
 /* While dsm_is_sampling, call these around each call.  `c` is its third operand. */

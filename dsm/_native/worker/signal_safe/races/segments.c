@@ -23,6 +23,8 @@ static struct {
   uint64_t arrived_at; /* the time, while the main thread is at the job's barrier; otherwise 0 */
   uint64_t hashes[SITES];
   struct dsm_sample *stacks; /* by site */
+  struct dsm_sample stack;   /* of the thread that has the lock */
+  bool lacks_sites;
 } state;
 
 SIGNAL_SAFE static void lock(void) {
@@ -46,16 +48,21 @@ int dsm_segments_open(void) {
 
 /* ---- sites ---- */
 
+/* Files and lines identify a stack, because new code may reuse the addresses of old code, as in a notebook. */
 SIGNAL_SAFE static uint32_t current_site(void) {
-  uint64_t hash = dsm_hash_stack() | 1;
+  dsm_record_stack(&state.stack);
+  uint64_t hash = 1;
+  for (uint32_t i = 0; i < state.stack.words; i++) hash = (hash + state.stack.stack[i]) * 0x9e3779b97f4a7c15;
+  hash |= 1;
   for (uint32_t i = 0; i < SITE_PROBES; i++) {
     uint32_t site = ((hash >> 32) + i) % SITES;
     if (!state.hashes[site]) {
       state.hashes[site] = hash;
-      dsm_record_stack(&state.stacks[site]);
+      state.stacks[site] = state.stack;
     }
     if (state.hashes[site] == hash) return site;
   }
+  state.lacks_sites = true;
   return DSM_NO_SITE;
 }
 
@@ -151,6 +158,7 @@ uint32_t dsm_segments_take(struct dsm_access_log *out) {
   struct dsm_access_log *log = state.log;
   lock();
   log_current(earliest_release(DSM_NO_SITE));
+  out->gaps = state.lacks_sites * DSM_GAP_SITES | !state.is_phase_known * DSM_GAP_STAMPS;
   out->access_count = log->access_count;
   out->segment_count = log->segment_count;
   memcpy(out->accesses, log->accesses, log->access_count * sizeof *log->accesses);
