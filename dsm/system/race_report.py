@@ -19,8 +19,8 @@ _ADVICE = (
     "sending and node.acquire() after receiving"
 )
 _NOTHING = (
-    "nothing to check for races: no two ranks used shared arrays. To check heaps, pools or task engines, use "
-    'consistency="release" and several nodes'
+    "nothing to check for races: no two ranks used sequential or release arrays. To check heaps, pools or "
+    'task engines, use consistency="release" and several nodes'
 )
 _INEXACT = (
     ". If a race names no synchronization, its lines are each rank's first write to the page, and the racing "

@@ -280,3 +280,30 @@ def test_release_arrays_can_be_sampled_only(check, monkeypatch):
     assert done.stderr == "dsm run: no race found in a sample of the accesses of 2 ranks\n"
     done = check(f"meet = int\nnode.array('hits', 1)[0] = rank\n{code}", "--consistency", "release")
     assert {it.split("'")[1] for it in races_in(done)} == {"old", "new", "hits"}
+
+
+@can_step
+def test_a_few_fast_steps_are_enough_for_a_small_array(check):
+    done = check("""
+w = node.array("w", 150)
+node.barrier()  # before the loop
+for step in range(3):
+    w[node.part(150)] = step
+    total = w[::-1].sum()
+    node.barrier()
+""")
+    (lines,) = races_in(done).values()
+    assert lines[-1] == "a barrier is missing between two synchronizations: node.barrier()"
+
+
+def test_a_lock_stays_cached_without_the_check_of_all_writes(check):
+    done = check("""
+a, lock = node.array("a", 1), node.lock("l")
+node.barrier()
+for _ in range(20_000):
+    with lock:
+        a[0] += 1
+print(node.statistics().pages_in)
+""")
+    assert_clean(done)
+    assert max(map(int, done.stdout.split())) < 10_000

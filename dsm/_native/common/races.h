@@ -80,6 +80,7 @@ uint32_t dsm_write_log_take(struct dsm_write_log *log, uint32_t *out);
 /* The worker. */
 int dsm_worker_checks_races(void);
 void dsm_region_log_writes(uint32_t number);
+int dsm_worker_logs_writes(void); /* true once it has done so for any region */
 /* If this process exits with status 0, exit with `status` instead (linger.c). */
 int dsm_fail_at_exit(int status);
 
@@ -89,6 +90,7 @@ enum {
   DSM_LOGGED_ACCESSES = 32768,
   DSM_LOGGED_SEGMENTS = 512,
   DSM_SUSPECTS = 8,
+  DSM_UNKNOWN_SITE = 65534,
   DSM_NO_SITE = 65535,
   DSM_NO_STAMP = -1
 };

@@ -108,7 +108,7 @@ int dsm_lock_release(uint32_t number, uint64_t token) {
     if (dsm_is_sampling) dsm_sampler_after_call(DSM_OP_LOCK_RELEASE, number, 0, true);
     return 1;
   }
-  if (dsm_worker_checks_races() || dsm_call_post(DSM_OP_LOCK_RELEASE, number, token, 0, 0) != 0) return 0;
+  if (dsm_worker_logs_writes() || dsm_call_post(DSM_OP_LOCK_RELEASE, number, token, 0, 0) != 0) return 0;
   last_release.number = number;
   last_release.time = dsm_now();
   return 1;

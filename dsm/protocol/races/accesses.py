@@ -33,6 +33,8 @@ class _Found:
     conflict: Conflict
     #: They may still be open, so their ends are read only for the report.
     segments: tuple[Segment, Segment]
+    #: A loop's first step begins at a barrier before the loop, so the report prefers the second step.
+    has_recurred: bool = False
 
 
 class AccessChecker:
@@ -94,13 +96,14 @@ class AccessChecker:
             if info.options.is_home_based and is_between_nodes and not authors[1].is_read:
                 continue  # the check of all changes finds it
             span = int(low[at]) - info.address, int(high[group].max()) - info.address
+            conflict, segments = Conflict(*span, authors), (first.segment, second.segment)
             if known := self._found.get(key):
-                span = min(span[0], known.conflict.first), max(span[1], known.conflict.last)
-                if span[0] == known.conflict.first:
-                    known.conflict = known.conflict._replace(last=span[1])
-                    continue
-            if known or len(self._found) <= MAX_RACES:
-                self._found[key] = _Found(info, Conflict(*span, authors), (first.segment, second.segment))
+                lowest = min(known.conflict, conflict, key=lambda it: it.first)
+                known.conflict = lowest._replace(last=max(known.conflict.last, conflict.last))
+                if not known.has_recurred and set(segments).isdisjoint(known.segments):
+                    known.segments, known.has_recurred = segments, True
+            elif len(self._found) <= MAX_RACES:
+                self._found[key] = _Found(info, conflict, segments)
 
     def _suspect(self, one: Sample, other: Sample, ours: Accesses, theirs: Accesses) -> None:
         """The arguments have the lowest access to each page.  The higher one is where two parts meet."""
@@ -153,7 +156,8 @@ def _author(sample: Sample, access: np.void) -> Author:
 
 
 def _race(found: _Found) -> Race:
-    """Both segments lack the barrier, so name the ends of the one with more known lines."""
-    ends = [(it.acquire.line, it.release.line) for it in found.segments]
+    """Both segments lack the barrier.  Name the one with more known lines, or that of the lower rank."""
+    segments = sorted(found.segments, key=lambda it: it.history.rank)
+    ends = [(it.acquire.line, it.release.line) for it in segments]
     between = max(ends, key=lambda lines: sum(bool(it and it[0]) for it in lines))
     return describe(found.info, found.conflict, between)

@@ -58,7 +58,7 @@ class AccessSampler:
         #: The sampled regions, by number.
         self._regions: dict[int, RegionInfo] = {}
         #: Site -> its line, and whether dsm itself accesses memory there.
-        self._sites: dict[int, tuple[Line, bool]] = {}
+        self._sites: dict[int, tuple[Line, bool]] = {lib.DSM_UNKNOWN_SITE: (("", 0), False)}
         self._stopping = threading.Event()
         self._pid = os.getpid()
         #: Regions that were closed.  The log may still have accesses to them.

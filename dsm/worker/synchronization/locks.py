@@ -317,7 +317,7 @@ class RobustLock(SyncHandle):
 
 def _awaits_unlocks() -> bool:
     """Whether backups must confirm an unlock, or the race check must tell later writes from earlier ones."""
-    return bool(_native.lib.dsm_worker_replicated() or _native.lib.dsm_worker_checks_races())
+    return bool(_native.lib.dsm_worker_replicated() or _native.lib.dsm_worker_logs_writes())
 
 
 @public

@@ -15,6 +15,10 @@
 #define LONGEST_SIGNAL_NS 20000
 #define LONGEST_FAULT_NS 100000 /* the program would have had a longer wait without the sampler, too */
 
+/* A short program would end before the checker names suspects.  So its first accesses all count as suspicious. */
+#define FIRST_SINGLE_STEPS 8192
+#define FIRST_SINGLE_STEPS_OF_SEGMENT 512
+
 #define CLOSED_RUN_PAGES 4096 /* most pages locked at the same time */
 #define STEPPED_PAGES 4       /* of one instruction; further ones stay open */
 
@@ -24,7 +28,8 @@ static struct {
   uint64_t main_thread;
   _Atomic uint32_t job_barrier; /* its number; 0: not open yet */
   _Atomic bool is_armed;
-  _Atomic bool lacks_kinds; /* the kernel does not tell reads from writes, as under gVisor */
+  _Atomic bool lacks_kinds;                     /* the kernel does not tell reads from writes, as under gVisor */
+  _Atomic int32_t first_steps, first_steps_end; /* how many there have been, and the limit in this segment */
   /* A thread may read a suspect while it changes, and then steps on a harmless page. */
   struct dsm_suspect suspects[DSM_SUSPECTS];
 } sampler;
@@ -71,9 +76,15 @@ SIGNAL_SAFE static void close_page_at(uint64_t address) {
   dsm_region_leave(region);
 }
 
+static void allow_first_steps(void) {
+  int32_t end = load_relaxed(&sampler.first_steps) + FIRST_SINGLE_STEPS_OF_SEGMENT;
+  store_relaxed(&sampler.first_steps_end, end < FIRST_SINGLE_STEPS ? end : FIRST_SINGLE_STEPS);
+}
+
 static void arm(void) {
   uint64_t start = dsm_now();
   dsm_credit_begin_segment();
+  allow_first_steps();
   store_relaxed(&sampler.is_armed, true);
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
     if (!region->is_sampled || !dsm_region_enter(region, DSM_OPEN)) continue;
@@ -86,6 +97,7 @@ static void arm(void) {
 
 static void begin_segment(void) {
   if (dsm_can_afford_phase(dsm_phase())) {
+    dsm_segment_name_start();
     arm();
   } else {
     store_relaxed(&sampler.is_armed, false);
@@ -121,7 +133,9 @@ SIGNAL_SAFE static bool is_suspect(uint64_t start, uint64_t end) {
     uint64_t address = it.address + skipped * it.stride;
     if (start <= address && address < end && address < it.end) return true;
   }
-  return false;
+  if (load_relaxed(&sampler.first_steps) >= load_relaxed(&sampler.first_steps_end)) return false;
+  add_relaxed(&sampler.first_steps, 1);
+  return true;
 }
 
 /* Close the page again after the faulting instruction.  Without our handler, the trap would end the process. */
@@ -221,6 +235,7 @@ int dsm_sampler_start(void) {
   memset(sampler.suspects, 0, sizeof sampler.suspects);
   store_relaxed(&sampler.job_barrier, 0);
   store_relaxed(&sampler.is_armed, true);
+  allow_first_steps();
   dsm_credit_earn(dsm_now());
   dsm_is_sampling = true;
   return 0;

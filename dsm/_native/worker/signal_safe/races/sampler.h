@@ -22,6 +22,7 @@ int dsm_segments_open(void);
 SIGNAL_SAFE bool dsm_segment_add(struct dsm_access access);
 void dsm_segment_release(void);
 void dsm_segment_acquire(void);
+void dsm_segment_name_start(void); /* by the calling line */
 /* The main thread arrives at the job's barrier, and leaves it. */
 void dsm_segment_arrive(void);
 void dsm_segment_depart(bool has_passed);

@@ -63,7 +63,7 @@ SIGNAL_SAFE static uint32_t current_site(void) {
     if (state.hashes[site] == hash) return site;
   }
   state.lacks_sites = true;
-  return DSM_NO_SITE;
+  return DSM_UNKNOWN_SITE;
 }
 
 const struct dsm_sample *dsm_site_stack(uint32_t site) { return &state.stacks[site % SITES]; }
@@ -75,7 +75,7 @@ SIGNAL_SAFE bool dsm_segment_add(struct dsm_access access) {
   lock();
   /* The current segment needs an entry once it ends. */
   bool has_room = log->access_count < DSM_LOGGED_ACCESSES && log->segment_count < DSM_LOGGED_SEGMENTS;
-  if (has_room && (access.site = current_site()) != DSM_NO_SITE) {
+  if (has_room && (access.site = current_site()) != DSM_UNKNOWN_SITE) {
     log->accesses[log->access_count++] = access;
     state.is_current_used = true;
   }
@@ -112,20 +112,27 @@ static void note_acquire(uint64_t value, uint32_t site) {
   *last = (struct dsm_sync_point){stamp(value), dsm_now(), site};
 }
 
+/* Finding a site takes longer than a cached lock, so such calls have one only next to a sampled segment. */
+static uint32_t site_if_used(void) { return state.is_current_used ? current_site() : DSM_UNKNOWN_SITE; }
+
 void dsm_segment_release(void) {
   lock();
-  uint32_t site = current_site();
-  end_segment(earliest_release(site));
-  state.current.acquire.site = site; /* the report names where the segment begins */
+  end_segment(earliest_release(site_if_used()));
+  state.current.acquire.site = DSM_UNKNOWN_SITE; /* the report names where the segment begins */
   unlock();
 }
 
 /* While the main thread is at the barrier, other ranks may be in the next phase already. */
 void dsm_segment_acquire(void) {
   lock();
-  uint32_t site = current_site();
-  end_segment(earliest_release(site));
-  note_acquire(2 * (state.phase + !!state.arrived_at) + 1, site);
+  end_segment(earliest_release(site_if_used()));
+  note_acquire(2 * (state.phase + !!state.arrived_at) + 1, DSM_UNKNOWN_SITE);
+  unlock();
+}
+
+void dsm_segment_name_start(void) {
+  lock();
+  if (state.current.acquire.site == DSM_UNKNOWN_SITE) state.current.acquire.site = current_site();
   unlock();
 }
 

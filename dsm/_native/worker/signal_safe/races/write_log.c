@@ -20,11 +20,16 @@
 
 int dsm_worker_checks_races(void) { return dsm_worker_runs() && dsm_worker.control_block->writes.is_on; }
 
+static _Atomic bool has_logged_region;
+
+int dsm_worker_logs_writes(void) { return load_relaxed(&has_logged_region); }
+
 void dsm_region_log_writes(uint32_t number) {
   sigset_t old;
   dsm_lock(&old);
   struct dsm_region *region = dsm_registry_number(number);
   if (region) region->logs_writes = true;
+  store_relaxed(&has_logged_region, true);
   dsm_unlock(&old);
 }
 
