@@ -85,7 +85,7 @@ _LAZY = {
     "dsm.starter": ["start"],
     "dsm.store.objects.data_object": ["DataObject", "ObjectDifference"],
     "dsm.store.objects.handles": ["ObjectHandle"],
-    "dsm.store.objects.pools": ["ObjectPool", "ObjectPoolUsage", "Registration"],
+    "dsm.store.objects.pools": ["ObjectPool", "Registration"],
     "dsm.store.pages.asynchronous": ["AsyncPageLock", "AsyncTransaction", "AsyncVersionedPages"],
     "dsm.store.pages.blocking": ["PageLock", "Transaction", "VersionedPages"],
     "dsm.store.pages.steps": ["TableInfo"],
@@ -120,7 +120,6 @@ if TYPE_CHECKING:
     from dsm.store.objects.data_object import ObjectDifference as ObjectDifference
     from dsm.store.objects.handles import ObjectHandle as ObjectHandle
     from dsm.store.objects.pools import ObjectPool as ObjectPool
-    from dsm.store.objects.pools import ObjectPoolUsage as ObjectPoolUsage
     from dsm.store.objects.pools import Registration as Registration
     from dsm.store.pages.asynchronous import AsyncPageLock as AsyncPageLock
     from dsm.store.pages.asynchronous import AsyncTransaction as AsyncTransaction

@@ -45,5 +45,5 @@ for size in SIZES:
 
 usage = pool.info()
 print(f"rank {comm.rank}: {len(SIZES)} objects, registrations: {usage.registrations}", flush=True)
-pool.close()  # detaches the extents, which must precede the end of the window
+pool.close()  # detach the extents before freeing the window
 window.Free()

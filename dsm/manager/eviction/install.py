@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dsm.manager.core import Core
-from dsm.manager.eviction.fixed_frames import FixedFrames
 from dsm.manager.eviction.memory_limit import MemoryWatch
+from dsm.manager.eviction.registered_frames import RegisteredFrames
 from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.waiters import SLOT_BITS
@@ -18,7 +18,7 @@ def install_eviction(core: Core, pages: PageDriver) -> tuple[ResidencyDriver, Me
     core.loop.before_wait.insert(0, residency.renew_allowance)  # the hand-over of pages may use it
     memory = MemoryWatch(residency.memory_limit, core.members, sessions.workers, call_later)
     memory.on_sample.subscribe(residency.evictor.pressure.sample)
-    FixedFrames(core, pages, residency.evictor)
+    RegisteredFrames(core, pages, residency.evictor)
     offers = residency.evictor.offers
     core.inbox.families[Family.ROOM] = offers.receive
     core.peering.on_connected.subscribe(offers.link_opened)

@@ -415,7 +415,9 @@ class ResidencyDriver:
             if len(pins) > _NAMED_PINS:
                 names.append(f"{len(pins) - _NAMED_PINS} more")
             causes.append(f"pins keep {show_bytes(sum(map(self.evictor.size, kept)))} ({', '.join(names)})")
-            advice = f"Release pins, {'or ' if pages.spill else ''}{advice.lower()}"
+            is_registered = any(it.frames.registering_workers for it in self._gated.values())
+            remedy = "Release pins, close registered pools" if is_registered else "Release pins"
+            advice = f"{remedy}, {'or ' if pages.spill else ''}{advice.lower()}"
         if backups := pages.backup_bytes:
             causes.append(f"backups take {show_bytes(backups)}")
         if budget.batches:

@@ -84,7 +84,7 @@ class RegionSections:
 
     def pins(self) -> list[tuple[int, int]]:
         """Return the pinned, locked and registered ranges as (page, count)."""
-        if self.frames.registrations:
+        if self.frames.registering_workers:
             return [(0, self.frames.region.pages)]
         runs = [(page, end - page) for page, end, _ in self.region.pins]
         return [*runs, (0, self.locked)] if self.locked else runs

@@ -108,7 +108,7 @@ class Frames:
         #: True if scans may ask for huge pages (`RegionSections.allow_huge_pages`).
         self.allows_huge = False
         #: The number of workers that have registered the frames with a device.  No frame is freed meanwhile.
-        self.registrations = 0
+        self.registering_workers = 0
         #: Lets C refer to this object.
         self.handle: object = None
         #: How often the frames of a slab were copied to other memory or to the disk.
@@ -439,7 +439,7 @@ class Frames:
         Returns False if the caller must call it again, because there is more to free (`freeing`), or a socket
         or device is still using the frames.
         """
-        if self.registrations:
+        if self.registering_workers:
             return False
         if self.source:
             self.source.close()
@@ -504,7 +504,7 @@ class Frames:
             low += -low % SLAB_BYTES
         if high % SLAB_BYTES and self.may_be_huge(high // self.page_size):
             high -= high % SLAB_BYTES
-        if low >= high or self.registrations:
+        if low >= high or self.registering_workers:
             return
         punch(self.memory_fd, low, high)
         self.is_shed[low // self.page_size : high // self.page_size] = False

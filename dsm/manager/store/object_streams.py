@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import socket
 
+import numpy as np
+
 from dsm.base.limits import OBJECT_PIECE_BYTES, STORE_TIMEOUT_S
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.engine import Engine
@@ -75,5 +77,7 @@ class ObjectStream:
         count = -(-(skip + size) // frames.page_size)
         if not size or region.table.states[page : page + count].tobytes().strip(_VALID):
             return False
+        if region.pins and region.pinned(np.arange(page, page + count), write=True).any():
+            return False  # a device may be writing, so the reader must wait for the pages
         self._sent += self._sock.send(frames.view(page, count)[skip : skip + size])
         return True

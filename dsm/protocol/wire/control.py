@@ -139,14 +139,14 @@ class CloseRegion(msgspec.Struct, frozen=True, tag=True):
     region: int
 
 
-class FixFrames(msgspec.Struct, frozen=True, tag=True):
-    """Keep a pinned region's frames in place until the worker unfixes them or leaves.  Answer: `Done`."""
+class RegisterFrames(msgspec.Struct, frozen=True, tag=True):
+    """Keep a pinned region's frames in place until this worker undoes that or leaves.  Answer: `Done`."""
 
     region: int
 
 
-class UnfixFrames(msgspec.Struct, frozen=True, tag=True):
-    """Undo this worker's `FixFrames`, if there was one.  Answer: `Done`."""
+class DeregisterFrames(msgspec.Struct, frozen=True, tag=True):
+    """Undo this worker's `RegisterFrames`, if there was one.  Answer: `Done`."""
 
     region: int
 
@@ -425,7 +425,8 @@ Request = (
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenStore
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
     | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
-    | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses | FixFrames | UnfixFrames
+    | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses
+    | RegisterFrames | DeregisterFrames
     | StartProfile | ProfileSection | EndProfile
     | ReportRaces | AccessBatch | ObjectMembers
 )  # fmt: skip

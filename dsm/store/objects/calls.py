@@ -116,7 +116,7 @@ class CommonObjectCalls(TransferCalls[F]):
         meta, tag, meta_size
             As in `new_object`.
         pool
-            A pool whose functions register the array, until just before `cleanup`.
+            A pool with `register` and `deregister`.  The array stays registered until just before `cleanup`.
         """
         import numpy as np
 
@@ -185,10 +185,9 @@ class CommonObjectCalls(TransferCalls[F]):
             page_size=page_size,
         )  # fmt: skip
         if self._object_heaps is not None:
-            heap = self._object_heaps.heap(pool._number)  # an eager pool gets its memory now
+            self._object_heaps.heap(pool._number)  # an eager pool gets its memory now
             if functions:
-                is_eager = heap.options.kind == "eager"
-                self._object_heaps.registrations.set_functions(pool._number, functions, is_eager)
+                self._object_heaps.register_with(pool._number, functions)
         return pool
 
     # -- the name directory ------------------------------------------------------------------------------

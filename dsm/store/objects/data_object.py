@@ -322,10 +322,10 @@ class DataObject:
 
     @contextlib.contextmanager
     def registration(self, write: bool = True) -> Iterator[Registration]:
-        """Let a device access the data during a ``with`` block, which gets its `Registration`.
+        """Return a context manager in which a device may access the data.  It yields a `Registration`.
 
         The block pins the object's pages, so other nodes wait for its end and then see the device's writes.
-        All transfers must be complete by then.
+        All transfers must be complete by then.  The memory stays registered after the block.
 
         Parameters
         ----------

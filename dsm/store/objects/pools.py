@@ -49,22 +49,6 @@ class Registration(NamedTuple):
 
 
 @public
-class ObjectPoolUsage(ObjectPoolInfo):
-    """An `ObjectPoolInfo` with the registrations of this process.
-
-    Attributes
-    ----------
-    registrations
-        How often the pool's `register` function has succeeded.  Closing the pool resets this number.
-    registered_bytes
-        The size of the memory that is registered now.
-    """
-
-    registrations: int = 0
-    registered_bytes: int = 0
-
-
-@public
 class ObjectPool:
     """A named allocator for data objects; see `Node.pool`.  With an asyncio client, await its methods."""
 
@@ -84,9 +68,9 @@ class ObjectPool:
         return self._runner._object_heaps.heap(self._number)
 
     @operation
-    def info(self) -> Steps[ObjectPoolUsage]:
+    def info(self) -> Steps[ObjectPoolInfo]:
         """Return usage statistics.  Raise `ClosedError` if the pool is closed and empty."""
-        usage = msgspec.convert((yield wire.DescribePool(self._number)), ObjectPoolUsage)
+        usage = msgspec.convert((yield wire.DescribePool(self._number)), ObjectPoolInfo)
         if cluster := self._runner._object_heaps:
             usage.registrations, usage.registered_bytes = cluster.registrations.totals(self._number)
         return usage

@@ -11,7 +11,7 @@ import numpy as np
 
 from dsm import _native
 from dsm.base.limits import OBJECT_DIRECT_BYTES, OBJECT_STREAM_BYTES, OBJECT_STREAM_TIMEOUT_S
-from dsm.errors import ClosedError, PageLostError, PeerError, UnknownNameError, UsageError
+from dsm.errors import ClosedError, FullError, PageLostError, PeerError, UnknownNameError, UsageError
 from dsm.protocol.wire import control
 from dsm.protocol.wire.address import parse_address
 from dsm.protocol.wire.handshake import NONCE_BYTES, StreamHandshake
@@ -24,6 +24,7 @@ from dsm.protocol.wire.store.objects import (
     worker_proof,
 )
 from dsm.store.objects.memory import ObjectMemory
+from dsm.store.objects.pools import RegistrationFunctions
 from dsm.system.network.sockets import authenticate, limit_waits, tune
 from dsm.worker.arrays import paging
 from dsm.worker.arrays.regions import Region, RegionTable
@@ -123,6 +124,18 @@ class ObjectHeaps:
     def heap(self, number: int) -> Heap:
         """Return the heap of a pool."""
         return self._heaps.find(number)
+
+    def register_with(self, heap: int, functions: RegistrationFunctions) -> None:
+        """Register a pool's memory from now on.  An eager pool begins with the extent that it has."""
+        options = self.heap(heap).options
+        self.registrations.set_functions(heap, functions, options.kind == "eager")
+        if options.kind == "eager" and options.manager == "pooled":
+            with contextlib.suppress(FullError):  # the next object's extent is then the first
+                block, _ = self.allocate(heap, ALIGNMENT)  # this maps it
+                try:
+                    self.registrations.note_mapped(block)
+                finally:
+                    self.heap(heap)._memory.free(block.node, block.address, block.nbytes)
 
     def allocate(self, heap: int, nbytes: int) -> tuple[ObjectBlock, bool]:
         """Allocate a block; return it and whether it is fresh (already zeroed)."""

@@ -1,7 +1,7 @@
 """Registers the memory of object pools with a program's functions, as RDMA libraries need.
 
 A *registration* covers one region of a pool, or one wrapped buffer.  While it lasts, the manager keeps the
-region's frames in place (`dsm.manager.eviction.fixed_frames`).  The pages stay coherent and can move, so
+region's frames in place (`dsm.manager.eviction.registered_frames`).  The pages stay coherent and can move, so
 a device may use them only inside `Registrations.use`, which pins them.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -17,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from dsm.errors import DSMError, LimitError, NotPermittedError, UsageError
+from dsm.errors import DSMError, LimitError, NotPermittedError, PageLostError, UsageError
 from dsm.protocol.wire import control
 from dsm.protocol.wire.store.objects import ObjectBlock, ObjectRecord
 from dsm.store.objects.pools import Registration, RegistrationFunctions
@@ -25,7 +24,9 @@ from dsm.system.callbacks import Callbacks
 from dsm.system.log import logger
 from dsm.worker.arrays import paging
 from dsm.worker.arrays.regions import Region, RegionTable
+from dsm.worker.compat import c_api
 from dsm.worker.runtime.attachment import Attachment
+from dsm.worker.runtime.threads import RequestLock
 
 _Bytes = npt.NDArray[np.uint8]
 
@@ -41,9 +42,10 @@ class _Key(NamedTuple):
 class _Pool:
     functions: RegistrationFunctions
     is_eager: bool
-    #: The number of registrations so far, and of the blocks of `use` in progress.
+    #: The number of registrations so far.
     count: int = 0
-    users: int = 0
+    #: The registration that is beginning, and a token for each block of `use` in progress.
+    users: set[object] = field(default_factory=set)
     #: The memory of each registration, and the result of the program's function.
     active: dict[_Key, tuple[_Bytes, Any]] = field(default_factory=dict)
 
@@ -53,14 +55,19 @@ class Registrations:
 
     def __init__(self, attachment: Attachment, regions: RegionTable, pins: paging.PinTable) -> None:
         self._attachment, self._regions, self._pins = attachment, regions, pins
-        self.forget()
+        self._start()
         regions.on_drop.append(self._dropped)
 
     def forget(self) -> None:
-        """Start without registrations.  Those that a forked child inherits belong to its parent."""
+        """Leave the registrations to the parent after a fork.  Even a handle's destructor could end one."""
+        if self._pools:
+            c_api.keep(self._pools)
+        self._start()
+
+    def _start(self) -> None:
         self._pid = os.getpid()
         #: Guards the tables, and is held while a function of the program runs.
-        self._mutex = threading.RLock()
+        self._mutex = RequestLock()
         self._pools: dict[int, _Pool] = {}
         #: Wrapped object -> its pool and its data.
         self._wrapped: dict[int, tuple[int, _Bytes]] = {}
@@ -73,15 +80,17 @@ class Registrations:
         with self._mutex:
             if self._pools.setdefault(number, _Pool(functions, is_eager)).functions != functions:
                 raise UsageError(
-                    "cannot change the functions of the pool: this process has already passed others. Leave "
-                    "them out, or use another pool"
+                    "cannot change the functions of the pool: this process has already set different ones. "
+                    "Omit them, or use another pool"
                 )
 
     def note_mapped(self, block: ObjectBlock) -> None:
-        """Register the region of a block if its pool is eager."""
+        """Register the region of a block if its pool is eager.  A lost page need not belong to the block."""
         pool = self._pools.get(block.heap)
         if pool and pool.is_eager and block.node == self._attachment.node_id:
-            with self._mutex:
+            if _Key(False, block.region) in pool.active:
+                return
+            with self._mutex, contextlib.suppress(PageLostError):
                 if block.heap in self._pools:
                     self._register_region(pool, block.region)
 
@@ -101,18 +110,30 @@ class Registrations:
     def _pool(self, number: int | None) -> _Pool:
         if number not in self._pools:
             raise UsageError(
-                "cannot register the object: it has no open pool with functions in this process. Call "
-                "node.pool(name, register=..., deregister=...), and pass that pool when you create the object"
+                "cannot register the object: its pool is closed, or has no register function in this "
+                "process. Call node.pool(name, register=..., deregister=...), and create the object there"
             )
         return self._pools[number]
 
     def _register(self, pool: _Pool, key: _Key, memory: _Bytes) -> None:
-        if key not in pool.active:
-            pool.active[key] = memory, pool.functions.register(memory)
-            pool.count += 1
+        if not self._is_registered(pool, key):
+            try:
+                pool.users.add(key)
+                pool.active[key] = memory, pool.functions.register(memory)
+                pool.count += 1
+            finally:
+                pool.users.discard(key)
+
+    def _is_registered(self, pool: _Pool, key: _Key) -> bool:
+        if key in pool.users:
+            raise UsageError(
+                "cannot use the pool's memory while its register function is running. Use another pool in "
+                "that function and in signal handlers"
+            )
+        return key in pool.active
 
     def _register_region(self, pool: _Pool, number: int) -> None:
-        if (key := _Key(False, number)) in pool.active:
+        if self._is_registered(pool, key := _Key(False, number)):
             return
         memory = np.asarray(self._regions.get(number) or self._regions.open(number))
         with contextlib.ExitStack() as stack:
@@ -124,11 +145,11 @@ class Registrations:
                     f"--memory, or lower the pool's min_system_alloc. The cause: {error}"
                 ) from None
             try:
-                self._attachment.session.call(control.FixFrames(number), control.Done)
+                self._attachment.session.call(control.RegisterFrames(number), control.Done)
                 self._register(pool, key, memory)
             finally:
                 if key not in pool.active:
-                    self._unfix(key)
+                    self._deregister_frames(key)
 
     # -- using -------------------------------------------------------------------------------------------
 
@@ -141,8 +162,8 @@ class Registrations:
             with self._mutex:
                 pool, key = self._registered(record)
                 memory, handle = pool.active[key]
-                pool.users += 1
-                stack.callback(self._leave, pool)
+                stack.callback(pool.users.discard, token := object())
+                pool.users.add(token)
             if not key.is_wrapped:
                 stack.enter_context(self._pins.pin(data, write))
             offset = data.ctypes.data - memory.ctypes.data if data.size else 0
@@ -161,15 +182,11 @@ class Registrations:
         self._register_region(pool := self._pool(block.heap), block.region)
         return pool, _Key(False, block.region)
 
-    def _leave(self, pool: _Pool) -> None:
-        with self._mutex:
-            pool.users -= 1
-
     def totals(self, number: int) -> tuple[int, int]:
         """Return the number of a pool's registrations so far, and the bytes that are registered now."""
-        with self._mutex:
-            pool = self._pools.get(number)
-            return (pool.count, sum(len(memory) for memory, _ in pool.active.values())) if pool else (0, 0)
+        if pool := self._pools.get(number):
+            return pool.count, sum(len(memory) for memory, _ in list(pool.active.values()))
+        return 0, 0
 
     # -- ending ------------------------------------------------------------------------------------------
 
@@ -181,7 +198,7 @@ class Registrations:
 
     def _dropped(self, region: Region) -> None:
         """This runs in the thread that receives the manager's answers, which must not wait."""
-        if self._pools and region.options.heap is not None:
+        if self._pools and region.options.heap is not None and os.getpid() == self._pid:
             self._background.call(self._end_anywhere, _Key(False, region.number))
 
     def close_pool(self, number: int) -> None:
@@ -189,15 +206,15 @@ class Registrations:
         with self._mutex:
             if number in self._pools and self._pools[number].users:
                 raise UsageError(
-                    "cannot close the pool: a device may be using its memory. Leave all blocks of "
-                    "obj.registration() first"
+                    "cannot close the pool: a device may be using its memory. Exit every "
+                    "`with obj.registration()` block first"
                 )
             if pool := self._pools.pop(number, None):
                 self._end_all(pool)
 
     def close(self) -> None:
         """End all registrations, because the program is ending or its node is closing."""
-        if os.getpid() == self._pid:
+        if self._pools and os.getpid() == self._pid:
             with self._mutex:
                 while self._pools:
                     self._end_all(self._pools.popitem()[1])
@@ -219,9 +236,9 @@ class Registrations:
             except Exception:
                 logger.exception("cannot deregister %d bytes of a pool", len(found[0]))
             finally:
-                self._unfix(key)
+                self._deregister_frames(key)
 
-    def _unfix(self, key: _Key) -> None:
+    def _deregister_frames(self, key: _Key) -> None:
         if not key.is_wrapped:
             with contextlib.suppress(DSMError):  # the node is lost or closed
-                self._attachment.session.post(control.UnfixFrames(key.number))
+                self._attachment.session.post(control.DeregisterFrames(key.number))

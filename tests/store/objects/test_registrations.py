@@ -1,5 +1,6 @@
 """Pools that register their memory: when registrations begin and end, and that the frames stay in place."""
 
+import concurrent.futures
 import ctypes
 import gc
 import os
@@ -10,6 +11,7 @@ import numpy as np
 import pytest
 
 import dsm
+from dsm.base.limits import OBJECT_STREAM_BYTES
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
 
@@ -45,6 +47,7 @@ def call(cluster):
 def _churn(node, count):
     card, random = Card(), np.random.default_rng(0)
     pool, objects = card.pool(node, kind="eager", min_system_alloc="1M"), [None] * 100
+    assert len(card.active) == 1
     for place, size in zip(random.integers(100, size=count), random.integers(1, 40_000, count), strict=True):
         objects[place] = node.new_object(int(size), "u1", pool=pool)
     usage, extents = pool.info(), pool.heap.statistics().pools[0].extents
@@ -94,7 +97,7 @@ def test_a_registration_ends_with_its_extent(call, manager):
 
 def _wrap(node, kind):
     card, array, active_at_cleanup = Card(), np.zeros(9), []
-    pool = card.pool(node, kind=kind)
+    pool = card.pool(node, kind=kind, manager="direct")
     obj = node.wrap_object(array, lambda _: active_at_cleanup.append(len(card.active)), pool=pool)
     assert len(card.active) == (kind == "eager")
     with obj.registration() as place:
@@ -155,8 +158,8 @@ def _misuse(node):
         (lambda: node.pool("half", register=card.register), "Pass register and deregister"),
         (lambda: node.pool("half", register=1, deregister=2), "pass a function"),
         (lambda: node.pool(pool.name, register=print, deregister=print), "cannot change the functions"),
-        (lambda: node.new_object(1).registration().__enter__(), "no open pool with functions"),
-        (lambda: node.wrap_object(np.ones(1)).registration().__enter__(), "no open pool with functions"),
+        (lambda: node.new_object(1).registration().__enter__(), "has no register function"),
+        (lambda: node.wrap_object(np.ones(1)).registration().__enter__(), "has no register function"),
         (lambda: node.wrap_object(own.array, pool=pool), "cannot register a shared array"),
         (lambda: foreign.registration().__enter__(), "belongs to node 0"),
     ]:
@@ -167,7 +170,7 @@ def _misuse(node):
     with own.registration(), pytest.raises(dsm.UsageError, match="a device may be using"):
         pool.close()
     pool.close()
-    with pytest.raises(dsm.UsageError, match="no open pool"):
+    with pytest.raises(dsm.UsageError, match="its pool is closed"):
         own.registration().__enter__()
 
 
@@ -182,9 +185,14 @@ def test_unsafe_uses_are_refused(cluster, client):
 ENDINGS = """
 import dsm, multiprocessing, os, sys
 
+class Handle(str):
+    def __del__(self, write=os.write, getpid=os.getpid, creator=os.getpid()):
+        if self == "parent" and getpid() != creator:
+            write(1, b"destroyed by the child")
+
 def register(name):
     node = dsm.attach()
-    pool = node.pool(name, kind="eager", register=lambda memory: name, deregister=print)
+    pool = node.pool(name, kind="eager", register=lambda memory: Handle(name), deregister=print)
     return node.new_object(1, pool=pool)
 
 kept = register("parent")
@@ -259,6 +267,41 @@ def test_the_frames_stay_in_place_while_the_pages_move(limit, spills, sizes, mon
     with Cluster(nodes=2) as cluster:
         evicted = cluster.all(_crowd_out_and_return, *sizes)
     assert (evicted[0] > 0) == (limit != "0")
+
+
+def _get_during_a_transfer(node):
+    obj = node.new_object(OBJECT_STREAM_BYTES, "u1", pool=Card().pool(node)) if node.rank == 0 else None
+    handle = node.broadcast(obj and obj.handle())
+    if node.rank == 0:
+        with obj.registration():
+            node.barrier()
+            node.barrier()
+            obj.array[:] = 1
+    else:
+        node.barrier()
+        seen = np.empty(len(handle), "u1")
+        future = node.get(handle, into=seen)
+        is_early = bool(concurrent.futures.wait([future], 0.3).done)
+        node.barrier()
+        future.result()
+        assert not is_early and seen.all()
+    node.barrier()
+
+
+def test_a_large_get_waits_for_the_device(cluster):
+    cluster.all(_get_during_a_transfer)
+
+
+def _reenter(node):
+    pool = node.pool("nested", register=lambda _: obj.registration().__enter__(), deregister=print)
+    obj = node.new_object(1, pool=pool)
+    with pytest.raises(dsm.UsageError, match="while its register function is running"):
+        obj.registration().__enter__()
+    assert pool.close() == 1
+
+
+def test_a_register_function_cannot_use_its_own_memory(call):
+    call(_reenter)
 
 
 def _exceed_limit(node):

@@ -206,6 +206,9 @@ class ObjectPoolInfo(msgspec.Struct):
         The number of live objects, their bytes including headers and padding, and the most bytes so far.
     managed
         Bytes that the pool has taken from the system.
+    registrations, registered_bytes
+        Only for the process that calls `ObjectPool.info`: how often the open pool's `register` function has
+        succeeded, and the size of the memory that is registered now.
     """
 
     name: str
@@ -216,6 +219,8 @@ class ObjectPoolInfo(msgspec.Struct):
     allocated: int = 0
     peak: int = 0
     managed: int = 0
+    registrations: int = 0
+    registered_bytes: int = 0
 
 
 @public

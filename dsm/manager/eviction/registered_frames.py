@@ -17,42 +17,42 @@ from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.wire import control
 
 
-class FixedFrames:
-    """Answers `FixFrames` and `UnfixFrames`."""
+class RegisteredFrames:
+    """Answers `RegisterFrames` and `DeregisterFrames`."""
 
     def __init__(self, core: Core, pages: PageDriver, evictor: Evictor) -> None:
         self._pages = pages
         self._evictor = evictor
-        #: The frames that each worker has fixed, by region.
-        self._fixed: defaultdict[WorkerSession, dict[int, Frames]] = defaultdict(dict)
-        core.sessions.on(control.FixFrames, self._fix)
-        core.sessions.on(control.UnfixFrames, self._unfix)
+        #: The frames that each worker has registered, by region.
+        self._registered: defaultdict[WorkerSession, dict[int, Frames]] = defaultdict(dict)
+        core.sessions.on(control.RegisterFrames, self._register)
+        core.sessions.on(control.DeregisterFrames, self._deregister)
         core.sessions.on_leaving.subscribe(self._leave)
 
-    def _fix(self, session: WorkerSession, number: int, request: control.FixFrames) -> None:
+    def _register(self, session: WorkerSession, number: int, request: control.RegisterFrames) -> None:
         frames = self._pages.frames.get(request.region)
         if frames is None:
             session.fail(number, Status.CLOSED, "cannot register the memory: it was freed")
         elif frames.on_disk:
-            why = "cannot register the memory: some of it is on disk. Use an eager pool, or raise --memory"
+            why = "cannot register the memory: part of it is on disk. Raise --memory, or register it earlier"
             session.fail(number, Status.LIMIT, why)
         else:
-            if request.region not in self._fixed[session]:
-                self._fixed[session][request.region] = frames
+            if request.region not in self._registered[session]:
+                self._registered[session][request.region] = frames
                 self._count(frames, 1)
                 self._evictor.locking.add(request.region)
             session.answer(number, control.Done())
 
-    def _unfix(self, session: WorkerSession, number: int, request: control.UnfixFrames) -> None:
-        if frames := self._fixed[session].pop(request.region, None):
+    def _deregister(self, session: WorkerSession, number: int, request: control.DeregisterFrames) -> None:
+        if frames := self._registered[session].pop(request.region, None):
             self._count(frames, -1)
         session.answer(number, control.Done())
 
     def _leave(self, session: WorkerSession) -> None:
-        for frames in self._fixed.pop(session, {}).values():
+        for frames in self._registered.pop(session, {}).values():
             self._count(frames, -1)
 
     def _count(self, frames: Frames, change: int) -> None:
-        frames.registrations += change
+        frames.registering_workers += change
         if frames.region.region in self._pages.frames:
-            self._pages.set_obstacle(frames.region.region, "registered", frames.registrations > 0)
+            self._pages.set_obstacle(frames.region.region, "registered", frames.registering_workers > 0)
