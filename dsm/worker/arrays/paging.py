@@ -184,8 +184,9 @@ def rehome(array: Any, regions: RegionTable, release: Callable[[], None]) -> int
 
 
 def _fetch(
-    op: Op, pages: PageRange, write: bool, what: str, undo: Callable[[int], calls.Request] | None = None
-) -> int:
+    op: Op, pages: PageRange, write: bool, what: str, granted: Callable[[int], None] | None = None,
+    undo: Callable[[int], calls.Request] | None = None,
+) -> int:  # fmt: skip
     """Ask the manager to apply `op` to `pages`.  Errors name the node that died or did not answer."""
     peer: int | None = None
 
@@ -199,7 +200,7 @@ def _fetch(
         return _PAGE_ERRORS[Status(status)].format(peer=peer)
 
     try:
-        return calls.ask(op, *pages, int(write), what=what, undo=undo, meaning=meaning)
+        return calls.ask(op, *pages, int(write), what=what, granted=granted, undo=undo, meaning=meaning)
     except ClosedError:
         raise _closed(pages, what) from None
     except PeerError as error:
@@ -226,13 +227,15 @@ class PinTable:
 
     def __init__(self, regions: RegionTable) -> None:
         self._regions = regions
-        #: Reentrant, because a signal handler may also pin.
-        self._mutex = threading.RLock()
-        self._held: list[PageRange] = []
+        self.clear()
 
     def clear(self) -> None:
         """Forget all pins, because the node was closed or this process is a newly forked child."""
-        self._mutex, self._held = threading.RLock(), []
+        #: Reentrant, because a signal handler may also pin.
+        self._mutex = threading.RLock()
+        #: The pins that the manager has granted, and those of them whose pages have the shim's pin bit.
+        self._granted: dict[Pin, PageRange] = {}
+        self._held: dict[Pin, PageRange] = {}
 
     def pin(self, array: Any, write: bool) -> Pin:
         """Return a context manager that pins the pages of an array; see `Node.pin`."""
@@ -244,48 +247,61 @@ class PinTable:
         forbids_acquire = region is not None and region.options.consistency == "release"
         return Pin(self, array, pages, write, forbids_acquire)
 
-    def hold(self, pages: PageRange, write: bool) -> None:
-        """Fetch `pages` and keep them on this node."""
-        undo = (Op.UNPIN, *pages, int(write))
-        _fetch(Op.PIN, pages, write, f"pinning {_label(pages)}", lambda status: undo)
-        with self._mutex:
-            self._held.append(pages)
-            try:
-                _native.region_apply(*pages, True)
-                return
-            except OSError as error:
-                self._held.remove(pages)
-                reason = error
-        with contextlib.suppress(ClosedError):
-            calls.ask(Op.UNPIN, *pages, int(write), what=f"unpinning {_label(pages)}", brief=True)
-        if reason.errno == errno.ENOENT:  # the region was closed after the manager granted the pin
-            raise _unmapped(pages, f"pinning {_label(pages)}") from None
-        raise LimitError(
-            f"cannot pin {_label(pages)}: {reason.strerror}. Pin fewer pages, or raise vm.max_map_count"
-        )
+    def hold(self, pin: Pin, pages: PageRange, write: bool) -> None:
+        """Fetch `pages` and keep them on this node.  Call `release` afterwards, even if this fails."""
 
-    def release(self, pages: PageRange, write: bool) -> None:
-        """Undo one call of `hold` for the same pages."""
+        def granted(_: int) -> None:
+            self._granted[pin] = pages
+
+        def undo(_: int) -> calls.Request:
+            self._granted.pop(pin, None)
+            return Op.UNPIN, *pages, int(write)
+
+        _fetch(Op.PIN, pages, write, f"pinning {_label(pages)}", granted, undo)
+        try:
+            with self._mutex:
+                self._held[pin] = pages
+                _native.region_apply(*pages, True)
+        except FileNotFoundError:  # the region was closed after the manager granted the pin
+            raise _unmapped(pages, f"pinning {_label(pages)}") from None
+        except OSError as error:
+            if error.errno is None:  # from a signal handler
+                raise
+            raise LimitError(
+                f"cannot pin {_label(pages)}: {error.strerror}. Pin fewer pages, or raise vm.max_map_count"
+            ) from None
+
+    def release(self, pin: Pin, write: bool) -> None:
+        """Undo `hold`.  If this is interrupted, another call completes it."""
+        if (pages := self._granted.get(pin)) is None:
+            return  # it has ended, or the node was closed in the meantime
         with self._mutex:
-            if pages not in self._held:
-                return  # the node was closed in the meantime
-            self._held.remove(pages)
+            self._held.pop(pin, None)
             with contextlib.suppress(FileNotFoundError):  # the region was closed in the meantime
                 for page, count in self._uncovered(pages):
                     _native.region_apply(pages.region, page, count, False)
-                for held in list(self._held):  # a signal handler may have pinned some of them again
+                for held in list(self._held.values()):  # a signal handler may have pinned some of them again
                     if (
                         held.region == pages.region
                         and held.page < pages.page + pages.pages
                         and (pages.page < held.page + held.pages)
                     ):
                         _native.region_apply(*held, True)
-        calls.ask(Op.UNPIN, *pages, int(write), what=f"unpinning {_label(pages)}", brief=True)
+
+        def ended(_: object) -> None:
+            self._granted.pop(pin, None)
+
+        what = f"unpinning {_label(pages)}"
+        try:
+            calls.ask(Op.UNPIN, *pages, int(write), what=what, brief=True, granted=ended, undo=ended)
+        except DSMError:
+            ended(None)
+            raise
 
     def _uncovered(self, pages: PageRange) -> list[tuple[int, int]]:
         """Return the parts of `pages` that no other pin covers, as (first page, number of pages)."""
         runs, page, end = [], pages.page, pages.page + pages.pages
-        for other in sorted(held for held in self._held if held.region == pages.region):
+        for other in sorted(held for held in list(self._held.values()) if held.region == pages.region):
             if other.page > page:
                 runs.append((page, min(other.page, end) - page))
             page = max(page, other.page + other.pages)
@@ -316,10 +332,15 @@ class Pin:
         if self._holding:
             raise UsageError("cannot enter the same pin twice. Call node.pin() again to create another one")
         self._thread_pins = calls.pins.held
-        if self._pages is not None:
-            if not _native.lib.dsm_worker_lost():  # the manager cannot tell that a packed region is gone
-                check_not_stale(np.asarray(self._array), "pin")
-            self._table.hold(self._pages, self._write)
+        try:
+            if self._pages is not None:
+                if not _native.lib.dsm_worker_lost():  # the manager cannot tell that a packed region is gone
+                    check_not_stale(np.asarray(self._array), "pin")
+                self._table.hold(self, self._pages, self._write)
+        except BaseException:
+            with contextlib.suppress(DSMError, OSError):
+                self._table.release(self, self._write)
+            raise
         if self._forbids_acquire:
             self._thread_pins |= {self}  # no call, so Ctrl-C cannot interrupt it
         self._holding = True
@@ -327,6 +348,8 @@ class Pin:
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._holding = False
-        self._thread_pins.discard(self)
-        if self._pages is not None:
-            self._table.release(self._pages, self._write)
+        self._thread_pins -= {self}
+        try:
+            self._table.release(self, self._write)
+        finally:
+            self._table.release(self, self._write)  # after Ctrl-C, other nodes would wait for the pages
