@@ -16,6 +16,11 @@ from dsm.manager.storage.frames import Frames
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.wire import control
 
+_ON_DISK = (
+    "cannot register the memory: part of it is on disk. Raise --memory, or try again a few seconds after the "
+    "node has stopped evicting"
+)
+
 
 class RegisteredFrames:
     """Answers `RegisterFrames` and `DeregisterFrames`."""
@@ -34,8 +39,7 @@ class RegisteredFrames:
         if frames is None:
             session.fail(number, Status.CLOSED, "cannot register the memory: it was freed")
         elif frames.on_disk:
-            why = "cannot register the memory: part of it is on disk. Raise --memory, or register it earlier"
-            session.fail(number, Status.LIMIT, why)
+            session.fail(number, Status.LIMIT, _ON_DISK)
         else:
             if request.region not in self._registered[session]:
                 self._registered[session][request.region] = frames

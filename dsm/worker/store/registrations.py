@@ -96,7 +96,7 @@ class Registrations:
 
     def wrap(self, number: int, wrapped: int, data: memoryview) -> None:
         """Add a wrapped object to a pool, until `unwrap`."""
-        memory = np.asarray(data)
+        memory = np.asarray(data) if len(data) else np.zeros(1, np.uint8)  # libraries refuse empty ranges
         if paging.region_of(memory, self._regions):
             raise UsageError(
                 "cannot register a shared array: dsm may move its pages. Copy it into an object of the pool"
@@ -141,9 +141,9 @@ class Registrations:
                 stack.enter_context(self._pins.pin(memory, True))  # the kernel needs access to all pages
             except LimitError as error:
                 raise LimitError(
-                    f"cannot register {len(memory)} bytes of the pool, which must stay in memory. Raise "
-                    f"--memory, or lower the pool's min_system_alloc. The cause: {error}"
-                ) from None
+                    f"cannot register {len(memory)} more bytes, which must stay in memory: the node has no "
+                    "room. Raise --memory, close other registered pools, or use smaller extents"
+                ) from error
             try:
                 self._attachment.session.call(control.RegisterFrames(number), control.Done)
                 self._register(pool, key, memory)
@@ -158,16 +158,18 @@ class Registrations:
         """Let a device access the `data` of an object; see `DataObject.registration`."""
         if write and not data.flags.writeable:
             raise NotPermittedError("cannot let a device write to read-only memory. Pass write=False")
-        with contextlib.ExitStack() as stack:
+        token, pool = object(), None
+        try:
             with self._mutex:
                 pool, key = self._registered(record)
                 memory, handle = pool.active[key]
-                stack.callback(pool.users.discard, token := object())
                 pool.users.add(token)
-            if not key.is_wrapped:
-                stack.enter_context(self._pins.pin(data, write))
             offset = data.ctypes.data - memory.ctypes.data if data.size else 0
-            yield Registration(handle, offset, memory.ctypes.data + offset, data.size)
+            with contextlib.nullcontext() if key.is_wrapped else self._pins.pin(data, write):
+                yield Registration(handle, offset, memory.ctypes.data + offset, data.size)
+        finally:
+            if pool:
+                pool.users.discard(token)
 
     def _registered(self, record: ObjectRecord) -> tuple[_Pool, _Key]:
         if (block := record.block) is None:
