@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import uuid
 import warnings
-from collections.abc import Callable, Container, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable, Container
+from contextlib import AbstractContextManager, ContextDecorator, suppress
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
 
 import numpy as np
@@ -97,6 +97,19 @@ _CHOICES = {"consistency": CONSISTENCIES, "home": PLACEMENTS, "align": ("rows",)
 def _choices(**given: object) -> dict[str, Any]:
     """Return the named choices of a new region in their standard spelling."""
     return {name: spelled(value, _CHOICES[name]) for name, value in given.items()}
+
+
+class _ProfileSection(ContextDecorator):
+    """The result of `Node.profile`.  It has no state, so a program may enter it any number of times."""
+
+    def __init__(self, count: Callable[[int], None]) -> None:
+        self._count = count
+
+    def __enter__(self) -> None:
+        self._count(1)
+
+    def __exit__(self, *_: object) -> None:
+        self._count(-1)
 
 
 @public
@@ -1302,8 +1315,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         reply, _ = self._attachment.session.call(control.GetStatistics(), control.NodeCounters)
         return statistics_module.statistics_of(reply.values, reply.latency_ns_log2)
 
-    @contextmanager
-    def profile(self) -> Iterator[None]:
+    def profile(self) -> AbstractContextManager[None]:
         """Return a context manager that limits the job's profile to its block.
 
         The profile then leaves out everything else, such as reading the input or compiling.  It adds up all
@@ -1318,11 +1330,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         ...     for _ in range(100):
         ...         step()
         """
-        self._count_profile_section(1)
-        try:
-            yield
-        finally:
-            self._count_profile_section(-1)
+        return _ProfileSection(self._count_profile_section)
 
     def _count_profile_section(self, change: int) -> None:
         if self._is_serial and self._attachment.is_profiled:

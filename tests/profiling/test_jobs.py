@@ -167,10 +167,11 @@ def test_a_profile_covers_only_its_sections(profile):
         a[node.part(a)] = 1
         node.barrier()  # outside
         a.sum()  # outside
+        section = node.profile()
         for _ in range(2):
             time.sleep(0.5)  # outside
-            with node.profile():
-                with node.profile():
+            with section:
+                with section:
                     node.barrier()  # nested
                 with lock:
                     pass
