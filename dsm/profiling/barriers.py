@@ -7,6 +7,7 @@ difference is *induced* by the site that blocked it.  The rest is due to a late 
 
 from __future__ import annotations
 
+import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -17,9 +18,11 @@ from dsm.profiling.model import Diagnosis
 from dsm.protocol.wire.monitoring.profile import KEY_BITS, SampledRound, Site
 
 _BALANCE = "divide the work evenly, or into small node.tasks()"
-_VARYING = Diagnosis("late rank", "waiting for the slowest rank, which varies", _BALANCE)
+_VARYING = Diagnosis("late rank", "waiting for the slowest rank, which varies")
 _REACH = "check that every rank reaches this barrier"
 _MAX_NAMED_RANKS = 4
+#: If one of two ranks computes this many times as long as the other, a tenth of their time is lost.
+_UNEVEN = 1.25
 #: A rare round lasts at least this long, which is also the first part in which a long wait is logged.
 _RARE_S = 0.01
 #: A closing barrier ends after this share of the job.
@@ -122,7 +125,7 @@ class BarrierAnalysis:
         others = len(self._waited_s[cost.site.target]) - 1
         induced_s = {site: min(it, others * self._job.sites[site].seconds) for site, it in induced_s.items()}
         if is_typical:
-            diagnosis = self._explain_delays(pairs, delays)
+            diagnosis = self._explain_delays(cost.site, pairs, delays)
         else:
             diagnosis = self._explain_rare(cost.site, self._waited_s[cost.site.target])
         if self._is_closing(cost):
@@ -165,7 +168,7 @@ class BarrierAnalysis:
                 yield own, last
 
     def _explain_delays(
-        self, pairs: list[tuple[SampledRound, _Arrival]], delays: dict[int, float]
+        self, site: Site, pairs: list[tuple[SampledRound, _Arrival]], delays: dict[int, float]
     ) -> Diagnosis:
         rank = max(delays, key=delays.__getitem__)
         lasts = Counter({own.key: last.rank for own, last in pairs}.values())
@@ -173,14 +176,33 @@ class BarrierAnalysis:
         if delays[rank] < (0.7 if often > 2 / 3 else 0.9) * sum(delays.values()):
             return _VARYING
         detail = f", the last in {100 * often:.0f} % of the rounds" if lasts.total() > 1 else ""
-        return self._blame(rank, detail, _BALANCE)
+        is_uneven = often > 2 / 3 and self._computes_more(rank, site)
+        return self._blame(rank, detail, _BALANCE if is_uneven else "")
+
+    def _computes_more(self, rank: int, site: Site) -> bool:
+        """Return whether a rank clearly has more work than the average other party of a barrier.
+
+        Equal work takes longer on a rank that waits for a processor, or that maps and first reads the pages
+        for which it has waited.  So the difference must exceed these waits.
+        """
+        computing_s = dict.fromkeys(self._waited_s[site.target], 0.0)
+        doubtful_s = sum(
+            it.runnable_s for each in self._job.recordings for it in each.ranks if it.rank == rank
+        )
+        for (_, party), seconds in self._job.ranks.items():
+            if party in computing_s:
+                computing_s[party] += seconds["computing"]
+            if party == rank:
+                doubtful_s += seconds["pages"]
+        own_s = computing_s.pop(rank, 0.0)
+        return own_s - doubtful_s > _UNEVEN * statistics.fmean(computing_s.values())
 
     def _explain_rare(self, site: Site, waited_s: dict[int, float]) -> Diagnosis:
         """Blame the rank that has waited clearly least."""
         (least_s, rank), (second_s, _), *_ = sorted(
             (waited_s.get(it, 0), it) for it in self._waited_s[site.target]
         )
-        return self._blame(rank, " in a few long rounds", _BALANCE) if 2 * least_s < second_s else _VARYING
+        return self._blame(rank, " in a few long rounds", "") if 2 * least_s < second_s else _VARYING
 
     def _explain_absence(self, site: Site) -> Diagnosis:
         parties = set(self._waited_s[site.target]) if site.target else {rank for _, rank in self._job.ranks}
@@ -193,7 +215,10 @@ class BarrierAnalysis:
     def _blame(self, rank: int, detail: str, remedy: str) -> Diagnosis:
         site = self._extra_work(rank)
         where = f"; overall, rank {rank} takes longer at {short_place(site)}" if site else ""
-        return Diagnosis("late rank", f"waiting for rank {rank}{detail}", remedy + where)
+        explanation = f"waiting for rank {rank}{detail}"
+        if remedy:
+            return Diagnosis("late rank", explanation, remedy + where)
+        return Diagnosis("late rank", explanation + where)
 
     def _extra_work(self, rank: int) -> Site | None:
         """Return the line at which a rank computes clearly longer than the other ranks do on average."""

@@ -70,6 +70,23 @@ def test_ranks_may_enter_a_round_from_different_lines():
     assert (finding.line, finding.explanation) == (2, "waiting for rank 0, the last in 100 % of the rounds")
 
 
+@pytest.mark.parametrize(("fault_s", "is_advised"), [(0, True), (3, False)])
+def test_a_late_rank_that_waits_much_for_pages_may_have_no_more_work(fault_s, is_advised):
+    summary = job([rounds(0.25), faults(fault_s)], [rounds(0.001), faults(fault_s)])
+    (late,) = [it for it in summary.findings if it.cause == "late rank"]
+    assert "rank 1, the last in 100 %" in late.explanation
+    assert ("divide the work" in late.remedy) == is_advised
+
+
+def test_ranks_that_are_late_in_turn_are_not_advised_to_divide_the_work():
+    def in_turn(rank):
+        sample = [SampledRound(key, 0.8 if key % 2 == rank else 0.001, 0, None) for key in range(10)]
+        return SiteTotal(BARRIER, rank, 4.005, 10, rounds=sample)
+
+    (finding,) = job([in_turn], [in_turn]).findings
+    assert (finding.explanation, finding.remedy) == ("waiting for the slowest rank, which varies", "")
+
+
 def test_slightly_uneven_ranks_do_not_make_a_small_share_large():
     assert job([rounds(0.12), faults(0.6)], [rounds(0.001), faults(0.6)]).is_small
 
@@ -87,7 +104,7 @@ def test_long_rounds_that_the_sample_missed_are_no_latency():
 def test_rare_pauses_are_not_charged_to_the_rank_that_is_usually_last():
     ranks = [rounds(3e-4, count=5000)], [rounds(1e-4, count=5000, unsampled_s=1.5)]
     first = job(*ranks, waits=[(BARRIER, 1, at, 0.5) for at in (2, 4, 6)]).findings[0]
-    assert first.explanation == "waiting for rank 0 in a few long rounds"
+    assert (first.explanation, first.remedy) == ("waiting for rank 0 in a few long rounds", "")
 
 
 @pytest.mark.parametrize("count", [1, 100])
