@@ -42,8 +42,13 @@ _THRASHING_MOVES = 8
 _MAX_PAIRED = 6
 
 _RELEASE = 'use consistency="release" if `dsm run --consistency release --check-races ...` finds no race'
-_READ_ROWS = "read all rows in one call: node.take(array, indices)"
-_WRITE_ROWS = "write all rows in one call: node.add_at(array, indices, values) or array[indices] = values"
+_READ_ROWS = "if you know the rows in advance, read them in one call: node.take(array, indices)"
+_WRITE_ROWS = (
+    "if you know the rows in advance, write them in one call: "
+    "node.add_at(array, indices, values) or array[indices] = values"
+)
+_COMBINE = "if the changes are sums, collect them in a private array, and node.allreduce() it less often"
+_CONTIGUOUS = "give each rank one contiguous block with node.part(); in a reshaped view, divide axis 0"
 _FIRST_USE = Diagnosis("first use", "the first access to a page allocates or fetches it")
 
 #: How several nodes write to one page.
@@ -168,8 +173,7 @@ class _ArrayAnalysis:
         is_affordable = rows <= max(_MOST_ALIGNED_ROWS * array.pages, len(self._job.ranks))
         if array.order == "C" and is_affordable and _most_faults(cost) >= _RECURRING_FAULTS:
             return f'give each row its own pages: node.array({self._argument()}, ..., align="rows")'
-        has_room = array.pages >= 4 * len(self._job.ranks)
-        return "give each rank a block of consecutive indices, as node.part() does" if has_room else ""
+        return _CONTIGUOUS if array.pages >= 4 * len(self._job.ranks) else ""
 
     def _argument(self) -> str:
         return "None" if self._array.name[0] == "(" else json.dumps(self._array.name, ensure_ascii=False)
@@ -198,17 +202,17 @@ class _ArrayAnalysis:
             return None  # the readers would still fetch each writer's page
         overlap = max(overlaps, key=overlaps.__getitem__, default="unclear")
         if overlap == "same bytes":
-            remedy = (
-                "collect the changes in a private array, and combine them less often with node.allreduce()"
-            )
             explanation = f"several ranks write the same elements of {self._name}"
             return (
-                Diagnosis("true sharing", explanation, remedy * self._is_written_by_all()) if recurs else None
+                Diagnosis("true sharing", explanation, _COMBINE * self._is_written_by_all())
+                if recurs
+                else None
             )
         if overlap == "unclear":
             return self._false_sharing(cost, f"several ranks write to the same pages of {self._name}", "")
         axes = memory_axes(self._array)
-        parts = f"indices of axis {axes[0]}" if axes and self._array.is_array else "bytes"
+        parts = f"indices of axis {axes[0]}" if len(axes) > 1 else "elements"
+        parts = parts if self._array.is_array else "bytes"
         explanation = f"ranks write different {parts} in the same pages of {self._name}"
         return self._false_sharing(cost, explanation, self._separate_rows(cost, is_small))
 

@@ -68,6 +68,16 @@ def column_blocks(node, cure):
     return box[..., node.part(400)]
 
 
+def reshaped(node, cure):
+    """Each rank updates columns in a view of a flat array.  dsm does not know the view's shape."""
+    flat = node.array("flat", 200_000, consistency=_consistency(cure))
+    a = flat.reshape(500, 400).T if cure == "first" else flat.reshape(400, 500)
+    for _ in range(400):
+        a[:, node.part(500)] += 1  # slow
+        node.barrier()
+    return a[:, node.part(500)]
+
+
 def fft(node, cure):
     """A two-dimensional transform in place: first the rows, then the columns."""
     mine = node.part(512)
