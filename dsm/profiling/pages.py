@@ -22,6 +22,8 @@ from dsm.protocol.wire.monitoring.profile import KEY_BITS, USAGE_CELLS, SampledP
 
 #: A line *recurs* if a rank faults this often on one page.
 _RECURRING_FAULTS = 8
+#: It also recurs if it moves the whole array more often than this for each node.
+_FIRST_USE_MOVES = 2
 #: Fewer faults show no pattern.
 _MIN_SCATTERED = 64
 #: Writes to a page are random if at most one in so many is at the lowest offset.
@@ -30,6 +32,8 @@ _VARIED_WRITES = 6
 _HELD_SHARE = 0.9
 #: The share of a line's cells that several writers must use for it to count as sharing.
 _SHARED_CELLS = 0.75
+#: The same for its sampled pages, and if it thrashes.  Rows of a few pages share only their ends.
+_SHARED_PAGES, _THRASHING_SHARED_PAGES = 1 / 4, 1 / 16
 #: With more rows in a page, aligning them would waste too much memory.
 _MOST_ALIGNED_ROWS = 8
 #: Latency dominates while a step moves at most this share of an array, or this many pages for each rank.
@@ -88,10 +92,14 @@ class _ArrayAnalysis:
         # The pages of a `release` array stop faulting, but its diffs show that they are still in use.
         has_diffs = self._moved_bytes - sum(it.moved_bytes for it in costs) > array.nbytes
         has_diffs &= array.consistency == "release"
+        # First use brings each page to each node once.  Prefetching can move more with few faults.
+        first_use_bytes = _FIRST_USE_MOVES * len(self._by_node) * array.pages * array.page_size
         self._recurring = [
             it
             for it in costs
-            if _most_faults(it) >= _RECURRING_FAULTS or (has_diffs and (it is costs[0] or _writes(it)))
+            if _most_faults(it) >= _RECURRING_FAULTS
+            or (array.is_array and it.moved_bytes > first_use_bytes)
+            or (has_diffs and (it is costs[0] or _writes(it)))
         ]
         self._divisions = {it: found for it in costs if (found := written_division(it, array))}
         #: Page -> the sampled write faults of each site and node, from the lowest offset.
@@ -186,7 +194,8 @@ class _ArrayAnalysis:
         overlaps = Counter(filter(None, (self._overlap(key, cost) for key in written)))
         borders = len({recording.node for recording, _ in cost.parts}) - 1
         is_small = self._is_small(cost, overlaps.total())
-        most_borders = 0 if is_small else max(2 * borders + 1, len(written) / 4)
+        share = _THRASHING_SHARED_PAGES if self._thrashes(cost) else _SHARED_PAGES
+        most_borders = 0 if is_small else max(2 * borders + 1, share * len(written))
         are_many = overlaps.total() > most_borders or 2 * overlaps["same bytes"] > len(written)
         are_many = are_many or self._has_several_writers(cost)
         division, recurs = self._divisions.get(cost), cost in self._recurring

@@ -135,6 +135,20 @@ def alternate_rows(node, cure):
     return a[node.part(a)]
 
 
+def elimination(node, cure):
+    """Gaussian elimination.  Ranks take rows of more than two pages in turn."""
+    n, rank, size = 1200, node.rank, node.size
+    a = node.array("a", (n, n), align="rows" if cure == "align" else None, consistency=_consistency(cure))
+    a[node.part(n)] = 1 + n * np.eye(n)[node.part(n)]
+    node.barrier()
+    for k in range(200):
+        pivot = a[k].copy()  # slow
+        mine = slice(k + 1 + (rank - k - 1) % size, None, size)
+        a[mine, k:] -= np.outer(a[mine, k] / pivot[k], pivot[k:])  # slow
+        node.barrier()
+    return a[rank::size]
+
+
 def alternate_elements(node, cure):
     """Ranks take single elements in turn."""
     a = node.array("a", 200_000, consistency=_consistency(cure))

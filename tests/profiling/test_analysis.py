@@ -127,6 +127,12 @@ def test_the_first_written_bytes_tell_false_from_true_sharing(offset, cause):
     assert causes(summary) == [(1, cause, 10)]
 
 
+@pytest.mark.parametrize(("moves", "cause"), [(1, "first use"), (50, "true sharing")])
+def test_a_line_that_moves_the_array_many_times_is_no_first_use(moves, cause):
+    ranks = ([faults(5, SampledPage(1, 5, 1, 0, 0), moved_bytes=moves * 720_000)] for _ in range(2))
+    assert causes(job(*ranks)) == [(1, cause, 10)]
+
+
 def test_one_border_page_does_not_make_an_exchange_false_sharing():
     read = [SampledPage(key, 0.01, 20, 0, 0) for key in range(2, 30)]
     summary = job(*([faults(5, SampledPage(1, 0.2, 20, 20, at), *read, hot_s=4)] for at in (0, 800)))

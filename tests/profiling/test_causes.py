@@ -20,6 +20,7 @@ ADVICE = {
     "transpose": (", but axis ", {"alltoall": "node.alltoall"}),
     "counters": ("indices of axis 0 in the same pages of 'counts'", {"align": 'align="rows"'}),
     "alternate_rows": ("indices of axis 0", {"align": 'align="rows"', "release": RELEASE}),
+    "elimination": ("indices of axis 0", {"align": 'align="rows"', "release": RELEASE}),
     "alternate_elements": ("different elements", {"part": "node.part", "release": RELEASE}),
     "heap_blocks": ("different bytes in the same pages", {"align": "heap.alloc(..., align=4096)"}),
     "solver": ("borders", {"release": RELEASE}),
