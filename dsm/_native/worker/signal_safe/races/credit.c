@@ -12,6 +12,7 @@
 static struct {
   /* Processor time of the program, and the costs of sampling: all, of this segment, and of the costliest one. */
   _Atomic int64_t own_ns, spent_ns, segment_ns, costliest_ns;
+  _Atomic int64_t ignored_ns;
   _Atomic uint64_t earned_at;
   _Atomic int64_t cpu_ns; /* the processor time without all costs, at that time */
 } account;
@@ -28,10 +29,13 @@ SIGNAL_SAFE void dsm_credit_earn(uint64_t now) {
   if (now < last + EARNING_PERIOD_NS || !atomic_compare_exchange_strong(&account.earned_at, &last, now)) return;
   struct timespec cpu;
   clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &cpu);
-  int64_t cpu_ns = (int64_t)cpu.tv_sec * 1000000000 + cpu.tv_nsec - load_relaxed(&account.spent_ns);
+  int64_t cpu_ns = (int64_t)cpu.tv_sec * 1000000000 + cpu.tv_nsec;
+  cpu_ns -= load_relaxed(&account.spent_ns) + load_relaxed(&account.ignored_ns);
   int64_t gained = cpu_ns - atomic_exchange(&account.cpu_ns, cpu_ns); /* costs include waits, so it can be negative */
   if (gained > 0) add_relaxed(&account.own_ns, last || gained < MOST_EARLIER_NS ? gained : MOST_EARLIER_NS);
 }
+
+SIGNAL_SAFE void dsm_credit_ignore(uint64_t ns) { add_relaxed(&account.ignored_ns, (int64_t)ns); }
 
 void dsm_credit_begin_segment(void) { store_relaxed(&account.segment_ns, 0); }
 

@@ -177,9 +177,9 @@ SIGNAL_SAFE void dsm_sample_access(struct dsm_region *region, uint64_t address, 
     if (!dsm_segment_add(access)) store_relaxed(&sampler.is_armed, false);
     is_stepping = !operand.is_string && is_suspect(low, high) && try_single_step(address, context);
   }
-  uint64_t now = dsm_now(), ns = now - start;
-  spend((is_stepping ? ns : at_most(ns, LONGEST_FAULT_NS)) + at_most(start - single_step.left_at, LONGEST_SIGNAL_NS),
-        now);
+  uint64_t now = dsm_now(), ns = now - start, charged = is_stepping ? ns : at_most(ns, LONGEST_FAULT_NS);
+  dsm_credit_ignore(ns - charged);
+  spend(charged + at_most(start - single_step.left_at, LONGEST_SIGNAL_NS), now);
   single_step.left_at = now;
 }
 

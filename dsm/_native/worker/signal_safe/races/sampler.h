@@ -33,6 +33,8 @@ uint32_t dsm_segments_take(struct dsm_access_log *out);
 
 SIGNAL_SAFE void dsm_credit_earn(uint64_t now);
 void dsm_credit_begin_segment(void);
+/* This time is neither a cost nor the program's own, although the thread may have polled. */
+SIGNAL_SAFE void dsm_credit_ignore(uint64_t ns);
 /* False if sampling must pause. */
 SIGNAL_SAFE bool dsm_credit_spend(uint64_t ns, uint64_t now);
 /* Whether to sample a segment from its start, and whether to resume in the middle of one. */
