@@ -18,6 +18,8 @@
 /* A short program would end before the checker names suspects.  So its first accesses all count as suspicious. */
 #define FIRST_SINGLE_STEPS 8192
 #define FIRST_SINGLE_STEPS_OF_SEGMENT 512
+/* A suspect with a stride has many pages, on which random reads could spend all credit before the next write. */
+#define STRIDED_READS 2048
 
 #define CLOSED_RUN_PAGES 4096 /* most pages locked at the same time */
 #define STEPPED_PAGES 4       /* of one instruction; further ones stay open */
@@ -30,6 +32,7 @@ static struct {
   _Atomic bool is_armed;
   _Atomic bool lacks_kinds;                     /* the kernel does not tell reads from writes, as under gVisor */
   _Atomic int32_t first_steps, first_steps_end; /* how many there have been, and the limit in this segment */
+  _Atomic uint32_t strided_reads;               /* since the last write, or the start of the segment */
   /* A thread may read a suspect while it changes, and then steps on a harmless page. */
   struct dsm_suspect suspects[DSM_SUSPECTS];
 } sampler;
@@ -84,6 +87,7 @@ static void allow_first_steps(void) {
 static void arm(void) {
   uint64_t start = dsm_now();
   dsm_credit_begin_segment();
+  store_relaxed(&sampler.strided_reads, 0);
   allow_first_steps();
   store_relaxed(&sampler.is_armed, true);
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
@@ -131,7 +135,8 @@ SIGNAL_SAFE static bool is_suspect(uint64_t start, uint64_t end) {
     const struct dsm_suspect it = ((volatile struct dsm_suspect *)sampler.suspects)[i];
     uint64_t skipped = it.stride && it.address < start ? (start - it.address + it.stride - 1) / it.stride : 0;
     uint64_t address = it.address + skipped * it.stride;
-    if (start <= address && address < end && address < it.end) return true;
+    if (address < start || address >= end || address >= it.end) continue;
+    if (!it.stride || add_relaxed(&sampler.strided_reads, 1) < STRIDED_READS) return true;
   }
   if (load_relaxed(&sampler.first_steps) >= load_relaxed(&sampler.first_steps_end)) return false;
   add_relaxed(&sampler.first_steps, 1);
@@ -175,6 +180,7 @@ SIGNAL_SAFE void dsm_sample_access(struct dsm_region *region, uint64_t address, 
                                       .is_write = need == DSM_WRITE,
                                       .page_shift = (uint16_t)region->page_shift};
     if (!dsm_segment_add(access)) store_relaxed(&sampler.is_armed, false);
+    if (access.is_write) store_relaxed(&sampler.strided_reads, 0);
     is_stepping = !operand.is_string && is_suspect(low, high) && try_single_step(address, context);
   }
   uint64_t now = dsm_now(), ns = now - start, charged = is_stepping ? ns : at_most(ns, LONGEST_FAULT_NS);
