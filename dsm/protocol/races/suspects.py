@@ -24,7 +24,7 @@ _ROW_STRIDE = 16
 @dataclass
 class _Cause:
     info: RegionInfo
-    #: The lowest and highest address so far, and when the cause was last served.
+    #: The lowest and highest page so far, and when the cause was last served.
     span: tuple[int, int]
     last_span: tuple[int, int] | None = None
     #: Page -> an address in it, oldest first.
@@ -44,8 +44,9 @@ class Suspects:
         """Queue some of a cause's pages, given by ascending addresses."""
         if key not in self._causes and len(self._causes) == _MAX_CAUSES:
             del self._causes[min(self._causes, key=lambda it: len(self._causes[it].queue))]
-        cause = self._causes.setdefault(key, _Cause(info, (addresses[0], addresses[-1])))
-        cause.span = min(cause.span[0], addresses[0]), max(cause.span[1], addresses[-1])
+        low, high = (addresses[at] // info.options.page_size for at in (0, -1))
+        cause = self._causes.setdefault(key, _Cause(info, (low, high)))
+        cause.span = min(cause.span[0], low), max(cause.span[1], high)
         for address in addresses[:: len(addresses) // _QUEUE_LENGTH + 1]:
             if len(cause.queue) < _QUEUE_LENGTH:
                 cause.queue.setdefault(address // info.options.page_size, address)
