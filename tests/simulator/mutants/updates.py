@@ -32,6 +32,8 @@ _NATIVE = Path(_native.__file__).parent
 _FILES = [it for it in sorted(_NATIVE.glob("manager/updates/*.c")) if it.name != "driver.c"]
 _FILES += [_NATIVE / "manager/diffs/diff.c", _NATIVE / "common/signal_safe/os.c"]
 _FILES += [_NATIVE / "manager/predictor/read_ahead.c"]
+#: A simulated region has no tables, in which a manager would count its traffic.
+_STUBS = "void dsm_count_moved(void *tables, unsigned long bytes, _Bool is_requested) {}"
 _COMPILER = ["cc", "-std=c11", "-D_GNU_SOURCE", "-DDSM_PLAIN", "-w", "-fPIC", f"-I{_NATIVE}"]
 
 
@@ -40,7 +42,8 @@ def _unchanged():
     """Return a directory with the object files of the real code."""
     folder = tempfile.TemporaryDirectory(prefix="dsm-mutants-")
     atexit.register(folder.cleanup)
-    subprocess.run([*_COMPILER, "-c", *_FILES], cwd=folder.name, check=True)
+    Path(folder.name, "stubs.c").write_text(_STUBS)
+    subprocess.run([*_COMPILER, "-c", *_FILES, "stubs.c"], cwd=folder.name, check=True)
     return folder
 
 
