@@ -298,7 +298,7 @@ def _with_no_maps(node):
     try:
         with pytest.raises(dsm.LimitError, match=r"(\d+) of the \1 memory maps that vm.max_map_count allows"):
             node.array("new", 100, "u1")
-        assert old.sum() == 100 * 4096, "what is mapped stays"
+        assert np.count_nonzero(old) == 100 * 4096, "what is mapped stays"
     finally:
         give_back()
     assert node.array("new", 100, "u1").sum() == 0
