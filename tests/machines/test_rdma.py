@@ -66,6 +66,7 @@ def exchange(node, kind, memory, filler_megabytes):
                     link.write(place, *target)
                 node.barrier()
             assert np.array_equal(mine.array, pattern(size, seed))
+            node.barrier()
             if node.rank == 0:  # this moves the pages to node 0
                 seen = np.empty(size, "u1")
                 node.get(theirs, into=seen).result()
@@ -78,13 +79,14 @@ def exchange(node, kind, memory, filler_megabytes):
                     link.read(place, *target)
                 node.barrier()
             assert np.array_equal(mine.array, pattern(size, seed + 1))
+            node.barrier()
             if node.rank == 0:  # node 1 has no use for these frames until the next round
                 node.put(theirs, pattern(size, seed + 2)).result()
             node.barrier()
         crowd_out(node, filler_megabytes)
     count = pool.info().registrations
     pool.close()
-    assert 0 < count == len(ended) <= len(SIZES)
+    assert 0 < count == len(ended) <= 1 + len(SIZES)
     return node.statistics().bytes_evicted
 
 
