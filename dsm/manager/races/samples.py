@@ -35,7 +35,7 @@ class SampleRouter:
         self._paid_at = 0.0
 
     def forward(self, session: WorkerSession, number: int, request: _Request) -> None:
-        """Answer a worker at once.  Its later `ReportRaces` follows this request on the same link."""
+        """Answer a worker immediately.  Its later `ReportRaces` follows this request on the same link."""
 
         def answered(report: RaceReport | None) -> None:
             self._unanswered -= 1

@@ -61,7 +61,7 @@ class AccessChecker:
             raise WireError(f"accesses name the unknown site or region {error}") from None
 
     def limits(self) -> list[str]:
-        """Return what could not be checked."""
+        """Describe the accesses that could not be checked."""
         limits = set(self._limits)
         if len(self._segments.clocks) > 1 and self._segments.trusts_stamps:
             limits.add(_OTHER_CALLS)

@@ -90,7 +90,7 @@ class AccessBatch(msgspec.Struct, frozen=True, tag=True):
     #: The sites and regions of the accesses, by number.
     lines: dict[int, Line] = {}
     regions: dict[int, RegionInfo] = {}
-    #: What this rank cannot sample.
+    #: Descriptions of the accesses that this rank cannot sample.
     limits: list[str] = []
 
 

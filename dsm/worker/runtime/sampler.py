@@ -37,7 +37,7 @@ _PERIOD_S = 0.02
 _BATCH_ACCESSES, _BATCH_PARTS = 2048, 64
 _WORKER_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _LOOPS_PACKAGE = _WORKER_PACKAGE + "loops" + os.sep
-#: What the closing message lists as not checked.
+#: The closing message lists these accesses as not checked.
 _GAPS = {
     lib.DSM_GAP_SINGLE_STEP: "any but the first read and write of each page, because single steps need "
     "x86-64 and a program that does not handle SIGTRAP",

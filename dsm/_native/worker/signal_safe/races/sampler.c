@@ -31,7 +31,7 @@ static struct {
   _Atomic uint32_t job_barrier; /* its number; 0: not open yet */
   _Atomic bool is_armed;
   _Atomic bool lacks_kinds;                     /* the kernel does not tell reads from writes, as under gVisor */
-  _Atomic int32_t first_steps, first_steps_end; /* how many there have been, and the limit in this segment */
+  _Atomic int32_t first_steps, first_steps_end; /* their count, and its limit in this segment */
   _Atomic uint32_t strided_reads;               /* since the last write, or the start of the segment */
   /* A thread may read a suspect while it changes, and then steps on a harmless page. */
   struct dsm_suspect suspects[DSM_SUSPECTS];
