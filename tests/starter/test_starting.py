@@ -104,7 +104,7 @@ def test_a_forked_child_does_not_affect_the_job(run):
 
 def test_the_race_check_names_the_line_and_fails_the_program(run):
     source = """
-        a = node.array("a", 1)
+        a = node.array("a", 1, "u1")  # as a float, 0 to 2 and 2 to 3 would change different bytes
         def body():
             a[0] += 2**node.rank
         node.parallel(body)
