@@ -7,6 +7,7 @@ its limit.
 from __future__ import annotations
 
 import errno
+import functools
 import resource
 
 from dsm.system.processes import proc
@@ -76,6 +77,7 @@ def explain_memory(needed: int) -> str:
     )
 
 
+@functools.cache
 def machine_memory() -> int:
     """Return the total size of this machine's memory and swap in bytes."""
     found = proc.memory()

@@ -58,9 +58,9 @@ def _churn(node, count):
 
 
 @pytest.mark.parametrize("count", [1000, pytest.param(100_000, marks=pytest.mark.slow)])
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(800)  # 80 s on an idle machine
 def test_an_eager_pool_registers_each_extent_once(call, count):
-    call(_churn, count, timeout=380)
+    call(_churn, count, timeout=780)
 
 
 def _register_lazily(node):
