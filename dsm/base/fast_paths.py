@@ -54,7 +54,7 @@ _READ_AHEAD = FastPath.READ_AHEAD | FastPath.LONG_WINDOWS
 _ALL_C = FastPath.FAULTS | _PREFETCHING
 
 Obstacle: TypeAlias = Literal[
-    "disabled", "replicas", "bounded", "home-based", "node number", "evicting", "spilled", "shed",
+    "disabled", "replicas", "bounded", "home-based", "checked", "node number", "evicting", "spilled", "shed",
     "large fill", "oversized", "small limit", "loaded", "registered",
 ]  # fmt: skip
 
@@ -76,6 +76,7 @@ _EFFECTS: dict[Obstacle, _Effect] = {
         _ALL_C | FastPath.SYNCHRONIZATION,
         "it uses the home-based protocol",
     ),
+    "checked": _Effect(FastPath.SYNCHRONIZATION, "it is checked for races"),
     "node number": _Effect(_ALL_C, "the node's number is above 62"),
     "evicting": _Effect(
         FastPath.ANNOUNCEMENTS | _READ_AHEAD | FastPath.HUGE_PAGES,

@@ -235,12 +235,6 @@ class Settings:
         "Report reads and writes of the same bytes that no synchronization orders.",
         flag="--check-races",
     )
-    check_all_writes = Variable(
-        "DSM_CHECK_ALL_WRITES",
-        parsers.switch,
-        True,
-        "If off, the race check only samples the accesses to `release` arrays, which is faster.",
-    )
     mesh_nodes = Variable(
         "DSM_MESH_NODES",
         parsers.count_of("nodes", 1, limits.MAX_NODES),

@@ -53,7 +53,7 @@ def apply_node_flags(options: argparse.Namespace, is_local: bool = True) -> None
     settings.warn_of_unknown()
     export_flags(options, NODE_FLAGS)
     _ = settings.metadata, settings.tls, settings.memory_limit
-    _ = settings.check_races, settings.check_all_writes
+    _ = settings.check_races
     if options.page_timeout is not None:
         Settings.page_timeout.parse(options.page_timeout, "--page-timeout")
     if options.replicas is not None:

@@ -214,7 +214,7 @@ def main(argv: list[str]) -> int:
         tls = node_identity(os.environ) if options.listen or options.join else None
         # Refuse these invalid values before joining too.
         _ = settings.memory_limit, settings.hints, settings.failure_timeout
-        _ = settings.check_races, settings.check_all_writes
+        _ = settings.check_races
         if options.join and not options.listen:
             options.listen = "127.0.0.1:0"
         manager = Manager(

@@ -273,16 +273,6 @@ thread.join()
 
 
 @can_step
-def test_release_arrays_can_be_sampled_only(check, monkeypatch):
-    monkeypatch.setenv("DSM_CHECK_ALL_WRITES", "off")
-    code = STEPS + PROGRAMS["stencil"]
-    done = check(f"meet = node.barrier\n{code}", "--consistency", "release")
-    assert done.stderr == "dsm run: no race found in a sample of the accesses of 2 ranks\n"
-    done = check(f"meet = int\nnode.array('hits', 1)[0] = rank\n{code}", "--consistency", "release")
-    assert {it.split("'")[1] for it in races_in(done)} == {"old", "new", "hits"}
-
-
-@can_step
 def test_a_few_fast_steps_are_enough_for_a_small_array(check):
     done = check("""
 w = node.array("w", 150)

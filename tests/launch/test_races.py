@@ -355,7 +355,35 @@ node.barrier()
     assert (races_in(done), done.returncode) == ({race: both("table[rows] = 7")}, 66), done.stderr
 
 
-def test_barriers_without_changes_run_in_c_and_hide_no_write(check):
+def test_a_checked_loop_keeps_its_copies(check):
+    done = check("""
+a, seen = node.array("a", (400, 900)), []
+for step in range(30):
+    a[rank::2] += 1.1  # both nodes write to most pages
+    node.barrier()
+    seen.append(node.statistics().pages_in)
+assert seen[10] == seen[-1] and np.allclose(a, 33), seen
+node.barrier()
+a[7, 7] += 2**rank
+node.barrier()
+""")
+    assert (list(races_in(done)), done.returncode) == (["array 'a', element [7, 7]"], 66), done.stderr
+
+
+def test_a_late_race_gets_its_own_line(check):
+    done = check("""
+a = node.array("a", 3, "i8")
+for step in range(10):
+    a[rank] += 1
+    node.barrier()
+a[2] += 2**rank
+node.barrier()
+""")
+    assert races_in(done) == {"array 'a', element [2]": both("a[2] += 2**rank")}, done.stderr
+
+
+def test_home_based_barriers_without_changes_run_in_c_and_hide_no_write(check, monkeypatch):
+    monkeypatch.setenv("DSM_SINGLE_WRITER", "off")
     done = check("""
 a = node.array("a", 300_000)
 part, events = a[node.part(a)], []

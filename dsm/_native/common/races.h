@@ -32,9 +32,14 @@ uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const ui
  * overwrites. */
 uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
                                  const uint8_t *payload, uint64_t length, struct dsm_change *out);
+/* Store the bytes of `values` that `mask` names in a block and its twin.  `mask` keeps those that differed between the
+ * two.  Returns whether there are any. */
+_Bool dsm_replace_block(uint64_t *frame, uint64_t *twin, const uint64_t *values, uint64_t *mask);
 /* List all bytes of a store's pieces, whose offsets ascend. */
 struct dsm_piece;
 uint64_t dsm_changes_in_rows(const struct dsm_piece *pieces, uint64_t count, uint32_t places, struct dsm_change *out);
+/* Give changes the places of their pages. */
+void dsm_place_changes(struct dsm_change *changes, uint64_t count, const uint16_t *places, uint32_t page_shift);
 /* Update the places of pages after a flush.  With `keep`, the pages stay writable. */
 void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep);
 

@@ -208,13 +208,13 @@ uint64_t dsm_rows_survey(const uint64_t *starts, uint64_t count, int is_store, i
   if (!region || !dsm_block_and_enter(region, &mask)) return 0;
   bool is_refused = dsm_is_off(region->gate, DSM_PATH_REMOTE_ACCESS) || load_ordered(&region->refusal) ||
                     dsm_is_retired(region, (starts[0] - region->address) >> region->page_shift);
-  /* Under the race check, the manager also stores to its own read-only pages, which then need no twins. */
-  bool needs_write = is_store && region->logs_writes;
+  /* Under the race check, the manager also stores to its own pages.  They then need no twins, and all bytes count. */
+  bool is_checked = is_store && region->logs_writes;
   uint64_t missing = 0, closed = 0, order = load_relaxed(&region->gate->order);
   for (uint64_t i = 0; i < count && !is_refused; i++) {
     uint64_t page = (starts[i] - region->address) >> region->page_shift;
     if ((is_refused = page >= region->pages)) break;
-    pages[i] = dsm_is_missing(region, page, needs_write) ? (int64_t)page : -1;
+    pages[i] = is_checked || dsm_is_missing(region, page, false) ? (int64_t)page : -1;
     missing += pages[i] >= 0;
     closed += !dsm_gate_is_open(region->gate, page);
   }

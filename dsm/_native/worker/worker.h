@@ -389,6 +389,7 @@ SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write,
 /* ---- write_log.c ---- */
 
 SIGNAL_SAFE void dsm_log_write(uint32_t region, uint64_t page, uint64_t end); /* with signals blocked */
+void dsm_log_release(void);                                                   /* before a releasing call */
 SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(void); /* how much the next write fault may map */
 
 /* ---- signal_chain.c ---- */

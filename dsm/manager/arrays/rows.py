@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -21,6 +21,7 @@ from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.rows.base import (
     PIECE,
     SERVED,
+    STORE,
     Batch,
     Flags,
     Pieces,
@@ -127,7 +128,10 @@ class RowDriver:
         if frames.on_disk:
             for page in set((pieces["offset"] // frames.page_size).tolist()):
                 frames.view(page, 1)  # prepares the frame
-        if not batch.operation.adds:
+        engine = self._pages.engine
+        if batch.operation is STORE and batch.region in engine.fence.checked:
+            cast(UpdateRegion, engine.regions[batch.region]).store_checked(*_native(pieces), data)
+        elif not batch.operation.adds:
             lib.dsm_pieces_copy(*_native(pieces), frames.address, data, batch.operation.writes)
         elif not lib.dsm_pieces_add(*_native(pieces), frames.address, data, batch.operation.name.encode()):
             _add_with_numpy(ffi.buffer(ffi.cast("char *", frames.address), frames.region.size), batch, pieces)

@@ -18,7 +18,6 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from dsm.base.limits import MAX_CONTROL_BYTES
-from dsm.base.settings import settings
 from dsm.base.types import RegionInfo, RegionOptions, RetiredRegion
 from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
 from dsm.manager.coordinator.answers import Answer, AnswerBook
@@ -358,8 +357,7 @@ class Coordinator:
             )
         is_checked = self._members.checks_races and options.consistency == "release"
         may_pack = is_packable(options) and not is_checked
-        needs_diffs = is_checked and (settings.check_all_writes or options.use != "array")
-        if needs_diffs or options.replicas or options.consistency != "release":
+        if options.replicas or options.consistency != "release":
             options = replace(options, has_subscribers=False)
         region, created = self._store.create_region(options, self._store.nodes(), ready, address, may_pack)
         if not created:

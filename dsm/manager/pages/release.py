@@ -1,5 +1,5 @@
 """Carries out the effects of the home-based protocol: makes twins, sends and applies diffs, and completes
-releases and acquires.  A release then also runs that of the update protocol.
+releases and acquires.  A release first runs that of the update protocol.
 
 The C shim computes and applies the diffs, for many pages in each call.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from dsm.manager.pages.driver import PageDriver
@@ -39,6 +40,9 @@ class ChangeObserver(Protocol):
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
         """Store another node's diff in frames and twins."""
 
+    def compared(self) -> None:
+        """Read the changes that the update protocol has found, after its release."""
+
     def before_acquire(self) -> None:
         """Read the unflushed changes."""
 
@@ -56,6 +60,8 @@ class ReleaseDriver:
         self._pages = pages
         self._tickets = 0
         self._observer: ChangeObserver | None = None
+        #: True if the next acquire must wait until the update protocol has found the changes so far.
+        self._must_compare = False
         #: What to call when a release or an acquire is complete, by its ticket.
         self._releases: dict[int, Callable[[Time], None]] = {}
         self._acquires: dict[int, Callable[[], None]] = {}
@@ -79,9 +85,13 @@ class ReleaseDriver:
 
     def release(self, then: Callable[[Time], None]) -> None:
         """Send the writes of this node to their homes and subscribers, then call ``then(time)``."""
-        updates = self._pages.updates
+        self._pages.updates.release(partial(self._close_interval, then))
+
+    def _close_interval(self, then: Callable[[Time], None]) -> None:
+        if self._observer:
+            self._observer.compared()
         self._tickets += 1
-        self._releases[self._tickets] = lambda now: updates.release(lambda: then(now))
+        self._releases[self._tickets] = then
         self._pages.engine.fence.release(self._tickets, time.monotonic_ns())
         self._pages.perform()
 
@@ -89,9 +99,14 @@ class ReleaseDriver:
         """Show the observer the unflushed changes, because a thread acquires without having released."""
         if self._observer and not covers(self._pages.engine.fence.time, target):
             self._observer.before_acquire()
+            self._must_compare = bool(self._pages.engine.fence.checked)
 
     def acquire(self, target: Time, then: Callable[[], None]) -> None:
         """Invalidate the pages of this node that are stale at time `target`, then call ``then()``."""
+        if self._must_compare:
+            self._must_compare = False
+            self.release(lambda _: self.acquire(target, then))
+            return
         self._tickets += 1
         self._acquires[self._tickets] = then
         self._pages.engine.fence.acquire(self._tickets, target, time.monotonic_ns())

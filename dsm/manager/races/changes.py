@@ -43,7 +43,7 @@ class ChangeFinder:
 
     def begin_filling(self, region: int) -> None:
         """Ignore the changes to a region that other workers cannot open yet."""
-        if region in self._pages.engine.fence.regions:
+        if self._pages.engine.fence.orders(region):
             self._filling.add(region)
 
     def end_filling(self, region: int, then: Callable[[], None]) -> None:
@@ -72,6 +72,18 @@ class ChangeFinder:
         if not effect.keep:
             self._twins(effect.region).drop(effect.runs)
         return changed
+
+    def compared(self) -> None:
+        """Record the changes that the update protocol has found."""
+        pages, places = self._pages, self._places
+        number, first = ffi.new("uint32_t *"), ffi.new("struct dsm_change **")
+        places.update()
+        while count := lib.dsm_take_changes(pages.updates.native, number, first):
+            if frames := pages.frames.get(number[0]):
+                table = ffi.from_buffer("uint16_t[]", places.table(number[0]))
+                lib.dsm_place_changes(first[0], count, table, frames.page_size.bit_length() - 1)
+                self._record(number[0], first[0], count)
+        places.mark_old()
 
     def _twins(self, region: int) -> Twins:
         return self._pages.twins.of(self._pages.frames[region])

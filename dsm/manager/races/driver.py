@@ -47,6 +47,9 @@ class RaceDriver:
         rows.recorders.append(finder.stored)
         regions.on_filling.subscribe(finder.begin_filling)
         regions.finishers.append(finder.end_filling)
+        pages.events.on_added.subscribe(
+            lambda number: pages.set_obstacle(number, "checked", number in pages.engine.fence.checked)
+        )
         pages.events.on_dropped.subscribe(self._drop_region)
         members.on(MetaKind.CHECK, self._received)
         members.on(MetaKind.CHECKED, lambda link, *_: pages.run(partial(recorder.acknowledged, link.node)))

@@ -48,6 +48,9 @@ class WritePlaces:
         self._numbers: dict[Places, int] = {}
         #: Region -> such a number for each page.
         self._tables: dict[int, npt.NDArray[np.uint16]] = {}
+        self._checked = pages.engine.fence.checked
+        #: The parts of these tables that `mark_old` must change.
+        self._recent: list[npt.NDArray[np.uint16]] = []
         self._logs: dict[WorkerSession, _WorkerLog] = {}
         self._buffer = ffi.new("uint32_t[]", lib.DSM_WRITE_LOG_WORDS)
         core.sessions.on_workers_changed.subscribe(self._open_logs)
@@ -90,15 +93,26 @@ class WritePlaces:
             if not count:
                 log.remote_store = log.slots.get(slot, _TOO_MANY)
             elif region in self._frames:
-                self._add(self.table(region)[page : page + count], log.slots.get(slot, _TOO_MANY))
+                numbers = self.table(region)[page : page + count]
+                self._add(numbers, log.slots.get(slot, _TOO_MANY))
+                if region in self._checked:
+                    self._recent.append(numbers)
+
+    def mark_old(self) -> None:
+        """Note a release of the update protocol, after which pages stay writable."""
+        for numbers in self._recent:
+            numbers |= 1
+        self._recent.clear()
 
     def _add(self, numbers: npt.NDArray[np.uint16], new: int) -> None:
         if not np.count_nonzero(numbers):
             numbers.fill(new)
             return
         for old in distinct(numbers.astype(np.int64)):
-            first_of_rank = {it.rank: it for it in (*self.known[new], *self.known[old])}
-            places = tuple(sorted({*self.known[old], *self.known[new]}))
+            ranks = {it.rank for it in self.known[new]}
+            kept = [it for it in self.known[old] if not (it.is_old and it.rank in ranks)]
+            first_of_rank = {it.rank: it for it in (*self.known[new], *kept)}
+            places = tuple(sorted({*kept, *self.known[new]}))
             if len(places) > MAX_PLACES:
                 places = tuple(sorted(first_of_rank.values()))
             numbers[numbers == old] = _TOO_MANY if _TOO_MANY in (old, new) else self._number(places)

@@ -88,7 +88,7 @@ class RaceReports:
         find_block: Callable[[int], int | None],
     ) -> None:  # fmt: skip
         members = self._members = core.members
-        self._regions = pages.engine.fence.regions
+        self._fence = pages.engine.fence
         self._loop = core.loop
         self._find_block = find_block
         self._job = _JobResults(False)
@@ -112,10 +112,12 @@ class RaceReports:
 
     def flush_all(self, then: Callable[[], None]) -> None:
         """Have the changes of all nodes checked, because a region is about to lose its twins."""
-        self._fanout.ask(self._members.nodes if self._regions else (), FlushChanges(), lambda *_: then())
+        self._fanout.ask(
+            self._members.nodes if self._fence.needs_times else (), FlushChanges(), lambda *_: then()
+        )
 
     def _note_region(self, number: int) -> None:
-        self._job.has_release_memory |= number in self._regions
+        self._job.has_release_memory |= self._fence.orders(number)
 
     def _note_loss(self, _node: int) -> None:
         if self._job.has_release_memory or self._job.accesses.ranks:
@@ -215,7 +217,7 @@ class RaceReports:
             job.listed += len(races)
         is_bystander = is_alone and workers > 1  # it must leave the results to the job that is running
         if is_final and not is_bystander:
-            self._job = _JobResults(bool(self._regions))
+            self._job = _JobResults(self._fence.needs_times)
         reply(
             RaceReport(
                 races,

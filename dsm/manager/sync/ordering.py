@@ -5,7 +5,7 @@ known to have acquired, and the order of each worker's calls.  A call with relea
 node's writes have reached their subscribers, homes and backups, and later calls from the same worker wait
 behind it.  A call carries the vector time of the calling node, and its reply carries the time of the object.
 Both include any write notices that the receiver may lack.  As long as no region in the cluster uses the
-home-based protocol, messages carry no times.
+home-based protocol or is checked for races, messages carry no times.
 
 A payload consists of a u16 count, that many u32 or u64 values (the time), and intervals (see
 `dsm.protocol.coherence.release.intervals`).
@@ -42,7 +42,7 @@ class Ordering:
     driver
         Performs the releases and acquires.
     updates
-        The update protocol, whose regions need releases but no vector times.
+        The update protocol, whose regions need releases, but vector times only for the race check.
     """
 
     def __init__(self, fence: Fence, driver: ReleaseDriver, updates: Updates | None = None) -> None:
@@ -66,7 +66,7 @@ class Ordering:
     @property
     def is_needed(self) -> bool:
         """Whether any region needs memory releases that only Python performs."""
-        return bool(self._fence.regions or self._fence.backup_batch)
+        return bool(self._fence.needs_times or self._fence.backup_batch)
 
     @property
     def has_releases(self) -> bool:
@@ -77,7 +77,7 @@ class Ordering:
     def is_unused(self) -> bool:
         """Whether calls need no memory release, carry no time and wait for no earlier call."""
         fence = self._fence
-        return not (fence.regions or fence.backup_batch or fence.time or self._waiting)
+        return not (fence.needs_times or fence.backup_batch or fence.time or self._waiting)
 
     @property
     def is_quiet(self) -> bool:
@@ -144,7 +144,7 @@ class Ordering:
 
     def before_plain_acquire(self, target: Time) -> None:
         """Prepare for `acquire`, if the thread's call has not released (ordering rule 87)."""
-        if self._fence.regions:
+        if self._fence.needs_times:
             self._driver.record_changes(target)
 
     def acquire(self, target: Time, then: Callable[[], None]) -> None:

@@ -92,6 +92,8 @@ class Engine(EngineBase):
         if info.options.has_subscribers:
             assert self.updates is not None
             self.regions[number] = UpdateRegion(self, info, self.updates)
+            if self.checks_races:
+                self.fence.checked.add(number)
         elif info.options.consistency == "release":
             self.regions[number] = self.fence.add_region(info)
         elif info.options.replicas:

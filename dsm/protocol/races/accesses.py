@@ -93,7 +93,7 @@ class AccessChecker:
             info, at = first.regions[key[0]], group[np.argmin(low[group])]
             authors = _author(second, writes[at]), _author(first, accesses[at])
             is_between_nodes = authors[0].node != authors[1].node
-            if info.options.is_home_based and is_between_nodes and not authors[1].is_read:
+            if info.options.consistency == "release" and is_between_nodes and not authors[1].is_read:
                 continue  # the check of all changes finds it
             span = int(low[at]) - info.address, int(high[group].max()) - info.address
             conflict, segments = Conflict(*span, authors), (first.segment, second.segment)

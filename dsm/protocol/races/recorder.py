@@ -67,10 +67,10 @@ class ChangeRecorder:
     def record(self, info: RegionInfo, changes: memoryview) -> None:
         """Have the bytes of an array of `CHANGE` checked as part of the open interval.  Its blocks ascend."""
         self._fence.note_changes()
-        if added := self._fence.regions[info.region].unreleased:
+        if added := [pages for region, pages in self._fence.additions.values() if region == info.region]:
             array = np.frombuffer(changes, CHANGE)
             pages = array["block"] // (info.options.page_size // BLOCK_BYTES)
-            is_added = np.isin(pages, np.concatenate(list(added.values())))
+            is_added = np.isin(pages, np.concatenate(added))
             self._distribute(info, memoryview(array[is_added].tobytes()), True)
             changes = memoryview(array[~is_added].tobytes())
         self._distribute(info, changes, False)

@@ -20,6 +20,7 @@ from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutant, Mutants
 from simulator.updates import barrier
 from simulator.updates.program import (
+    CheckedChurn,
     Churn,
     ChurningRounds,
     PrivatePages,
@@ -31,7 +32,7 @@ from simulator.updates.program import (
 _NATIVE = Path(_native.__file__).parent
 _FILES = [it for it in sorted(_NATIVE.glob("manager/updates/*.c")) if it.name != "driver.c"]
 _FILES += [_NATIVE / "manager/diffs/diff.c", _NATIVE / "common/signal_safe/os.c"]
-_FILES += [_NATIVE / "manager/predictor/read_ahead.c"]
+_FILES += [_NATIVE / "manager/predictor/read_ahead.c", _NATIVE / "manager/races/changes.c"]
 #: A simulated region has no tables, in which a manager would count its traffic.
 _STUBS = "void dsm_count_moved(void *tables, unsigned long bytes, _Bool is_requested) {}"
 _COMPILER = ["cc", "-std=c11", "-D_GNU_SOURCE", "-DDSM_PLAIN", "-w", "-fPIC", f"-I{_NATIVE}"]
@@ -143,11 +144,17 @@ _add(82, "cancelled-round-not-drained", "After a recall, a node does not wait fo
 _add(82, "dead-sender-ignored", "A node passes a round without the updates of a sender that has died",
      "!needs_dead_node(updates, node)", "true", faults=AlwaysFaults, style=ChurningRounds)
 _add(83, "racing-changes-unordered", "Changes of one byte take effect in their order of arrival",
-     "is_late ? kept : NULL", "NULL", style=RacingChurn)
+     "? later : NULL", "? NULL : NULL", style=RacingChurn)
 _add(83, "timestamps-not-sent", "A new subscriber does not learn which bytes have recent timestamps",
      "dsm_send_changes(updates, transfer->node, run, transfer->time);", "", style=RacingChurn)
 _add(83, "change-in-flight-overlooked", "A node that joins again cannot reject an old change",
      "? settled_time(updates)", "? updates->time", style=RacingChurn)
+_add(87, "private-page-without-twin", "A checked page is writable without a twin once it is private",
+     "region->is_checked && !copy->twin ? SHARED : EXCLUSIVE", "EXCLUSIVE", style=CheckedChurn)
+_add(87, "twin-of-private-page-ended", "The last subscriber of a checked page drops its unreleased changes",
+     "copy->twin && !region->is_checked", "copy->twin", style=CheckedChurn)
+_add(87, "overwritten-change-forgotten", "An update overwrites an unreleased change without a trace",
+     "if (twin && region->is_checked)", "if (false)", style=CheckedChurn)
 # fmt: on
 
 

@@ -24,6 +24,7 @@ from dsm.protocol.coherence.updates import node as updates_module
 from dsm.protocol.wire.header import HEADER_BYTES, unpack
 from dsm.protocol.wire.updates import UpdateKind
 from simulator.updates.barrier import Barrier
+from simulator.updates.changes import Changes
 from simulator.updates.program import FILL
 from simulator.world import Violation
 
@@ -138,6 +139,9 @@ class Node:
         code = updates_module.lib
         native = ffi.gc(code.dsm_updates_new(number, _HOST, self._round), code.dsm_updates_free)
         self.engine = Engine(number)
+        self._changes = Changes(number) if program.is_checked else None
+        if program.is_checked:
+            self.engine.enable_race_check()
         self.engine.nodes = tuple(program.threads)
         self.updates = self.engine.updates = updates_module.Updates(native, self._round, self._bind)
         self.updates.status.tolerated_waste = 0
@@ -393,6 +397,8 @@ class Node:
                 return
             memory.applied[index][page] = memory.wanted[page]
         if is_store:
+            if self._changes:
+                self._changes.stored(step, memory.frames)
             memory.frames[step.offset : step.offset + step.count] = step.value
             if self._truth:
                 self._truth.stored(self.number, page, step)
@@ -438,8 +444,11 @@ class Node:
 
     def release(self, then=lambda: None):
         time = self._truth and self._truth.time
+        due = self._changes and self._changes.due()
 
         def released():
+            if self._changes and not self.engine.dead:
+                self._changes.check(self.updates.native, due)
             if self._truth:
                 self._truth.released(self.number, time)
             then()

@@ -50,6 +50,8 @@ class Program(NamedTuple):
     is_warm: bool = False
     #: True if stores may be concurrent.  Otherwise, nodes must be right without their logs of timestamps.
     has_races: bool = False
+    #: True if the race check is on, so that the nodes must find all their changes.
+    is_checked: bool = False
 
 
 class UpdateStyle:
@@ -78,6 +80,7 @@ class UpdateStyle:
     closings: tuple[float, ...] = (0, 0.02, 0.2)
     #: The share of the links, workers and managers that are slow.
     slow_shares: tuple[float, ...] = (0, 0.1, 0.3)
+    is_checked = False
 
 
 class Churn(UpdateStyle):
@@ -137,6 +140,19 @@ class ChurningRounds(Rounds):
     loads, releases, congestions, slow_shares = 0, 0, (0, 0.02, 0.1), (0.3, 0.5)
 
 
+class Checked(UpdateStyle):
+    """The race check is on."""
+
+    is_checked = True
+
+
+class CheckedChurn(PrivatePages):
+    """It is on while racing writers leave a page to one of them."""
+
+    is_checked = True
+    weights: ClassVar = PrivatePages.weights | {"race": (0, 10)}
+
+
 #: A seed takes one of these, unless a mutant's conditions name one.
 STYLES = (
     UpdateStyle,
@@ -148,6 +164,8 @@ STYLES = (
     PrivatePages,
     Rounds,
     ChurningRounds,
+    Checked,
+    CheckedChurn,
 )
 
 
@@ -279,6 +297,7 @@ def random_program(random: Random, length: int, style: type[UpdateStyle]) -> Pro
         is_warm=random.random() < 0.3,
         home="cyclic" if random.random() < 0.2 else "first-touch",
         has_races=bool(weights.get("race") or weights.get("long race")),
+        is_checked=style.is_checked,
     )
     generator = _Generator(random, shape, style)
     for kind in random.choices(list(weights), list(weights.values()), k=length):

@@ -55,6 +55,11 @@ uint64_t dsm_changes_in_rows(const struct dsm_piece *pieces, uint64_t count, uin
   return found;
 }
 
+void dsm_place_changes(struct dsm_change *changes, uint64_t count, const uint16_t *places, uint32_t page_shift) {
+  for (struct dsm_change *it = changes; it < changes + count; it++)
+    it->places = places[it->block >> (page_shift - DSM_BLOCK_SHIFT)];
+}
+
 void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep) {
   for (const uint64_t *run = runs; run < runs + 2 * count; run += 2) {
     for (uint16_t *places = region->places + run[0], *end = places + run[1]; places < end; places++) {
@@ -82,9 +87,10 @@ static uint8_t replace_bytes(uint64_t *frame, uint64_t twin, uint64_t value, uin
   return overwritten ? (uint8_t)(nonzero_bytes(overwritten) * UINT64_C(0x0102040810204080) >> 56) : 0;
 }
 
-/* The same for a block.  An atomic step waits for all earlier loads and stores, so the loop avoids both misses and
- * other stores. */
-static bool replace_block(uint64_t *frame, const uint64_t *twin, const uint64_t *values, uint64_t *mask) {
+/* An atomic step waits for all earlier loads and stores, so the loop avoids both misses and other stores. */
+bool dsm_replace_block(uint64_t *frame, uint64_t *twin, const uint64_t *values, uint64_t *mask) {
+  uint64_t stored[DSM_WORDS];
+  memcpy(stored, mask, sizeof stored);
   for (uint32_t line = 0; line < DSM_WORDS; line++) {
     if (!mask[line]) continue;
     __builtin_prefetch(frame + 8 * line, 1);
@@ -98,6 +104,7 @@ static bool replace_block(uint64_t *frame, const uint64_t *twin, const uint64_t 
     }
     any |= mask[line] = overwritten;
   }
+  dsm_select((const uint8_t *)stored, (uint8_t *)twin, (const uint8_t *)values, false);
   return any;
 }
 
@@ -113,8 +120,7 @@ uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const 
     if (region->twin_states[page] != DSM_TWIN_LIVE || !dsm_is_selected(&selection, page)) continue;
     uint64_t *twin = (uint64_t *)(region->twins + at);
     change.places = region->places[page];
-    if (replace_block((uint64_t *)(region->frames + at), twin, values, change.mask)) out[found++] = change;
-    dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)twin);
+    if (dsm_replace_block((uint64_t *)(region->frames + at), twin, values, change.mask)) out[found++] = change;
   }
   return found;
 }

@@ -124,8 +124,9 @@ void dsm_unsubscribe(updates_t *updates, region_t *region, uint64_t page, uint64
   for (; page < end; page++) {
     copy_t *copy = &region->copies[page];
     if (!has_copy(region, page) || region->states[page] == LEAVING || is_lost(region, page)) continue;
-    if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE | DSM_IS_LEAVING)) continue;
+    if (copy->flags & (DSM_IS_PINNED | DSM_IS_LEAVING) || (copy->flags & DSM_IS_PRIVATE && !copy->twin)) continue;
     if (has_node(&updates->dead, directory_of(region, page))) continue;
+    copy->flags &= ~DSM_IS_PRIVATE; /* the directory will keep such a page here, but its twin ends */
     dsm_begin_leaving(updates, region, page);
   }
 }

@@ -34,7 +34,9 @@ static void share(updates_t *updates, region_t *region, uint64_t page, bool is_l
   bool may_rest = !(copy->flags & DSM_IS_PINNED);
   bool is_guess = for_writing && copy->flags & DSM_IS_CLAIMED && !copy->uses;
   copy->flags &= ~(DSM_IS_PRIVATE | DSM_IS_CLAIMED);
-  if (!is_long || !may_rest) {
+  if (region->is_checked) { /* it has a twin or is read-only already */
+    if (!may_rest || !for_writing || !(is_long || is_guess)) return;
+  } else if (!is_long || !may_rest) {
     dsm_make_twin(updates, region, page);
     if (!may_rest || !is_guess || !is_zero(copy->twin->bytes, page_bytes(region))) return;
     dsm_end_twin(updates, region, page);

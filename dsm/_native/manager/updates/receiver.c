@@ -4,14 +4,18 @@
 #include <stdlib.h>
 
 static void store_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp) {
-  uint64_t block = dsm_entry_block(entry), page = page_of_block(region, block), kept[MASK_WORDS];
-  bool is_late = dsm_find_later_changes(updates, region, block, stamp, kept);
+  uint64_t block = dsm_entry_block(entry), page = page_of_block(region, block), later[MASK_WORDS];
+  const uint64_t *kept = dsm_find_later_changes(updates, region, block, stamp, later) ? later : NULL;
   dsm_log_entry(updates, region, entry, stamp);
   dsm_prepare(updates, (struct run){region, page, page + 1});
   const struct dsm_twin *twin = region->copies[page].twin;
   bool is_writable = twin || region->states[page] == EXCLUSIVE; /* a twin outlives the revocation (rule 72) */
-  dsm_store_entry(entry, is_late ? kept : NULL, region->frames + block * DSM_BLOCK,
-                  twin ? twin->bytes + block * DSM_BLOCK % page_bytes(region) : NULL, is_writable);
+  if (twin && region->is_checked) {
+    dsm_store_checked(updates, region, entry, kept);
+  } else {
+    dsm_store_entry(entry, kept, region->frames + block * DSM_BLOCK,
+                    twin ? twin->bytes + block * DSM_BLOCK % page_bytes(region) : NULL, is_writable);
+  }
   region->copies[page].version++;
 }
 

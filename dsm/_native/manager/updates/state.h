@@ -8,7 +8,7 @@
  *   writer.c       compares twins, and releases       UPDATE to the other subscribers
  *   receiver.c     stores other nodes' changes        ACK, unless the barrier's round replaces it (rounds.c)
  *
- * recovery.c adds the steps after a death.
+ * recovery.c adds the steps after a death, and checked.c those for the race check.
  *
  * A copy passes through these states.  Only DORMANT hides a valid copy from workers, mainly to find out if they use it.
  *
@@ -219,6 +219,12 @@ struct dsm_updates {
     bool is_revoking;         /* they have yet to lose it, also to pages without pins */
     bool awaits_epoch;        /* the directory has postponed a message until it is informed */
   } recovery;
+
+  struct {
+    struct list changes, regions; /* struct dsm_change, and the number of each one's region */
+    uint32_t taken;
+    uint64_t values[DSM_BLOCK / 8];
+  } found;
 };
 
 static inline uint64_t page_bytes(const region_t *region) { return UINT64_C(1) << region->page_shift; }
@@ -319,6 +325,12 @@ void dsm_send_changes(updates_t *updates, uint32_t node, struct run run, uint64_
 /* True if the log has changes of a block with higher stamps.  `mask` then gets their bytes. */
 bool dsm_find_later_changes(const updates_t *updates, const region_t *region, uint64_t block, uint64_t stamp,
                             uint64_t *mask);
+
+/* ---- checked.c ---- */
+
+void dsm_note_entry(updates_t *updates, const region_t *region, const uint8_t *entry);
+/* Like dsm_store_entry for a page with a twin, and note the unreleased changes that it overwrites. */
+void dsm_store_checked(updates_t *updates, region_t *region, const uint8_t *entry, const uint64_t *kept);
 
 /* ---- subscriber.c ---- */
 

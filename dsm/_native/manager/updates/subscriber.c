@@ -176,9 +176,11 @@ void dsm_on_lost(updates_t *updates, struct input in) {
 /* ---- changes of the subscribers ---- */
 
 static void make_private(updates_t *updates, region_t *region, uint64_t page) {
-  if (region->copies[page].twin) dsm_end_twin(updates, region, page);
-  region->copies[page].flags = (region->copies[page].flags & ~(DSM_IS_LEAVING | DSM_MUST_LEAVE)) | DSM_IS_PRIVATE;
-  region->states[page] = EXCLUSIVE;
+  copy_t *copy = &region->copies[page];
+  copy->flags = (copy->flags & ~(DSM_IS_LEAVING | DSM_MUST_LEAVE)) | DSM_IS_PRIVATE;
+  if (copy->twin) copy->twin->is_final = false;
+  if (copy->twin && !region->is_checked) dsm_end_twin(updates, region, page);
+  region->states[page] = region->is_checked && !copy->twin ? SHARED : EXCLUSIVE;
 }
 
 static bool fill(updates_t *updates, struct run run) {
@@ -191,6 +193,7 @@ static void claim(updates_t *updates, struct run run, bool for_writing) {
   if (!fill(updates, run)) return;
   for (uint64_t page = run.page; page < run.end; page++) {
     copy_t *copy = &region->copies[page];
+    if (region->is_checked && for_writing) dsm_make_twin(updates, region, page);
     make_private(updates, region, page);
     copy->flags |= DSM_IS_CLAIMED;
     if (for_writing && copy->uses == NEEDED) copy->uses = GUESSED;

@@ -30,8 +30,9 @@ void dsm_updates_free(updates_t *updates) {
   EACH(struct early_change, it, updates->early_changes) free(it->entry);
   free_messages(&updates->inbox);
   free_messages(&updates->postponed);
-  struct list *lists[] = {&updates->regions,       &updates->leaving,       &updates->joins,        &updates->transfers,
-                          &updates->early_changes, &updates->release.twins, &updates->recovery.runs};
+  struct list *lists[] = {&updates->regions,       &updates->leaving,       &updates->joins,
+                          &updates->transfers,     &updates->early_changes, &updates->release.twins,
+                          &updates->recovery.runs, &updates->found.changes, &updates->found.regions};
   for (size_t i = 0; i < sizeof lists / sizeof *lists; i++) free(lists[i]->items);
   free(updates->log);
   free(updates);

@@ -10,7 +10,9 @@
 
 #include <stdint.h>
 
+struct dsm_change;
 struct dsm_links;
+struct dsm_piece;
 struct dsm_read_ahead;
 struct dsm_tables;
 struct dsm_updates;
@@ -25,7 +27,7 @@ enum dsm_copy_flag {
   DSM_IS_WRITER = 1,          /* this node knows the subscribers, and may send them changes */
   DSM_WILL_WRITE = 2,         /* it has asked the directory for that */
   DSM_IS_OWNER = 4,           /* it serves new subscribers, and adds to the page */
-  DSM_IS_PRIVATE = 8,         /* it is the only subscriber, so it needs no twin */
+  DSM_IS_PRIVATE = 8,         /* it is the only subscriber, so it needs no twin unless it is checked */
   DSM_IS_PINNED = 16,         /* its workers must keep their access */
   DSM_IS_LEAVING = 32,        /* it will unsubscribe, unless a worker touches the page first */
   DSM_IS_CLAIMED = 64,        /* it got the page untouched, and has not shared it since */
@@ -68,6 +70,7 @@ struct dsm_update_region {
   struct dsm_copy *copies;
   struct dsm_read_ahead *read_ahead;
   _Bool needs_filling; /* untouched pages are not zeros */
+  _Bool is_checked;    /* for races: every change must be found (checked.c) */
   _Bool is_gated;      /* frames count toward a limit, and those of closed sections may be shed or on disk */
   _Bool has_failed;    /* frames could not be filled */
   uint16_t paths_off;  /* enum dsm_fast_path */
@@ -155,6 +158,15 @@ int dsm_blocker_of(const struct dsm_updates *updates, const struct dsm_update_re
 
 /* Send all changes so far to their subscribers.  Returns a ticket for `released`. */
 uint64_t dsm_release(struct dsm_updates *updates);
+
+/* ---- the race check (checked.c) ---- */
+
+/* Remove the oldest changes that were found in checked regions: some of one region, with ascending blocks and without
+ * places.  Returns their number, or 0.  They stay valid until the next call of any function. */
+uint64_t dsm_take_changes(struct dsm_updates *updates, uint32_t *region, struct dsm_change **changes);
+/* Perform a remote store in a checked region, so that it does not show as a change of this node. */
+void dsm_store_pieces(struct dsm_updates *updates, struct dsm_update_region *region, const struct dsm_piece *pieces,
+                      uint64_t count, const uint8_t *data);
 
 /* ---- counted rounds of a barrier (rounds.c) ---- */
 

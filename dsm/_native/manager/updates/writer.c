@@ -100,6 +100,9 @@ static void compare_block(updates_t *updates, struct slice *slice, struct dsm_tw
   uint8_t *out = updates->release.slice + slice->starts[slice->count], *entry = out + sizeof(struct entry_prefix);
   uint64_t bytes = dsm_diff_block(block_of(twin, index), next_block(updates, twin, index), block, entry);
   if (!bytes) return;
+  twin->idle = 0;
+  if (region->is_checked) dsm_note_entry(updates, region, entry);
+  if (region->copies[twin->page].flags & DSM_IS_PRIVATE) return;
   memcpy(out, &(struct entry_prefix){region->number}, sizeof(struct entry_prefix));
   dsm_log_entry(updates, region, entry, stamp_of(updates->time, updates->node));
   nodes_t receivers = set_at(&region->receivers, twin->page);
@@ -107,7 +110,6 @@ static void compare_block(updates_t *updates, struct slice *slice, struct dsm_tw
   slice->places[slice->count].region = region;
   slice->places[slice->count++].page = twin->page;
   slice->starts[slice->count] = (uint32_t)(entry + bytes - updates->release.slice);
-  twin->idle = 0;
 }
 
 /* Returns false if the next twin must wait for its directory. */

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-
 import numpy as np
 import numpy.typing as npt
 
@@ -17,15 +14,13 @@ from dsm.protocol.coherence.release.runs import Pages
 class ReleaseBase(RegionBase):
     """One `release` region on one node, without its roles."""
 
-    __slots__ = ("replica", "unreleased")
+    __slots__ = ("replica",)
 
     has_one_writer = False
     needs_releases = True
     placement: Homes
     #: None if the region has no replicas.
     replica: RegionReplica | None
-    #: For the race check: the pages to which the manager has added values that it has yet to release.
-    unreleased: dict[object, Pages]
 
     @property
     def is_active(self) -> bool:
@@ -57,9 +52,3 @@ class ReleaseBase(RegionBase):
         if not self.engine.dead:
             return np.zeros(len(pages), np.bool_)
         return np.isin(self.placement.directories(pages), list(self.engine.dead))
-
-    def note_additions(self, pages: Pages) -> Callable[[], None]:
-        """List pages in `unreleased` until the returned function is called."""
-        key = object()
-        self.unreleased[key] = pages
-        return partial(self.unreleased.__delitem__, key)

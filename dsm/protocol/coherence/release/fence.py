@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from dsm.base.types import RegionInfo
@@ -22,7 +23,7 @@ from dsm.protocol.coherence.release.eviction import ReleaseEvictions
 from dsm.protocol.coherence.release.home_table import Phase
 from dsm.protocol.coherence.release.intervals import Interval, Log
 from dsm.protocol.coherence.release.region import ReleaseRegion
-from dsm.protocol.coherence.release.runs import NONE, union
+from dsm.protocol.coherence.release.runs import NONE, Pages, union
 from dsm.protocol.vector_time import Time, at, join
 
 #: The number of a ticket that no call is waiting for.
@@ -66,6 +67,10 @@ class Fence:
         self._phase = Phase.RUNNING
         self.evictions = ReleaseEvictions()
         self._batch_bytes: int | None = None
+        #: For the race check: the numbers of its regions that use the update protocol.
+        self.checked: set[int] = set()
+        #: For the race check: the region and pages of each addition that this node has yet to release.
+        self.additions: dict[object, tuple[int, Pages]] = {}
         #: For the race check: whether the open interval has recorded changes, and unacknowledged ones.
         self.has_changes = self._awaits_checkers = False
         #: For the race check: everything that happened before the additions that this node has served.
@@ -98,7 +103,7 @@ class Fence:
     def drop_region(self, number: int) -> None:
         """Forget a region, if it uses release consistency."""
         region = self.regions.pop(number, None)
-        for numbers in (self._engine.active, self.replicated, self._distrusting):
+        for numbers in (self._engine.active, self.replicated, self._distrusting, self.checked):
             numbers.discard(number)
         self.evictions.drop_region(number)
         if region and region.replica:
@@ -129,6 +134,12 @@ class Fence:
         """Make the next round close an interval even without write notices, to order its changes."""
         self.has_changes = True
 
+    def note_additions(self, region: int, pages: Pages) -> Callable[[], None]:
+        """List pages in `additions` until the returned function is called."""
+        key = object()
+        self.additions[key] = region, pages
+        return partial(self.additions.__delitem__, key)
+
     def note_adder(self, time: Time) -> None:
         """Record the vector time of a node that asks this one to add values."""
         self.adders_time = join(self.adders_time, time)
@@ -139,6 +150,15 @@ class Fence:
         if not is_waiting:
             self.advance()
 
+    def orders(self, region: int) -> bool:
+        """Return whether vector times order the writes to a region."""
+        return region in self.regions or region in self.checked
+
+    @property
+    def needs_times(self) -> bool:
+        """True if they do so for any region."""
+        return bool(self.regions or self.checked)
+
     @property
     def is_idle(self) -> bool:
         """True while no release or acquire is waiting or in progress."""
@@ -148,7 +168,7 @@ class Fence:
     def is_quiet(self) -> bool:
         """True if a release would have nothing to do, and so would close no interval."""
         has_work = self._engine.active or self.has_changes or self.evictions
-        return self.is_idle and not (has_work or self.backup_batch or self.replicated)
+        return self.is_idle and not (has_work or self.backup_batch or self.replicated or self.checked)
 
     def release(self, ticket: int, now: int) -> None:
         """Send the writes of this node to the homes of their pages; ends with `Released`."""

@@ -72,7 +72,6 @@ class ReleaseRegion(ReleaseBase):
         super().__init__(engine, info, Homes(engine.node, info))
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
-        self.unreleased = {}
         self.writer = Writer(self, self._diff_stored)
         self.requester = ReleaseRequester(self, self.writer)
         self.home = Home(self, self.requester, self.writer)

@@ -60,7 +60,7 @@ class RowService:
                 yield from self.requester.call(batch)
         except RowError as error:
             failure = error
-        if batch.operation is STORE and batch.region in self._engine.fence.regions:
+        if batch.operation is STORE and self._engine.fence.orders(batch.region):
             self._record(batch)
         self._backend.wake(batch, failure)
 
@@ -87,7 +87,7 @@ class RowService:
             if not batch.operation.writes:
                 served = batch.pieces.compress(routes == SERVED) if answer.routes else None
                 answer.data = batch.data if served is None else self._backend.pack(batch, served)
-            elif batch.operation.adds and batch.region in fence.regions:
+            elif batch.operation.adds and fence.orders(batch.region):
                 notices = intervals.encode(fence.log.since(time, fence.time))
                 # A receiver without the notices invalidates all its copies.
                 answer.time, answer.notices = fence.time, notices if len(notices) <= MAX_NOTICE_BYTES else b""

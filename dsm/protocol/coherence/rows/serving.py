@@ -249,14 +249,15 @@ class RowServer:
     def _access(self, region: AnyRegion, batch: Batch, pieces: Pieces) -> None:
         self._backend.access(batch, pieces)
         batch.age = self._engine.ages
-        if isinstance(region, UpdateRegion):
+        fence = self._engine.fence
+        if batch.operation.adds and fence.orders(region.number):
+            self._release(batch, fence.note_additions(region.number, pages_of(region, pieces)))
+        elif isinstance(region, UpdateRegion):
             if batch.operation.adds and not region.private(pages_of(region, pieces)).all():
                 self._release(batch, lambda: None)
         elif not isinstance(region, ReleaseRegion):
             if region.needs_releases and batch.waiter is None:  # ordering rule 36
                 self._release(batch, lambda: None)
-        elif batch.operation.adds:
-            self._release(batch, region.note_additions(pages_of(region, pieces)))
         elif batch.operation.writes:  # no state shows that these pages change
             pages = np.sort(pages_of(region, pieces))
             region.table.versions.each(pages[np.diff(pages, prepend=-1) > 0])

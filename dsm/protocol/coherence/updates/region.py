@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -55,6 +56,7 @@ class UpdateRegion(RegionBase):
             "owners": ffi.from_buffer("uint16_t[]", table.owners),
             "copies": ffi.from_buffer("struct dsm_copy[]", table.copies.view(np.uint8)),
             "read_ahead": self.read_ahead.native,
+            "is_checked": engine.checks_races,
             "needs_filling": not info.options.starts_as_zeros,
         }
         #: The `struct dsm_update_region`.  Its destructor keeps the memory of its fields alive.
@@ -69,7 +71,8 @@ class UpdateRegion(RegionBase):
         #: Number of a rehoming's request -> the nodes that have yet to answer it.
         self._asked: dict[int, set[int]] = {}
         self.handlers = {Kind.EVICT: self._unsubscribe, Kind.PROBE: self._answer, Kind.ABSENT: self._answered}
-        if info.members == (self.node,) and info.options.starts_as_zeros and len(engine.nodes) <= 1:
+        is_alone = info.members == (self.node,) and len(engine.nodes) <= 1
+        if is_alone and info.options.starts_as_zeros and not engine.checks_races:
             pages = min(info.pages, _CLAIMED_BYTES // self.page_size)
             lib.dsm_obtain(updates.native, self.native, 0, pages, True)
             lib.dsm_updates_advance(updates.native)
@@ -118,6 +121,10 @@ class UpdateRegion(RegionBase):
         if self.native.has_homes and not self.table.flags[page] & lib.DSM_IS_WRITER:
             return [home] if (home := self.placement.directory(page)) != self.node else []
         return nodes_of(lib.dsm_receivers_of(self.native, page))
+
+    def store_checked(self, pieces: Any, count: int, data: Any) -> None:
+        """Perform a remote store, so that the race check does not take it for this node's change."""
+        lib.dsm_store_pieces(self._updates.native, self.native, pieces, count, data)
 
     # -- pins --------------------------------------------------------------------------------------------
 

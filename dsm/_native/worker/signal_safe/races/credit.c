@@ -1,7 +1,8 @@
 /* The time that a rank may spend on sampling.
  *
  * Each nanosecond of the program's own processor time earns 1.5, and allows a debt of 0.5 more.  So sampling makes a
- * long program at most three times slower.
+ * long program at most three times slower.  The write check costs about as much, so with it the time since the start
+ * earns only a third of that.
  */
 #include "worker/signal_safe/races/sampler.h"
 
@@ -32,6 +33,7 @@ SIGNAL_SAFE void dsm_credit_earn(uint64_t now) {
   int64_t cpu_ns = (int64_t)cpu.tv_sec * 1000000000 + cpu.tv_nsec;
   cpu_ns -= load_relaxed(&account.spent_ns) + load_relaxed(&account.ignored_ns);
   int64_t gained = cpu_ns - atomic_exchange(&account.cpu_ns, cpu_ns); /* costs include waits, so it can be negative */
+  if (last && dsm_worker_logs_writes()) gained /= 3;
   if (gained > 0) add_relaxed(&account.own_ns, last || gained < MOST_EARLIER_NS ? gained : MOST_EARLIER_NS);
 }
 

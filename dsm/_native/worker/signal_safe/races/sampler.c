@@ -56,17 +56,16 @@ SIGNAL_SAFE bool dsm_is_armed(const struct dsm_region *region) {
   return region->is_sampled && load_relaxed(&sampler.is_armed);
 }
 
-/* Make pages of an entered region inaccessible, unless they are pinned. */
-SIGNAL_SAFE static void close_pages(struct dsm_region *region, uint64_t page, uint64_t end) {
+SIGNAL_SAFE void dsm_close_pages(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level) {
   while ((page = dsm_next_mapped(region, page, end)) < end) {
     uint64_t after = page;
     for (; after < end && after - page < CLOSED_RUN_PAGES; after++) {
       uint8_t applied = dsm_page_lock(region, after);
-      if (applied & DSM_LEVEL && !(applied & (DSM_PINNED | DSM_POISONED))) continue;
+      if ((applied & DSM_LEVEL) > level && !(applied & (DSM_PINNED | DSM_POISONED))) continue;
       dsm_page_unlock(region, after, applied);
       break;
     }
-    if (after > page) dsm_change_access(region, page, after, DSM_NONE, -1);
+    if (after > page) dsm_change_access(region, page, after, level, -1);
     page = after > page ? after : page + 1;
   }
 }
@@ -75,7 +74,7 @@ SIGNAL_SAFE static void close_page_at(uint64_t address) {
   struct dsm_region *region = dsm_registry_find(address);
   if (!region || !dsm_region_enter(region, DSM_OPEN)) return;
   uint64_t page = (address - region->address) >> region->page_shift;
-  if (region->is_sampled) close_pages(region, page, page + 1);
+  if (region->is_sampled) dsm_close_pages(region, page, page + 1, DSM_NONE);
   dsm_region_leave(region);
 }
 
@@ -92,7 +91,7 @@ static void arm(void) {
   store_relaxed(&sampler.is_armed, true);
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
     if (!region->is_sampled || !dsm_region_enter(region, DSM_OPEN)) continue;
-    close_pages(region, 0, region->pages);
+    dsm_close_pages(region, 0, region->pages, DSM_NONE);
     dsm_region_leave(region);
   }
   uint64_t now = dsm_now();
