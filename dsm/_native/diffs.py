@@ -89,13 +89,6 @@ class TwinTable:
         runs = _ALIKE.finditer(ffi.buffer(self.states), page, page + count)
         return [(run.lastindex == 1, *run.span()) for run in runs]
 
-    def compare(self, runs: Runs, keep: bool) -> Runs:
-        """Return the pages of `runs` that differ from their twins.  With `keep`, update these twins."""
-        changed: Runs = np.empty((sum(runs[:, 1].tolist()), 2), np.int64)
-        region = self._arguments[0], self.twins, self._pages, self._shift
-        rows = lib.dsm_compare(*region, words(runs), len(runs), keep, words(changed))
-        return changed[: check(rows, "compare pages with their twins")].copy()
-
     def end(self, runs: Runs) -> int:
         """Discard the twins of the pages in `runs`, and return how many were discarded."""
         return check(lib.dsm_twin_end(self.states, self._pages, words(runs), len(runs)), "end twins")

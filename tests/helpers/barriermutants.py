@@ -30,13 +30,6 @@ def woken_before_acquire(proceed, barriers, local_barrier, target):
     proceed(barriers, local_barrier, ())
 
 
-@mutant(77, breaks=TreeBarriers._released)
-def own_time_taken_as_common(released, barriers, local_barrier):
-    """A node omits a time that only it has reached."""
-    local_barrier.common_time = barriers._ordering.time
-    released(barriers, local_barrier)
-
-
 @mutant(58, breaks=Sync._resubmit)
 def resubmitted_before_release(resubmit, sync, call, is_released):
     """A resubmitted call skips the memory release."""

@@ -48,7 +48,7 @@ class BarrierNode:
 
     def __init__(self, cluster, number, nodes):
         self.cluster, self.number = cluster, number
-        self.regions, self.backup_batch, self.is_idle = cluster.is_fenced, None, True
+        self.needs_times, self.backup_batch, self.is_idle = cluster.is_fenced, None, True
         self.time, self.log = (), Log()
         self.checked_bytes = (number == 1) << 30  # one node delays its releases
         #: The interval that contains the latest write.

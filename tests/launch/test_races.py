@@ -59,6 +59,7 @@ turn.fetch_add(1)
         pytest.param("1 - rank", "node.release()", (), id="last rank first"),
         pytest.param("0", "os._exit(0)", (), id="never released"),
         pytest.param("0", "", ("--replicas", "1"), id="replicas"),
+        pytest.param("0", "", ("-x", "DSM_SINGLE_WRITER=off"), id="home-based"),
     ],
 )
 def test_the_report_names_elements_ranks_and_lines(check, wait, then, options):
@@ -380,30 +381,6 @@ a[2] += 2**rank
 node.barrier()
 """)
     assert races_in(done) == {"array 'a', element [2]": both("a[2] += 2**rank")}, done.stderr
-
-
-def test_home_based_barriers_without_changes_run_in_c_and_hide_no_write(check, monkeypatch):
-    monkeypatch.setenv("DSM_SINGLE_WRITER", "off")
-    done = check("""
-a = node.array("a", 300_000)
-part, events = a[node.part(a)], []
-for step in range(60):
-    part += 1.1
-    node.barrier()
-    a[150_000 + rank] += 1.1
-    node.barrier()
-    node.barrier()  # the first release after an acquire that has dropped copies runs Python
-    before = node.statistics().python_events
-    for _ in range(3):
-        node.barrier()
-    events.append(node.statistics().python_events - before)
-assert np.median(events) == 0, events
-a[149_999] = rank + 1.1
-for _ in range(3):
-    node.barrier()
-assert np.allclose(a[:149_999], 66) and np.allclose(a[150_000:150_002], 132)
-""")
-    assert (list(races_in(done)), done.returncode) == (["array 'a', element [149999]"], 66), done.stderr
 
 
 def test_a_resumed_job_has_no_race_with_its_checkpoint(check):

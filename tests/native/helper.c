@@ -250,11 +250,3 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
   *now = (struct timespec){(time_t)(ns / 1000000000), (long)(ns % 1000000000)};
   return 0;
 }
-
-/* Switch a byte between 0 and 1 until `stop` is set. */
-void flicker(volatile uint8_t *byte, const volatile uint64_t *stop) {
-  while (!*stop) {
-    *byte = 1;
-    *byte = 0;
-  }
-}

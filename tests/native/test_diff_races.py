@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from dsm._native import diffs, lib
 from helpers.diffs import PAGE, address, aligned
 from helpers.waiting import wait_until
 
@@ -22,7 +21,6 @@ def writer(helper):
     library.write_all.argtypes = [ctypes.c_void_p, u64, u64, ctypes.c_uint32, ctypes.POINTER(u64)]
     library.count_up.argtypes = [ctypes.c_void_p, u64, u64, u64, ctypes.POINTER(u64), ctypes.POINTER(u64)]
     library.count_up.restype = u64
-    library.flicker.argtypes = [ctypes.c_void_p, ctypes.POINTER(u64)]
     return library
 
 
@@ -74,20 +72,3 @@ def test_neighbours_of_changed_bytes_are_not_written(machine, writer, first, ste
             stop.value = 1
     assert lost.result() == 0
     assert (home[theirs] == 2).all() and (home[~theirs] == rounds.value % 256).all()
-
-
-def test_a_byte_that_changes_back_does_not_hide_other_changes(writer):
-    frame, twin = aligned(PAGE), aligned(PAGE)
-    frame[100] = 1
-    runs = np.array([[0, 1]], np.int64)
-    changed = np.empty_like(runs)
-    arguments = address(frame), address(twin), 1, 12, diffs.words(runs), 1, False, diffs.words(changed)
-    stop = ctypes.c_uint64(0)
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(writer.flicker, address(frame), ctypes.byref(stop))
-        try:
-            wait_until(lambda: frame[0])
-            found = {lib.dsm_compare(*arguments) for _ in range(500_000)}
-        finally:
-            stop.value = 1
-    assert found == {1}

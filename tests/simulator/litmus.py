@@ -180,8 +180,9 @@ def _program(steps: tuple[Step, ...], random: Random, same_page: bool) -> list[O
 
 
 #: Tests whose relaxed outcome this implementation never shows, although release consistency allows it: no
-#: thread reads ahead of its program (LB), and a node's copy of a page never gets older (CoRR).
-NEVER_RELAXED = frozenset({"LB", "CoRR"})
+#: thread reads ahead of its program (LB), a node's copy of a page never gets older (CoRR), and a home sends
+#: no write that was not flushed (MP).
+NEVER_RELAXED = frozenset({"LB", "CoRR", "MP"})
 _LOCK, _CELL, _BARRIER = 50, 51, 52
 _WIDTH = 4
 #: With pages of this size, neighbouring pages have different homes.

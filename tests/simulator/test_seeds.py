@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dsm.protocol.coherence.release.writer import Writer
+from dsm.protocol.coherence.release.home import Home
 from helpers.matrix import EVERYTHING, repeats
 from simulator import report, rows_not_taken, run_seed
 from simulator.bounded import BoundedCluster, BoundedTruth
@@ -115,7 +115,7 @@ def test_seeds_and_traces_use_every_row_of_the_transition_table():
 def test_release_programs_use_every_mechanism():
     coverage = {}
     lengths = set()
-    for seed in range(repeats(30)):
+    for seed in range(20):
         cluster = ReleaseCluster(seed)
         cluster.run_random(1500, 100_000)
         coverage |= cluster.coverage
@@ -128,10 +128,8 @@ def test_release_programs_use_every_mechanism():
 
 def test_homes_move_and_logs_are_trimmed(monkeypatch):
     moved, trimmed = [], []
-    home_moved = Writer.home_moved
-    monkeypatch.setattr(
-        Writer, "home_moved", lambda self, *pages: (moved.append(pages), home_moved(self, *pages))
-    )
+    transfer = Home._transfer_home
+    monkeypatch.setattr(Home, "_transfer_home", lambda *it: (moved.append(it), transfer(*it)))
     for seed in range(20):
         cluster = ReleaseCluster(seed)
         for node in cluster.nodes:

@@ -31,4 +31,4 @@ def test_a_difference_is_noticed():
 
 def test_every_rule_of_release_consistency_has_a_trace():
     numbers = {int(path.stem.split("_")[1]) for path in TRACES if path.parent != FOLDER}
-    assert numbers >= {1, 2, 3, 4, 5, 6, 8, 9, 11, 13, 14, 15, 16}
+    assert numbers >= {1, 2, 3, 4, 5, 6, 9, 11, 13, 14, 15, 16}

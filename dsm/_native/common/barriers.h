@@ -32,7 +32,6 @@ struct dsm_tree {
   uint32_t object, parties;
   uint64_t loan, round;
   enum dsm_tree_stage stage;
-  _Bool is_fenced; /* each round needs Python's fence, for write notices or backups */
   uint16_t node;
   int32_t parent; /* -1 at the root */
   uint32_t children, child[8];

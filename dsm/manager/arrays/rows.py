@@ -17,7 +17,6 @@ from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.link import Link
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
-from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.rows.base import (
     PIECE,
     SERVED,
@@ -240,6 +239,3 @@ class RowDriver:
         region = self._pages.engine.regions.get(batch.region)
         ffi.memmove(area.served, is_served, len(is_served))
         area.may_be_stale = isinstance(region, UpdateRegion)
-        if isinstance(region, ReleaseRegion) and 2 * np.count_nonzero(is_served) > len(is_served):
-            pages = batch.pieces["offset"][~is_served] // region.page_size
-            region.requester.expect_declined(len(set(pages.tolist())))

@@ -98,17 +98,10 @@ class RegionSections:
 
     def twin_bytes(self, page: int, count: int) -> int:
         """Estimate how much memory the twins need if these pages become writable."""
-        region, info = self.region, self.frames.region
-        if isinstance(region, UpdateRegion):  # pages that have yet to arrive may be shared too
-            part = slice(page, page + count)
-            return int(np.count_nonzero(region.table.states[part] != State.EXCLUSIVE)) * self.frames.page_size
-        if not isinstance(region, ReleaseRegion):
+        if not isinstance(self.region, UpdateRegion | ReleaseRegion):
             return 0
-        pages = page + np.flatnonzero(region.table.states[page : page + count] != State.EXCLUSIVE)
-        if not info.options.replicas:
-            is_remote = region.placement.directories(pages) != region.node
-            pages = pages[is_remote | (region.table.copysets.words[pages] != 0)]
-        return len(pages) * self.frames.page_size
+        states = self.region.table.states[page : page + count]  # those yet to arrive may be shared too
+        return int(np.count_nonzero(states != State.EXCLUSIVE)) * self.frames.page_size
 
     def receivers(self, page: int) -> int:
         """Return one bit for each node that may have to store this node's writes to a page."""

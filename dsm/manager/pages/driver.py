@@ -566,11 +566,6 @@ class PageDriver:
         link.send(pack_coherence(message, self.epoch, len(payload)), payload)
         link.flush()
 
-    def count_sent(self, pages: int, page_size: int) -> None:
-        """Count pages that another part of the manager has sent."""
-        self.pages_out += pages
-        self.bytes_out += pages * page_size
-
     def _lower(self, effect: Lower) -> None:
         self.access.lower(effect.region, effect.page, effect.count, effect.level, effect.token)
 

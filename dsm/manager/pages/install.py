@@ -26,7 +26,7 @@ def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, Relea
     pages = (TracedPageDriver if core.is_tracing else PageDriver)(core, replicator)
     release = ReleaseDriver(pages)
     connect_backup_batches(pages)
-    connect_home_recovery(members, pages, release)
+    connect_home_recovery(members, pages)
 
     def add_region(region: RegionInfo, done: Callable[[], None]) -> None:
         pages.add_region(region)

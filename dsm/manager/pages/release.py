@@ -31,9 +31,6 @@ from dsm.protocol.wire.header import pack_coherence
 class ChangeObserver(Protocol):
     """Sees all changes of this node's workers, for the race check; see `ChangeFinder`."""
 
-    def compare(self, effect: SendDiff) -> Runs:
-        """Replace `Twins.compare`."""
-
     def diffed(self, effect: SendDiff, parts: list[tuple[Runs, memoryview]]) -> None:
         """Read the payloads of a diff."""
 
@@ -119,24 +116,16 @@ class ReleaseDriver:
 
     def _twin(self, effect: Twin) -> None:
         frames = self._pages.frames[effect.region]
-        for link in self._pages.links.values():
-            if link.sending:  # ordering rule 8
-                link.copy_queued(frames.view(0, 0).obj)
         self._pages.twins.of(frames).make(effect.page, effect.count)
 
     def _diff(self, effect: SendDiff) -> None:
         pages = self._pages
         frames = pages.frames[effect.region]
         twins, node = pages.twins.of(frames), pages.engine.node
-        if effect.node != node or frames.region.options.replicas:
-            payloads, changed = twins.diff(effect.runs, effect.keep)
-        elif self._observer:
-            payloads, changed = [], self._observer.compare(effect)
-        else:
-            payloads, changed = [], twins.compare(effect.runs, effect.keep)
+        payloads, changed = twins.diff(effect.runs, effect.keep)
         parts = [(changed if len(payloads) == 1 else frames.named(payload), payload) for payload in payloads]
         for runs, payload in parts if effect.node != node else ():
-            self.send(effect.node, diff_header(effect.region, runs, effect.request, node), payload)
+            self._send(effect.node, diff_header(effect.region, runs, effect.request, node), payload)
         if self._observer:
             self._observer.diffed(effect, parts)
         pages.engine.diffed(effect.region, effect.request, changed, list(parts), time.monotonic_ns())
@@ -154,9 +143,9 @@ class ReleaseDriver:
     def _send_payload(self, effect: SendPayload) -> None:
         assert isinstance(effect.payload, memoryview)
         part = self._pages.frames[effect.message.region].forwarded(effect.payload, effect.runs)
-        self.send(effect.node, effect.message, memoryview(part))
+        self._send(effect.node, effect.message, memoryview(part))
 
-    def send(self, node: int, message: Message, payload: memoryview) -> None:
+    def _send(self, node: int, message: Message, payload: memoryview) -> None:
         """Send a message with a payload immediately."""
         link = self._pages.reach(node)
         if link is not None and not self._pages.frames[message.region].failed:

@@ -7,17 +7,16 @@ from functools import partial
 
 from dsm._native.diffs import Buffer
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.peers.membership import Membership
 from dsm.manager.storage.backup_pages import Shelf
-from dsm.protocol.coherence.messages import HomeClaimReport, Message, Replicate, Runs
+from dsm.protocol.coherence.messages import HomeClaimReport, Replicate, Runs
 from dsm.protocol.coherence.release.replicas.home_recovery import HomeRecovery
 from dsm.protocol.coherence.release.runs import count_of
 from dsm.protocol.wire.companies import GroupConfig, Topic
 from dsm.protocol.wire.membership import MetaKind
 
 
-def connect_home_recovery(members: Membership, pages: PageDriver, release: ReleaseDriver) -> None:
+def connect_home_recovery(members: Membership, pages: PageDriver) -> None:
     """Register a home recovery with the replicator, and exchange its reports over the links."""
 
     def send(node: int, report: HomeClaimReport) -> None:
@@ -27,7 +26,7 @@ def connect_home_recovery(members: Membership, pages: PageDriver, release: Relea
     def take_epoch(config: GroupConfig) -> None:
         pages.run(partial(home_recovery.take_epoch, members.epoch, tuple(members.nodes), config.replicas > 0))
 
-    memory = partial(ReplicaMemory, pages, release)
+    memory = partial(ReplicaMemory, pages)
     home_recovery = HomeRecovery(pages.engine, memory, send, pages.soon)
     members.on(
         MetaKind.HOME_CLAIMS,
@@ -41,10 +40,9 @@ def connect_home_recovery(members: Membership, pages: PageDriver, release: Relea
 class ReplicaMemory:
     """The frames, twins and shelves of one region, as a `PageMemory`."""
 
-    def __init__(self, pages: PageDriver, release: ReleaseDriver, region: int) -> None:
+    def __init__(self, pages: PageDriver, region: int) -> None:
         self.soon: Callable[[Callable[[], None]], None] = pages.soon
         self._pages = pages
-        self._release = release
         self._region = region
         self._frames = pages.frames[region]
         self.page_size = self._frames.page_size
@@ -68,11 +66,6 @@ class ReplicaMemory:
     def settled(self, page: int, count: int) -> bytearray:
         """Return a copy of pages without their unflushed writes."""
         return self._pages.twins.of(self._pages.frames[self._region]).settled(page, count)
-
-    def send(self, node: int, message: Message) -> None:
-        """Send a `DATA` message with the `settled` pages."""
-        self._release.send(node, message, memoryview(self.settled(message.page, message.count)))
-        self._pages.count_sent(message.count, self.page_size)
 
     def merge(self, page: int, data: bytes) -> None:
         """Make `data` the `settled` pages."""

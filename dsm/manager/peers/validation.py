@@ -29,9 +29,7 @@ from dsm.protocol.wire import membership as meta
 _CONFIRM, _DATA, _INVALIDATED, _ABSENT, _LOST = (
     int(k) for k in (Kind.CONFIRM, Kind.DATA, Kind.INVALIDATED, Kind.ABSENT, Kind.LOST)
 )
-_GRANT, _DIFF, _DIFFED, _DROP, _MOVED = (
-    int(k) for k in (Kind.GRANT, Kind.DIFF, Kind.DIFFED, Kind.DROP, Kind.MOVED)
-)
+_GRANT, _DIFF, _DIFFED, _MOVED = (int(k) for k in (Kind.GRANT, Kind.DIFF, Kind.DIFFED, Kind.MOVED))
 _HOME, _REFUSED, _HOLDERS = int(Flag.HOME), int(Kind.REFUSED), int(Kind.HOLDERS)
 _EVICT, _KEEPER = int(Kind.EVICT), int(Kind.KEEPER)
 _ABOUT_EVICTION = frozenset((_EVICT, int(Kind.PROBE), _KEEPER))
@@ -72,9 +70,7 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
         if region.placement.request_end(page) < page + count and count > region.placement.chunk_pages:
             return f"pages {page}+{count} span more than one block"
         return f"node {sender} forwarded this node's own request" if node == sender == region.node else None
-    if kind == _DROP and (wrong := _mask(message)):
-        return wrong
-    if kind in (_DIFF, _DROP) or kind in _BY_REPLICATION[region.replica is not None]:
+    if kind == _DIFF or kind in _BY_REPLICATION[region.replica is not None]:
         return None if node == sender else f"node {sender} sent it on behalf of node {node}"
     if kind in _FROM_HOME:
         if node != region.node and kind != _LOST:  # LOST names the node that died

@@ -66,13 +66,6 @@ class ChangeFinder:
             self._record(effect.region, room, lib.dsm_changes_in_diff(region, *_native(payload), room))
         lib.dsm_places_flushed(region, words(effect.runs), len(effect.runs), effect.keep)
 
-    def compare(self, effect: SendDiff) -> Runs:
-        """Like `Twins.compare`, and record the changes."""
-        changed = self._scan(effect.region, effect.runs, effect.keep)
-        if not effect.keep:
-            self._twins(effect.region).drop(effect.runs)
-        return changed
-
     def compared(self) -> None:
         """Record the changes that the update protocol has found."""
         pages, places = self._pages, self._places
@@ -90,11 +83,11 @@ class ChangeFinder:
 
     def before_acquire(self) -> None:
         """Record the unflushed changes, which the acquire does not order."""
-        runs = 0
+        has_changes = False
         for region in self._pages.engine.fence.active():
             if (twins := self._pages.twins.get(region.number)) and len(pages := twins.live_pages()):
-                runs += len(self._scan(region.number, runs_of(pages), False))
-        if runs:  # or each acquire would record them again; only a releasing call publishes the interval
+                has_changes |= self._scan(region.number, runs_of(pages))
+        if has_changes:  # or each acquire would record them again; only a releasing call publishes them
             self._release.release(lambda _: None)
 
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
@@ -120,13 +113,15 @@ class ChangeFinder:
         )
         self._record(batch.region, room, count)
 
-    def _scan(self, region: int, runs: Runs, keep: bool) -> Runs:
-        """Compare pages with their twins, record the changes, and return the changed pages."""
-        changed, cursor = np.empty((count_of(runs), 2), np.int64), ffi.new("uint64_t[3]")
-        arguments = self._update(region), words(runs), len(runs), keep, cursor, words(changed)
+    def _scan(self, region: int, runs: Runs) -> bool:
+        """Record how pages differ from their twins, and return whether any do."""
+        cursor, found = ffi.new("uint64_t[2]"), 0
+        arguments = self._update(region), words(runs), len(runs), cursor
         while cursor[0] < len(runs):
-            self._record(region, self._room, lib.dsm_changes_in_frames(*arguments, BATCH_BLOCKS, self._room))
-        return changed[: cursor[2]].copy()
+            count = lib.dsm_changes_in_frames(*arguments, BATCH_BLOCKS, self._room)
+            self._record(region, self._room, count)
+            found += count
+        return found > 0
 
     def _update(self, region: int) -> Any:
         """Bring the places of all pages up to date, and return the region's structure."""

@@ -209,14 +209,6 @@ class Twins:
             self._drop(table, runs)
         return payloads, comparison.changed
 
-    def compare(self, runs: Runs, keep: bool = False) -> Runs:
-        """Like `diff`, but return only the changed pages, which is much faster."""
-        table = self._table_with(runs)
-        changed = table.compare(runs, keep)
-        if not keep:
-            self._drop(table, runs)
-        return changed
-
     def _table_with(self, runs: Runs) -> diffs.TwinTable:
         if self._table is None or not self._table.has(runs):
             low, high = runs[0, 0], runs[-1].sum()

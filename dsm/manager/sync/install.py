@@ -132,5 +132,5 @@ def _add_fast_paths(core: Core, local_barriers: LocalBarriers, sync: Sync) -> No
     sync.start(local_barriers)
     if core.paths.enabled:
         core.paths.add(sync.delegation.start(core.node_fd))
-        core.loop.before_wait.extend((sync.delegation.delegate, sync.barriers.serve_quiet))
+        core.loop.before_wait.append(sync.delegation.delegate)
     core.paths.add(local_barriers.path)

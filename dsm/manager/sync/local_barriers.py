@@ -64,8 +64,6 @@ class LocalBarrier:
         self.info, self.loan, self.branch = info, loan, branch
         #: The joined vector times of the nodes in the subtree that have arrived.
         self.time: Time = ()
-        #: The time that the last round has brought to all nodes.  Messages omit the times that it covers.
-        self.common_time: Time = ()
         self._local_barriers = local_barriers
         self._first = list(accumulate((branch.quota, *branch.children.values())))
         tree = self._tree = ffi.new("struct dsm_tree *")
@@ -90,8 +88,7 @@ class LocalBarrier:
         kinds = bytes(branch.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
         shared = local_barriers.shared
         lib.dsm_local_barrier_open(shared, info.object, branch.quota, kinds, branch.is_local, *place)
-        tree.is_fenced = branch.is_fenced
-        self.serve(not branch.is_fenced)
+        self._serve(not branch.is_fenced)
 
     def _use_round_buffer(self, buffers: RoundBuffers) -> BufferPlace:
         """A home without parties has no shared buffer, but must keep the last values for a recall."""
@@ -125,7 +122,7 @@ class LocalBarrier:
         found = _new_untouched("char[]", self._tree.delivery_count * _DELIVERY_BYTES)
         return bytes(ffi.buffer(found, lib.dsm_tree_deliveries(self._tree, route, found)))
 
-    def serve(self, is_in_c: bool) -> None:
+    def _serve(self, is_in_c: bool) -> None:
         """Let the fast path run the rounds, or leave them to Python."""
         lib.dsm_barriers_serve(
             self._local_barriers.path, self.info.object, self._tree if is_in_c else ffi.NULL
@@ -206,7 +203,7 @@ class LocalBarrier:
     def close(self) -> list[SeatedThread]:
         """Admit no more threads; return the seated ones, which now wait for answers in their slots."""
         shared, number = self._local_barriers.shared, self.info.object
-        self.serve(False)
+        self._serve(False)
         return self._threads(lib.dsm_local_barrier_close(shared, number, self._seated, self.branch.quota))
 
     def _threads(self, count: int) -> list[SeatedThread]:

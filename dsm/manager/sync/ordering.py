@@ -79,11 +79,6 @@ class Ordering:
         fence = self._fence
         return not (fence.needs_times or fence.backup_batch or fence.time or self._waiting)
 
-    @property
-    def is_quiet(self) -> bool:
-        """Whether Python would have nothing to do in a memory release, and no call is waiting for one."""
-        return not self._waiting and self._fence.is_quiet
-
     # -- order of a worker's calls -------------------------------------------------------------------------
 
     def release(

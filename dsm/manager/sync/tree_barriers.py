@@ -31,7 +31,7 @@ from dsm.protocol.sync.barrier import BarrierState
 from dsm.protocol.sync.barrier_tree import Branch, add_routes, make_branches
 from dsm.protocol.sync.queue import NO_NODE, Party
 from dsm.protocol.sync.state import Description
-from dsm.protocol.vector_time import Time, covers, join
+from dsm.protocol.vector_time import Time, join
 from dsm.protocol.wire.calls import Op, SyncKind, arrival_of, arrival_word
 from dsm.protocol.wire.header import Fields
 from dsm.system.loop import CallLater
@@ -321,13 +321,6 @@ class TreeBarriers:
             if local_barrier.branch.is_fenced != self._needs_fence:
                 self.close(number)
 
-    def serve_quiet(self) -> None:
-        """Let C run the fenced rounds that have nothing to release and no new time (ordering rule 77)."""
-        for it in self._open.values():
-            if it.branch.is_fenced:
-                is_quiet = self._ordering.is_quiet and covers(it.common_time, self._ordering.time)
-                it.serve(is_quiet and covers(it.common_time, it.time))
-
     # -- rounds that the fast path has left to Python (ordering rule 58) ----------------------------------
 
     def gathered(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
@@ -398,7 +391,6 @@ class TreeBarriers:
     def _proceed(self, local_barrier: LocalBarrier, target: Time) -> None:
         for position, child in enumerate(local_barrier.branch.children):
             self._pass_on(local_barrier, child, _PROCEED, local_barrier.indices_for(position), target)
-        local_barrier.common_time = join(local_barrier.common_time, target)
         if target and local_barrier.branch.is_fenced and local_barrier.branch.quota:
             self._ordering.acquire(target, partial(self._acquired, local_barrier))
         else:
@@ -410,9 +402,9 @@ class TreeBarriers:
                 self._wake(worker << SLOT_BITS | slot, 0, index)
 
     def _pass_on(self, local_barrier: LocalBarrier, node: int, kind: int, parties: bytes, upto: Time) -> None:
-        has_news = local_barrier.branch.is_fenced and not covers(local_barrier.common_time, upto)
         values = local_barrier.completed_values() if kind == _PROCEED else local_barrier.gathered_values()
-        notices = self._ordering.payload(node, upto, len(parties) + len(values)) if has_news else b""
+        is_fenced = local_barrier.branch.is_fenced
+        notices = self._ordering.payload(node, upto, len(parties) + len(values)) if is_fenced else b""
         count, round = len(parties) // PARTY_BYTES, local_barrier.rounds - (kind == _PROCEED)
         deliveries = local_barrier.deliveries_for(node)
         number, payload = local_barrier.info.object, parties + values + notices + deliveries

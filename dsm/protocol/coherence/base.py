@@ -20,7 +20,7 @@ from dsm.base.limits import BULK_WINDOW_BYTES
 from dsm.base.types import RegionInfo
 from dsm.errors import InternalError
 from dsm.protocol.coherence.hold import HoldTimes, key_of
-from dsm.protocol.coherence.messages import Effect, Level, Message, Raise, Send
+from dsm.protocol.coherence.messages import Effect, Message, Send
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.placement import Placement
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, Rows, rows_of
@@ -30,11 +30,6 @@ from dsm.protocol.coherence.prefetch.read_ahead import ReadAhead
 
 #: Kind of a message -> the method that handles it.
 Handlers: TypeAlias = dict[int, Callable[[Message], None]]
-#: A region's only member claims all pages at creation up to this size, and otherwise as they are used.
-_CLAIM_ALL_BYTES = 4 << 30
-_CLAIM_BLOCK_BYTES = 16 << 20
-#: A scan claims this many further blocks.
-_CLAIM_BLOCKS_AHEAD = 7
 
 
 class NodeQueries(NamedTuple):
@@ -229,33 +224,6 @@ class RegionBase(abc.ABC):
         """Return the tables that show which pages were touched.  Such a page is not 0 in one of some node."""
         return [self.table.states, self.table.owners]
 
-    def claim_if_alone(self, info: RegionInfo) -> None:
-        """Avoid faults if this node is the region's only member.  With replicas, it must track its writes."""
-        if info.members == (self.node,) and info.options.starts_as_zeros and not info.options.replicas:
-            self.is_claiming = info.size > _CLAIM_ALL_BYTES
-            if not self.is_claiming:
-                self._claim(0, info.pages)
-
-    def claim_around(self, page: int, count: int) -> None:
-        """Claim the untouched blocks that contain some pages, unless another node has joined."""
-        if len(self.engine.nodes) > 1:
-            self.is_claiming = False
-        if not self.is_claiming or self.withholds_requests or self.busy_ranges():
-            return
-        table, block = self.table, _CLAIM_BLOCK_BYTES // self.page_size
-        first, end = page - page % block, page + count
-        if first and table.state[first - 1] and not table.state[first]:
-            end += _CLAIM_BLOCKS_AHEAD * block
-        records = [*self.page_records(), table.copysets.words]
-        for low in range(first, min(end, table.pages), block):
-            if not (table.state[low] or any(record[low : low + block].any() for record in records)):
-                self._claim(low, min(block, table.pages - low))
-
-    def _claim(self, page: int, count: int) -> None:
-        """Let workers write to untouched pages."""
-        self.table.states[page : page + count] = State.EXCLUSIVE
-        self.effects.append(Raise(self.number, page, count, int(Level.WRITE)))
-
     def send(self, node: int, message: Message) -> None:
         """Send a message to a role on another node, or on this one."""
         if node == self.node:
@@ -305,25 +273,21 @@ class RegionBase(abc.ABC):
         return rows
 
     @property
-    @abc.abstractmethod
     def deadline(self) -> int | None:
         """When to call `resume` next; None if no retry is scheduled."""
+        return None
 
-    @abc.abstractmethod
-    def lowered(self, token: int) -> None:
+    def lowered(self, token: int) -> None:  # noqa: B027
         """Continue after every worker has acknowledged a `Lower` of this region."""
 
-    @abc.abstractmethod
-    def resume(self) -> None:
+    def resume(self) -> None:  # noqa: B027
         """Retry the operations that were waiting for a pin, a hold time or a timeout."""
 
-    @abc.abstractmethod
-    def recheck_soon(self) -> None:
+    def recheck_soon(self) -> None:  # noqa: B027
         """Bring `deadline` forward, because a thread has just received its page."""
 
-    @abc.abstractmethod
-    def busy_ranges(self) -> set[tuple[int, int]]:
-        """Return the ranges (page, count) for which this node is serving or delaying a request."""
+    def claim_around(self, page: int, count: int) -> None:  # noqa: B027
+        """Claim the untouched blocks that contain some pages, if the region `is_claiming`."""
 
     @abc.abstractmethod
     def check(self, message: Message) -> str | None:

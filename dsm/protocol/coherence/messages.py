@@ -64,8 +64,6 @@ class Kind(IntEnum):
     DIFF = 15
     #: H to W: the bytes are stored.
     DIFFED = 16
-    #: R to H: I no longer have a copy of these pages.
-    DROP = 17
     #: Old H or arbiter to a requester: the home of these pages is node `value`.
     MOVED = 18
     #: Old H to W: I have not stored the changes to these pages; try node `value`.  With `HOME`: I have
@@ -133,7 +131,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
     #: Other `DATA` of a region with backup batches: at least the timestamp of its pages.
-    #: `EVICT`, `PROBE`, `KEEPER` and `DROP`: a bit mask of pages in the range, or 0 for all.
+    #: `EVICT`, `PROBE` and `KEEPER`: a bit mask of pages in the range, or 0 for all.
     value: int = 0
 
 
@@ -295,7 +293,7 @@ class Twin(msgspec.Struct, frozen=True, gc=False):
 class SendDiff(msgspec.Struct, frozen=True, gc=False):
     """Compare these frames with their twins, and send the changed bytes to `node` in `DIFF` messages.
 
-    If `node` is this node, nothing is sent, and payloads are made only for replicas.
+    If `node` is this node, nothing is sent.
 
     The driver takes one snapshot of each frame, compares it, and sends the differences (ordering rule 1).
     With `keep`, the snapshot becomes the new twin.  Without `keep`, no worker has write access, and the twin

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from dsm.base.limits import OS_PAGE_BYTES
-from dsm.base.settings import settings
 from dsm.testing import Cluster
 
 SHAPE = (300, 333)
@@ -87,26 +86,12 @@ def test_nodes_that_write_the_same_bytes_agree_after_a_barrier(cluster, home):
     assert all(seen == first for seen in others)
 
 
-def _pass_barriers(node, count):
-    """Return the events that the manager's Python has handled."""
-    before = node.statistics().python_events
-    for _ in range(count):
-        node.barrier()
-    return node.statistics().python_events - before
-
-
-@pytest.mark.skipif(not settings.fast_path, reason="needs the fast path")
-def test_barriers_run_in_c_once_the_home_based_protocol_has_nothing_to_release(two):
-    two.all(_write_columns, "quiet", 0, WARM_UP)
-    assert max(two.all(_pass_barriers, 200)) < 100
-
-
 def _release_before_barriers(node, home):
     """A release outside the barrier closes an interval, which the barrier must still pass on."""
     other = node.array("other", 1, consistency="release", home=0)
     cell = node.array(f"cell {home}", 1, consistency="release", home=home)
     for value in range(1, 10):
-        _pass_barriers(node, 10)
+        node.barrier()
         if node.rank == value % node.size:
             cell[0] = value
             for _ in range(value % 3):
@@ -115,5 +100,5 @@ def _release_before_barriers(node, home):
         assert (cell[0], other[0]) == (value, 0)
 
 
-def test_a_barrier_after_quiet_rounds_passes_on_earlier_writes(cluster, home):
+def test_a_barrier_passes_on_earlier_releases(cluster, home):
     cluster.all(_release_before_barriers, home)

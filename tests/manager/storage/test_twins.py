@@ -247,7 +247,7 @@ def test_a_comparison_lists_each_change_once(side):
     home = side(page_size=2 * PAGE)
     home.twins.make(2, 6)
     home.bytes[[6 * PAGE - 1, 6 * PAGE, 14 * PAGE]] = 1
-    assert home.twins.compare(rows((2, 6)), keep=True).tolist() == [[2, 2], [7, 1]]
+    assert home.twins.diff(rows((2, 6)), keep=True)[1].tolist() == [[2, 2], [7, 1]]
     home.bytes[6 * PAGE] = 0
-    assert home.twins.compare(rows((2, 6))).tolist() == [[3, 1]]
+    assert home.twins.diff(rows((2, 6)))[1].tolist() == [[3, 1]]
     assert not home.twins.has_any(2, 6)

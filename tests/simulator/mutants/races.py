@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from unittest import mock
 
-from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.release.fence import Fence
 from dsm.protocol.coherence.rows.base import LOAD
 from dsm.protocol.coherence.rows.service import RowService
@@ -16,12 +15,6 @@ from simulator.release.races import CheckedNode
 mutant, remote_mutant = Mutants(), Mutants()
 
 # -- rule 87: record each change in its own interval -------------------------------------------------------
-
-
-@mutant(87, breaks=ReleaseBase.twins_all_pages)
-def private_pages_unchecked(twins_all_pages, region):
-    """A home writes to its untouched pages without twins."""
-    return region.replica is not None
 
 
 @mutant(87, breaks=CheckedNode.before_acquire)
@@ -41,15 +34,15 @@ def write_joins_earlier_unlock(awaits_unlocks):
     return False
 
 
-# -- rule 88: publish an interval after checkers get its changes -------------------------------------------
+# -- rule 77: publish an interval after checkers get its changes -------------------------------------------
 
 
-@mutant(88, breaks=Fence.await_checkers)
+@mutant(77, breaks=Fence.await_checkers)
 def checker_not_awaited(await_checkers, fence, is_waiting):
     """A release ends while its changes are in flight, so later writes can overtake them."""
 
 
-@remote_mutant(88, breaks=Fence.note_changes)
+@remote_mutant(77, breaks=Fence.note_changes)
 def no_interval_without_notices(note_changes, fence):
     """A release without write notices does not advance the node's vector time."""
 

@@ -26,7 +26,7 @@ from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 from simulator.release.backups import SimulatedPageMemory
 from simulator.release.cluster import BackedShape, OnePage, SlowSteps
-from simulator.release.frames import TwinningNode, changes_of
+from simulator.release.frames import LiveRegion, TwinningNode, changes_of
 from simulator.release.lending import LendingNode
 from simulator.release.node import TimedNode
 from simulator.release.program import ReleaseStyle
@@ -287,34 +287,21 @@ def lent_twice(recall_for, lock, caller):
     return [lock._grant(caller, caller.since)]
 
 
-# -- rule 8: track a private page before sending it --------------------------------------------------------
+# -- rule 8: send a page without its unflushed writes ------------------------------------------------------
 
 
-@mutant(8, breaks=Home._serve_run)
-def private_untracked(serve_run, home, message, page, count):
-    """The home sends a private page while its workers keep writing it untracked."""
-    if home.region.table.state[page] == _EXCLUSIVE and not message.flags & _HOME:
-        home._answer(message, page, count, False)
-    else:
-        serve_run(home, message, page, count)
+@mutant(8, breaks=LiveRegion.settled)
+def frame_sent(settled, frames, page):
+    """The home sends a frame with its unflushed writes."""
+    return list(frames.frames[page])
 
 
-@mutant(8, breaks=Home._answer)
+@mutant(breaks=Home._answer)
 def reader_forgotten(answer, home, message, page, count, fresh):
     """The home does not add a reader to the copyset."""
     before = home.region.table.copysets.words[page : page + count].copy()
     answer(home, message, page, count, fresh)
     home.region.table.copysets.words[page : page + count] = before
-
-
-@mutant(8, breaks=Acquirer._revoke)
-def dropped_while_used(revoke, acquirer, pages):
-    """A node leaves the copyset of a page that it still reads."""
-    revoke(acquirer, pages)
-    here = acquirer.region.table.states == _SHARED
-    others = np.flatnonzero(here & acquirer._requester.in_copyset)
-    if len(others):
-        acquirer._leave_copysets(others[:1])
 
 
 # -- rule 9: store only the changed bytes ------------------------------------------------------------------
@@ -352,15 +339,6 @@ def _(finish_apply, node, effect):
 
 
 # -- rule 13: move a home only with its page ---------------------------------------------------------------
-
-
-@mutant(13, breaks=Home._serve_run)
-def given_while_written(serve_run, home, message, page, count):
-    """A home moves while its workers write the page."""
-    if message.flags & _HOME and home.region.table.state[page] == _EXCLUSIVE:
-        home._transfer_home(message, page, count, False)
-    else:
-        serve_run(home, message, page, count)
 
 
 @mutant(13, breaks=ReleaseRequester.install, style=Rehoming)

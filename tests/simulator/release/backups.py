@@ -11,12 +11,11 @@ from functools import cache, partial
 import numpy as np
 
 from dsm.base.limits import FILL_STEP_BYTES
-from dsm.protocol.coherence.messages import HomeClaimReport, Message, Replicate, Runs, WhenSafe
+from dsm.protocol.coherence.messages import HomeClaimReport, Replicate, Runs, WhenSafe
 from dsm.protocol.coherence.release.replicas.home_recovery import HomeRecovery
 from dsm.protocol.coherence.release.runs import pages_of, union
 from dsm.protocol.vector_time import at
 from dsm.protocol.wire.companies import Topic
-from simulator.network import Transfer
 from simulator.release.frames import TwinningNode, changes_of, runs_of, touched_pages
 from simulator.release.truth import PAGE_BYTES
 from simulator.world import Violation
@@ -63,15 +62,6 @@ class SimulatedShelf(dict[int, list[int]]):
             self.pop(each, None)
 
 
-class SettledTransfer(Transfer):
-    """Pages that were copied before they were sent."""
-
-    __slots__ = ()
-
-    def leave(self) -> None:
-        """Release no frames."""
-
-
 class SimulatedPageMemory:
     """A `PageMemory`."""
 
@@ -97,13 +87,6 @@ class SimulatedPageMemory:
     def settled(self, page: int, count: int) -> bytes:
         region = self.region
         return _pack([region.twins.get(each, region.frames[each]) for each in range(page, page + count)])
-
-    def send(self, node: int, message: Message) -> None:
-        if node not in self.node.closed:
-            link = self.node.network.link(self.node.number, node)
-            transfer = SettledTransfer(link.sender, link.receiver, message, self.region)
-            transfer.payload = _unpack(self.settled(message.page, message.count))
-            link.send_transfer(transfer)
 
     def merge(self, page: int, data: bytes) -> None:
         for each, new in enumerate(_unpack(data), page):

@@ -264,11 +264,7 @@ def _check_copy(node: SimulatedNode, home: SimulatedNode | None, number: int, pa
     wanted = frames.wanted[page] & 3
     if wanted != _WANTED.get(state, -1):
         raise Violation(f"{where}: node {node.number} is {state.name}, wanted {wanted}")
-    is_dirty = state == State.EXCLUSIVE
-    # The home itself has a twin only of pages that it opened for writing early.
-    if (page in frames.twins and not is_dirty) or (
-        is_dirty and node is not home and page not in frames.twins
-    ):
+    if (page in frames.twins) != (state == State.EXCLUSIVE):
         raise Violation(f"{where}: node {node.number} is {state.name}, twin: {page in frames.twins}")
     if state == State.INVALID or node is home or home is None or node.engine.regions[number].replica:
         return

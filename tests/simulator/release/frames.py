@@ -1,6 +1,6 @@
 """Frames under release consistency: their twins, and the diffs between nodes.
 
-A frame may be written while it is sent, while it is copied for a diff, and while bytes of a diff are stored
+A frame may be written while it is copied for a diff, and while bytes of a diff are stored
 in it. So each of these takes two steps here, and workers and other nodes run in between.  The payload of a
 diff is a list of (page, offset, byte).
 """
@@ -38,31 +38,13 @@ from simulator.world import Violation
 Byte = tuple[int, int, int]
 
 
-class LiveTransfer(Transfer):
-    """Frames that may change while they are sent."""
+class SettledTransfer(Transfer):
+    """Pages that were copied before they were sent."""
 
-    __slots__ = ("copied",)
-
-    def __init__(self, sender, receiver, message: Message, region: LiveRegion) -> None:
-        super().__init__(sender, receiver, message, region)
-        #: Pages that no longer follow their frames, because they have had a twin.
-        self.copied = region.twins.keys() & range(message.page, message.page + message.count)
-        for page in self.copied:
-            self.payload[page - message.page] = list(region.twins[page])
-
-    def tear(self, page: int) -> None:
-        """Let the change be: the bytes that have not left are sent as they are then."""
+    __slots__ = ()
 
     def leave(self) -> None:
-        """Send the rest of the frames as they are now, and release them."""
-        first, half = self.message.page, self.region.words // 2
-        for index, words in enumerate(self.payload):
-            if first + index in self.copied:
-                continue
-            # Which half leaves last depends on the page, so that words in both halves are torn sometimes.
-            late = slice(half, None) if (first + index + self.message.request) % 2 else slice(0, half)
-            words[late] = self.region.frames[first + index][late]
-        super().leave()
+        """Release no frames."""
 
 
 class LiveRegion(NodeRegion):
@@ -76,11 +58,14 @@ class LiveRegion(NodeRegion):
         self.twins: dict[int, list[int]] = {}
 
     def send(self, sender, receiver, message: Message) -> Transfer:
-        """Start to send frames."""
-        transfer = LiveTransfer(sender, receiver, message, self)
-        for page in range(message.page, message.page + message.count):
-            self.sending.setdefault(page, []).append(transfer)
+        """Send a copy of pages, without their unflushed writes."""
+        transfer = SettledTransfer(sender, receiver, message, self)
+        for page in self.twins.keys() & range(message.page, message.page + message.count):
+            transfer.payload[page - message.page] = self.settled(page)
         return transfer
+
+    def settled(self, page: int) -> list[int]:
+        return list(self.twins[page])
 
 
 class DiffTransfer(Transfer):
@@ -192,8 +177,6 @@ class TwinningNode(SyncNode):
             if page in home.twins:
                 raise Violation(f"node {self.number}: r{effect.region} p{page} gets a second twin")
             home.twins[page] = list(home.frames[page])
-            for transfer in home.sending.get(page, ()):
-                transfer.copied.add(page)
 
     def begin_diff(self, effect: SendDiff) -> None:
         """Copy the first half of each frame."""

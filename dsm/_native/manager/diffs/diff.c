@@ -157,39 +157,6 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
   return (int64_t)used;
 }
 
-/* memcmp is unsafe here.  It loads the first differing byte twice, and returns 0 if a worker has changed that byte back
- * in between, even if later bytes differ.  Addresses must be multiples of 16, and `bytes` of 256. */
-static bool differs(const uint8_t *frame, const uint8_t *twin, uint64_t bytes) {
-  enum { STEP_PAIRS = 16 };
-  typedef uint64_t aligned_pair_t __attribute__((vector_size(16)));
-  const volatile aligned_pair_t *now = (const void *)frame;
-  const aligned_pair_t *old = (const void *)twin;
-  for (uint64_t at = 0; at < bytes / sizeof(aligned_pair_t); at += STEP_PAIRS) {
-    aligned_pair_t any = {0};
-#pragma GCC unroll 16
-    for (uint32_t i = 0; i < STEP_PAIRS; i++) any |= now[at + i] ^ old[at + i];
-    if (any[0] | any[1]) return true;
-  }
-  return false;
-}
-
-int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
-                    uint64_t count, int keep, uint64_t *changed) {
-  uint64_t rows = 0, bytes = UINT64_C(1) << page_shift;
-  for (uint64_t i = 0; i < count; i++) {
-    uint64_t first = runs[2 * i], length = runs[2 * i + 1];
-    if (first >= pages || length > pages - first) return -EINVAL;
-    for (uint64_t page = first; page < first + length; page++) {
-      void *frame = (void *)(frames + page * bytes), *twin = (void *)(twins + page * bytes);
-      if (!differs(frame, twin, bytes)) continue;
-      /* This second look at the frame loses no write, because the whole page is reported as changed. */
-      if (keep) memcpy(twin, frame, bytes);
-      dsm_note_page(page, changed, &rows);
-    }
-  }
-  return (int64_t)rows;
-}
-
 /* ---- checking a diff ---- */
 
 struct part {

@@ -40,9 +40,6 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
                  uint64_t count, int keep, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed);
 /* Write the entry of one block, with `keep`, and return its size; 0 if nothing has changed.  Prefetch `next`. */
 uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, uint64_t block, uint8_t *out);
-/* Like dsm_diff, but only list the changed pages.  Returns the number of rows in `changed`. */
-int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
-                    uint64_t count, int keep, uint64_t *changed);
 
 /* The next three return -EBADMSG, and have no effect, if the payload is malformed or has blocks outside the region. */
 

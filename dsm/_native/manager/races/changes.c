@@ -19,8 +19,8 @@ uint64_t dsm_changes_in_diff(const struct dsm_checked_region *region, const uint
   return found;
 }
 
-uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep,
-                               uint64_t *cursor, uint64_t *changed, uint64_t room, struct dsm_change *out) {
+uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
+                               uint64_t *cursor, uint64_t room, struct dsm_change *out) {
   uint32_t shift = region->page_shift - DSM_BLOCK_SHIFT; /* from pages to blocks */
   uint64_t found = 0;
   for (; cursor[0] < count; cursor[0]++, cursor[1] = 0) {
@@ -31,9 +31,8 @@ uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const ui
       bool ends_run = cursor[1] + 1 == run[1] << shift && cursor[0] + 1 < count;
       struct dsm_block next = dsm_block_at(region->frames, region->twins, ends_run ? run[2] << shift : block + 1);
       struct dsm_changes changes;
-      dsm_take_lines(dsm_block_at(region->frames, region->twins, block), next, keep, &changes);
+      dsm_take_lines(dsm_block_at(region->frames, region->twins, block), next, false, &changes);
       if (!changes.present) continue;
-      dsm_note_page(block >> shift, changed, &cursor[2]);
       out[found].block = (uint32_t)block;
       out[found].places = region->places[block >> shift];
       memcpy(out[found++].mask, changes.masks, sizeof changes.masks);

@@ -8,8 +8,8 @@
  * In the one barrier that counts its rounds (rounds.c), messages end with *deliveries*.  Each travels up until the
  * subtree contains its receiver, and then down with PROCEED.
  *
- * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them if a round needs no acquire, and
- * no release of the home-based protocol.  Python calls them on the same state, so there is nothing to log.
+ * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them unless the rounds need vector
+ * times or backups.  Python calls them on the same state, so there is nothing to log.
  */
 #include "common/signal_safe/local_barrier.h"
 #include "manager/paths.h"
@@ -73,15 +73,10 @@ static void end_counted_round(struct dsm_tree *tree) {
 
 /* ---- rounds ---- */
 
-/* True if all of the node's own parties have arrived.  Lists them in `seated`. */
-static bool list_seated(struct dsm_tree *tree) {
-  uint32_t own = tree->first[0];
-  if (!own || tree->stage != DSM_GATHERING) return false;
-  return dsm_local_barrier_list(tree->local_barriers, tree->object, tree->seated, own) >= own;
-}
-
 int dsm_tree_gather(struct dsm_tree *tree) {
-  if (!list_seated(tree)) return 0;
+  uint32_t own = tree->first[0];
+  if (!own || tree->stage != DSM_GATHERING) return 0;
+  if (dsm_local_barrier_list(tree->local_barriers, tree->object, tree->seated, own) < own) return 0;
   for (uint32_t i = 0; i < tree->first[0]; i++) {
     tree->times[i] = tree->seated[i].since;
     if (!tree->seated[i].has_value) continue;
@@ -243,22 +238,10 @@ static void continue_tickets(struct dsm_barriers *barriers) {
   }
 }
 
-static bool has_changes(struct dsm_updates *updates) {
-  return updates && dsm_release(updates) > dsm_updates_status(updates)->released;
-}
-
 static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
   struct dsm_tree *tree = event->op == DSM_OP_GATHERED ? find_tree(path, event->object) : NULL;
-  if (!tree) return false;
-  /* Python may take a fenced tree back after any wait, so its round must not wait for a ticket.  A report can be stale,
-   * and a release counts only if it begins after the last thread has arrived. */
-  if (tree->is_fenced && (!list_seated(tree) || has_changes(((struct dsm_barriers *)path)->updates))) return false;
-  if (!dsm_tree_gather(tree)) return false;
-  if (tree->is_fenced) {
-    released(path, tree);
-  } else {
-    release_updates((struct dsm_barriers *)path, tree);
-  }
+  if (!tree || !dsm_tree_gather(tree)) return false;
+  release_updates((struct dsm_barriers *)path, tree);
   return true;
 }
 

@@ -6,16 +6,13 @@
   acknowledged the diff (ordering rule 2).
 
 The acquire completes only after all of these steps (ordering rule 4).
-
-If a notice names a page that this node has not used since its last invalidation, the node leaves the page's
-copyset.  The home can then make the page private.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from dsm.protocol.coherence.messages import Discard, Kind, Level, LowerRuns, Message, Raise, Runs
+from dsm.protocol.coherence.messages import Discard, Level, LowerRuns, Raise, Runs
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import HOLDING, State
 from dsm.protocol.coherence.release.base import ReleaseBase
@@ -23,8 +20,6 @@ from dsm.protocol.coherence.release.requester import ReleaseRequester
 from dsm.protocol.coherence.release.runs import (
     Pages,
     below,
-    distinct,
-    masked_ranges,
     merged,
     pages_of,
     runs_of,
@@ -38,7 +33,6 @@ _HERE = np.array([state in HOLDING for state in State])
 #: States of a page that is being invalidated, or has been requested again since.
 _INVALIDATED = _IN_FLIGHT | np.array([state in (State.INVALIDATING, State.INVALID) for state in State])
 _NONE_LEVEL = int(Level.NONE)
-_DROP = int(Kind.DROP)
 
 
 class Acquirer:
@@ -105,13 +99,10 @@ class Acquirer:
         if len(here) == len(pages):
             return
         self._noticed[pages[self._evicting[pages]]] = True
-        unused = pages[(states == _INVALID) & self._requester.in_copyset[pages]]
         in_flight = pages[_IN_FLIGHT.take(states)]
         if len(in_flight):
             self._requester.void_pages(in_flight)
             self._requester.serve_pages(in_flight)
-        if len(unused) and not region.placement.phase:
-            self._leave_copysets(unused)
 
     def evict(self, pages: Pages) -> None:
         """Drop copies that are not pinned, and do not fetch them again."""
@@ -196,12 +187,3 @@ class Acquirer:
             self._noticed[pages[self._evicting[pages]]] = True
             here = _HERE.take(self.region.table.states[pages])
             self._revoke(pages[here & ~self.region.placement.mine(pages)])  # the home may have moved here
-
-    def _leave_copysets(self, pages: Pages) -> None:
-        region = self.region
-        self._requester.in_copyset[pages] = False
-        homes = region.placement.directories(pages)
-        for home in distinct(homes):
-            if home not in (region.node, *region.engine.dead):
-                for page, count, mask in masked_ranges(pages[homes == home]):
-                    region.send(home, Message(_DROP, region.number, page, count, 0, region.node, 0, mask))

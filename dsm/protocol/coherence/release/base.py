@@ -38,11 +38,6 @@ class ReleaseBase(RegionBase):
             self.engine.active.discard(self.number)
 
     @property
-    def twins_all_pages(self) -> bool:
-        """True if no page is private, because backups or the race check need the home's own changes."""
-        return self.replica is not None or self.engine.checks_races
-
-    @property
     def withholds_requests(self) -> bool:
         """True during home recovery."""
         return bool(self.placement.phase)

@@ -53,7 +53,7 @@ class ReleaseEvictor:
 
     def dirty(self, pages: Pages) -> Pages:
         """Return those of the idle `pages` that have a twin."""
-        return self.writer.twinned(pages[self.region.table.states[pages] == _EXCLUSIVE])
+        return np.compress(self.region.table.states[pages] == _EXCLUSIVE, pages)
 
     def revoke(self, pages: Pages) -> set[int]:
         """Start evicting idle pages, and return the tokens of the revocations."""

@@ -53,8 +53,7 @@ class Fence:
         #: The node's vector time: the intervals of all nodes whose writes this node's workers can see.
         self.time: Time = ()
         self.regions: dict[int, ReleaseRegion] = {}
-        #: Numbers of the regions with replicas, and of those that have distrusted copies.
-        self.replicated: set[int] = set()
+        #: Numbers of the regions that have distrusted copies.
         self._distrusting: set[int] = set()
         self._queue: deque[Ticket] = deque()
         #: The tickets that the current round or acquire will complete.
@@ -96,14 +95,13 @@ class Fence:
         if self._batch_bytes is not None:
             region.limit_diffs(self._batch_bytes)
         if region.replica:
-            self.replicated.add(info.region)
             region.placement.phase, region.is_active = self._phase, True
         return region
 
     def drop_region(self, number: int) -> None:
         """Forget a region, if it uses release consistency."""
         region = self.regions.pop(number, None)
-        for numbers in (self._engine.active, self.replicated, self._distrusting, self.checked):
+        for numbers in (self._engine.active, self._distrusting, self.checked):
             numbers.discard(number)
         self.evictions.drop_region(number)
         if region and region.replica:
@@ -121,7 +119,7 @@ class Fence:
         for region in self.regions.values():
             if region.replica:
                 region.acquirer.distrusted = sparse.nonzero(region.table.states)
-        self._distrusting = set(self.replicated)
+                self._distrusting.add(region.number)
         self._queue.append(Ticket(_INTERNAL, ()))
         self._run()
 
@@ -163,12 +161,6 @@ class Fence:
     def is_idle(self) -> bool:
         """True while no release or acquire is waiting or in progress."""
         return not self._queue and not self._current
-
-    @property
-    def is_quiet(self) -> bool:
-        """True if a release would have nothing to do, and so would close no interval."""
-        has_work = self._engine.active or self.has_changes or self.evictions
-        return self.is_idle and not (has_work or self.backup_batch or self.replicated or self.checked)
 
     def release(self, ticket: int, now: int) -> None:
         """Send the writes of this node to the homes of their pages; ends with `Released`."""

@@ -1,17 +1,13 @@
 """The home: keeps the master copies of pages, tracks which nodes have copies, and applies diffs.
 
 The home's own bit is never set in a copyset.  At the home of a page, INVALID means that the page is *fresh*:
-no node has touched it, so there is nothing to send.  EXCLUSIVE with an empty copyset means that it is
-*private*: this node's workers write to it without being tracked.  The first request from another node
-therefore waits until all workers have lost write access (ordering rule 8).  After that, the first write in
-each interval faults, so the home notices the write without a twin.
+no node has touched it, so there is nothing to send.  A copyset only grows, so it may list nodes that have
+dropped their copies.
 
-Tracked pages are sent even while this node's workers are writing to them.  This is safe because a thread may
-read the written bytes only after it has synchronized with the writer.  For the same reason, diffs are stored
-while workers are writing to other bytes (ordering rule 9).  If a page has a twin, the driver sends the twin
+Pages are sent even while this node's workers are writing to them.  This is safe because a thread may read the
+written bytes only after it has synchronized with the writer.  For the same reason, diffs are stored while
+workers are writing to other bytes (ordering rule 9).  If a page has a twin, the driver sends the twin
 instead, because a write that is undone before the release causes no notice (ordering rule 8).
-
-A replicated region has no private pages, so nothing depends on its copysets (see `replica`).
 """
 
 from __future__ import annotations
@@ -19,7 +15,6 @@ from __future__ import annotations
 from functools import partial
 
 import numpy as np
-import numpy.typing as npt
 from msgspec.structs import replace
 
 from dsm.protocol.coherence.base import Handlers
@@ -40,7 +35,7 @@ from dsm.protocol.coherence.page_table.states import PENDING, State
 from dsm.protocol.coherence.release.base import ReleaseBase
 from dsm.protocol.coherence.release.home_table import Phase
 from dsm.protocol.coherence.release.requester import ReleaseRequester
-from dsm.protocol.coherence.release.runs import NONE, Pages, count_of, masked_pages, pages_of, runs_of
+from dsm.protocol.coherence.release.runs import NONE, Pages, count_of, equal_runs, pages_of, runs_of
 from dsm.protocol.coherence.release.writer import Writer
 
 _INVALID, _EXCLUSIVE, _DOWNGRADING = int(State.INVALID), int(State.EXCLUSIVE), int(State.DOWNGRADING)
@@ -74,7 +69,6 @@ class Home:
         return {
             Kind.GET: self.request,
             Kind.AHEAD: self.request,
-            Kind.DROP: self.drop,
             Kind.HOLDERS: self.add_holders,
         }
 
@@ -139,49 +133,26 @@ class Home:
             states = rest
 
     def _serve_run(self, message: Message, page: int, count: int) -> None:
-        region = self.region
-        table = region.table
-        state = table.state[page]
-        if state == _EXCLUSIVE and region.pins:
-            pinned = region.pinned(np.arange(page, page + count), write=True)
-            if not pinned.all() and pinned.any():
-                self._split_run(message, page, count, pinned)
-                return
-            if pinned.all():
-                self._serve_pinned(message, page, count)
-                return
-        if state == _EXCLUSIVE and (message.flags & _HOME or not region.twins_all_pages):
-            copysets = table.copysets.word[page : page + count]
-            if message.flags & _HOME or not any(copysets):
-                self.lower(page, count)
-                self._enqueue(message, page, count)
-                return
-            if not all(copysets):
-                self._split_run(message, page, count, table.copysets.words[page : page + count] == 0)
-                return
+        state = self.region.table.state[page]
+        if state == _EXCLUSIVE and message.flags & _HOME:
+            self._prepare_move(message, page, count)
         elif state in (_DOWNGRADING, _INVALIDATING):
             self._enqueue(message, page, count)
-            return
-        self._answer(message, page, count, fresh=state == _INVALID or state in _PENDING)
+        else:
+            self._answer(message, page, count, fresh=state == _INVALID or state in _PENDING)
 
-    def _split_run(self, message: Message, page: int, count: int, alike: npt.NDArray[np.bool_]) -> None:
-        cut = int(np.flatnonzero(alike != alike[0])[0])
-        self._serve_run(message, page, cut)
-        self._serve_run(message, page + cut, count - cut)
-
-    def _serve_pinned(self, message: Message, page: int, count: int) -> None:
-        """Send pages that stay writable, and track them.  Their home cannot move until the pin ends."""
-        if message.flags & _HOME:
-            self._enqueue(message, page, count)
-            return
-        self.writer.track(page, count)
-        self._answer(message, page, count, fresh=False)
+    def _prepare_move(self, message: Message, page: int, count: int) -> None:
+        """Flush pages whose home is to move, so that the copies here are clean.  Pinned ones must wait."""
+        pages = np.arange(page, page + count)
+        for is_pinned, low, number in equal_runs(pages, self.region.pinned(pages, write=True)):
+            if not is_pinned:
+                self.lower(low, number)
+            self._enqueue(message, low, number)
 
     def lower(self, page: int, count: int) -> None:
         """Revoke write access to pages before their frames are read."""
         region = self.region
-        if region.twins_all_pages:
-            region.is_active = True
+        region.is_active = True
         region.table.transition("downgrade", page, count)
         self.requester.bulks.rewind(page, count)
         token = region.engine.next_token(region)
@@ -192,7 +163,7 @@ class Home:
         """Serve the waiting requests, now that this node's workers have lost write access to the pages."""
         page, count = self.lowering.pop(token)
         pages = np.arange(page, page + count)
-        self.writer.send_diffs(self.writer.twinned(pages), in_round=False)
+        self.writer.send_diffs(pages, in_round=False)
         self.region.table.transition("downgraded", page, count)
         self.resume(pages)
         self.requester.serve_waiters(page, count)
@@ -235,15 +206,12 @@ class Home:
         table = region.table
         requester = message.node
         own = 0 if fresh else 1 << region.node
-        self.writer.home_moved(page, count)
         for low, pages in table.directory_runs(page, count):
             copyset = (table.copysets.of(low) | own) & ~(1 << requester)
             if region.replica and region.placement.is_mine(low):
                 region.replica.give(message, low, pages, fresh)
             region.placement.set(low, pages, requester)
             table.copysets.words[low : low + pages] = 0
-            if not fresh:
-                self.requester.in_copyset[low : low + pages] = True
             self._send_holders(message, low, pages, copyset)
             self._send(message, low, pages, fresh, message.flags, copyset & MESSAGE_MASK)
 
@@ -266,17 +234,8 @@ class Home:
         answer = Message(kind, region.number, page, count, message.request, requester, flags, value)
         if fresh:
             region.send(requester, answer)
-        elif region.replica:
-            region.replica.send(requester, answer)
         else:
-            region.effects.append(SendPages(requester, answer))
-
-    def drop(self, message: Message) -> None:
-        """Remove a node from copysets.  A former home can safely ignore the message."""
-        table = self.region.table
-        pages = masked_pages(message)
-        pages = pages[self.region.placement.mine(pages)]
-        table.copysets.remove(pages, 1 << message.node)
+            region.effects.append(SendPages(requester, answer, live=True))
 
     # -- diffs ---------------------------------------------------------------------------------------------
 

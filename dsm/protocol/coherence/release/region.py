@@ -33,7 +33,7 @@ from dsm.protocol.coherence.release.writer import Writer
 
 _KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME)
 #: Kinds of messages that may cover any number of pages.
-_UNLIMITED = frozenset(map(int, (Kind.DIFF, Kind.DIFFED, Kind.DROP, Kind.MOVED, Kind.REFUSED, Kind.REHOMED)))
+_UNLIMITED = frozenset(map(int, (Kind.DIFF, Kind.DIFFED, Kind.MOVED, Kind.REFUSED, Kind.REHOMED)))
 
 
 class ReleaseRegion(ReleaseBase):
@@ -88,8 +88,6 @@ class ReleaseRegion(ReleaseBase):
             self.placement.on_claimed = self.replica.claim
             handlers = self.handlers | self.replica.handlers()
             self.handlers = {kind: partial(self._unless_stale, each) for kind, each in handlers.items()}
-        if not engine.checks_races:
-            self.claim_if_alone(info)
 
     # -- interactions between roles ------------------------------------------------------------------------
 
@@ -110,8 +108,7 @@ class ReleaseRegion(ReleaseBase):
     @property
     def is_busy(self) -> bool:
         """True while a release or acquire is waiting for this region."""
-        # While the home is revoking write access to pages, their writes are not backed up or checked.
-        if (self.placement.phase or self.home.lowering) and self.twins_all_pages:
+        if self.placement.phase or self.home.lowering:  # the diffs of these pages are still to come
             return True
         return self.writer.is_busy or self.writer.has_backlog or self.acquirer.is_busy
 
@@ -144,14 +141,6 @@ class ReleaseRegion(ReleaseBase):
         self.home.resume_all()
         self._advance_fence()
 
-    @property
-    def deadline(self) -> int | None:
-        """None, because a `release` region has no timers."""
-        return None
-
-    def recheck_soon(self) -> None:
-        """Do nothing, because `release` regions have no hold times."""
-
     def node_lost(self, node: int) -> None:
         """Recover from the death of a node.  With replicas, home recovery does most of this."""
         if not self.replica:
@@ -177,10 +166,6 @@ class ReleaseRegion(ReleaseBase):
         return [(low, number) for low, number in runs_of(pages[self.placement.mine(pages)]).tolist()]
 
     # -- checks and reports --------------------------------------------------------------------------------
-
-    def busy_ranges(self) -> set[tuple[int, int]]:
-        """Return the ranges (page, count) of the requests that are queued at the home."""
-        return {(part.page, part.count) for parts in self.home.queue.values() for part in parts}
 
     def page_records(self) -> list[sparse.Table]:
         """Return the tables that show which pages were touched, including those of the backups."""

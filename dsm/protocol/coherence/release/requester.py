@@ -40,12 +40,10 @@ class ReleaseRequester(Requester):
     """Fetches the pages of one `release` region for this node's workers."""
 
     __slots__ = (
-        "_declined",
         "_forwarded_by",
         "_pulled",
         "_work",
         "_writer",
-        "in_copyset",
         "pulls",
         "rehomings",
     )
@@ -55,14 +53,10 @@ class ReleaseRequester(Requester):
     def __init__(self, region: ReleaseBase, writer: Writer) -> None:
         super().__init__(region)
         self._writer = writer
-        #: True for each page whose remote home may list this node in the copyset.
-        self.in_copyset = sparse.zeros(region.table.pages, np.bool_)
         #: Numbers of the unanswered requests for homes.
         self.pulls: set[int] = set()
         #: True for pages whose home this node has ever requested.
         self._pulled = sparse.zeros(region.table.pages, np.bool_)
-        #: The `sync_count` when remote access last declined pages, and how many have yet to fault.
-        self._declined = 0, 0
         #: With replicas: the number of pages asked for since the last pause.
         self._work = 0
         self.rehomings = RehomeRequests(region, writer, self.pulls, self.pull)
@@ -84,19 +78,6 @@ class ReleaseRequester(Requester):
         }
 
     # -- from a fault to a request -------------------------------------------------------------------------
-
-    def look_ahead(self, page: int, write: bool) -> list[Guess]:
-        """Return the pages that are likely to follow a fault."""
-        sync_count, declined = self._declined
-        if declined and sync_count == self.region.engine.sync_count[0]:
-            self._declined = sync_count, declined - 1
-        else:
-            return super().look_ahead(page, write)
-        return []
-
-    def expect_declined(self, pages: int) -> None:
-        """Do not read ahead for this many faults, because remote access would also decline the new copies."""
-        self._declined = self.region.engine.sync_count[0], pages
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Get access to pages that are all INVALID, or (for writing) all SHARED.
@@ -198,32 +179,17 @@ class ReleaseRequester(Requester):
         """
         region = self.region
         table = region.table
-        if table.copysets.word[page]:  # other nodes have the page and need notices of further writes
-            pages = np.arange(page, self._run_end(page, end))
-            _, count = run_around((table.copysets.words[pages] != 0) & region.placement.mine(pages), 0)
-            region.effects.append(Fill(region.number, page, count))
-            table.transition("claim" if write else "receive", page, count)
-            if write:
-                self._writer.made_writable(page, count)
-            region.effects.append(Raise(region.number, page, count, _WRITE_LEVEL if write else _READ_LEVEL))
-            self.serve_waiters(page, count)
-            return page + count
         first, last = region.placement.block(page)
         last = max(last, min(end, page + region.placement.chunk_pages))
         pages = np.arange(first, min(last, table.pages))
-        fresh = (
-            (table.states[pages] == _INVALID)
-            & (table.copysets.words[pages] == 0)
-            & region.placement.mine(pages)
-        )
+        fresh = (table.states[pages] == _INVALID) & region.placement.mine(pages)
         low, high = run_around(fresh, page - first)
         start, count = first + low, high - low
         region.effects.append(Fill(region.number, start, count))
-        writable = write or not region.twins_all_pages
-        table.transition("claim" if writable else "receive", start, count)
-        if write and region.twins_all_pages:
+        table.transition("claim" if write else "receive", start, count)
+        if write:
             self._writer.made_writable(start, count)
-        region.effects.append(Raise(region.number, start, count, _WRITE_LEVEL if writable else _READ_LEVEL))
+        region.effects.append(Raise(region.number, start, count, _WRITE_LEVEL if write else _READ_LEVEL))
         self.serve_waiters(start, count)
         return start + count
 
@@ -248,7 +214,6 @@ class ReleaseRequester(Requester):
             if message.flags & _FRESH:
                 region.effects.append(Fill(region.number, page, count))
             region.table.versions.run(page, count)
-            self.in_copyset[page : page + count] = not region.placement.is_mine(page)
             if write:
                 region.table.transition("install-exclusive", page, count)
                 self._writer.made_writable(page, count)

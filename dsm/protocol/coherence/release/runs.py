@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from dsm.protocol.coherence.messages import Message, Runs
+from dsm.protocol.coherence.messages import Runs
 
 #: Ascending page numbers.
 Pages = npt.NDArray[np.int64]
@@ -20,7 +20,6 @@ Pages = npt.NDArray[np.int64]
 NONE: Runs = np.empty((0, 2), np.int64)
 NONE.flags.writeable = False
 NO_PAGES: Pages = NONE[:, 0]
-_MASK_PAGES = 64
 #: Up to this many runs, plain Python is faster than numpy.
 _FEW_RUNS = 16
 
@@ -67,27 +66,6 @@ def equal_runs(pages: Pages, values: npt.NDArray[Any]) -> list[tuple[int, int, i
     starts = np.flatnonzero(np.concatenate(([True], (np.diff(pages) != 1) | (values[1:] != values[:-1]))))
     counts = np.diff(starts, append=len(pages))
     return list(zip(values[starts].tolist(), pages[starts].tolist(), counts.tolist(), strict=True))
-
-
-def masked_ranges(pages: Pages) -> list[tuple[int, int, int]]:
-    """Cover scattered pages with few ranges (page, count, mask); see `Message.value`."""
-    ranges: list[tuple[int, int, int]] = []
-    for page, count in runs_of(pages).tolist():
-        if ranges and page + count - ranges[-1][0] <= _MASK_PAGES:
-            first, length, mask = ranges.pop()
-            mask = (mask or (1 << length) - 1) | ((1 << count) - 1) << (page - first)
-            ranges.append((first, page + count - first, mask))
-        else:
-            ranges.append((page, count, 0))
-    return ranges
-
-
-def masked_pages(message: Message) -> Pages:
-    """Return the pages of a message that names one of the `masked_ranges`."""
-    pages = np.arange(message.page, message.page + message.count)
-    return (
-        pages[[bit for bit in range(message.count) if message.value >> bit & 1]] if message.value else pages
-    )
 
 
 def distinct(numbers: npt.NDArray[np.int64]) -> list[int]:

@@ -1,10 +1,8 @@
 """The writer: manages twins, diffs, and the list of pages that have changed in the open interval.
 
-It tracks the writable pages that other nodes can see.  If a page's home is another node, the page is copied
-to a twin before the first write.  A page whose home is this node needs a twin only if it became writable as
-part of a batch.  The twin shows whether a worker changed it.
+Each page is copied to a twin before it becomes writable, even at its home.
 
-A release of the node is a *round*.  The writer revokes write access to the tracked pages.  Then, while the
+A release of the node is a *round*.  The writer revokes write access to these pages.  Then, while the
 frames cannot change, it sends the bytes that differ from the twins to the pages' homes (ordering rule 1).
 Unchanged pages cause no write notice.  A page that was flushed before the release stays in the interval's
 notices (ordering rule 3), and the interval closes only after every home has acknowledged its diff (ordering
@@ -13,10 +11,9 @@ rule 6).
 Pages that a program has pinned for writing stay writable.  Their diff is computed from one snapshot, which
 becomes the new twin.
 
-In a replicated region, the home makes twins of all pages it writes, and sends the diffs to its backups.
-The race check needs the same twins.
+The diffs of a home show which of its pages have changed, and go to its backups.
 
-With replicas, pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which
+Pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which
 saves a fault and a revocation in each interval.
 """
 
@@ -43,7 +40,7 @@ from dsm.protocol.coherence.release.runs import (
     union,
 )
 
-_SHARED, _EXCLUSIVE, _DOWNGRADING = int(State.SHARED), int(State.EXCLUSIVE), int(State.DOWNGRADING)
+_SHARED, _EXCLUSIVE = int(State.SHARED), int(State.EXCLUSIVE)
 _READ_LEVEL = int(Level.READ)
 #: Number of runs of written pages to collect before merging them.
 _MAX_RUNS = 4096
@@ -68,7 +65,6 @@ class Writer:
         "_closing",
         "_idle",
         "_opened",
-        "_twinned",
         "_written",
         "batch_pages",
         "flushes",
@@ -84,18 +80,15 @@ class Writer:
         #: Pages known to have changed in the open interval, and in the one that is closing.
         self._changed: list[Runs] = []
         self._closing: list[Runs] = []
-        #: True for pages whose home is this node but that have a twin, because they became writable as part
-        #: of a batch.  With replicas, true for all pages that have a twin.
-        self._twinned = sparse.zeros(region.table.pages, np.bool_)
         #: How often each page has become writable, and the rounds since then or since its last
         #: change.  The more often a page has become writable, the longer it lingers.
         self._opened = sparse.zeros(region.table.pages, np.uint8)
         self._idle = sparse.zeros(len(self._opened), np.uint8)
         #: Token of a `LowerRuns` -> pages to which workers are losing write access for a round.
         self.lowering: dict[int, Pages] = {}
-        #: With replicas, a round flushes pages in batches, because a node whose manager stays busy for too
+        #: A round flushes pages in batches, because a node whose manager stays busy for too
         #: long is declared dead.  A memory limit also requires batches.  The backlog has the remaining pages.
-        self.batch_pages = 2 * region.bulk_pages if region.replica else region.table.pages
+        self.batch_pages = 2 * region.bulk_pages
         self._backlog = NO_PAGES
         #: Diffs in flight, by number.
         self.flushes = Flushes(region, on_stored)
@@ -145,36 +138,14 @@ class Writer:
         return runs
 
     def made_writable(self, page: int, count: int) -> None:
-        """Track pages that have become EXCLUSIVE, unless they are private.  A `Raise` for them follows."""
-        region = self.region
+        """Make twins of pages that have become EXCLUSIVE (ordering rules 32 and 87).  A `Raise` follows."""
         span = slice(page, page + count)
-        if region.twins_all_pages:  # ordering rules 32 and 87
-            if region.replica:
-                self._twinned[span] = True
-                self._opened[span] = np.minimum(self._opened[span], _MAX_LINGER) + 1
-                self._idle[span] = 0
-            else:
-                self._twinned[span] = region.placement.mine(np.arange(page, page + count))
-            region.effects.append(Twin(region.number, page, count))
-            self.track(page, count)
-            return
-        if count == 1:
-            if not region.placement.is_mine(page):
-                region.effects.append(Twin(region.number, page, 1))
-            elif not region.table.copysets.word[page]:
-                return
-            self.track(page, 1)
-            return
-        pages = np.arange(page, page + count)
-        mine = region.placement.mine(pages)
-        tracked = ~mine | (region.table.copysets.words[pages] != 0)
-        # Some of these pages might stay unchanged, so even those whose home is this node get a twin.
-        self._twinned[pages[tracked & mine]] = True
-        for low, number in runs_of(pages[tracked]).tolist():
-            region.effects.append(Twin(region.number, low, number))
-            self.track(low, number)
+        self._opened[span] = np.minimum(self._opened[span], _MAX_LINGER) + 1
+        self._idle[span] = 0
+        self.region.effects.append(Twin(self.region.number, page, count))
+        self._track(page, count)
 
-    def track(self, page: int, count: int) -> None:
+    def _track(self, page: int, count: int) -> None:
         """Include these writable pages in the next round."""
         self.region.is_active = True
         written = self._written
@@ -197,19 +168,8 @@ class Writer:
         Once `is_busy` is False again, its writes have reached their homes.
         """
         self._closing, self._changed = self._changed, []
-        runs = self._take_written()
-        if not len(runs):
-            return NONE
-        pages = pages_of(runs)
-        if self.region.replica:
-            self._backlog = pages
-            return self.continue_round()
-        if len(pages) <= self.batch_pages:
-            return self._flush_batch(pages)
-        # The home's own pages need no diffs.  In the backlog, they could move away without a write notice.
-        mine = self.region.placement.mine(pages)
-        self._backlog = pages[~mine]
-        return union([self._flush_batch(pages[mine]), self.continue_round()])
+        self._backlog = pages_of(self._take_written())
+        return self.continue_round()
 
     def continue_round(self) -> Runs:
         """Start the next batch if the last one is stored; return the pages that are losing write access."""
@@ -222,24 +182,15 @@ class Writer:
     def _flush_batch(self, pages: Pages) -> Runs:
         region = self.region
         table = region.table
-        mine = region.placement.mine(pages)
-        # Pages that another node is fetching at this moment are compared only after this round, so they count
-        # as changed.
-        fetched = table.states[pages] == _DOWNGRADING
-        noticed = pages[mine & (fetched | ~self._twinned[pages])]
-        if len(noticed):
-            self._closing.append(runs_of(noticed))
-            table.versions.each(noticed)
-        # Pages that were flushed early are no longer EXCLUSIVE.  Pages that became private need no tracking.
-        private = mine & (table.copysets.words[pages] == 0) & ~self._twinned[pages]
-        live = (table.states[pages] == _EXCLUSIVE) & ~private
-        pinned = live & region.pinned(pages, write=True)
-        if region.replica:
-            self._idle[pages] += 1
-            pinned |= live & mine & (self._idle[pages] < self._opened[pages])
-        if np.count_nonzero(pinned):
-            self._flush_pinned(pages[pinned & (~mine | self._twinned[pages])], pages[pinned])
-            live &= ~pinned
+        live = table.states[pages] == _EXCLUSIVE  # the others were flushed early
+        self._idle[pages] += 1
+        lingers = region.placement.mine(pages) & (self._idle[pages] < self._opened[pages])
+        stays = live & (lingers | region.pinned(pages, write=True))
+        if np.count_nonzero(stays):
+            self.send_diffs(pages[stays], in_round=True, keep=True)
+            for page, count in runs_of(pages[stays]).tolist():
+                self._track(page, count)
+            live &= ~stays
         lowered = pages[live]
         if not len(lowered):
             return NONE
@@ -250,30 +201,17 @@ class Writer:
         region.effects.append(LowerRuns(region.number, runs, _READ_LEVEL, token))
         return runs
 
-    def _flush_pinned(self, twinned: Pages, pages: Pages) -> None:
-        """Send the changes made so far to pinned pages, and keep tracking these pages."""
-        if len(twinned):
-            self.send_diffs(twinned, in_round=True, keep=True)
-        for page, count in runs_of(pages).tolist():
-            self.track(page, count)
-
     def lowered(self, token: int) -> Pages:
         """Send the diffs of pages to which no worker can write any more; return the pages, now SHARED."""
         pages = self.lowering.pop(token)
-        self.send_diffs(self.twinned(pages), in_round=True)
+        self.send_diffs(pages, in_round=True)
         self.region.table.transition_pages("downgraded", pages)
         return pages
-
-    def twinned(self, pages: Pages) -> Pages:
-        """Return the subset of the writable `pages` that have a twin."""
-        return pages[~self.region.placement.mine(pages) | self._twinned[pages]]
 
     def send_diffs(self, pages: Pages, *, in_round: bool, keep: bool = False) -> list[tuple[int, Pages]]:
         """Send the differences between pages and twins to the homes; return flushes as (number, pages)."""
         if not len(pages):
             return []
-        if not keep:
-            self._twinned[pages] = False
         parts = self.region.placement.split(runs_of(pages))
         return [self._send_diff(home, runs, in_round, keep) for home, runs in parts]
 
@@ -309,14 +247,6 @@ class Writer:
         return union(closing)
 
     # -- other nodes ---------------------------------------------------------------------------------------
-
-    def home_moved(self, page: int, count: int) -> None:
-        """Keep write notices in the open interval for written pages whose home is moving to another node."""
-        pages = pages_of(self._take_written())
-        given = (pages >= page) & (pages < page + count)
-        if given.any():
-            self._changed.append(runs_of(pages[given]))
-        self._written = [(low, number) for low, number in runs_of(pages[~given]).tolist()]
 
     def end_streaks(self, pages: Pages) -> None:
         """Record that other nodes have changed these pages."""

@@ -11,7 +11,7 @@ import numpy as np
 
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase, RegionBase
-from dsm.protocol.coherence.messages import Flag, Message
+from dsm.protocol.coherence.messages import Flag, Level, Message, Raise
 from dsm.protocol.coherence.page_table.placement import Placement
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, Rows
 from dsm.protocol.coherence.page_table.states import READABLE, State
@@ -21,6 +21,11 @@ from dsm.protocol.coherence.sequential.requester import Requester
 from dsm.protocol.coherence.sequential.serving import Directory, Holder
 
 _UNKNOWN_FLAGS = ~int(Flag.WRITE | Flag.HAVE | Flag.FRESH | Flag.SPECULATIVE | Flag.CONFIRM)
+#: A region's only member claims all pages at creation up to this size, and otherwise as they are used.
+_CLAIM_ALL_BYTES = 4 << 30
+_CLAIM_BLOCK_BYTES = 16 << 20
+#: A scan claims this many further blocks.
+_CLAIM_BLOCKS_AHEAD = 7
 
 
 class SequentialRegion(RegionBase):
@@ -43,12 +48,36 @@ class SequentialRegion(RegionBase):
         self.removals = CopyRemovals(self, self.directory)
         self.handlers = self.requester.handlers() | self.directory.handlers() | self.holder.handlers()
         self.handlers |= self.evictor.handlers() | self.removals.handlers()
-        self.claim_if_alone(info)
+        self._claim_if_alone(info)
+
+    def _claim_if_alone(self, info: RegionInfo) -> None:
+        """Avoid faults if this node is the region's only member.  With replicas, it must track its writes."""
+        if info.members == (self.node,) and info.options.starts_as_zeros and not info.options.replicas:
+            self.is_claiming = info.size > _CLAIM_ALL_BYTES
+            if not self.is_claiming:
+                self._claim(0, info.pages)
+
+    def claim_around(self, page: int, count: int) -> None:
+        """Claim the untouched blocks that contain some pages, unless another node has joined."""
+        if len(self.engine.nodes) > 1:
+            self.is_claiming = False
+        if not self.is_claiming or self.withholds_requests or self.busy_ranges():
+            return
+        table, block = self.table, _CLAIM_BLOCK_BYTES // self.page_size
+        first, end = page - page % block, page + count
+        if first and table.state[first - 1] and not table.state[first]:
+            end += _CLAIM_BLOCKS_AHEAD * block
+        records = [*self.page_records(), table.copysets.words]
+        for low in range(first, min(end, table.pages), block):
+            if not (table.state[low] or any(record[low : low + block].any() for record in records)):
+                self._claim(low, min(block, table.pages - low))
 
     def _claim(self, page: int, count: int) -> None:
+        """Let workers write to untouched pages."""
         self.table.owners[page : page + count] = self.node + 1
         self.table.copysets.assign(page, count, 1 << self.node)
-        super()._claim(page, count)
+        self.table.states[page : page + count] = State.EXCLUSIVE
+        self.effects.append(Raise(self.number, page, count, int(Level.WRITE)))
 
     @property
     def deadline(self) -> int | None:

@@ -147,7 +147,7 @@ class Requester:
             return
         region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
         if state in (_INVALID, _SHARED):
-            guesses = self.look_ahead(page, write)
+            guesses = self.region.read_ahead.guess(page, write)
             self.ask(page, 1, write)
             for guess in guesses:
                 self.ask_ahead(guess, write)
@@ -158,10 +158,6 @@ class Requester:
         if not is_paused:
             for page in list(self.waiting):
                 self.serve_waiters(page, 1)
-
-    def look_ahead(self, page: int, write: bool) -> list[Guess]:
-        """Return the pages that are likely to follow a fault."""
-        return self.region.read_ahead.guess(page, write)
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Request pages that are all INVALID, or (for writing) all SHARED."""

@@ -237,26 +237,6 @@ class UpdateRegion(RegionBase):
         """Fail the waits for lost pages.  `Updates.node_lost` has done the rest."""
         self.requester.poll()
 
-    # -- the engine's interface to every region ----------------------------------------------------------
-
-    @property
-    def deadline(self) -> int | None:
-        """None, because this protocol has no timers."""
-        return None
-
-    def lowered(self, token: int) -> None:
-        """Do nothing, because C checks the workers' access itself."""
-
-    def resume(self) -> None:
-        """Do nothing, because no operation waits for a pin."""
-
-    def recheck_soon(self) -> None:
-        """Do nothing, because there are no hold times."""
-
-    def busy_ranges(self) -> set[tuple[int, int]]:
-        """Return nothing, because no page must be reserved from C."""
-        return set()
-
     # -- reports -----------------------------------------------------------------------------------------
 
     def blocked_by(self, page: int) -> int:

@@ -104,7 +104,7 @@ class BackedUpRequester(Requester):
         region.hold.applied(waiter, engine.now)
         region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
         self.waiting.setdefault(page, []).append(FaultWait(waiter, True, engine.ages, engine.now))
-        for guess in self.look_ahead(page, True):
+        for guess in self.region.read_ahead.guess(page, True):
             region.batcher.allow_writes(region, guess.page, guess.page + guess.pages)
         self._serve_page(page)
 

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm.errors import WireError
-from dsm.protocol.coherence.messages import Message, Runs
+from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, pages_of, runs_of
 
@@ -71,9 +71,6 @@ class PageMemory(Protocol):
 
     def settled(self, page: int, count: int) -> Bytes:
         """Return a copy of pages without their unflushed writes: the twin if there is one, else the frame."""
-
-    def send(self, node: int, message: Message) -> None:
-        """Send a `DATA` message with the `settled` pages."""
 
     def merge(self, page: int, data: bytes) -> None:
         """Make `data` the `settled` pages, keeping the unflushed writes.  Workers may have access."""

@@ -101,10 +101,6 @@ class RegionReplica:
         """Run a step after the driver has handled other events."""
         self._do(lambda memory: memory.soon(lambda: None if self.is_dropped else step()))
 
-    def send(self, node: int, message: Message) -> None:
-        """Send the settled contents of pages."""
-        self._do(lambda memory: memory.send(node, message))
-
     def record_diff(self, runs: Runs, payload: object, then: Callable[[int], None]) -> None:
         """Send a diff to the backups; call `then` with the number of pages in each part that becomes safe."""
         parts = self._by_holding(pages_of(runs))
