@@ -32,9 +32,8 @@ lib: Any = _shim.lib
 ffi: Any = _shim.ffi
 _unpack: Any = ffi.unpack
 
-#: Access levels in a wanted or applied table, and the other bits of their bytes (shared.h).
+#: Access levels in a wanted or applied table (shared.h).
 NONE, READ, WRITE = 0, 1, 3
-LEVEL, PINNED, LOCKED = 0x03, 0x40, 0x80
 
 #: A *slab* is an aligned range of frames with the size of a huge page.  The kernel also caches files in units
 #: of up to this size, and a write needs disk space for the whole unit.

@@ -334,7 +334,7 @@ int dsm_syscalls_state(void);
 
 /* Map a region without access.  The descriptors may be closed afterwards.  -EEXIST if other memory is mapped at the
  * address, -EALREADY if the region is mapped.  If copies expire, `expiry_guard_ns` is above 0: access that outlasts its
- * expiry by more is counted as late.  `spill_fd` is -1 without a spill file. */
+ * expiry by more is counted as late.  The applied table must be all zeros.  `spill_fd` is -1 without a spill file. */
 int dsm_region_map(uint32_t region, uint64_t address, uint64_t pages, uint32_t page_shift, int frames_fd, int wanted_fd,
                    int applied_fd, int spill_fd, uint64_t expiry_guard_ns);
 /* Close a region: any access to it is an error from now on.  Its addresses stay reserved. */

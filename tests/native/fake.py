@@ -31,6 +31,8 @@ PAGE = mmap.PAGESIZE
 #: Outside the default range, which the seccomp filters inherited from pytest may cover.
 ADDRESS = 0x6E00_0000_0000
 LOST, CLOSED, LIMIT = 2, 1, 5
+#: The bits of a byte in an applied table (shared.h).
+LEVEL, PINNED, LOCKED = 0x03, 0x40, 0x80
 
 
 def memfd(name: str, size: int) -> int:
@@ -98,6 +100,8 @@ class Region:
         return np.frombuffer(mmap.mmap(self.applied_fds[worker], self.pages), np.uint8)
 
     def map(self, worker: int = 0) -> None:
+        with mmap.mmap(self.applied_fds[worker], self.pages) as applied:
+            applied.madvise(mmap.MADV_REMOVE)  # a real manager sends a new file
         _native.region_map(
             self.number, self.address, self.pages, self.shift,
             self.frames_fd, self.wanted_fd, self.applied_fds[worker],

@@ -148,7 +148,7 @@ def test_maps_are_merged_near_the_limit_except_those_of_pinned_pages(run):
         with running(node, worker={"map_limit": 200}) as manager:
             manager.grant(1, 0, 10, _native.WRITE)
             _native.region_apply(1, 0, 3, 1)
-            pinned = [_native.WRITE | _native.PINNED] * 3
+            pinned = [_native.WRITE | fake.PINNED] * 3
             assert list(r.applied()[:4]) == [*pinned, 0]
             most = 0
             for page in range(4, 4000, 2):
@@ -192,13 +192,13 @@ def test_a_revocation_succeeds_when_no_map_is_left(run):
         with running(node, around=4000, worker={"map_limit": 1 << 40}) as manager:
             r.bytes[0] = 1
             _native.region_apply(1, 0, 4000, 1)  # one map, which is not merged because it is pinned
-            assert (r.applied() == _native.WRITE | _native.PINNED).all()
+            assert (r.applied() == _native.WRITE | fake.PINNED).all()
             spare = [r.applied() for _ in range(8)]
             used = helper.use_up_maps(0)
             if used < 69_000:
                 manager.lower(1, 1000, 1, 0)
                 spare.clear()  # the checks need maps of their own
-                assert r.applied()[1000] & _native.LEVEL == 0
+                assert r.applied()[1000] & fake.LEVEL == 0
                 assert len(fake.maps()) == 2  # the region and its spare page
     """)
 

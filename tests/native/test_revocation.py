@@ -286,11 +286,11 @@ def test_a_worker_that_has_locked_a_page_gets_a_command(run):
         tables.add(0, r.applied_fds[0])
         tables.raise_(0, 32, _native.WRITE)
         for page in range(32):
-            os.pwrite(r.applied_fds[0], bytes([_native.LOCKED]), page)
+            os.pwrite(r.applied_fds[0], bytes([fake.LOCKED]), page)
             for level in (_native.NONE, _native.READ):
                 assert len(tables.lower_runs(np.array([[0, 1], [2, 30]]), level)) == (page != 1)
                 assert len(tables.lower(0, 32, level)) == 1
-            os.pwrite(r.applied_fds[0], bytes([_native.READ | _native.PINNED]), page)
+            os.pwrite(r.applied_fds[0], bytes([_native.READ | fake.PINNED]), page)
             assert len(tables.lower_runs(np.array([[0, 32]]), _native.READ)) == 0
             assert len(tables.lower_runs(np.array([[0, 32]]), _native.NONE)) == 1
             os.pwrite(r.applied_fds[0], bytes([0]), page)
@@ -304,7 +304,7 @@ def test_a_revocation_waits_for_a_locked_page_between_the_runs(run):
         with running(node, around=64) as manager:
             r.bytes[::PAGE] = 1
             manager.lower(1, 8, 16, _native.NONE)
-            os.pwrite(r.applied_fds[0], bytes([_native.LOCKED]), 17)  # as if a thread was about to map it
+            os.pwrite(r.applied_fds[0], bytes([fake.LOCKED]), 17)  # as if a thread was about to map it
             runs = [[page, 1] for page in (0, 2, 4, 6, 30, 32)]
             lowered = threading.Thread(target=manager.lower_runs, args=(1, runs, _native.READ))
             lowered.start()

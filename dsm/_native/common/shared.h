@@ -55,7 +55,6 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#define DSM_MAGIC 0x314d5344u /* "DSM1" */
 #define DSM_SLOTS 256         /* threads of a worker that can wait at the same time */
 #define DSM_WORKERS 256       /* workers of a node */
 #define DSM_PLANNABLE_RUNS 64 /* of an announcement; a plan could learn more, but would cost more than it saves */
@@ -263,7 +262,6 @@ struct dsm_cell {
 #define DSM_REFUSALS 16
 
 struct dsm_node_control_block {
-  uint32_t magic;
   _Atomic uint32_t replicated;            /* the cluster has replicas */
   _Atomic uint32_t has_vector_times;      /* some region uses the home-based protocol */
   _Atomic uint32_t has_peers;             /* this node has had a link to another one */
@@ -280,7 +278,6 @@ struct dsm_node_control_block {
 };
 
 struct dsm_worker_control_block {
-  uint32_t magic;
   _Atomic uint32_t identity; /* the worker's number plus one; 0 once the manager has removed it */
   _Alignas(64) _Atomic uint64_t pending[DSM_SLOTS / 64]; /* slots that the manager has yet to collect */
   _Atomic int32_t processor;                             /* on which a thread last asked; set only with peers */

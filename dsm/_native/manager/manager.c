@@ -65,7 +65,6 @@ struct dsm_control_block *dsm_control_block_new(int node_fd, int doorbell_fd) {
     free(control_block);
     return NULL;
   }
-  control_block->node->magic = DSM_MAGIC;
   control_block->doorbell_fd = doorbell_fd;
   control_block->epoll_fd = -1;
   control_block->links.write_events = &control_block->node->write_events;
@@ -101,7 +100,6 @@ int dsm_control_block_add(struct dsm_control_block *control_block, uint32_t work
   if (member->control_block) return -EEXIST;
   member->control_block = dsm_map_file(worker_fd, sizeof *member->control_block, true);
   if (!member->control_block) return -errno;
-  member->control_block->magic = DSM_MAGIC;
   store_ordered(&member->control_block->identity, worker + 1);
   member->nudge_fd = nudge_fd;
   member->uses_seen = 0;

@@ -12,7 +12,6 @@
 #include "worker/signal_safe/races/sampler.h"
 #include "worker/worker.h"
 
-#include <fcntl.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
@@ -55,17 +54,6 @@ static void break_bridges(uint64_t low, uint64_t high) {
 
 /* ---- mapping ---- */
 
-/* Clear an applied table that was used before: the new map allows no access yet. */
-static void clear_file(int fd, uint64_t bytes) {
-  if (lseek(fd, 0, SEEK_DATA) < 0 && errno == ENXIO) return; /* the usual case: a new file is one hole */
-  if (fallocate(fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, 0, (off_t)bytes) == 0) return;
-  static const uint8_t zeros[4096];
-  for (uint64_t at = 0; at < bytes; at += sizeof zeros) {
-    uint64_t part = bytes - at < sizeof zeros ? bytes - at : sizeof zeros;
-    if (pwrite(fd, zeros, part, (off_t)at) < 0) return;
-  }
-}
-
 /* A masked vector store is very slow if its unused lanes cross into a page that is not writable.  numpy's sort makes
  * millions of those at the end of an array, and then takes half as long again.  So a spare page follows the region. */
 static void map_tail(struct dsm_region *region) {
@@ -106,7 +94,6 @@ static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, 
   struct stat frames;
   if (fstat(frames_fd, &frames) != 0) return -errno;
   if ((uint64_t)frames.st_size < bytes) return -EINVAL;
-  clear_file(applied_fd, region->pages);
   region->wanted = dsm_map_file(wanted_fd, DSM_WANTED_BYTES(region->pages, region->expiry_guard_ns), true);
   if (!region->wanted) return -errno;
   if (region->expiry_guard_ns) region->expiries = (void *)(region->wanted + DSM_EXPIRIES_AT(region->pages));

@@ -310,9 +310,8 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
 /* ---- self_invalidation.c ---- */
 
 SIGNAL_SAFE void dsm_drop_later(struct dsm_region *region, uint64_t page, uint64_t end);
-/* Call this before a call that releases memory.  It may leave signals blocked; the caller restores `mask`. */
-void dsm_self_invalidate(void);
-bool dsm_forget_drops(void); /* empty the list, which may name closed regions; false if another thread is using it */
+void dsm_self_invalidate(void); /* before a call that releases memory */
+bool dsm_forget_drops(void);    /* empty the list, which may name closed regions; false if another thread is using it */
 
 /* ---- neighbours.c ---- */
 
@@ -453,7 +452,7 @@ SIGNAL_SAFE int64_t dsm_bounce(long number, const uint64_t arguments[6]);
 
 /* The filter lets a call pass if the high half of its descriptor argument has this value.  The kernel ignores that
  * half.  Unlike the address of an instruction, the value is also valid for filters inherited from other workers. */
-#define DSM_FILTER_PASS DSM_MAGIC
+#define DSM_FILTER_PASS 0x314d5344u /* "DSM1" */
 SIGNAL_SAFE void dsm_handle_trap(int signal, siginfo_t *info, void *context);
 void dsm_filter_cover(uint64_t address, uint64_t end); /* trap calls on these addresses; not under dsm_lock */
 

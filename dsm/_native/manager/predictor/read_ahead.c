@@ -29,7 +29,7 @@
 #define DENSE_FAULTS 16  /* in a chunk; its other pages then cost less together than the next few faults */
 #define DENSE_UPGRADES 8 /* the same for pages that the node can already read, which need no transfer */
 
-enum { INVALID = 0, SHARED = 1, EXCLUSIVE = 2, DORMANT = 9 }; /* states.py */
+enum { SHARED = 1, EXCLUSIVE = 2, DORMANT = 9 }; /* states.py */
 
 typedef struct dsm_stream stream_t;
 typedef struct dsm_read_ahead record_t;

@@ -107,11 +107,8 @@ static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3]) {
                                          abc[2] == DSM_WITH_VALUE);
   if (arrival <= 0) return arrival == 0;
   /* The report needs its own slot, because the manager may answer the call before it collects the report. */
-  int report = take_free_slot();
-  if (report < 0) {
-    uint32_t status = 0;
-    report = dsm_slot_take(&status);
-  }
+  uint32_t status = 0;
+  int report = dsm_slot_take(&status);
   if (report >= 0) dsm_slot_post((uint32_t)report, DSM_OP_GATHERED, object, abc, 0);
   return true;
 }

@@ -14,7 +14,6 @@
 #define BRIEF_NS 10000000 /* shorter faults pay nothing for this file */
 #define SLICE_NS 100000000
 #define STUCK_NS 1000000000u
-#define OP_CANCEL 48u /* dsm/protocol/wire/calls.py */
 
 static void (*python_handler)(int signal);
 /* While the main thread waits: the process id (so a forked child ignores it), negated after Ctrl-C.  Otherwise 0. */
@@ -53,7 +52,7 @@ SIGNAL_SAFE static void cancel_wait_for_memory(uint32_t slot, uint32_t generatio
   int own = dsm_slot_take(&status);
   if (own < 0) return;
   const uint64_t abc[3] = {slot, 1, 0};
-  dsm_slot_post((uint32_t)own, OP_CANCEL, 0, abc, 0);
+  dsm_slot_post((uint32_t)own, DSM_OP_CANCEL, 0, abc, 0);
   dsm_slot_wait((uint32_t)own, generation, -1, false, &status, &result);
   if (load_ordered(&dsm_worker.generation) == generation) dsm_slot_free((uint32_t)own);
 }
