@@ -95,18 +95,6 @@ struct dsm_cache *dsm_cache_new(void *file, const uint8_t *class_of_step, uint32
 
 void dsm_cache_free(struct dsm_cache *cache) { free(cache); }
 
-static void lock(struct dsm_cache *cache) {
-  for (int tries = 0; atomic_exchange_explicit(&cache->locked, 1, memory_order_acquire); tries++) {
-    if (tries < 100) {
-      dsm_pause();
-    } else {
-      sched_yield();
-    }
-  }
-}
-
-static void unlock(struct dsm_cache *cache) { store_release(&cache->locked, 0); }
-
 static _Atomic uint64_t *outbox(struct dsm_cache *cache) { return cache->file->words + cache->classes; }
 
 /* Call this under the lock.  No other process writes the counters. */
@@ -123,7 +111,7 @@ uint64_t dsm_cache_take(struct dsm_cache *cache, uint64_t nbytes, int zero) {
 uint64_t dsm_cache_take_class(struct dsm_cache *cache, uint32_t cls, uint64_t nbytes, int zero) {
   if (cls >= cache->classes) return 0;
   uint64_t address = 0;
-  lock(cache);
+  dsm_spin_lock(&cache->locked);
   struct file *file = cache->file;
   uint64_t blocks = load_relaxed(&file->words[cls]);
   if (blocks) {
@@ -132,14 +120,14 @@ uint64_t dsm_cache_take_class(struct dsm_cache *cache, uint32_t cls, uint64_t nb
     add(&file->bytes_allocated, nbytes);
     store_release(&file->words[cls], blocks - 1);
   }
-  unlock(cache);
+  dsm_spin_unlock(&cache->locked);
   if (address && zero) memset((void *)address, 0, nbytes);
   return address;
 }
 
 int dsm_cache_put(struct dsm_cache *cache, uint64_t address, uint64_t nbytes, uint32_t cls) {
   if (cls >= cache->classes) return 0;
-  lock(cache);
+  dsm_spin_lock(&cache->locked);
   struct file *file = cache->file;
   uint64_t blocks = load_relaxed(&file->words[cls]);
   int fits = blocks < cache->capacity[cls];
@@ -149,26 +137,26 @@ int dsm_cache_put(struct dsm_cache *cache, uint64_t address, uint64_t nbytes, ui
     add(&file->frees, 1);
     add(&file->bytes_freed, nbytes);
   }
-  unlock(cache);
+  dsm_spin_unlock(&cache->locked);
   return fits;
 }
 
 void dsm_cache_count(struct dsm_cache *cache, uint64_t allocations, uint64_t frees, uint64_t bytes_allocated,
                      uint64_t bytes_freed) {
-  lock(cache);
+  dsm_spin_lock(&cache->locked);
   struct file *file = cache->file;
   add(&file->allocations, allocations);
   add(&file->frees, frees);
   add(&file->bytes_allocated, bytes_allocated);
   add(&file->bytes_freed, bytes_freed);
-  unlock(cache);
+  dsm_spin_unlock(&cache->locked);
 }
 
 /* ---- batches between the cache and the pool ---- */
 
 int dsm_cache_fill(struct dsm_cache *cache, uint32_t cls, const uint64_t *addresses, uint32_t n, uint64_t number) {
   if (cls >= cache->classes) return 0;
-  lock(cache);
+  dsm_spin_lock(&cache->locked);
   struct file *file = cache->file;
   /* A caller that was interrupted repeats the call.  Push the batch only once. */
   int done = number <= load_relaxed(&file->filled);
@@ -180,13 +168,13 @@ int dsm_cache_fill(struct dsm_cache *cache, uint32_t cls, const uint64_t *addres
     store_release(&file->filled, number);
     done = 1;
   }
-  unlock(cache);
+  dsm_spin_unlock(&cache->locked);
   return done;
 }
 
 uint32_t dsm_cache_spill(struct dsm_cache *cache, uint32_t cls) {
   if (cls >= cache->classes) return 0;
-  lock(cache);
+  dsm_spin_lock(&cache->locked);
   struct file *file = cache->file;
   uint64_t leaving = load_relaxed(&file->leaving), blocks = load_relaxed(&file->words[cls]);
   uint32_t n = blocks < cache->batch[cls] ? (uint32_t)blocks : cache->batch[cls];
@@ -198,16 +186,16 @@ uint32_t dsm_cache_spill(struct dsm_cache *cache, uint32_t cls) {
     store_release(&file->leaving, ((leaving >> 16) + 1) << 16 | n);
     store_release(&file->words[cls], blocks - n);
   }
-  unlock(cache);
+  dsm_spin_unlock(&cache->locked);
   return n;
 }
 
 void dsm_cache_sent(struct dsm_cache *cache, uint64_t number) {
-  lock(cache);
+  dsm_spin_lock(&cache->locked);
   _Atomic uint64_t *leaving = &cache->file->leaving;
   if (load_relaxed(leaving) >> 16 == number)
     store_release(leaving, number << 16); /* otherwise it holds a later batch */
-  unlock(cache);
+  dsm_spin_unlock(&cache->locked);
 }
 
 /* ---- the return ring: one thread of the worker puts, the manager takes ---- */

@@ -128,9 +128,6 @@ struct replacement {
   uint32_t added_count;
 };
 
-static uint64_t larger(uint64_t a, uint64_t b) { return a > b ? a : b; }
-static uint64_t smaller(uint64_t a, uint64_t b) { return a < b ? a : b; }
-
 static int find_replaced(struct dsm_region *region, struct replacement *change) {
   struct dsm_region *old = dsm_registry_next(region->address);
   for (; old && old->address < region->end; old = dsm_registry_next(old->end)) {
@@ -139,7 +136,7 @@ static int find_replaced(struct dsm_region *region, struct replacement *change) 
     if (!removed) return -ENOMEM;
     change->removed = removed;
     removed[change->removed_count++] = old;
-    region->poisonings = larger(region->poisonings, load_relaxed(&old->poisonings) + 1); /* dsm_region_poison_count */
+    region->poisonings = dsm_max(region->poisonings, load_relaxed(&old->poisonings) + 1); /* dsm_region_poison_count */
   }
   return 0;
 }
@@ -173,7 +170,7 @@ static int take_addresses(struct dsm_region *region, int frames_fd, struct repla
   for (uint32_t i = 0; i < change->removed_count; i++) {
     struct dsm_region *old = change->removed[i];
     set_state(old, DSM_REPLACED);
-    uint64_t low = larger(old->address, region->address), high = smaller(old->end, region->end);
+    uint64_t low = dsm_max(old->address, region->address), high = dsm_min(old->end, region->end);
     munmap((void *)low, high - low);
   }
   result = map_frames(region, frames_fd);
@@ -185,7 +182,7 @@ static int take_addresses(struct dsm_region *region, int frames_fd, struct repla
   }
   for (uint32_t i = 0; i < change->removed_count; i++) {
     struct dsm_region *old = change->removed[i];
-    uint64_t low = larger(old->address, region->address), high = smaller(old->end, region->end);
+    uint64_t low = dsm_max(old->address, region->address), high = dsm_min(old->end, region->end);
     dsm_reserve(low, high - low, false);
     set_state(old, DSM_CLOSED);
   }
@@ -339,7 +336,7 @@ static void populate(struct dsm_region *region, uint64_t page, uint64_t end) {
   uint64_t left = ((end - page) << region->page_shift) / size;
   if (left < POPULATE_MIN_PAGES) return;
   while (left) {
-    uint64_t count = left < sizeof resident ? left : sizeof resident;
+    uint64_t count = dsm_min(left, sizeof resident);
     if (mincore((void *)at, count * size, resident) != 0) return;
     for (uint64_t low = 0, high = 0; low < count; low = ++high) {
       while (high < count && (resident[high] & 1)) high++;

@@ -26,8 +26,6 @@ struct batch {
   uint64_t room, posted, own;
 };
 
-static uint64_t smaller(uint64_t a, uint64_t b) { return a < b ? a : b; }
-
 /* True if the worker still has the manager that it had when the batch began. */
 static bool is_attached(const struct batch *batch) {
   fence_acquire(); /* callers validate the rows that they have copied from the control block */
@@ -50,7 +48,7 @@ static void cut(struct batch *batch) {
   const struct dsm_row_call *call = batch->call;
   uint64_t most = DSM_BATCH_BYTES / call->value_bytes;
   if (call->writes && !dsm_pieces_add(NULL, 0, 0, NULL, call->operation)) {
-    most = smaller(most, call->is_remote ? STORE_BATCH_ITEMS : SLOW_BATCH_ITEMS);
+    most = dsm_min(most, call->is_remote ? STORE_BATCH_ITEMS : SLOW_BATCH_ITEMS);
   }
   uint64_t row = call->done / call->row_items, item = call->done % call->row_items;
   while (row < call->rows && batch->posted + batch->own < batch->room) {
@@ -187,7 +185,7 @@ uint32_t dsm_rows_continue(struct dsm_row_call *call) {
       .generation = load_ordered(&dsm_worker.generation),
       .region = dsm_registry_find(call->starts[0]),
       .data = (char *)call->data + call->done * call->value_bytes,
-      .room = smaller(call->rows * (call->row_items * call->item_bytes / DSM_PIECE_BYTES + 2), DSM_BATCH_PIECES),
+      .room = dsm_min(call->rows * (call->row_items * call->item_bytes / DSM_PIECE_BYTES + 2), DSM_BATCH_PIECES),
   };
   batch.pieces = malloc(batch.room * sizeof *batch.pieces);
   if (!batch.pieces) return STATUS_NO_MEMORY;

@@ -381,8 +381,9 @@ void dsm_poison_reset(void); /* in a forked child */
 
 /* ---- samples.c ---- */
 
-SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample); /* the Python frames of this thread */
-SIGNAL_SAFE uint64_t dsm_hash_stack(void);                    /* much faster; 0 without frames */
+SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample);          /* the Python frames of this thread */
+SIGNAL_SAFE uint64_t dsm_hash_stack(void);                             /* much faster; 0 without frames */
+SIGNAL_SAFE uint64_t dsm_hash_sample(const struct dsm_sample *sample); /* of its stack; never 0 */
 SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write, uint64_t now);
 
 /* ---- write_log.c ---- */

@@ -47,6 +47,10 @@ SIGNAL_SAFE struct timespec dsm_timespec(uint64_t ns);
 SIGNAL_SAFE uint64_t dsm_thread_id(void);
 /* Called while spinning on a lock: let its holder run. */
 SIGNAL_SAFE void dsm_pause(void);
+SIGNAL_SAFE static inline void dsm_spin_lock(_Atomic uint32_t *lock) {
+  while (atomic_exchange(lock, 1)) dsm_pause();
+}
+SIGNAL_SAFE static inline void dsm_spin_unlock(_Atomic uint32_t *lock) { store_release(lock, 0); }
 /* Called between two polls of a wait.  Yields, updates `*now` and returns true.  Returns false if the thread should
  * sleep instead, because `until` has passed or it competes with a computing thread. */
 SIGNAL_SAFE bool dsm_poll_again(uint64_t *now, uint64_t until);
@@ -83,6 +87,8 @@ void *dsm_map_file(int fd, uint64_t bytes, bool writable);
 /* For ranges of a file as small as this, a page fault costs less than asking the kernel which parts are holes. */
 #define DSM_FEW_BYTES (UINT64_C(16) << 10)
 
+static inline uint64_t dsm_min(uint64_t a, uint64_t b) { return a < b ? a : b; }
+static inline uint64_t dsm_max(uint64_t a, uint64_t b) { return a > b ? a : b; }
 /* The earlier of two deadlines, where 0 means never. */
 static inline uint64_t dsm_earlier(uint64_t a, uint64_t b) { return !a || (b && b < a) ? b : a; }
 

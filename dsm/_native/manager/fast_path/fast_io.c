@@ -309,7 +309,7 @@ static bool needs_closed_frames(struct dsm_fast_io *io, const struct dsm_header 
     return false;
   if (region->paths_off & DSM_PATH_CLOSED_SECTIONS) return true;
   if (header->count == 1 && region->page_size <= sizeof io->copy) return false;
-  uint64_t page = header->page, end = MIN(page + header->count, request_end(region, page));
+  uint64_t page = header->page, end = dsm_min(page + header->count, request_end(region, page));
   while (page < end && region->states[page] == INVALID) page++;
   return page < end;
 }

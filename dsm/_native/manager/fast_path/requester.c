@@ -43,7 +43,7 @@ message_t dsm_ask_ahead(struct dsm_fast *path, region_t *region, uint64_t page, 
   for (; page < end; page++) {
     if (!is_missing(states[page], flags & WRITE) || reserved[page] & DSM_RESERVED_BUSY) continue;
     if (!is_usable(path, directory_of(region, page))) continue;
-    uint64_t stop = page + 1, limit = MIN(end, request_end(region, page));
+    uint64_t stop = page + 1, limit = dsm_min(end, request_end(region, page));
     while (stop < limit && states[stop] == states[page] && !(reserved[stop] & DSM_RESERVED_BUSY)) stop++;
     const message_t run = {.page = page, .count = (uint32_t)(stop - page)};
     if (region->is_gated && !perform(path, DSM_DO_ADMIT, 0, region, &run)) break;

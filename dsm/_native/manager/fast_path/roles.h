@@ -18,8 +18,6 @@ enum { ILLEGAL = 255, NODES = 63, REGION_SHIFT = 44 };
 
 #define LENGTH(array) (sizeof(array) / sizeof *(array))
 #define BIT(node) (UINT64_C(1) << (node))
-#define MIN(a, b) ((a) < (b) ? (a) : (b))
-#define MAX(a, b) ((a) > (b) ? (a) : (b))
 /* Remove an element of a list, and keep the order of the others. */
 #define REMOVE(list, count, element) \
   memmove((element), (element) + 1, (size_t)((list) + --(count) - (element)) * sizeof *(list))
@@ -54,7 +52,7 @@ static inline uint32_t directory_of(const region_t *region, uint64_t page) {
 static inline uint64_t request_end(const region_t *region, uint64_t page) {
   uint64_t chunk = page - page % region->chunk_pages + region->chunk_pages;
   uint64_t run = page - page % region->run_pages + region->run_pages;
-  return MIN(MIN(chunk, run), region->pages);
+  return dsm_min(dsm_min(chunk, run), region->pages);
 }
 
 /* Ordering rule 53. */

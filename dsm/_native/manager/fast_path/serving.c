@@ -91,7 +91,7 @@ static bool cut_uniform(const struct dsm_fast *path, const region_t *region, mes
     if (!overlap(busy, run)) continue;
     is_busy |= busy->page <= run->page;
     uint64_t edge = busy->page <= run->page ? busy->page + busy->count : busy->page;
-    run->count = (uint32_t)MIN(run->count, edge - run->page);
+    run->count = (uint32_t)dsm_min(run->count, edge - run->page);
   }
   return is_busy;
 }

@@ -40,7 +40,7 @@ static void request_runs(predictor_t *predictor, announcement_t *announcement) {
     const volatile uint64_t *edges = announcement->runs + 2 * announcement->next_run;
     const struct dsm_page_run run = {edges[0], edges[1]};
     const message_t asked =
-        ask_for(predictor, region, MAX(run.page, announcement->next_page), MIN(run.end, region->pages),
+        ask_for(predictor, region, dsm_max(run.page, announcement->next_page), dsm_min(run.end, region->pages),
                 announcement->write ? WRITE : 0, FOR_ANNOUNCEMENT + announcement->waiter);
     if (!asked.count) {
       announcement->next_run++;

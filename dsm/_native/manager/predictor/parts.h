@@ -32,8 +32,8 @@ static inline region_t *open_region(const struct dsm_fast *path, uint64_t number
 
 /* False if another request could fill the lists of this node or another, whose engine would then run. */
 static inline bool may_ask(const struct dsm_fast *path, const region_t *region) {
-  uint32_t peers = MAX(region->member_count, 2u) - 1, all = LENGTH(path->requests);
-  return !path->is_stuck && has_room(path) && path->request_count < MAX(all * 3 / 4 / peers, all / 4);
+  uint32_t peers = dsm_max(region->member_count, 2u) - 1, all = LENGTH(path->requests);
+  return !path->is_stuck && has_room(path) && path->request_count < dsm_max(all * 3 / 4 / peers, all / 4);
 }
 
 /* Request the first run of missing pages in [page, end), and serve it if this node is its directory.  Returns the

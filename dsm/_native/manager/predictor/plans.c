@@ -50,7 +50,7 @@ static bool is_learning(const struct dsm_plans *plans) {
 static bool extend(struct dsm_finding *run, const struct dsm_finding *found) {
   if (run->kind != found->kind || run->region != found->region || run->write != found->write) return false;
   if (found->page - run->page > run->count) return false;
-  run->count = MAX(run->count, found->page + found->count - run->page);
+  run->count = dsm_max(run->count, found->page + found->count - run->page);
   return true;
 }
 
@@ -182,7 +182,7 @@ static void end_step(predictor_t *predictor) {
     merge_findings(plans);
     qsort(plans->findings, plans->finding_count, sizeof *plans->findings, compare_lengths);
   }
-  plans->finding_count = MIN(plans->finding_count, MOST_REPORTED);
+  plans->finding_count = dsm_min(plans->finding_count, MOST_REPORTED);
   end_probes(predictor, plan);
   plans->current = NULL;
   if (!needs_revision(plans, plan)) return;

@@ -14,6 +14,7 @@
  * there.
  */
 #include "manager/predictor/read_ahead.h"
+#include "common/signal_safe/os.h"
 #include "shim.h"
 
 #include <stdbool.h>
@@ -48,15 +49,13 @@ struct call {
   for (stream_t *it = (call)->record->streams; it < END_OF((call)->record->streams); it++) \
     if (it->end && it->write == (call)->miss.write)
 
-static uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
-
 static uint64_t page_bytes(const record_t *record) { return UINT64_C(1) << record->page_shift; }
 
 /* True if a wrong guess could cost memory that the node needs. */
 static bool is_frugal(const record_t *record) { return record->paths_off & DSM_PATH_READ_AHEAD; }
 
 static void guess(struct call *call, enum dsm_guess_kind kind, uint64_t page, uint64_t end) {
-  end = least(end, call->record->pages);
+  end = dsm_min(end, call->record->pages);
   if (page < end && call->count < DSM_MOST_GUESSES) call->guesses[call->count++] = (struct dsm_guess){page, end, kind};
 }
 
@@ -102,7 +101,7 @@ static uint64_t window_of(const struct call *call, const stream_t *stream, uint6
   } else if (stream->kind == DSM_GUESS_SHARED) {
     most = SHARED_BYTES;
   }
-  window = least(window, most >> record->page_shift);
+  window = dsm_min(window, most >> record->page_shift);
   return window ? window : 1;
 }
 
@@ -182,25 +181,25 @@ static void guess_rows(struct call *call, const stream_t *stream) {
 }
 
 static void move_down(const struct call *call, stream_t *stream, uint64_t distance) {
-  stream->low = least(stream->low + distance, call->miss.offset);
+  stream->low = dsm_min(stream->low + distance, call->miss.offset);
   stream->high += distance;
   if (stream->high < call->miss.offset) stream->high = call->miss.offset;
   stream->start = stream->low >> call->record->page_shift;
-  stream->end = least((stream->high >> call->record->page_shift) + 1, call->record->pages);
+  stream->end = dsm_min((stream->high >> call->record->page_shift) + 1, call->record->pages);
 }
 
 static void next_row(struct call *call, stream_t *stream, uint64_t rows) {
   /* Columns are often read one by one, so that each row's next page faults at another time. */
   if (rows <= stream->rows && !stream->write)
-    stream->slack = (uint32_t)least(2 * stream->slack + 256, page_bytes(call->record) / 4);
+    stream->slack = (uint32_t)dsm_min(2 * stream->slack + 256, page_bytes(call->record) / 4);
   move_down(call, stream, rows * stream->stride);
   stream->passed += (uint32_t)rows;
   if (rows > stream->rows) {
-    stream->rows = (uint32_t)least(stream->rows ? 4 * stream->rows : 2, MOST_ROWS);
+    stream->rows = (uint32_t)dsm_min(stream->rows ? 4 * stream->rows : 2, MOST_ROWS);
   } else if (stream->rows > MOST_ROWS) {
     stream->rows -= (uint32_t)rows; /* it has returned to rows whose end it knows */
   }
-  stream->rows = (uint32_t)least(stream->rows, WINDOW_BYTES / (stream->high - stream->low + 1) + 1);
+  stream->rows = (uint32_t)dsm_min(stream->rows, WINDOW_BYTES / (stream->high - stream->low + 1) + 1);
   guess(call, DSM_GUESS_ROW, stream->start, stream->end);
 }
 
@@ -272,7 +271,7 @@ static void guess_chunk(struct call *call) {
   record_t *record = call->record;
   if (is_frugal(record)) return;
   uint64_t first = call->page - call->page % record->chunk_pages;
-  uint64_t end = least(first + record->chunk_pages, record->pages);
+  uint64_t end = dsm_min(first + record->chunk_pages, record->pages);
   bool takes_pages = call->miss.write && record->has_one_writer, is_upgrade = record->states[call->page] == SHARED;
   if (takes_pages != is_upgrade) return;
   uint8_t note = is_upgrade ? DSM_NOTE_UPGRADED : DSM_NOTE_FAULTED;

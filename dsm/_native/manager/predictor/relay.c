@@ -44,9 +44,9 @@ static uint64_t find_spans(predictor_t *predictor, const struct dsm_plan *plan) 
   for (const run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     const region_t *region = run->kind == DSM_RUN_RELAYED && run->count ? due_region(predictor, run, plan->step) : NULL;
     if (!region) continue;
-    bytes += MAX(run->count * region->page_size, RUN_BYTES);
+    bytes += dsm_max(run->count * region->page_size, RUN_BYTES);
     if (span && span->region == run->region && run->page - span->page <= span->count + DSM_SPAN_GAP) {
-      span->count = (uint32_t)MAX(span->count, run->page + run->count - span->page);
+      span->count = (uint32_t)dsm_max(span->count, run->page + run->count - span->page);
     } else if (relay->span_count < LENGTH(relay->spans)) {
       span = &relay->spans[relay->span_count++];
       *span = (message_t){.region = (uint32_t)run->region, .page = run->page, .count = (uint32_t)run->count};
@@ -66,7 +66,7 @@ void dsm_relay_begin(predictor_t *predictor, const struct dsm_plan *plan, uint64
     const region_t *region = find_region(predictor->path, span->region);
     relay->lead = (message_t){.region = region->number, .page = lead_page_of(region, span)};
   }
-  relay->keep_ns = predictor->patience_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
+  relay->keep_ns = predictor->patience_ns * dsm_min(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
   relay->kept_until = now + relay->keep_ns;
 }
 

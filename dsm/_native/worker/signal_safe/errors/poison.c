@@ -64,19 +64,13 @@ struct error {
 
 static struct error errors[ERRORS];
 static _Atomic uint32_t open_errors; /* number of errors that are not FREE */
-static _Atomic int locked;           /* held to poison or restore pages, never to wait for a thread */
+static _Atomic uint32_t locked;      /* held to poison or restore pages, never to wait for a thread */
 
 static struct {
   _Atomic uint32_t is_on;   /* true whenever there is poison without a key */
   _Atomic uint64_t ends_at; /* UINT64_MAX while a thread begins or ends it */
   uint64_t respite_until;
 } suspension;
-
-SIGNAL_SAFE static void lock_errors(void) {
-  while (atomic_exchange(&locked, 1)) dsm_pause();
-}
-
-SIGNAL_SAFE static void unlock_errors(void) { store_release(&locked, 0); }
 
 /* ---- poisoning ---- */
 
@@ -234,8 +228,8 @@ SIGNAL_SAFE static void restore_all(void) {
 
 /* Wait until the other threads have had their turn, then take the lock. */
 SIGNAL_SAFE static void lock_after_respite(void) {
-  for (lock_errors(); dsm_now() < suspension.respite_until; lock_errors()) {
-    unlock_errors();
+  for (dsm_spin_lock(&locked); dsm_now() < suspension.respite_until; dsm_spin_lock(&locked)) {
+    dsm_spin_unlock(&locked);
     nanosleep(&(struct timespec){.tv_nsec = RESPITE_NS}, NULL);
   }
 }
@@ -255,10 +249,10 @@ SIGNAL_SAFE void dsm_wait_while_poisoned(void) {
       int result = dsm_futex_wait(&suspension.is_on, 1, end == UINT64_MAX ? slice : end - now);
       slice = result == -ETIMEDOUT ? 2 * slice : SUSPENSION_NS;
     } else if (atomic_compare_exchange_strong(&suspension.ends_at, &end, UINT64_MAX)) {
-      lock_errors();
+      dsm_spin_lock(&locked);
       restore_all();
       suspension.respite_until = dsm_now() + RESPITE_NS;
-      unlock_errors();
+      dsm_spin_unlock(&locked);
     }
   }
 }
@@ -399,7 +393,7 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
     print_if_overdue(error);
   } else {
     error = queue_error(&report);
-    unlock_errors();
+    dsm_spin_unlock(&locked);
     if (!error) dsm_die("dsm: cannot report that a page is unavailable: too many threads wait for an exception\n");
     deliver(error); /* first, because it may need a thread that the poison would suspend */
     lock_after_respite();
@@ -409,7 +403,7 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
     poison_locked(error, region, address, need, dsm_returns_to_python() ? dsm_pkey_grant(context) : 0);
     store_ordered(&error->left, 1);
   }
-  unlock_errors();
+  dsm_spin_unlock(&locked);
 }
 
 /* ---- errors, in the Python thread that raises them ---- */
@@ -440,7 +434,7 @@ static struct error *taken_error(const struct dsm_error *report) {
 int dsm_error_pending(const struct dsm_error *report) {
   sigset_t old;
   dsm_block_signals(&old);
-  lock_errors();
+  dsm_spin_lock(&locked);
   struct error *error = taken_error(report);
   if (error) {
     error->pending_since = dsm_now();
@@ -448,7 +442,7 @@ int dsm_error_pending(const struct dsm_error *report) {
     store_ordered(&error->state, PENDING);
     dsm_futex_wake(&error->state);
   }
-  unlock_errors();
+  dsm_spin_unlock(&locked);
   dsm_restore_signals(&old);
   return error ? 0 : -ENOENT;
 }
@@ -463,19 +457,19 @@ static void wait_until_left(struct error *error) {
 int dsm_error_raised(const struct dsm_error *report) {
   sigset_t old;
   dsm_block_signals(&old);
-  lock_errors();
+  dsm_spin_lock(&locked);
   struct error *error = taken_error(report);
   if (error) store_ordered(&error->state, RAISED); /* from now on, the thread's next failure is a new error */
-  unlock_errors();
+  dsm_spin_unlock(&locked);
   if (error) {
     dsm_futex_wake(&error->state);
     wait_until_left(error);
-    lock_errors();
+    dsm_spin_lock(&locked);
     restore_all();
     if (report->thread == dsm_thread_id()) dsm_pkey_revoke();
     store_ordered(&error->state, FREE);
     atomic_fetch_sub(&open_errors, 1);
-    unlock_errors();
+    dsm_spin_unlock(&locked);
   }
   dsm_restore_signals(&old);
   return error ? 0 : -ENOENT;
@@ -487,13 +481,13 @@ bool dsm_has_errors(void) { return load_ordered(&open_errors); }
 
 /* Call this with every signal blocked.  If a thread still needs one of the pages poisoned, it faults again. */
 void dsm_poison_retry(void) {
-  lock_errors();
+  dsm_spin_lock(&locked);
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
     if (!load_relaxed(&region->unrestored)) continue;
     uint64_t range = atomic_exchange(&region->unrestored, 0);
     if (range) restore(region, range & UINT32_MAX, range >> 32);
   }
-  unlock_errors();
+  dsm_spin_unlock(&locked);
 }
 
 /* Python cannot create the exception for one of its very last finalizers. */

@@ -75,8 +75,6 @@ struct transfer {
   bool socket;
 };
 
-SIGNAL_SAFE static uint64_t smaller(uint64_t a, uint64_t b) { return a < b ? a : b; }
-
 SIGNAL_SAFE static int64_t invoke(long number, const uint64_t a[6]) {
   long result = syscall(number, a[0], a[1], a[2], a[3], a[4], a[5]);
   return result < 0 ? -errno : result;
@@ -225,8 +223,8 @@ SIGNAL_SAFE static int copy_piece(const struct transfer *transfer, char *bounce,
   int result = 0;
   uint64_t skip = transfer->done;
   for (const struct iovec *buffer = transfer->message.msg_iov; bytes && result == 0; buffer++) {
-    uint64_t skipped = smaller(skip, buffer->iov_len);
-    struct iovec part = {(char *)buffer->iov_base + skipped, smaller(buffer->iov_len - skipped, bytes)};
+    uint64_t skipped = dsm_min(skip, buffer->iov_len);
+    struct iovec part = {(char *)buffer->iov_base + skipped, dsm_min(buffer->iov_len - skipped, bytes)};
     if (part.iov_len && !copy_part(part, bounce, input)) result = -EFAULT;
     skip -= skipped;
     bounce += part.iov_len;
@@ -269,7 +267,7 @@ SIGNAL_SAFE static int64_t move_piece(struct transfer *transfer, struct iovec pi
     return copied < 0 ? copied : call_piece(transfer, piece);
   }
   int64_t count = call_piece(transfer, piece); /* with MSG_TRUNC, it can exceed the size of the piece */
-  int copied = count > 0 ? copy_piece(transfer, piece.iov_base, smaller((uint64_t)count, piece.iov_len)) : 0;
+  int copied = count > 0 ? copy_piece(transfer, piece.iov_base, dsm_min((uint64_t)count, piece.iov_len)) : 0;
   if (copied == -EINTR) transfer->once = true;
   if (copied != -EFAULT) return count;
   /* Fail the whole call: a short count would look like the end of the file, or hide that a stream has lost data. */
@@ -281,13 +279,13 @@ SIGNAL_SAFE static int64_t move_piece(struct transfer *transfer, struct iovec pi
 }
 
 SIGNAL_SAFE static int64_t move_pieces(struct transfer *transfer) {
-  uint64_t room = smaller(transfer->piece, transfer->total);
+  uint64_t room = dsm_min(transfer->piece, transfer->total);
   if (room < PIECE_BYTES) room = PIECE_BYTES;
   struct iovec piece = {.iov_base = take_bounce(room)};
   int64_t count = -ENOMEM;
   if (piece.iov_base != MAP_FAILED) {
     do {
-      piece.iov_len = smaller(transfer->piece, transfer->total - transfer->done);
+      piece.iov_len = dsm_min(transfer->piece, transfer->total - transfer->done);
       count = move_piece(transfer, piece);
       if (count > 0) transfer->done += (uint64_t)count;
     } while (count == (int64_t)piece.iov_len && transfer->done < transfer->total && !transfer->once);
@@ -302,7 +300,7 @@ SIGNAL_SAFE static int64_t carry_out(struct transfer *transfer) {
   for (uint64_t i = 0; i < transfer->message.msg_iovlen; i++) {
     uint64_t bytes = transfer->message.msg_iov[i].iov_len;
     if (bytes > SSIZE_MAX) return call_directly(transfer); /* the kernel refuses it */
-    transfer->total = smaller(transfer->total + bytes, CALL_BYTES);
+    transfer->total = dsm_min(transfer->total + bytes, CALL_BYTES);
   }
   bool truncates = transfer->signature->input && transfer->flags & MSG_TRUNC;
   if (truncates && socket_option(transfer->fd, SO_PROTOCOL) == IPPROTO_TCP) {

@@ -22,7 +22,7 @@ struct chain {
 };
 
 static struct chain chains[2];
-static _Atomic int locked;
+static _Atomic uint32_t locked;
 static _Atomic int dying; /* the default action was installed */
 static pid_t owner;       /* a child of vfork shares this memory, but has its own handlers */
 
@@ -32,12 +32,12 @@ THREAD_LOCAL uint32_t repeats;
 
 SIGNAL_SAFE static struct chain *lock_chain(int signal, sigset_t *old) {
   dsm_block_signals(old);
-  while (atomic_exchange(&locked, 1)) dsm_pause();
+  dsm_spin_lock(&locked);
   return &chains[signal == SIGSYS];
 }
 
 SIGNAL_SAFE static void unlock_chain(const sigset_t *old) {
-  store_release(&locked, 0);
+  dsm_spin_unlock(&locked);
   dsm_restore_signals(old);
 }
 

@@ -63,6 +63,12 @@ SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample) {
   sample->words = used;
 }
 
+SIGNAL_SAFE uint64_t dsm_hash_sample(const struct dsm_sample *sample) {
+  uint64_t hash = 1;
+  for (uint32_t i = 0; i < sample->words; i++) hash = (hash + sample->stack[i]) * UINT64_C(0x9e3779b97f4a7c15);
+  return hash | 1;
+}
+
 SIGNAL_SAFE uint64_t dsm_hash_stack(void) {
   uint64_t hash = 0;
   char *frame = innermost_frame();

@@ -44,8 +44,6 @@ THREAD_LOCAL struct {
   uint64_t left_at; /* when the thread last left a handler of the sampler */
 } single_step;
 
-SIGNAL_SAFE static uint64_t at_most(uint64_t value, uint64_t limit) { return value < limit ? value : limit; }
-
 SIGNAL_SAFE static void spend(uint64_t ns, uint64_t now) {
   if (!dsm_credit_spend(ns, now)) store_relaxed(&sampler.is_armed, false);
 }
@@ -171,8 +169,7 @@ SIGNAL_SAFE void dsm_sample_access(struct dsm_region *region, uint64_t address, 
     store_relaxed(&sampler.is_armed, false);
   } else if (is_granted(region, page, need)) {
     struct dsm_operand operand = dsm_operand_of(context, address, need == DSM_WRITE);
-    uint64_t first = operand.address > low ? operand.address : low, end = operand.address + operand.bytes;
-    if (end > high) end = high;
+    uint64_t first = dsm_max(operand.address, low), end = dsm_min(operand.address + operand.bytes, high);
     const struct dsm_access access = {.address = end > first ? first : address,
                                       .bytes = end > first ? (uint32_t)(end - first) : 0,
                                       .region = region->number,
@@ -182,9 +179,9 @@ SIGNAL_SAFE void dsm_sample_access(struct dsm_region *region, uint64_t address, 
     if (access.is_write) store_relaxed(&sampler.strided_reads, 0);
     is_stepping = !operand.is_string && is_suspect(low, high) && try_single_step(address, context);
   }
-  uint64_t now = dsm_now(), ns = now - start, charged = is_stepping ? ns : at_most(ns, LONGEST_FAULT_NS);
+  uint64_t now = dsm_now(), ns = now - start, charged = is_stepping ? ns : dsm_min(ns, LONGEST_FAULT_NS);
   dsm_credit_ignore(ns - charged);
-  spend(charged + at_most(start - single_step.left_at, LONGEST_SIGNAL_NS), now);
+  spend(charged + dsm_min(start - single_step.left_at, LONGEST_SIGNAL_NS), now);
   single_step.left_at = now;
 }
 

@@ -14,7 +14,7 @@
 
 /* All fields are guarded by `locked`. */
 static struct {
-  _Atomic int locked;
+  _Atomic uint32_t locked;
   struct dsm_access_log *log;
   struct dsm_segment current;
   bool is_current_used; /* it has accesses, perhaps in an earlier log */
@@ -26,12 +26,6 @@ static struct {
   struct dsm_sample stack;   /* of the thread that has the lock */
   bool lacks_sites;
 } state;
-
-SIGNAL_SAFE static void lock(void) {
-  while (atomic_exchange(&state.locked, 1)) dsm_pause();
-}
-
-SIGNAL_SAFE static void unlock(void) { store_release(&state.locked, 0); }
 
 int dsm_segments_open(void) {
   if (!state.log) state.log = malloc(sizeof *state.log);
@@ -51,9 +45,7 @@ int dsm_segments_open(void) {
 /* Files and lines identify a stack, because new code may reuse the addresses of old code, as in a notebook. */
 SIGNAL_SAFE static uint32_t current_site(void) {
   dsm_record_stack(&state.stack);
-  uint64_t hash = 1;
-  for (uint32_t i = 0; i < state.stack.words; i++) hash = (hash + state.stack.stack[i]) * 0x9e3779b97f4a7c15;
-  hash |= 1;
+  uint64_t hash = dsm_hash_sample(&state.stack);
   for (uint32_t i = 0; i < SITE_PROBES; i++) {
     uint32_t site = ((hash >> 32) + i) % SITES;
     if (!state.hashes[site]) {
@@ -72,14 +64,14 @@ const struct dsm_sample *dsm_site_stack(uint32_t site) { return &state.stacks[si
 
 SIGNAL_SAFE bool dsm_segment_add(struct dsm_access access) {
   struct dsm_access_log *log = state.log;
-  lock();
+  dsm_spin_lock(&state.locked);
   /* The current segment needs an entry once it ends. */
   bool has_room = log->access_count < DSM_LOGGED_ACCESSES && log->segment_count < DSM_LOGGED_SEGMENTS;
   if (has_room && (access.site = current_site()) != DSM_UNKNOWN_SITE) {
     log->accesses[log->access_count++] = access;
     state.is_current_used = true;
   }
-  unlock();
+  dsm_spin_unlock(&state.locked);
   return has_room;
 }
 
@@ -116,36 +108,36 @@ static void note_acquire(uint64_t value, uint32_t site) {
 static uint32_t site_if_used(void) { return state.is_current_used ? current_site() : DSM_UNKNOWN_SITE; }
 
 void dsm_segment_release(void) {
-  lock();
+  dsm_spin_lock(&state.locked);
   end_segment(earliest_release(site_if_used()));
   state.current.acquire.site = DSM_UNKNOWN_SITE; /* the report names where the segment begins */
-  unlock();
+  dsm_spin_unlock(&state.locked);
 }
 
 /* While the main thread is at the barrier, other ranks may be in the next phase already. */
 void dsm_segment_acquire(void) {
-  lock();
+  dsm_spin_lock(&state.locked);
   end_segment(earliest_release(site_if_used()));
   note_acquire(2 * (state.phase + !!state.arrived_at) + 1, DSM_UNKNOWN_SITE);
-  unlock();
+  dsm_spin_unlock(&state.locked);
 }
 
 void dsm_segment_name_start(void) {
-  lock();
+  dsm_spin_lock(&state.locked);
   if (state.current.acquire.site == DSM_UNKNOWN_SITE) state.current.acquire.site = current_site();
-  unlock();
+  dsm_spin_unlock(&state.locked);
 }
 
 void dsm_segment_arrive(void) {
-  lock();
+  dsm_spin_lock(&state.locked);
   if (state.arrived_at) state.is_phase_known = false; /* a signal handler has interrupted the barrier */
   if (!state.arrived_at) state.arrived_at = dsm_now();
-  unlock();
+  dsm_spin_unlock(&state.locked);
 }
 
 /* After a failure, other ranks may have counted the barrier. */
 void dsm_segment_depart(bool has_passed) {
-  lock();
+  dsm_spin_lock(&state.locked);
   uint32_t site = current_site();
   struct dsm_sync_point release = earliest_release(site);
   if (!has_passed) state.is_phase_known = false;
@@ -154,7 +146,7 @@ void dsm_segment_depart(bool has_passed) {
   end_segment(release);
   state.arrived_at = 0;
   note_acquire(2 * state.phase, site);
-  unlock();
+  dsm_spin_unlock(&state.locked);
 }
 
 uint64_t dsm_phase(void) { return state.phase; }
@@ -163,7 +155,7 @@ uint64_t dsm_phase(void) { return state.phase; }
 
 uint32_t dsm_segments_take(struct dsm_access_log *out) {
   struct dsm_access_log *log = state.log;
-  lock();
+  dsm_spin_lock(&state.locked);
   log_current(earliest_release(DSM_NO_SITE));
   out->gaps = state.lacks_sites * DSM_GAP_SITES | !state.is_phase_known * DSM_GAP_STAMPS;
   out->access_count = log->access_count;
@@ -171,6 +163,6 @@ uint32_t dsm_segments_take(struct dsm_access_log *out) {
   memcpy(out->accesses, log->accesses, log->access_count * sizeof *log->accesses);
   memcpy(out->segments, log->segments, log->segment_count * sizeof *log->segments);
   log->access_count = log->segment_count = 0;
-  unlock();
+  dsm_spin_unlock(&state.locked);
   return out->segment_count;
 }

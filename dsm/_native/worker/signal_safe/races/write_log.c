@@ -42,8 +42,7 @@ SIGNAL_SAFE static bool has_saved(uint64_t faults, uint64_t now) {
 }
 
 SIGNAL_SAFE static void borrow(uint64_t ns, uint64_t now) {
-  uint64_t due = load_relaxed(&repaid_at);
-  store_relaxed(&repaid_at, (due > now ? due : now) + ns);
+  store_relaxed(&repaid_at, dsm_max(load_relaxed(&repaid_at), now) + ns);
 }
 
 SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(void) {
@@ -70,13 +69,6 @@ void dsm_log_release(void) {
   borrow(CLOSING_PAUSE * (dsm_now() - start), start);
 }
 
-/* FNV-1a. */
-SIGNAL_SAFE static uint64_t hash_of(const struct dsm_sample *sample) {
-  uint64_t hash = UINT64_C(0xcbf29ce484222325);
-  for (uint32_t i = 0; i < sample->words; i++) hash = (hash ^ sample->stack[i]) * UINT64_C(0x100000001b3);
-  return hash;
-}
-
 SIGNAL_SAFE static uint32_t append(struct dsm_write_log *log, uint32_t at, const uint32_t *words, uint32_t count) {
   for (uint32_t i = 0; i < count; i++) log->ring[at++ % DSM_WRITE_LOG_WORDS] = words[i];
   return at;
@@ -85,10 +77,10 @@ SIGNAL_SAFE static uint32_t append(struct dsm_write_log *log, uint32_t at, const
 SIGNAL_SAFE void dsm_log_write(uint32_t region, uint64_t page, uint64_t end) {
   struct dsm_write_log *log = &dsm_worker.control_block->writes;
   store_relaxed(&has_writable_pages, true);
-  while (atomic_exchange(&log->locked, 1)) dsm_pause();
+  dsm_spin_lock(&log->locked);
   dsm_record_stack(&log->sample);
-  uint64_t hash = hash_of(&log->sample);
-  uint32_t slot = (uint32_t)(hash % DSM_LOGGED_STACKS), at = load_relaxed(&log->written);
+  uint64_t hash = dsm_hash_sample(&log->sample);
+  uint32_t slot = (uint32_t)((hash >> 32) % DSM_LOGGED_STACKS), at = load_relaxed(&log->written);
   bool is_new = log->hashes[slot] != hash;
   uint32_t words = is_new ? log->sample.words : 0;
   const uint32_t head[] = {region, (uint32_t)page, (uint32_t)(end - page), slot, is_new ? words : SAME_STACK};
@@ -97,7 +89,7 @@ SIGNAL_SAFE void dsm_log_write(uint32_t region, uint64_t page, uint64_t end) {
     log->hashes[slot] = hash;
     store_release(&log->written, append(log, append(log, at, head, head_words), log->sample.stack, words));
   }
-  store_release(&log->locked, 0);
+  dsm_spin_unlock(&log->locked);
 }
 
 uint32_t dsm_write_log_take(struct dsm_write_log *log, uint32_t *out) {
