@@ -417,13 +417,13 @@ class Tables:
 def load_words(shared: memoryview) -> bytearray:
     """Copy frames that workers may be writing to.  Each aligned 8-byte word is read atomically."""
     copy = bytearray(len(shared))
-    lib.dsm_words_load(ffi.from_buffer(copy), ffi.from_buffer(shared), len(copy))
+    lib.dsm_items_copy(ffi.from_buffer(shared), ffi.from_buffer(copy), len(copy), False)
     return copy
 
 
 def store_words(shared: memoryview, data: memoryview) -> None:
     """Write to frames that workers may be reading.  Each aligned 8-byte word is written atomically."""
-    lib.dsm_words_store(ffi.from_buffer(shared), ffi.from_buffer(data), len(shared))
+    lib.dsm_items_copy(ffi.from_buffer(shared), ffi.from_buffer(data), len(shared), True)
 
 
 # ---- the worker ------------------------------------------------------------------------------------

@@ -233,12 +233,9 @@ _Bool dsm_can_collapse(void);
 
 /* ---- copies (copy.c) -------------------------------------------------------------------------------- */
 
-/* Copy from or to memory that other processes write or read meanwhile.  Each aligned word of eight bytes is copied
- * whole.  The shared address must be a multiple of eight.  An incomplete last word is not copied. */
-void dsm_words_load(void *to, const void *shared, uint64_t bytes);
-void dsm_words_store(void *shared, const void *from, uint64_t bytes);
-/* Like these, at any address.  Each aligned item of up to eight bytes is copied whole. */
-void dsm_items_copy(uint64_t shared, char *own, uint64_t bytes, int is_store);
+/* Copy from or to memory that other processes write or read meanwhile.  Each aligned item of up to eight bytes is
+ * copied whole. */
+void dsm_items_copy(void *shared, char *own, uint64_t bytes, int is_store);
 /* Set a flag for each address that can be accessed without allocating memory. */
 void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint8_t *out);
 /* memset and memmove on addresses. */

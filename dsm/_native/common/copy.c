@@ -8,23 +8,6 @@
 
 #include <sys/mman.h>
 
-void dsm_words_load(void *to, const void *shared, uint64_t bytes) {
-  const _Atomic uint64_t *words = shared;
-  for (uint64_t i = 0; i < bytes / 8; i++) {
-    uint64_t word = load_relaxed(&words[i]);
-    memcpy((char *)to + 8 * i, &word, 8);
-  }
-}
-
-void dsm_words_store(void *shared, const void *from, uint64_t bytes) {
-  _Atomic uint64_t *words = shared;
-  for (uint64_t i = 0; i < bytes / 8; i++) {
-    uint64_t word;
-    memcpy(&word, (const char *)from + 8 * i, 8);
-    store_relaxed(&words[i], word);
-  }
-}
-
 #define COPY_ITEM(type, shared, own, is_store)       \
   do {                                               \
     type item;                                       \
@@ -46,16 +29,17 @@ static uint64_t copy_front(uint64_t shared, char *own, uint64_t bytes, bool is_s
     case 2: COPY_ITEM(uint16_t, shared, own, is_store); return 2;
     case 4: COPY_ITEM(uint32_t, shared, own, is_store); return 4;
   }
-  if (is_store) {
-    dsm_words_store((void *)shared, own, bytes);
+  bytes -= bytes % 8;
+  if (is_store) { /* the compiler would not move this test out of a single loop */
+    for (uint64_t at = 0; at < bytes; at += 8) COPY_ITEM(uint64_t, shared + at, own + at, true);
   } else {
-    dsm_words_load(own, (const void *)shared, bytes);
+    for (uint64_t at = 0; at < bytes; at += 8) COPY_ITEM(uint64_t, shared + at, own + at, false);
   }
-  return bytes / 8 * 8;
+  return bytes;
 }
 
-void dsm_items_copy(uint64_t shared, char *own, uint64_t bytes, int is_store) {
-  for (uint64_t at = 0; at < bytes;) at += copy_front(shared + at, own + at, bytes - at, is_store);
+void dsm_items_copy(void *shared, char *own, uint64_t bytes, int is_store) {
+  for (uint64_t at = 0; at < bytes;) at += copy_front((uint64_t)shared + at, own + at, bytes - at, is_store);
 }
 
 void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint8_t *out) {

@@ -63,7 +63,7 @@ void dsm_pieces_copy(const struct dsm_piece *pieces, uint64_t count, uint64_t fr
     volatile vector *shared = (vector *)start;
     unaligned_vector *own = (unaligned_vector *)(data + pieces[i].at);
     if ((start | bytes) % sizeof(vector)) {
-      dsm_items_copy(start, data + pieces[i].at, bytes, is_store);
+      dsm_items_copy((void *)start, data + pieces[i].at, bytes, is_store);
     } else if (is_store) {
 #pragma GCC unroll 4
       for (uint64_t k = 0; k < bytes / sizeof(vector); k++) shared[k] = own[k];
