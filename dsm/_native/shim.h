@@ -502,12 +502,12 @@ uint32_t dsm_records_swap_cell(struct dsm_records *records, uint32_t number, uin
 
 /* ---- minimum costs for `dsm bench` (probe.c) -------------------------------------------------------- */
 
-/* Measure `count` page faults with an mprotect in the handler.  Returns the mean. */
-int64_t dsm_probe_fault(uint32_t count, uint64_t *samples_ns);
-/* Measure `count` requests over a connected blocking socket.  Returns the mean. */
-int64_t dsm_probe_ask(int fd, uint32_t count, uint32_t request, uint32_t reply, uint64_t *samples_ns);
-/* Answer such requests until the peer closes the connection, and return their number. */
-int64_t dsm_probe_answer(int fd, uint32_t request, uint32_t reply);
+/* Measure `count` page faults with an mprotect in the handler. */
+int dsm_probe_fault(uint32_t count, uint64_t *samples_ns);
+/* Measure `count` requests over a connected blocking socket.  `buffer` has room for a request or a reply. */
+int dsm_probe_ask(int fd, char *buffer, uint32_t count, uint32_t request, uint32_t reply, uint64_t *samples_ns);
+/* Answer such requests until the peer closes the connection. */
+int dsm_probe_answer(int fd, char *buffer, uint32_t request, uint32_t reply);
 
 /* ---- announcements (subscripts.c, announce.c) -------------------------------------------------------- */
 

@@ -15,6 +15,7 @@ import statistics
 import time
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
+from typing import Any
 
 from dsm._native import check, ffi, lib, probe_fault
 
@@ -96,17 +97,23 @@ def _connect(port: int) -> socket.socket:
     return sock
 
 
+def _buffer(reply: int) -> Any:
+    flags = mmap.MAP_PRIVATE | mmap.MAP_POPULATE
+    return ffi.from_buffer(mmap.mmap(-1, max(_REQUEST_BYTES, reply), flags))
+
+
 def _answer(pipe: Connection, reply: int) -> None:
     sock = _accept(pipe)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    check(lib.dsm_probe_answer(sock.fileno(), _REQUEST_BYTES, reply), "answer requests")
+    check(lib.dsm_probe_answer(sock.fileno(), _buffer(reply), _REQUEST_BYTES, reply), "answer requests")
 
 
 def _ask(pipe: Connection, port: int, reply: int) -> None:
-    sock = _connect(port)
+    sock, buffer = _connect(port), _buffer(reply)
     while count := pipe.recv():
         samples_ns = ffi.new("uint64_t[]", count)
-        check(lib.dsm_probe_ask(sock.fileno(), count, _REQUEST_BYTES, reply, samples_ns), "measure requests")
+        code = lib.dsm_probe_ask(sock.fileno(), buffer, count, _REQUEST_BYTES, reply, samples_ns)
+        check(code, "measure requests")
         pipe.send(list(samples_ns))
 
 
