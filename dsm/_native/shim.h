@@ -319,9 +319,6 @@ const char *dsm_worker_refusal(uint32_t number);
 int dsm_worker_replicated(void);
 /* See dsm_control_block_destructions. */
 uint32_t dsm_worker_destructions(uint32_t object);
-/* Set the statuses of faults and calls that fail because the manager has died, the region or worker is closed, or no
- * memory map is left. */
-void dsm_worker_statuses(uint32_t lost, uint32_t closed, uint32_t limit);
 /* Choose whether system calls on regions fetch absent pages (seccomp.c).  Call this before mapping a region. */
 void dsm_syscalls_enable(int enabled);
 /* 1 if they do, 0 if that is disabled, or the negative errno with which the kernel refused the filter. */

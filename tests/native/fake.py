@@ -163,7 +163,6 @@ class Node:
         settings = {
             "spin_ns": 50_000, "map_limit": 60_000, "error_pause_ns": 50_000_000, "error_fd": self.error_fd,
         } | options  # fmt: skip
-        _native.lib.dsm_worker_statuses(LOST, CLOSED, LIMIT)
         _native.worker_start(
             node_fd=self.node_fd, worker_fd=self.control_blocks[number], doorbell_fd=self.doorbell_fd,
             nudge_fd=self.nudges[number], manager_pidfd=manager.pidfd if manager else -1, **settings,

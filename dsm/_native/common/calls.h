@@ -1,4 +1,4 @@
-/* The synchronization calls that C knows.  tests/native/test_calls.py compares them with dsm/protocol/wire/calls.py. */
+/* The synchronization calls and the statuses that C knows.  tests/native/test_calls.py compares them with Python's. */
 #ifndef DSM_CALLS_H
 #define DSM_CALLS_H
 
@@ -26,6 +26,11 @@
 #define DSM_OP_EVENT_IS_SET 51u
 #define DSM_OP_EVENT_WAIT 52u
 #define DSM_OP_CONDITION_WAIT 53u
+
+#define DSM_STATUS_CLOSED 1u    /* the region or the worker is closed */
+#define DSM_STATUS_NODE_LOST 2u /* the manager has died */
+#define DSM_STATUS_LIMIT 5u     /* no memory map is left */
+#define DSM_STATUS_CANCELLED 7u
 
 /* Sets of calls. */
 #define DSM_CALL(name) (UINT64_C(1) << DSM_OP_##name)

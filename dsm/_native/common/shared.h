@@ -150,8 +150,6 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate,
 #define DSM_OP_SYNC 32u             /* this and above: calls of synchronization objects */
 #define DSM_OP_NO_REPLY 0x40000000u /* flag of a call: the manager frees the slot without an answer */
 
-#define DSM_STATUS_CANCELLED 7u /* dsm/errors.py */
-
 #define DSM_SLOT_FREE 0u
 #define DSM_SLOT_POSTED 1u
 #define DSM_SLOT_DONE 2u /* answered */

@@ -212,7 +212,7 @@ static int map_locked(struct dsm_region *region, int frames_fd, int wanted_fd, i
   dsm_registry_change(change.removed, change.removed_count, change.added, change.added_count);
   free(change.removed);
   atomic_fetch_add(&dsm_worker.maps, DSM_MAPS_OF_A_REGION);
-  if (load_ordered(&dsm_worker.lost)) close_locked(region, load_relaxed(&dsm_worker.status_lost));
+  if (load_ordered(&dsm_worker.lost)) close_locked(region, DSM_STATUS_NODE_LOST);
   return 0;
 }
 
@@ -273,10 +273,9 @@ int dsm_region_close(uint32_t number) {
   sigset_t old;
   dsm_lock(&old);
   struct dsm_region *region = dsm_registry_number(number);
-  uint32_t status = load_relaxed(&dsm_worker.status_closed);
   if (region) {
-    close_locked(region, status);
-    store_ordered(&region->status, status); /* in a forked child it was closed with another status */
+    close_locked(region, DSM_STATUS_CLOSED);
+    store_ordered(&region->status, DSM_STATUS_CLOSED); /* in a forked child it was closed with another status */
   }
   dsm_unlock(&old);
   return region ? 0 : -ENOENT;

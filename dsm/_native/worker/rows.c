@@ -98,7 +98,7 @@ static uint32_t await_answer(const struct batch *batch, struct dsm_row_area *are
   uint32_t status = 0;
   sigset_t mask;
   /* While the thread is in the region, the worker cannot get another control block. */
-  if (!dsm_block_and_enter(batch->region, &mask)) return load_relaxed(&dsm_worker.status_closed);
+  if (!dsm_block_and_enter(batch->region, &mask)) return DSM_STATUS_CLOSED;
   int slot = is_attached(batch) && !is_repeated(batch, area) ? dsm_slot_take(&status) : -1;
   if (slot >= 0) post(batch, area, (uint32_t)slot);
   dsm_leave_and_unblock(batch->region, &mask);
@@ -129,7 +129,7 @@ static void take_answer(struct batch *batch, const struct dsm_row_area *area) {
 
 static uint32_t ask_manager(struct batch *batch) {
   _Atomic uint32_t *lock = &dsm_worker.control_block->rows_locked;
-  uint32_t closed = load_relaxed(&dsm_worker.status_closed);
+  uint32_t closed = DSM_STATUS_CLOSED;
   while (is_attached(batch) && atomic_exchange(lock, 1)) dsm_futex_wait(lock, 1, RECHECK_NS);
   uint32_t status = is_attached(batch) ? await_answer(batch, &dsm_worker.control_block->rows) : closed;
   if (!status) take_answer(batch, &dsm_worker.control_block->rows);
@@ -161,11 +161,11 @@ static void announce(const struct batch *batch, const struct dsm_piece *pieces, 
 static uint32_t serve(struct batch *batch) {
   struct dsm_region *region = batch->region;
   sigset_t mask;
-  if (!region || !dsm_block_and_enter(region, &mask)) return load_relaxed(&dsm_worker.status_closed);
+  if (!region || !dsm_block_and_enter(region, &mask)) return DSM_STATUS_CLOSED;
   uint32_t status = batch->call->writes ? load_ordered(&region->refusal) : 0;
   uint64_t address = region->address;
   if (dsm_is_retired(region, (batch->call->starts[0] - address) >> region->page_shift)) {
-    status = load_relaxed(&dsm_worker.status_closed);
+    status = DSM_STATUS_CLOSED;
   }
   cut(batch);
   dsm_leave_and_unblock(region, &mask);

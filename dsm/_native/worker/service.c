@@ -64,7 +64,7 @@ static void close_if_lost(bool *closed) {
   *closed = true;
   sigset_t old;
   dsm_lock(&old);
-  dsm_close_all(load_relaxed(&dsm_worker.status_lost));
+  dsm_close_all(DSM_STATUS_NODE_LOST);
   dsm_unlock(&old);
 }
 

@@ -6,9 +6,6 @@
 
 struct dsm_worker dsm_worker = {
     .mutex = PTHREAD_MUTEX_INITIALIZER,
-    .status_lost = 2,
-    .status_closed = 1,
-    .status_limit = 5,
     .next_expiry = DSM_NEVER,
 };
 
@@ -52,7 +49,7 @@ static void close_in_child(struct dsm_region *region) {
   store_ordered(&region->busy, 0);
   store_ordered(&region->unrestored, 0);
   if (load_relaxed(&region->state) != DSM_CLOSED) { /* a region that the parent had closed keeps its status */
-    store_ordered(&region->status, load_relaxed(&dsm_worker.status_lost));
+    store_ordered(&region->status, DSM_STATUS_NODE_LOST);
   }
   store_ordered(&region->state, DSM_CLOSED);
   region->expiries = NULL;
@@ -175,7 +172,7 @@ int dsm_worker_stop(void) {
     dsm_unlock(&old);
     return -ESRCH;
   }
-  dsm_close_all(load_relaxed(&dsm_worker.status_closed));
+  dsm_close_all(DSM_STATUS_CLOSED);
   store_ordered(&dsm_worker.ended,
                 1); /* `started` stays set, so that no other thread starts a worker before this one is done */
   dsm_unlock(&old);
@@ -207,12 +204,6 @@ uint32_t dsm_worker_destructions(uint32_t object) {
 int dsm_worker_lost(void) {
   if (load_ordered(&dsm_worker.started)) dsm_check_manager();
   return load_ordered(&dsm_worker.lost);
-}
-
-void dsm_worker_statuses(uint32_t lost, uint32_t closed, uint32_t limit) {
-  store_ordered(&dsm_worker.status_lost, lost);
-  store_ordered(&dsm_worker.status_closed, closed);
-  store_ordered(&dsm_worker.status_limit, limit);
 }
 
 void dsm_publish_step(int64_t step) {

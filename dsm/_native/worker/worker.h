@@ -147,9 +147,6 @@ struct dsm_worker {
   _Atomic int lost;            /* the manager has died; set by the thread that notices it */
   _Atomic int forked;          /* this is a child that has not started its own worker */
   _Atomic uint32_t generation; /* counts starts, to detect waits from before a restart */
-  _Atomic uint32_t status_lost;
-  _Atomic uint32_t status_closed;
-  _Atomic uint32_t status_limit;
 
   /* region.c: lists of records, under dsm_lock */
   struct dsm_region *forgotten; /* no longer in the registry, but threads may still have pointers to them */

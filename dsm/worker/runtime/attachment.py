@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from dsm import _native
 from dsm.base import limits
 from dsm.base.settings import settings
-from dsm.errors import ClosedError, NodeLostError, Status
+from dsm.errors import ClosedError, NodeLostError
 from dsm.protocol.wire import control
 from dsm.system.processes import fork_lock, proc
 from dsm.worker.discovery.process_tree import Place, is_multiprocessing_child, publish
@@ -84,7 +84,6 @@ class Attachment:
             self._descriptors = received.take(5)
             node_fd, worker_fd, doorbell_fd, nudge_fd, pidfd = self._descriptors
             self._descriptors += (publish(self.place),)
-            _native.lib.dsm_worker_statuses(Status.NODE_LOST, Status.CLOSED, Status.LIMIT)
             _native.worker_start(
                 node_fd=node_fd,
                 worker_fd=worker_fd,

@@ -175,13 +175,13 @@ SIGNAL_SAFE static void fail(const struct fault *fault, uint32_t status, uint32_
 }
 
 SIGNAL_SAFE static void finish(const struct fault *fault, enum outcome outcome) {
-  if (outcome == RETIRED) fail(fault, load_relaxed(&dsm_worker.status_closed), 0);
+  if (outcome == RETIRED) fail(fault, DSM_STATUS_CLOSED, 0);
   if (outcome == CLOSED) fail(fault, load_relaxed(&fault->region->status), 0);
   if (outcome != NO_MAPS) return;
   abandon_copy();
   /* The kernel refused to map the page, although its applied byte may claim that it is mapped.  DSM_NONE poisons the
    * page in any case. */
-  dsm_poison(fault->region, fault->address, DSM_NONE, load_relaxed(&dsm_worker.status_limit), 0, fault->context);
+  dsm_poison(fault->region, fault->address, DSM_NONE, DSM_STATUS_LIMIT, 0, fault->context);
 }
 
 /* ---- asking for the page ---- */
@@ -203,7 +203,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   }
   uint64_t start = dsm_now(), result;
   uint32_t generation = load_ordered(&dsm_worker.generation);
-  uint32_t status = load_ordered(&dsm_worker.lost) ? load_relaxed(&dsm_worker.status_lost) : 0;
+  uint32_t status = load_ordered(&dsm_worker.lost) ? DSM_STATUS_NODE_LOST : 0;
   int slot = status ? -1 : dsm_slot_take(&status);
   if (slot < 0) {
     fail(fault, status, 0);

@@ -35,8 +35,8 @@ SIGNAL_SAFE int dsm_slot_take(uint32_t *status) {
   int slot;
   while ((slot = take_free_slot()) < 0) {
     dsm_check_manager();
-    if (load_ordered(&dsm_worker.lost)) *status = load_relaxed(&dsm_worker.status_lost);
-    if (load_ordered(&dsm_worker.ended)) *status = load_relaxed(&dsm_worker.status_closed);
+    if (load_ordered(&dsm_worker.lost)) *status = DSM_STATUS_NODE_LOST;
+    if (load_ordered(&dsm_worker.ended)) *status = DSM_STATUS_CLOSED;
     if (*status) return -1;
     sched_yield();
   }
@@ -146,9 +146,9 @@ SIGNAL_SAFE void dsm_check_manager(void) {
 /* True if no manager will answer any more; sets the status with which every wait then ends. */
 SIGNAL_SAFE static bool is_hopeless(uint32_t *status) {
   if (load_ordered(&dsm_worker.forked) || load_ordered(&dsm_worker.lost)) {
-    *status = load_relaxed(&dsm_worker.status_lost);
+    *status = DSM_STATUS_NODE_LOST;
   } else if (load_ordered(&dsm_worker.ended) || !dsm_worker.control_block) {
-    *status = load_relaxed(&dsm_worker.status_closed);
+    *status = DSM_STATUS_CLOSED;
   } else {
     return false;
   }
@@ -157,7 +157,7 @@ SIGNAL_SAFE static bool is_hopeless(uint32_t *status) {
 
 SIGNAL_SAFE static bool is_over(struct dsm_slot *slot, uint32_t generation, uint32_t *status, uint64_t *result) {
   if (load_ordered(&dsm_worker.generation) != generation) {
-    *status = load_relaxed(&dsm_worker.status_closed);
+    *status = DSM_STATUS_CLOSED;
     return true;
   }
   if (load_acquire(&slot->state) == DSM_SLOT_DONE) {
@@ -264,7 +264,7 @@ int dsm_call_post(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t
 int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result) {
   uint32_t generation = load_ordered(&dsm_worker.generation), slot;
   if (!find_slot(call, generation, &slot)) {
-    *status = load_relaxed(&dsm_worker.status_closed);
+    *status = DSM_STATUS_CLOSED;
     *result = 0;
     return 1;
   }

@@ -307,7 +307,7 @@ SIGNAL_SAFE static bool wait_until_pending(struct error *error, uint64_t timeout
 /* Make sure that Python raises a new error before it uses a result of this thread. */
 SIGNAL_SAFE static void deliver(struct error *error) {
   if (dsm_make_pending_here()) return;
-  if (dsm_has_no_receiver() && error->report.status != load_relaxed(&dsm_worker.status_closed)) {
+  if (dsm_has_no_receiver() && error->report.status != DSM_STATUS_CLOSED) {
     dsm_die("dsm: cannot report that a page is unavailable: Python is shutting down\n");
   }
   notify_python();
