@@ -95,6 +95,28 @@ SIGNAL_SAFE static inline uint64_t dsm_skip_zones(const _Atomic uint8_t *zones, 
   return page < end ? page : end;
 }
 
+#define DSM_EIGHT(byte) (UINT64_C(0x0101010101010101) * (byte)) /* the same byte for eight pages */
+
+/* Find the first page of an applied table that is locked or has more access than `level`. */
+SIGNAL_SAFE static inline uint64_t dsm_next_exceeding(const _Atomic uint8_t *zones, const _Atomic uint8_t *applied,
+                                                      uint64_t page, uint64_t end, uint32_t level) {
+  /* Levels are nested sets of bits: every higher level has a bit that `level` lacks. */
+  const uint64_t bits = DSM_LOCKED | (DSM_LEVEL & ~level);
+  while ((page = dsm_skip_zones(zones, page, end)) < end) {
+    if (page % 8 == 0 && end - page >= 8) {
+      /* Check eight pages with one load.  Each byte may change at any time, so it need not be atomic as a whole. */
+      uint64_t word = __atomic_load_n((const uint64_t *)(const void *)(applied + page), __ATOMIC_SEQ_CST);
+      if (!(word & DSM_EIGHT(bits))) {
+        page += 8;
+        continue;
+      }
+    }
+    if (load_ordered(&applied[page]) & bits) return page;
+    page++;
+  }
+  return end;
+}
+
 /* The gate comes next.  Pages of a closed section count as DSM_NONE, whatever their wanted level (ordering rule 68). */
 struct dsm_gate {
   _Atomic uint64_t unclaimed;  /* bytes that have moved, and that a profile has yet to charge to a line */

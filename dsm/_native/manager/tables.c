@@ -234,31 +234,6 @@ bool dsm_admit_twins(struct dsm_tables *tables, uint64_t bytes) {
 
 /* ---- revoking access ---- */
 
-#define EIGHT UINT64_C(0x0101010101010101) /* times a byte: the same byte for eight pages */
-
-static bool exceeds(uint8_t applied, uint32_t level) { return (applied & DSM_LOCKED) || (applied & DSM_LEVEL) > level; }
-
-/* Find the first page to which this worker may have more access than `level`, or which it has locked. */
-static uint64_t next_exceeding(const struct dsm_tables *tables, const _Atomic uint8_t *applied, uint64_t page,
-                               uint64_t end, uint32_t level) {
-  /* Levels are nested sets of bits: every higher level has a bit that `level` lacks. */
-  const uint64_t bits = EIGHT * (DSM_LOCKED | (DSM_LEVEL & ~level));
-  while ((page = dsm_skip_zones(tables->zones, page, end)) < end) {
-    if (page % 8 == 0 && end - page >= 8) {
-      /* Check eight pages with one load.  Each byte may change at any time, so the load need not be atomic as a whole.
-       */
-      uint64_t word = __atomic_load_n((const uint64_t *)(const void *)(applied + page), __ATOMIC_SEQ_CST);
-      if (!(word & bits)) {
-        page += 8;
-        continue;
-      }
-    }
-    if (exceeds(load_ordered(&applied[page]), level)) return page;
-    page++;
-  }
-  return end;
-}
-
 /* Returns the value of commands_done that acknowledges the command. */
 static uint64_t post_command(struct dsm_member *member, uint32_t region, uint64_t page, uint64_t count) {
   struct dsm_worker_control_block *control_block = member->control_block;
@@ -298,7 +273,7 @@ static uint64_t revoke_from(struct dsm_member *member, const struct dsm_tables *
   uint64_t found[MOST_COMMANDS], number = 0, low = 0, high = 0;
   for (uint64_t i = 0; i < count; i++) {
     uint64_t end = runs[2 * i] + runs[2 * i + 1];
-    uint64_t first = next_exceeding(tables, applied, runs[2 * i], end, level);
+    uint64_t first = dsm_next_exceeding(tables->zones, applied, runs[2 * i], end, level);
     if (first == end) continue;
     if (!number) low = first;
     high = end;
@@ -340,7 +315,7 @@ int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, 
 
 bool dsm_is_revoked(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level) {
   for (const struct sharer *it = tables->sharers; it < tables->sharers + tables->count; it++) {
-    if (next_exceeding(tables, it->applied, page, page + count, level) < page + count) return false;
+    if (dsm_next_exceeding(tables->zones, it->applied, page, page + count, level) < page + count) return false;
   }
   return true;
 }

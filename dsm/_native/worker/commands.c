@@ -1,8 +1,6 @@
 /* The manager's commands, which revoke access.  The service thread runs them (service.c). */
 #include "worker/worker.h"
 
-#define LEVEL_BITS UINT64_C(0x0303030303030303) /* DSM_LEVEL of eight pages */
-
 /* ---- reducing pages to their wanted level ---- */
 
 /* Called when no memory map is left to change a part of a region.  A revocation that failed must not be acknowledged,
@@ -23,7 +21,7 @@ static uint64_t next_to_lower(struct dsm_region *region, uint64_t page, uint64_t
       /* Levels are nested sets of bits. */
       if (region->expiries || load_ordered(&region->gate->order)) wanted = 0; /* it may be expired or closed */
       if (load_ordered(&region->gate->has_retired)) wanted = 0;
-      if (!(word & MAPPED_BITS & ~(wanted & LEVEL_BITS))) {
+      if (!(word & DSM_EIGHT(DSM_LOCKED | DSM_LEVEL) & ~(wanted & DSM_EIGHT(DSM_LEVEL)))) {
         page += 8;
         continue;
       }
@@ -64,11 +62,8 @@ void dsm_reduce_access(struct dsm_region *region, uint64_t page, uint64_t count,
 /* Under dsm_lock, a region is either open or completely closed.  A closed one has no maps, so there is nothing to
  * revoke. */
 static void run_command(const struct dsm_command *command) {
-  pthread_mutex_lock(&dsm_worker.mutex); /* dsm_lock without its system calls: this thread always blocks all signals */
-  struct dsm_region *region = dsm_registry_number(command->region);
-  bool entered = region && dsm_region_enter(region, DSM_OPEN);
-  pthread_mutex_unlock(&dsm_worker.mutex);
-  if (!entered) return;
+  struct dsm_region *region = dsm_enter_number(command->region);
+  if (!region) return;
   dsm_reduce_access(region, command->page, command->count, dsm_now());
   dsm_region_leave(region);
 }

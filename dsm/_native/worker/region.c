@@ -372,20 +372,10 @@ int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int
   return 0;
 }
 
-/* Block all signals and enter an open region; NULL if there is none. */
-static struct dsm_region *enter_number(uint32_t number, sigset_t *old) {
-  dsm_lock(old);
-  struct dsm_region *region = dsm_registry_number(number);
-  bool entered = region && dsm_region_enter(region, DSM_OPEN);
-  /* The region stays open until dsm_region_leave.  Release the mutex: a thread that holds it must not wait for the page
-   * locks that this one takes. */
-  pthread_mutex_unlock(&dsm_worker.mutex);
-  return entered ? region : NULL;
-}
-
 int dsm_region_apply(uint32_t number, uint64_t page, uint64_t count, int pin) {
   sigset_t old;
-  struct dsm_region *region = enter_number(number, &old);
+  dsm_block_signals(&old);
+  struct dsm_region *region = dsm_enter_number(number);
   int result = -ENOENT;
   if (region) {
     bool inside = page < region->pages && count <= region->pages - page;
@@ -419,7 +409,8 @@ static int unmap_pages(struct dsm_region *region) {
  * protection differs (pages.c). */
 int dsm_region_refuse_stores(uint32_t number, uint32_t status, int accessed) {
   sigset_t old;
-  struct dsm_region *region = enter_number(number, &old);
+  dsm_block_signals(&old);
+  struct dsm_region *region = dsm_enter_number(number);
   int result = -ENOENT;
   if (region) {
     store_ordered(&region->refusal, status);

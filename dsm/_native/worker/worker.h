@@ -205,6 +205,7 @@ SIGNAL_SAFE void dsm_region_leave(struct dsm_region *region);
 /* Block all signals and enter an open region.  If that fails, restore the signals and return false. */
 SIGNAL_SAFE bool dsm_block_and_enter(struct dsm_region *region, sigset_t *mask);
 SIGNAL_SAFE void dsm_leave_and_unblock(struct dsm_region *region, const sigset_t *mask);
+struct dsm_region *dsm_enter_number(uint32_t number); /* with all signals blocked; NULL if no such region is open */
 
 /* Under dsm_lock: */
 struct dsm_region *dsm_registry_before(uint64_t address); /* the last that ends at or before `address` */
@@ -269,11 +270,12 @@ SIGNAL_SAFE void dsm_spill_detach(struct dsm_region *region, uint64_t page, uint
 
 /* ---- pages.c: call these only in a region that was entered ---- */
 
-#define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
+SIGNAL_SAFE static inline const _Atomic uint8_t *dsm_zones_of(const struct dsm_region *region) {
+  return region->wanted + DSM_ZONES_AT(region->pages, region->expiries);
+}
 
 SIGNAL_SAFE static inline uint64_t dsm_skip_unused(struct dsm_region *region, uint64_t page, uint64_t end) {
-  if (page % DSM_ZONE_PAGES) return page;
-  return dsm_skip_zones(region->wanted + DSM_ZONES_AT(region->pages, region->expiries), page, end);
+  return page % DSM_ZONE_PAGES ? page : dsm_skip_zones(dsm_zones_of(region), page, end);
 }
 
 /* Return whether the node lacks this access to a page. */

@@ -33,20 +33,7 @@ SIGNAL_SAFE uint8_t dsm_wanted_level(struct dsm_region *region, uint64_t page, u
 }
 
 SIGNAL_SAFE uint64_t dsm_next_mapped(struct dsm_region *region, uint64_t page, uint64_t end) {
-  while ((page = dsm_skip_unused(region, page, end)) < end) {
-    if (page % 8 == 0 && end - page >= 8) {
-      /* Check eight pages with one load.  Each byte may change at any time, so the load need not be atomic as a whole.
-       */
-      uint64_t word = __atomic_load_n((const uint64_t *)(const void *)(region->applied + page), __ATOMIC_SEQ_CST);
-      if (!(word & MAPPED_BITS)) {
-        page += 8;
-        continue;
-      }
-    }
-    if (load_ordered(&region->applied[page]) & (DSM_LOCKED | DSM_LEVEL)) return page;
-    page++;
-  }
-  return end;
+  return dsm_next_exceeding(dsm_zones_of(region), region->applied, page, end, DSM_NONE);
 }
 
 /* ---- locking runs of pages with the same wanted level ---- */

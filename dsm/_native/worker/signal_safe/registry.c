@@ -215,3 +215,12 @@ void dsm_registry_change(struct dsm_region *const *removed, uint32_t removed_cou
   }
   store_release(&sequence, before + 2);
 }
+
+/* Releases the mutex: a thread that holds it must not wait for the page locks that the caller takes. */
+struct dsm_region *dsm_enter_number(uint32_t number) {
+  pthread_mutex_lock(&dsm_worker.mutex);
+  struct dsm_region *region = dsm_registry_number(number);
+  bool entered = region && dsm_region_enter(region, DSM_OPEN);
+  pthread_mutex_unlock(&dsm_worker.mutex);
+  return entered ? region : NULL;
+}
