@@ -368,17 +368,8 @@ int dsm_error_take(struct dsm_error *error);
 int dsm_error_pending(const struct dsm_error *error);
 /* Report that the exception was raised, or cannot be.  The thread continues, and its pages are restored. */
 int dsm_error_raised(const struct dsm_error *error);
-/* The parts of Python that pending.c uses.  The error is queued in any case. */
-struct dsm_interpreter {
-  void *(*own_state)(void);                   /* PyGILState_GetThisThreadState */
-  void *(*running_state)(void);               /* PyThreadState_GetUnchecked */
-  int (*is_finalizing)(void);                 /* Py_IsFinalizing */
-  int (*take_lock)(void);                     /* PyGILState_Ensure */
-  void (*drop_lock)(int);                     /* PyGILState_Release */
-  int (*make_pending)(unsigned long, void *); /* PyThreadState_SetAsyncExc */
-  int (*call_soon)(int (*)(void *), void *);  /* Py_AddPendingCall */
-  void *(*call_object)(void *);               /* PyObject_CallNoArgs */
-  void (*drop_reference)(void *);             /* Py_DecRef */
+/* The objects that pending.c uses, from dsm/worker/compat/safepoints.py.  The error is queued in any case. */
+struct dsm_error_objects {
   void *exception;
   void *check;      /* a Python function that raises the calling thread's error */
   void *safe_point; /* an empty Python function; NULL if safe points cannot be added */
@@ -386,17 +377,8 @@ struct dsm_interpreter {
   /* Python 3.12 and later, if set_events is not NULL */
   void *(*set_events)(void *, void **, intptr_t); /* sys.monitoring.set_events */
   void *monitoring, *tool, *events, *no_events;   /* its arguments */
-  void (*clear_error)(void);                      /* PyErr_Clear */
 
-  /* Python 3.14 and later */
-  void *(*get_attribute)(void *, const char *);      /* PyObject_GetAttrString */
-  int (*view_bytes)(void *, uint8_t **, intptr_t *); /* PyBytes_AsStringAndSize */
-  uint8_t keyword_call;                              /* the opcode CALL_KW */
-
-  /* Python 3.11 */
-  void (*pause_tracing)(void *);  /* PyThreadState_EnterTracing */
-  void (*resume_tracing)(void *); /* PyThreadState_LeaveTracing */
-  int (*add_traceback)(void *);   /* PyTraceBack_Here */
+  uint8_t keyword_call; /* Python 3.14 and later: the opcode CALL_KW */
 };
 /* Call these three with the interpreter's lock. */
 int dsm_make_pending(unsigned long ident);          /* returns 1 if the thread exists */
@@ -405,18 +387,16 @@ void dsm_raise_after_call(void *code, long offset); /* the callback of sys.monit
 /* Let the main thread look for errors at its next safe point.  This needs no interpreter lock. */
 void dsm_check_in_main_thread(void);
 /* Call this before the worker starts. */
-void dsm_error_hook(const struct dsm_interpreter *interpreter);
+void dsm_error_hook(const struct dsm_error_objects *objects);
 /* Let Ctrl-C cancel a wait for memory (interrupt.c).  Call this only while SIGINT raises KeyboardInterrupt. */
 void dsm_watch_interrupts(void);
+/* Call the function that a capsule owns with the exception in flight or None, and keep that exception.  If the function
+ * returns a class, make it pending (capsule.c). */
+void dsm_capsule_freed(void *capsule);
 
 /* ---- the worker: source lines of faults (samples.c) ------------------------------------------------- */
 
 struct dsm_frame_layout {
-  void *(*own_state)(void);                   /* PyGILState_GetThisThreadState */
-  int (*is_finalizing)(void);                 /* Py_IsFinalizing */
-  int (*line_of)(void *, int);                /* PyCode_Addr2Line */
-  intptr_t (*length_of)(void *);              /* PyUnicode_GetLength */
-  uint32_t (*character_of)(void *, intptr_t); /* PyUnicode_ReadChar */
   void *code_type;
   uint32_t steps, path[2];              /* offsets that lead from a thread's state to its innermost frame */
   uint32_t code, previous, instruction; /* offsets in a frame */
@@ -511,10 +491,8 @@ int dsm_probe_answer(int fd, char *buffer, uint32_t request, uint32_t reply);
 struct dsm_subscript_abi {
   void *(*load)(void *array, void *index); /* ndarray's own slots */
   int (*store)(void *array, void *index, void *values);
-  void *(*call)(void *function, ...); /* PyObject_CallFunctionObjArgs */
-  void (*release)(void *object);      /* Py_DecRef */
-  /* Python functions with the arguments of the slots.  They return `none` unless they have replaced numpy's code. */
-  void *before_load, *before_store, *none;
+  /* Python functions with the arguments of the slots.  They return None unless they have replaced numpy's code. */
+  void *before_load, *before_store;
   void *array_type, *list_type, *tuple_type;
   uint64_t type_at, length_at, items_at, data_at; /* offsets in any object, a tuple, a tuple and an array */
 };

@@ -26,11 +26,8 @@ SYSTEM_CALLS = {
     "sched_getscheduler", "sched_yield",
     "S_ISFIFO", "S_ISSOCK", "sigorset", "sigsetjmp", "syscall", "timerfd_settime",
 }  # fmt: skip
-#: ... and these function pointers (pending.c and samples.c explain why).
-POINTERS = {"own_state", "running_state", "is_finalizing", "take_lock", "drop_lock", "make_pending"}
-POINTERS |= {"set_events", "clear_error", "pause_tracing", "resume_tracing", "call_soon"}
-POINTERS |= {"line_of", "length_of", "character_of"}
-POINTERS |= {"python_handler"}  # itself a signal handler
+#: ... and Python's own signal handler.  Calls through fields, as of `dsm_python`, are not checked.
+POINTERS = {"python_handler"}
 #: Macros and builtins for atomics and bits.
 INTRINSIC = re.compile(
     r"UINT64_C|offsetof|_Alignas|(load|store|add|fence)_(relaxed|acquire|release|ordered|once)|atomic_\w+|__\w+"

@@ -1,22 +1,15 @@
-/* The destructor of the capsules in dsm/worker/compat/unwinding.py.  It runs under the interpreter's lock.
- *
- * Python passes in the addresses of the interpreter's functions, so this file needs no headers of Python.
- */
-#include "worker/capsule.h"
-
-#include <stddef.h>
-
-static struct dsm_capsule_abi abi;
-
-void dsm_capsule_hook(const struct dsm_capsule_abi *found) { abi = *found; }
+/* The destructor of the capsules in dsm/worker/compat/unwinding.py.  It runs under the interpreter's lock. */
+#include "worker/worker.h"
 
 void dsm_capsule_freed(void *capsule) {
   void *type, *exception, *traceback;
-  abi.fetch(&type, &exception, &traceback);
-  if (type) abi.normalize(&type, &exception, &traceback);
-  void *function = abi.pointer_of(capsule, NULL), *error = abi.call(function, type ? exception : abi.none, NULL);
-  abi.release(function);
-  if (error && error != abi.none) abi.make_pending(abi.thread(), error);
-  abi.release(error);
-  abi.restore(type, exception, traceback);
+  dsm_python.PyErr_Fetch(&type, &exception, &traceback);
+  if (type) dsm_python.PyErr_NormalizeException(&type, &exception, &traceback);
+  void *function = dsm_python.PyCapsule_GetPointer(capsule, NULL);
+  void *error = dsm_python.PyObject_CallFunctionObjArgs(function, type ? exception : dsm_python.none, NULL);
+  dsm_python.Py_DecRef(function);
+  if (error && error != dsm_python.none)
+    dsm_python.PyThreadState_SetAsyncExc(dsm_python.PyThread_get_thread_ident(), error);
+  dsm_python.Py_DecRef(error);
+  dsm_python.PyErr_Restore(type, exception, traceback);
 }

@@ -26,6 +26,7 @@
 
 #include "common/signal_safe/os.h"
 #include "shim.h"
+#include "worker/c_api.h"
 #include "worker/numpy.h"
 
 #define TIMEOUT_S 60              /* an allocation fails if its job takes longer */
@@ -166,11 +167,12 @@ static bool request_block(struct block *block) {
   sem_init(&block->done, 0, 0);
   queue_job(block);
   unlock_hook();
-  int state = hook.abi.ensure_gil(); /* the only reliable way to release a lock that this thread may not hold */
-  void *thread = hook.abi.save_thread();
+  int state =
+      dsm_python.PyGILState_Ensure(); /* the only reliable way to release a lock that this thread may not hold */
+  void *thread = dsm_python.PyEval_SaveThread();
   bool done = wait_for_post(&block->done, TIMEOUT_S);
-  hook.abi.restore_thread(thread);
-  hook.abi.release_gil(state);
+  dsm_python.PyEval_RestoreThread(thread);
+  dsm_python.PyGILState_Release(state);
   lock_hook();
   block->abandoned = !done && sem_trywait(&block->done) != 0;
   return !block->abandoned;

@@ -5,14 +5,10 @@
 #include "shim.h"
 
 struct dsm_numpy_abi {
-  int (*ensure_gil)(void);        /* PyGILState_Ensure */
-  void (*release_gil)(int);       /* PyGILState_Release */
-  void *(*save_thread)(void);     /* PyEval_SaveThread */
-  void (*restore_thread)(void *); /* PyEval_RestoreThread */
-  uint64_t object_bytes;          /* size of a Python object's header */
-  uint64_t flags_offset;          /* where a dtype has its flags */
-  uint64_t small_bytes;           /* largest block in a block cache */
-  const uint8_t *class_of_step;   /* as in dsm_cache_new; must stay valid */
+  uint64_t object_bytes;        /* size of a Python object's header */
+  uint64_t flags_offset;        /* where a dtype has its flags */
+  uint64_t small_bytes;         /* largest block in a block cache */
+  const uint8_t *class_of_step; /* as in dsm_cache_new; must stay valid */
 };
 
 struct dsm_numpy_job {

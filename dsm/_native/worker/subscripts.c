@@ -3,8 +3,6 @@
  *
  * If a shared array is indexed with an array or a list, they call dsm/worker/arrays/indices.py, which announces the
  * pages or accesses the rows remotely.
- *
- * Python passes in the addresses of the interpreter's functions, so this file needs no headers of Python or numpy.
  */
 #include "worker/worker.h"
 
@@ -41,13 +39,14 @@ static uint64_t count_faults(void) {
   return load_relaxed(&dsm_worker.control_block->faults_read) + load_relaxed(&dsm_worker.control_block->faults_write);
 }
 
-/* Returns `abi.none` without a reference if numpy must carry out the subscript.  Otherwise returns Python's result,
+/* Returns None without a reference if numpy must carry out the subscript.  Otherwise returns Python's result,
  * or NULL for an exception.  `values` is NULL for a load. */
 static void *offer_to_python(struct dsm_region *region, void *array, void *index, void *values) {
-  if (load_relaxed(&region->idle_subscripts) >= MOST_IDLE_SUBSCRIPTS) return abi.none;
+  if (load_relaxed(&region->idle_subscripts) >= MOST_IDLE_SUBSCRIPTS) return dsm_python.none;
   add_relaxed(&region->idle_subscripts, 1);
-  void *result = abi.call(values ? abi.before_store : abi.before_load, array, index, values, NULL);
-  if (result == abi.none) abi.release(result);
+  void *function = values ? abi.before_store : abi.before_load;
+  void *result = dsm_python.PyObject_CallFunctionObjArgs(function, array, index, values, NULL);
+  if (result == dsm_python.none) dsm_python.Py_DecRef(result);
   return result;
 }
 
@@ -59,7 +58,7 @@ OUT_OF_LINE static void *load_fancy(void *array, void *index) {
   struct dsm_region *region = region_of(array);
   if (!region) return abi.load(array, index);
   void *items = offer_to_python(region, array, index, NULL);
-  if (items != abi.none) return items;
+  if (items != dsm_python.none) return items;
   uint64_t faults = count_faults();
   items = abi.load(array, index);
   watch_faults(region, faults);
@@ -70,8 +69,8 @@ OUT_OF_LINE static int store_fancy(void *array, void *index, void *values) {
   struct dsm_region *region = region_of(array);
   if (!region || !values) return abi.store(array, index, values);
   void *done = offer_to_python(region, array, index, values);
-  if (done != abi.none) {
-    abi.release(done);
+  if (done != dsm_python.none) {
+    dsm_python.Py_DecRef(done);
     return done ? 0 : -1;
   }
   uint64_t faults = count_faults();

@@ -68,6 +68,7 @@
 #include "common/shared.h"
 #include "common/signal_safe/os.h"
 #include "shim.h"
+#include "worker/c_api.h"
 
 enum dsm_region_state {
   DSM_OPEN,

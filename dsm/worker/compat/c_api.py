@@ -1,9 +1,16 @@
 """Calls CPython's C functions, and passes their addresses to the shim, which does not link to Python."""
 
 import ctypes
+import sys
 from typing import Any
 
-from dsm._native import ffi
+from dsm._native import ffi, lib
+
+#: The names of two functions before Python 3.13.
+_OLD_NAMES = {
+    "Py_IsFinalizing": "_Py_IsFinalizing",
+    "PyThreadState_GetUnchecked": "_PyThreadState_UncheckedGet",
+}
 
 
 def function(name: str, *signature: Any) -> Any:
@@ -11,16 +18,23 @@ def function(name: str, *signature: Any) -> Any:
     return ctypes.PYFUNCTYPE(*signature)((name, ctypes.pythonapi))
 
 
-def pointer(name: str) -> Any:
-    """Return a pointer to a function."""
-    return ffi.cast("void *", ctypes.cast(ctypes.pythonapi[name], ctypes.c_void_p).value)
-
-
 def keep(value: object) -> Any:
     """Return a pointer to an object, and keep the object alive even while Python shuts down."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
     return ffi.cast("void *", id(value))
 
+
+def _fill_table() -> None:
+    """Fill `struct dsm_python`, whose fields have the names of the functions."""
+    renamed = _OLD_NAMES if sys.version_info < (3, 13) else {}
+    for name, field in ffi.typeof("struct dsm_python").fields:
+        if field.type.kind == "function":
+            address = ctypes.cast(ctypes.pythonapi[renamed.get(name, name)], ctypes.c_void_p).value
+            setattr(lib.dsm_python, name, ffi.cast("void *", address))
+    lib.dsm_python.none = keep(None)
+
+
+_fill_table()
 
 #: ``type_slot(cls, number)`` returns the address in a slot of a type.
 type_slot = function("PyType_GetSlot", ctypes.c_size_t, ctypes.py_object, ctypes.c_int)

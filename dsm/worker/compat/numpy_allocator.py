@@ -25,7 +25,6 @@ _FLAGS_AT = {1: 11, 2: 16}
 _TP_DEALLOC, _TP_ALLOC = 4, 36
 #: Their numbers for PyType_GetSlot.
 _SLOT_NUMBERS = {_TP_DEALLOC: 52, _TP_ALLOC: 47}
-_GIL_FUNCTIONS = ("PyGILState_Ensure", "PyGILState_Release", "PyEval_SaveThread", "PyEval_RestoreThread")
 
 #: Until this is true, every array that owns its memory is private.
 has_hook = False
@@ -74,11 +73,8 @@ def shared_handler() -> object:
     has_hook = True
     header, name = object.__basicsize__, b"mem_handler"
     c_api.keep((name, BY_STEP))  # arrays can outlive this module
-    functions = map(c_api.pointer, _GIL_FUNCTIONS)
     classes = ffi.from_buffer("uint8_t[]", BY_STEP)
-    abi = ffi.new(
-        "struct dsm_numpy_abi *", (*functions, header, header + _FLAGS_AT[_MAJOR], MAX_SMALL_BYTES, classes)
-    )
+    abi = ffi.new("struct dsm_numpy_abi *", (header, header + _FLAGS_AT[_MAJOR], MAX_SMALL_BYTES, classes))
     slots = ffi.cast("void **", id(np.ndarray) + header)
     handler = lib.dsm_numpy_install(abi, slots + _TP_ALLOC, slots + _TP_DEALLOC)
     new = c_api.function("PyCapsule_New", ctypes.py_object, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p)

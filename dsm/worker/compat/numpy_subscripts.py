@@ -42,9 +42,8 @@ def wrap() -> None:
     if not (slots := find_slots()):
         return
     objects: dict[str, object] = {"array_type": np.ndarray, "list_type": list, "tuple_type": tuple}
-    objects |= {"before_load": _before_load, "before_store": _before_store, "none": None}
+    objects |= {"before_load": _before_load, "before_store": _before_store}
     pointers = {name: c_api.keep(each) for name, each in objects.items()}  # arrays can outlive this module
-    pointers |= {"call": c_api.pointer("PyObject_CallFunctionObjArgs"), "release": c_api.pointer("Py_DecRef")}
     pointers |= {"load": slots[0], "store": slots[1]}
     lib.dsm_subscripts_wrap(ffi.new("struct dsm_subscript_abi *", _OFFSETS | pointers), slots, slots + 1)
 

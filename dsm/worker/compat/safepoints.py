@@ -62,27 +62,8 @@ def can_watch_returns() -> bool:
 
 def install(exception: type[BaseException], check: Callable[[], None]) -> None:
     """Enable the shim to make `exception` pending, or to call `check`.  The class must define ``__new__``."""
-    renamed = sys.version_info >= (3, 13)
-    functions = {
-        "own_state": "PyGILState_GetThisThreadState",
-        "running_state": "PyThreadState_GetUnchecked" if renamed else "_PyThreadState_UncheckedGet",
-        "is_finalizing": "Py_IsFinalizing" if renamed else "_Py_IsFinalizing",
-        "take_lock": "PyGILState_Ensure",
-        "drop_lock": "PyGILState_Release",
-        "make_pending": "PyThreadState_SetAsyncExc",
-        "call_soon": "Py_AddPendingCall",
-        "clear_error": "PyErr_Clear",
-        "pause_tracing": "PyThreadState_EnterTracing",
-        "resume_tracing": "PyThreadState_LeaveTracing",
-        "call_object": "PyObject_CallNoArgs",
-        "drop_reference": "Py_DecRef",
-        "add_traceback": "PyTraceBack_Here",
-        "get_attribute": "PyObject_GetAttrString",
-        "view_bytes": "PyBytes_AsStringAndSize",
-    }
-    pointers = {field: c_api.pointer(name) for field, name in functions.items()}
-    pointers.update(exception=c_api.keep(exception), check=c_api.keep(check), **_prepare_returns(exception))
-    _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_interpreter *", pointers))
+    objects = {"exception": c_api.keep(exception), "check": c_api.keep(check), **_prepare_returns(exception)}
+    _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_error_objects *", objects))
 
 
 def _prepare_returns(exception: type[BaseException]) -> dict[str, Any]:

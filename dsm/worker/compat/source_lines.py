@@ -25,13 +25,6 @@ _LAYOUTS = {
 }
 #: Where a frame object keeps the address of the interpreter's frame.
 _FRAME_IN_OBJECT = object.__basicsize__ + _WORD
-_FUNCTIONS = {
-    "own_state": "PyGILState_GetThisThreadState",
-    "is_finalizing": "Py_IsFinalizing" if sys.version_info >= (3, 13) else "_Py_IsFinalizing",
-    "line_of": "PyCode_Addr2Line",
-    "length_of": "PyUnicode_GetLength",
-    "character_of": "PyUnicode_ReadChar",
-}
 
 
 def knows_frames() -> bool:
@@ -52,8 +45,6 @@ def describe_frames() -> None:
     layout.type, layout.file = fields[id(CodeType)], fields[id(example.co_filename)]
     layout.bytecode = CodeType.__basicsize__
     layout.code_type = _native.ffi.cast("void *", id(CodeType))
-    for field, name in _FUNCTIONS.items():
-        setattr(layout, field, c_api.pointer(name))
     _native.lib.dsm_samples_hook(layout)
 
 

@@ -18,26 +18,9 @@ from types import FrameType
 from dsm._native import ffi, lib
 from dsm.worker.compat import c_api
 
-_FUNCTIONS = {
-    "pointer_of": "PyCapsule_GetPointer",
-    "fetch": "PyErr_Fetch",
-    "normalize": "PyErr_NormalizeException",
-    "restore": "PyErr_Restore",
-    "call": "PyObject_CallFunctionObjArgs",
-    "thread": "PyThread_get_thread_ident",
-    "make_pending": "PyThreadState_SetAsyncExc",
-    "release": "Py_DecRef",
-}
 _FOR_ITER = opcode.opmap["FOR_ITER"]
 _new_capsule = c_api.function("PyCapsule_New", ctypes.py_object, *[ctypes.c_void_p] * 3)
 _DESTRUCTOR = int(ffi.cast("uintptr_t", ffi.addressof(lib, "dsm_capsule_freed")))
-
-lib.dsm_capsule_hook(
-    ffi.new(
-        "struct dsm_capsule_abi *",
-        {field: c_api.pointer(name) for field, name in _FUNCTIONS.items()} | {"none": c_api.keep(None)},
-    )
-)
 
 
 class Consumer:

@@ -8,9 +8,9 @@
  * Python 3.14 does not check after a call with keywords either, until it has specialized that call.  So there, the
  * instruction after such a call raises the exception in the same way.
  *
- * The shim does not link to Python: dsm/worker/compat/safepoints.py passes the addresses of its functions.  Most signal
- * handlers must not call them.  Ours may: it runs only for an access to a region, and the interpreter never accesses a
- * region while it holds its allocator or its list of threads.  None of these calls runs Python code in the handler.
+ * Most signal handlers must not call Python's functions.  Ours may: it runs only for an access to a region, and the
+ * interpreter never accesses a region while it holds its allocator or its list of threads.  None of these calls runs
+ * Python code in the handler.
  */
 #include "worker/worker.h"
 
@@ -27,33 +27,33 @@ struct thread_state {
   unsigned long ident;
 };
 
-static struct dsm_interpreter python; /* all NULL until dsm_error_hook */
+static struct dsm_error_objects hook; /* all NULL until dsm_error_hook */
 
-void dsm_error_hook(const struct dsm_interpreter *interpreter) { python = *interpreter; }
+void dsm_error_hook(const struct dsm_error_objects *objects) { hook = *objects; }
 
 /* The profile function.  It removes itself as soon as the exception is raised. */
 static int raise_at_return(void *object, void *frame, int event, void *value) {
   (void)object;
   (void)value;
-  struct thread_state *thread = python.running_state();
+  struct thread_state *thread = dsm_python.PyThreadState_GetUnchecked();
   if (thread->pending && event != EVENT_RETURN) return 0;
   thread->profile = NULL;
   if (!thread->pending) return 0;
-  void *result = python.call_object(python.safe_point);
-  python.drop_reference(result);
+  void *result = dsm_python.PyObject_CallNoArgs(hook.safe_point);
+  dsm_python.Py_DecRef(result);
   if (result) return 0;
-  python.add_traceback(frame);
+  dsm_python.PyTraceBack_Here(frame);
   return -1;
 }
 
 SIGNAL_SAFE static void profile_returns(unsigned long ident) {
-  struct thread_state *thread = python.running_state();
+  struct thread_state *thread = dsm_python.PyThreadState_GetUnchecked();
   while (thread->ident != ident && thread->previous) thread = thread->previous;
   while (thread && thread->ident != ident) thread = thread->next;
   if (!thread || thread->profile) return;
-  python.pause_tracing(thread);
+  dsm_python.PyThreadState_EnterTracing(thread);
   thread->profile = raise_at_return;
-  python.resume_tracing(thread); /* makes the running frame notice the function */
+  dsm_python.PyThreadState_LeaveTracing(thread); /* makes the running frame notice the function */
 }
 
 struct bytes {
@@ -64,8 +64,8 @@ struct bytes {
 
 /* Returns a new reference.  The length is 0 after an error. */
 static struct bytes attribute_of(void *code, const char *name) {
-  struct bytes found = {.object = python.get_attribute(code, name)};
-  if (found.object) python.view_bytes(found.object, &found.data, &found.length);
+  struct bytes found = {.object = dsm_python.PyObject_GetAttrString(code, name)};
+  if (found.object) dsm_python.PyBytes_AsStringAndSize(found.object, &found.data, &found.length);
   return found;
 }
 
@@ -73,7 +73,7 @@ static struct bytes attribute_of(void *code, const char *name) {
 static bool follows_keyword_call(struct bytes instructions, long offset) {
   if (offset > instructions.length) return false;
   for (offset -= 2; offset > 0 && !instructions.data[offset];) offset -= 2;
-  return offset >= 0 && instructions.data[offset] == python.keyword_call;
+  return offset >= 0 && instructions.data[offset] == hook.keyword_call;
 }
 
 /* Each entry of an exception table has four numbers, of which the first two are the start and length of a range of
@@ -96,51 +96,53 @@ void dsm_raise_after_call(void *code, long offset) {
   if (follows_keyword_call(instructions, offset)) {
     struct bytes table = attribute_of(code, "co_exceptiontable");
     if (table.object && !ends_protected_range(table, offset))
-      python.drop_reference(python.call_object(python.safe_point));
-    python.drop_reference(table.object);
+      dsm_python.Py_DecRef(dsm_python.PyObject_CallNoArgs(hook.safe_point));
+    dsm_python.Py_DecRef(table.object);
   }
-  python.drop_reference(instructions.object);
+  dsm_python.Py_DecRef(instructions.object);
 }
 
 SIGNAL_SAFE void dsm_add_safe_points(bool on) {
-  if (!python.set_events || python.is_finalizing()) return;
-  void *arguments[] = {python.tool, on ? python.events : python.no_events};
+  if (!hook.set_events || dsm_python.Py_IsFinalizing()) return;
+  void *arguments[] = {hook.tool, on ? hook.events : hook.no_events};
   /* The result is None, which is immortal. */
-  if (!python.set_events(python.monitoring, arguments, 2)) python.clear_error();
+  if (!hook.set_events(hook.monitoring, arguments, 2)) dsm_python.PyErr_Clear();
 }
 
 SIGNAL_SAFE int dsm_make_pending(unsigned long ident) {
-  if (python.safe_point && !python.set_events && !python.is_finalizing()) profile_returns(ident);
+  if (hook.safe_point && !hook.set_events && !dsm_python.Py_IsFinalizing()) profile_returns(ident);
   dsm_add_safe_points(true);
-  return python.make_pending(ident, python.exception);
+  return dsm_python.PyThreadState_SetAsyncExc(ident, hook.exception);
 }
 
 /* PyGILState_Check cannot tell whether the thread holds the lock: it is always true once a subinterpreter has
  * existed. */
 SIGNAL_SAFE bool dsm_make_pending_here(void) {
-  void *own = python.exception ? python.own_state() : NULL;
+  void *own = hook.exception ? dsm_python.PyGILState_GetThisThreadState() : NULL;
   if (!own) return false;
-  bool is_last = python.is_finalizing() && dsm_thread_id() == (uint64_t)getpid();
-  if (own != python.running_state() && !is_last) return false;
-  int before = python.take_lock(); /* does not wait in either case */
+  bool is_last = dsm_python.Py_IsFinalizing() && dsm_thread_id() == (uint64_t)getpid();
+  if (own != dsm_python.PyThreadState_GetUnchecked() && !is_last) return false;
+  int before = dsm_python.PyGILState_Ensure(); /* does not wait in either case */
   int threads = dsm_make_pending((unsigned long)pthread_self());
-  python.drop_lock(before);
+  dsm_python.PyGILState_Release(before);
   return threads == 1;
 }
 
-SIGNAL_SAFE bool dsm_has_no_receiver(void) { return python.exception && python.is_finalizing() && !python.own_state(); }
+SIGNAL_SAFE bool dsm_has_no_receiver(void) {
+  return hook.exception && dsm_python.Py_IsFinalizing() && !dsm_python.PyGILState_GetThisThreadState();
+}
 
 SIGNAL_SAFE bool dsm_returns_to_python(void) {
-  return python.exception && !python.is_finalizing() && python.own_state();
+  return hook.exception && !dsm_python.Py_IsFinalizing() && dsm_python.PyGILState_GetThisThreadState();
 }
 
 static int run_check(void *check) {
-  void *result = python.call_object(check);
-  python.drop_reference(result);
+  void *result = dsm_python.PyObject_CallNoArgs(check);
+  dsm_python.Py_DecRef(result);
   return result ? 0 : -1;
 }
 
 /* Ignore a full queue of calls: the daemon thread or the check at exit also delivers the error. */
 SIGNAL_SAFE void dsm_check_in_main_thread(void) {
-  if (python.check && !python.is_finalizing()) python.call_soon(run_check, python.check);
+  if (hook.check && !dsm_python.Py_IsFinalizing()) dsm_python.Py_AddPendingCall(run_check, hook.check);
 }

@@ -5,7 +5,7 @@
  *
  * The handler cannot run Python code or wait for the interpreter's lock, so it reads the frames of its own thread
  * directly.  They cannot change while the thread is in the handler, and they keep their code objects alive.  Python
- * provides the offsets (dsm/worker/compat/source_lines.py), and functions that neither allocate nor lock.
+ * provides the offsets (dsm/worker/compat/source_lines.py).  Its functions here neither allocate nor lock.
  */
 #include "worker/worker.h"
 
@@ -19,7 +19,7 @@ void dsm_samples_hook(const struct dsm_frame_layout *found) { layout = *found; }
 SIGNAL_SAFE static char *pointer_at(const char *object, uint32_t offset) { return *(char *const *)(object + offset); }
 
 SIGNAL_SAFE static char *innermost_frame(void) {
-  char *at = layout.own_state && !layout.is_finalizing() ? layout.own_state() : NULL;
+  char *at = layout.code_type && !dsm_python.Py_IsFinalizing() ? dsm_python.PyGILState_GetThisThreadState() : NULL;
   for (uint32_t i = 0; at && i < layout.steps; i++) at = pointer_at(at, layout.path[i]);
   return at;
 }
@@ -48,13 +48,14 @@ SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample) {
     if (!code || pointer_at(code, layout.type) != layout.code_type) continue; /* marks a call from C */
     char *file = pointer_at(code, layout.file);
     if (file == inner_file) continue; /* only the innermost line of a file is ever chosen */
-    int line = layout.line_of(code, (int)(pointer_at(frame, layout.instruction) - (code + layout.bytecode)));
+    int offset = (int)(pointer_at(frame, layout.instruction) - (code + layout.bytecode));
+    int line = dsm_python.PyCode_Addr2Line(code, offset);
     if (line <= 0) continue; /* no source line, as in the "<shim>" frame with which Python 3.12 marks a call from C */
     inner_file = file;
-    intptr_t length = layout.length_of(file);
+    intptr_t length = dsm_python.PyUnicode_GetLength(file);
     if (used + 2 + length > DSM_STACK_WORDS) break;
     uint32_t *name = sample->stack + used + 2;
-    for (intptr_t i = 0; i < length; i++) name[i] = layout.character_of(file, i);
+    for (intptr_t i = 0; i < length; i++) name[i] = dsm_python.PyUnicode_ReadChar(file, i);
     if (used && used + length > DSM_STACK_WORDS / 2 && is_library(name, (uint32_t)length)) continue;
     sample->stack[used++] = (uint32_t)line;
     sample->stack[used++] = (uint32_t)length;
