@@ -11,6 +11,7 @@
  *   samples.c       the source lines of faults and other waits
  *   write_log.c     the source lines of writes, for the race check
  *   pages.c         page locks, and changing the access to locked pages
+ *   write_faults.c  limiting the extra faults for the write log
  *   self_invalidation.c  dropping the access to pages in advance
  *   maps.c          staying below the kernel's limit of memory maps
  *   instruction.c   which bytes a faulting instruction accesses
@@ -163,6 +164,9 @@ struct dsm_worker {
   _Atomic uint32_t drop_count;
   struct dsm_drop drops[DSM_DROP_RUNS];
 
+  /* write_log.c and write_faults.c */
+  _Atomic bool has_writable_pages; /* a write was logged since write access was last taken away */
+
   /* maps.c */
   _Atomic int64_t maps;            /* estimated number of memory maps that the regions use */
   _Atomic int merging;             /* a thread is freeing maps */
@@ -300,6 +304,8 @@ SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint
 /* Give the locked pages [page, end) this level and unlock them.  `pin` as in dsm_region_apply.  -ENOMEM if there are no
  * memory maps left; some of the pages may have changed then. */
 SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, int pin);
+/* Lower this worker's access to pages to `level`, unless they are pinned or poisoned. */
+SIGNAL_SAFE void dsm_close_pages(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level);
 /* Change only the maps of locked pages, before their applied levels.  After -EAGAIN, no page has gained access. */
 SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level);
 SIGNAL_SAFE int dsm_unpoison(struct dsm_region *region, uint64_t page); /* map a locked page's frame, without access */
@@ -386,7 +392,7 @@ SIGNAL_SAFE uint64_t dsm_hash_stack(void);                             /* much f
 SIGNAL_SAFE uint64_t dsm_hash_sample(const struct dsm_sample *sample); /* of its stack; never 0 */
 SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write, uint64_t now);
 
-/* ---- write_log.c ---- */
+/* ---- write_log.c and write_faults.c ---- */
 
 SIGNAL_SAFE void dsm_log_write(uint32_t region, uint64_t page, uint64_t end); /* with signals blocked */
 void dsm_log_release(void);                                                   /* before a releasing call */

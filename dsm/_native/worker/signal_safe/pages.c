@@ -10,7 +10,7 @@
 
 #include <sys/mman.h>
 
-#define RUN_PAGES 4096 /* pages that dsm_lock_run locks in one call */
+#define RUN_PAGES 4096 /* most pages in a locked run */
 
 SIGNAL_SAFE uint8_t dsm_page_lock(struct dsm_region *region, uint64_t page) {
   uint8_t old;
@@ -195,4 +195,18 @@ SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint
   atomic_fetch_add(&dsm_worker.maps, dsm_borders(region, page, end) - before);
   for (uint64_t p = page; p < end; p++) dsm_page_unlock(region, p, load_relaxed(&region->applied[p]));
   return result;
+}
+
+SIGNAL_SAFE void dsm_close_pages(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level) {
+  while ((page = dsm_next_mapped(region, page, end)) < end) {
+    uint64_t after = page;
+    for (; after < end && after - page < RUN_PAGES; after++) {
+      uint8_t applied = dsm_page_lock(region, after);
+      if ((applied & DSM_LEVEL) > level && !(applied & (DSM_PINNED | DSM_POISONED))) continue;
+      dsm_page_unlock(region, after, applied);
+      break;
+    }
+    if (after > page) dsm_change_access(region, page, after, level, -1);
+    page = after > page ? after : page + 1;
+  }
 }

@@ -5,7 +5,7 @@
  *
  * The handler cannot run Python code or wait for the interpreter's lock, so it reads the frames of its own thread
  * directly.  They cannot change while the thread is in the handler, and they keep their code objects alive.  Python
- * provides the offsets (dsm/worker/compat/source_lines.py).  Its functions here neither allocate nor lock.
+ * provides the offsets (dsm/worker/compat/source_lines.py).  The functions used here neither allocate nor lock.
  */
 #include "worker/worker.h"
 

@@ -21,8 +21,7 @@
 /* A suspect with a stride has many pages, on which random reads could spend all credit before the next write. */
 #define STRIDED_READS 2048
 
-#define CLOSED_RUN_PAGES 4096 /* most pages locked at the same time */
-#define STEPPED_PAGES 4       /* of one instruction; further ones stay open */
+#define STEPPED_PAGES 4 /* of one instruction; further ones stay open */
 
 bool dsm_is_sampling;
 
@@ -52,20 +51,6 @@ SIGNAL_SAFE static void spend(uint64_t ns, uint64_t now) {
 
 SIGNAL_SAFE bool dsm_is_armed(const struct dsm_region *region) {
   return region->is_sampled && load_relaxed(&sampler.is_armed);
-}
-
-SIGNAL_SAFE void dsm_close_pages(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level) {
-  while ((page = dsm_next_mapped(region, page, end)) < end) {
-    uint64_t after = page;
-    for (; after < end && after - page < CLOSED_RUN_PAGES; after++) {
-      uint8_t applied = dsm_page_lock(region, after);
-      if ((applied & DSM_LEVEL) > level && !(applied & (DSM_PINNED | DSM_POISONED))) continue;
-      dsm_page_unlock(region, after, applied);
-      break;
-    }
-    if (after > page) dsm_change_access(region, page, after, level, -1);
-    page = after > page ? after : page + 1;
-  }
 }
 
 SIGNAL_SAFE static void close_page_at(uint64_t address) {

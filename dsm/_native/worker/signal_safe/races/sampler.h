@@ -4,11 +4,6 @@
 
 #include "worker/worker.h"
 
-/* ---- sampler.c ---- */
-
-/* Lower this worker's access to pages of an entered region to `level`, unless they are pinned. */
-SIGNAL_SAFE void dsm_close_pages(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level);
-
 /* ---- instruction.c ---- */
 
 /* The bytes that a faulting instruction certainly accesses; there may be none. */

@@ -9,21 +9,15 @@
  * An entry is complete before its pages become writable.  If the ring is full, their lines stay unknown, and
  * a remote store gets the line of the previous one.
  */
-#include "worker/signal_safe/races/sampler.h"
+#include "worker/worker.h"
 
 #define SAME_STACK UINT32_MAX
-/* A fault for each page gives exact lines, but is slow.  So a worker earns one such fault in each period, and can save
- * a limited number of them.  Other faults map several pages. */
-#define EXACT_PERIOD_NS UINT64_C(2000000)
-#define EXACT_FAULTS 2048
-#define INEXACT_BYTES (UINT64_C(256) << 10)
-#define CLOSING_PAUSE 10 /* taking write access away delays these faults by this multiple of its time */
 
 int dsm_worker_checks_races(void) { return dsm_worker_runs() && dsm_worker.control_block->writes.is_on; }
 
 static _Atomic bool has_logged_region;
 
-int dsm_worker_logs_writes(void) { return load_relaxed(&has_logged_region); }
+SIGNAL_SAFE int dsm_worker_logs_writes(void) { return load_relaxed(&has_logged_region); }
 
 void dsm_region_log_writes(uint32_t number) {
   sigset_t old;
@@ -34,41 +28,6 @@ void dsm_region_log_writes(uint32_t number) {
   dsm_unlock(&old);
 }
 
-static _Atomic uint64_t repaid_at; /* a race between threads only grants an extra fault */
-static _Atomic bool has_writable_pages;
-
-SIGNAL_SAFE static bool has_saved(uint64_t faults, uint64_t now) {
-  return load_relaxed(&repaid_at) <= now + (EXACT_FAULTS - faults) * EXACT_PERIOD_NS;
-}
-
-SIGNAL_SAFE static void borrow(uint64_t ns, uint64_t now) {
-  store_relaxed(&repaid_at, dsm_max(load_relaxed(&repaid_at), now) + ns);
-}
-
-SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(void) {
-  uint64_t now = dsm_now();
-  if (!has_saved(0, now)) return INEXACT_BYTES;
-  borrow(EXACT_PERIOD_NS, now);
-  return 1;
-}
-
-/* The manager lets pages stay writable across a release, so a later write would get the line of an earlier one. */
-void dsm_log_release(void) {
-  if (!load_relaxed(&has_writable_pages)) return;
-  uint64_t start = dsm_now();
-  if (!has_saved(EXACT_FAULTS / 2, start)) return;
-  store_relaxed(&has_writable_pages, false);
-  sigset_t mask;
-  dsm_block_signals(&mask);
-  for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
-    if (!region->logs_writes || !dsm_region_enter(region, DSM_OPEN)) continue;
-    dsm_close_pages(region, 0, region->pages, DSM_READ);
-    dsm_region_leave(region);
-  }
-  dsm_restore_signals(&mask);
-  borrow(CLOSING_PAUSE * (dsm_now() - start), start);
-}
-
 SIGNAL_SAFE static uint32_t append(struct dsm_write_log *log, uint32_t at, const uint32_t *words, uint32_t count) {
   for (uint32_t i = 0; i < count; i++) log->ring[at++ % DSM_WRITE_LOG_WORDS] = words[i];
   return at;
@@ -76,7 +35,7 @@ SIGNAL_SAFE static uint32_t append(struct dsm_write_log *log, uint32_t at, const
 
 SIGNAL_SAFE void dsm_log_write(uint32_t region, uint64_t page, uint64_t end) {
   struct dsm_write_log *log = &dsm_worker.control_block->writes;
-  store_relaxed(&has_writable_pages, true);
+  store_relaxed(&dsm_worker.has_writable_pages, true);
   dsm_spin_lock(&log->locked);
   dsm_record_stack(&log->sample);
   uint64_t hash = dsm_hash_sample(&log->sample);
