@@ -72,8 +72,8 @@ class TakeoverNode:
         self.workers[waiter].waiting = None
         self.later(self.world.pause(), self.workers[waiter].step, (status, result))
 
-    def record_changes(self, target):
-        pass
+    def acquire_unreleased(self, target, then):
+        self.acquire(target, then)
 
     def acquire(self, target, then):
         self.fence.time = join(self.fence.time, target)

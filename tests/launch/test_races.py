@@ -371,16 +371,49 @@ node.barrier()
     assert (list(races_in(done)), done.returncode) == (["array 'a', element [7, 7]"], 66), done.stderr
 
 
-def test_a_late_race_gets_its_own_line(check):
-    done = check("""
-a = node.array("a", 3, "i8")
-for step in range(10):
-    a[rank] += 1
+def test_a_late_race_gets_its_own_ranks_and_line(check):
+    code = """
+a, busy = node.array("a", 20, "i8"), node.array("busy", 10_000)
+for step in range(100):
+    busy[rank :: node.size] += 1
     node.barrier()
-a[2] += 2**rank
+a[10 + rank] = 1
+node.barrier()
+if rank in (0, 7):
+    a[0] += 2**rank
+node.barrier()
+"""
+    done = check(code, ranks=8)
+    lines = [f"rank {rank} (node {rank // 4}) writes: a[0] += 2**rank" for rank in (0, 7)]
+    assert races_in(done) == {"array 'a', element [0]": lines}, done.stderr
+
+
+def test_an_addition_hides_no_earlier_race_in_its_page(check):
+    done = check("""
+a = node.array("a", 512, "i8", home=0)
+node.barrier()
+a[0] = rank + 1
+turn.fetch_add(1)
+wait_for(2 if rank else 3)
+node.add_at(a, [100], 1)
+turn.fetch_add(1)
 node.barrier()
 """)
-    assert races_in(done) == {"array 'a', element [2]": both("a[2] += 2**rank")}, done.stderr
+    assert list(races_in(done)) == ["array 'a', element [0]"], done.stderr
+
+
+@pytest.mark.slow
+def test_evicted_changes_do_not_collect_in_the_manager(check, tmp_path):
+    code = """
+a, sizes = node.array("a", 4 << 20, "i8"), []
+for _ in range(32):
+    a += 1
+    with open(f"/proc/{node._attachment.attached.manager_pid}/status") as status:
+        sizes += [int(line.split()[1]) >> 10 for line in status if line.startswith("RssAnon")]
+assert sizes[-1] - sizes[19] < 24 and (a == 32).all(), sizes  # each pass has 4 MiB of changes
+"""
+    done = check(code, "--memory", "16M", "--spill", str(tmp_path), ranks=1, nodes=1)
+    assert done.returncode == 0, done.stderr
 
 
 def test_a_resumed_job_has_no_race_with_its_checkpoint(check):

@@ -25,9 +25,6 @@ struct dsm_checked_region {
 
 uint64_t dsm_changes_in_diff(const struct dsm_checked_region *region, const uint8_t *payload, uint64_t length,
                              struct dsm_change *out);
-/* Compare pages with their twins, until `room` changes are found.  `cursor` is a run and a block in it. */
-uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
-                               uint64_t *cursor, uint64_t room, struct dsm_change *out);
 /* Store a diff in those pages of the runs that have a twin, and in these twins.  List the unflushed changes that it
  * overwrites. */
 uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,

@@ -283,7 +283,7 @@ struct dsm_cell {
 
 struct dsm_node_control_block {
   _Atomic uint32_t replicated;            /* the cluster has replicas */
-  _Atomic uint32_t has_vector_times;      /* some region uses the home-based protocol */
+  _Atomic uint32_t has_vector_times;      /* some region is home-based, or checked for races */
   _Atomic uint32_t has_peers;             /* this node has had a link to another one */
   _Atomic uint64_t room;                  /* bytes that a gated node has recently had free (allowance.c) */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */

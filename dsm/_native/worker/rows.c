@@ -88,7 +88,7 @@ static void post(const struct batch *batch, struct dsm_row_area *area, uint32_t 
   memcpy(area->pieces, first, batch->posted * sizeof *first);
   area->may_be_stale = area->is_cancelled = false;
   if (call->writes) memcpy(area->data + begin, batch->data + begin, end - begin);
-  if (call->writes && call->is_remote && batch->region->logs_writes) dsm_log_write(batch->region->number, 0, 0);
+  if (call->writes && call->is_remote && batch->region->logs_writes) dsm_log_write(batch->region, 0, 0);
   const uint64_t abc[3] = {first->offset >> batch->region->page_shift, batch->posted, batch->items};
   dsm_slot_post(slot, call->writes ? DSM_OP_WRITE_ROWS : DSM_OP_LOAD_ROWS, batch->region->number, abc, 0);
 }
@@ -206,7 +206,7 @@ uint64_t dsm_rows_survey(const uint64_t *starts, uint64_t count, int is_store, i
   if (!region || !dsm_block_and_enter(region, &mask)) return 0;
   bool is_refused = dsm_is_off(region->gate, DSM_PATH_REMOTE_ACCESS) || load_ordered(&region->refusal) ||
                     dsm_is_retired(region, (starts[0] - region->address) >> region->page_shift);
-  /* Under the race check, the manager also stores to its own pages.  They then need no twins, and all bytes count. */
+  /* Under the race check, the manager also stores to its own pages.  All their bytes then count as changed. */
   bool is_checked = is_store && region->logs_writes;
   uint64_t missing = 0, closed = 0, order = load_relaxed(&region->gate->order);
   for (uint64_t i = 0; i < count && !is_refused; i++) {

@@ -109,8 +109,9 @@ struct dsm_region {
   _Atomic uint8_t *guards; /* NULL: the region cannot have guards */
   _Atomic bool has_guards; /* true once a page has had one */
 
-  bool logs_writes; /* write_log.c */
-  bool is_sampled;  /* sampler.c */
+  bool logs_writes;                        /* write_log.c */
+  _Atomic uint64_t logged_runs, repaid_at; /* since the last closing, and the budget for the next (write_faults.c) */
+  bool is_sampled;                         /* sampler.c */
 
   /* poison.c */
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */
@@ -165,7 +166,7 @@ struct dsm_worker {
   struct dsm_drop drops[DSM_DROP_RUNS];
 
   /* write_log.c and write_faults.c */
-  _Atomic bool has_writable_pages; /* a write was logged since write access was last taken away */
+  _Atomic bool has_writable_pages; /* some region may have `logged_runs` */
 
   /* maps.c */
   _Atomic int64_t maps;            /* estimated number of memory maps that the regions use */
@@ -394,8 +395,9 @@ SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write,
 
 /* ---- write_log.c and write_faults.c ---- */
 
-SIGNAL_SAFE void dsm_log_write(uint32_t region, uint64_t page, uint64_t end); /* with signals blocked */
-void dsm_log_release(void);                                                   /* before a releasing call */
+SIGNAL_SAFE void dsm_log_write(struct dsm_region *region, uint64_t page, uint64_t end); /* with signals blocked */
+void dsm_log_closing(const struct dsm_region *region);                                  /* likewise */
+void dsm_close_for_writing(void);                                                       /* before a releasing call */
 SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(void); /* how much the next write fault may map */
 
 /* ---- signal_chain.c ---- */

@@ -128,8 +128,11 @@ class RowDriver:
             for page in set((pieces["offset"] // frames.page_size).tolist()):
                 frames.view(page, 1)  # prepares the frame
         engine = self._pages.engine
+        if batch.operation.adds:
+            self._release.take_changes()
         if batch.operation is STORE and batch.region in engine.fence.checked:
-            cast(UpdateRegion, engine.regions[batch.region]).store_checked(*_native(pieces), data)
+            region = cast(UpdateRegion, engine.regions[batch.region]).native
+            lib.dsm_store_pieces(self._pages.updates.native, region, *_native(pieces), data)
         elif not batch.operation.adds:
             lib.dsm_pieces_copy(*_native(pieces), frames.address, data, batch.operation.writes)
         elif not lib.dsm_pieces_add(*_native(pieces), frames.address, data, batch.operation.name.encode()):

@@ -6,6 +6,7 @@ import contextlib
 import re
 import time
 from collections.abc import Iterator
+from typing import cast
 
 import numpy as np
 
@@ -150,6 +151,9 @@ class RegionSections:
         frames, size = self.frames, self.frames.page_size
         page, count = self.run(index)
         states = bytes(self.region.table.state[page : page + count]).replace(_DORMANT, bytes([_SHARED]))
+        if self.number in self._driver.engine.fence.checked:  # its only copies can be read-only
+            is_private = cast(UpdateRegion, self.region).private(slice(page, page + count))
+            states = np.where(is_private, np.uint8(State.EXCLUSIVE), np.frombuffer(states, "u1")).tobytes()
         valid = (count - states.count(_INVALID)) * size
         if frames.sheddings:
             is_shed = frames.is_shed[page : page + count]

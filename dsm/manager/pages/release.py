@@ -37,11 +37,11 @@ class ChangeObserver(Protocol):
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
         """Store another node's diff in frames and twins."""
 
-    def compared(self) -> None:
-        """Read the changes that the update protocol has found, after its release."""
+    def take_changes(self) -> None:
+        """Read the changes that the update protocol has found so far."""
 
-    def before_acquire(self) -> None:
-        """Read the unflushed changes."""
+    def begin_release(self) -> Callable[[], None]:
+        """Return a function that reads the rest of them, after its next release."""
 
 
 class ReleaseDriver:
@@ -57,8 +57,6 @@ class ReleaseDriver:
         self._pages = pages
         self._tickets = 0
         self._observer: ChangeObserver | None = None
-        #: True if the next acquire must wait until the update protocol has found the changes so far.
-        self._must_compare = False
         #: What to call when a release or an acquire is complete, by its ticket.
         self._releases: dict[int, Callable[[Time], None]] = {}
         self._acquires: dict[int, Callable[[], None]] = {}
@@ -82,28 +80,31 @@ class ReleaseDriver:
 
     def release(self, then: Callable[[Time], None]) -> None:
         """Send the writes of this node to their homes and subscribers, then call ``then(time)``."""
-        self._pages.updates.release(partial(self._close_interval, then))
+        observe = self._observer.begin_release() if self._observer else None
+        self._pages.updates.release(partial(self._close_interval, observe, then))
 
-    def _close_interval(self, then: Callable[[Time], None]) -> None:
-        if self._observer:
-            self._observer.compared()
+    def _close_interval(self, observe: Callable[[], None] | None, then: Callable[[Time], None]) -> None:
+        if observe:
+            observe()
         self._tickets += 1
         self._releases[self._tickets] = then
         self._pages.engine.fence.release(self._tickets, time.monotonic_ns())
         self._pages.perform()
 
-    def record_changes(self, target: Time) -> None:
-        """Show the observer the unflushed changes, because a thread acquires without having released."""
+    def take_changes(self) -> None:
+        """Show the observer the changes that are known, so that they are not taken for later ones."""
+        if self._observer:
+            self._observer.take_changes()
+
+    def acquire_unreleased(self, target: Time, then: Callable[[], None]) -> None:
+        """Like `acquire`, for a thread whose changes must not get the new time (ordering rule 87)."""
         if self._observer and not covers(self._pages.engine.fence.time, target):
-            self._observer.before_acquire()
-            self._must_compare = bool(self._pages.engine.fence.checked)
+            self.release(lambda _: self.acquire(target, then))
+        else:
+            self.acquire(target, then)
 
     def acquire(self, target: Time, then: Callable[[], None]) -> None:
         """Invalidate the pages of this node that are stale at time `target`, then call ``then()``."""
-        if self._must_compare:
-            self._must_compare = False
-            self.release(lambda _: self.acquire(target, then))
-            return
         self._tickets += 1
         self._acquires[self._tickets] = then
         self._pages.engine.fence.acquire(self._tickets, target, time.monotonic_ns())

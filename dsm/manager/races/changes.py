@@ -38,6 +38,7 @@ class ChangeFinder:
         self._regions: dict[int, Any] = {}
         #: Room for the changes that C finds.
         self._room = ffi.new("struct dsm_change[]", BATCH_BLOCKS)
+        self._taken_region, self._taken = ffi.new("uint32_t *"), ffi.new("struct dsm_change **")
         pages.events.on_dropped.subscribe(self._filling.discard)
         pages.events.on_dropped.subscribe(lambda region: self._regions.pop(region, None))
 
@@ -66,29 +67,28 @@ class ChangeFinder:
             self._record(effect.region, room, lib.dsm_changes_in_diff(region, *_native(payload), room))
         lib.dsm_places_flushed(region, words(effect.runs), len(effect.runs), effect.keep)
 
-    def compared(self) -> None:
-        """Record the changes that the update protocol has found."""
-        pages, places = self._pages, self._places
-        number, first = ffi.new("uint32_t *"), ffi.new("struct dsm_change **")
-        places.update()
+    def take_changes(self) -> None:
+        """Record the changes that the update protocol has found so far."""
+        pages, places, number, first = self._pages, self._places, self._taken_region, self._taken
         while count := lib.dsm_take_changes(pages.updates.native, number, first):
             if frames := pages.frames.get(number[0]):
+                places.update()
                 table = ffi.from_buffer("uint16_t[]", places.table(number[0]))
                 lib.dsm_place_changes(first[0], count, table, frames.page_size.bit_length() - 1)
                 self._record(number[0], first[0], count)
-        places.mark_old()
+
+    def begin_release(self) -> Callable[[], None]:
+        """Return a function to call when the update protocol has released the changes so far."""
+        end_places = self._places.begin_release()
+
+        def released() -> None:
+            self.take_changes()
+            end_places()
+
+        return released
 
     def _twins(self, region: int) -> Twins:
         return self._pages.twins.of(self._pages.frames[region])
-
-    def before_acquire(self) -> None:
-        """Record the unflushed changes, which the acquire does not order."""
-        has_changes = False
-        for region in self._pages.engine.fence.active():
-            if (twins := self._pages.twins.get(region.number)) and len(pages := twins.live_pages()):
-                has_changes |= self._scan(region.number, runs_of(pages))
-        if has_changes:  # or each acquire would record them again; only a releasing call publishes them
-            self._release.release(lambda _: None)
 
     def apply(self, region: int, runs: Runs, payload: memoryview) -> None:
         """Store another node's diff, and record the unflushed changes that it overwrites."""
@@ -112,16 +112,6 @@ class ChangeFinder:
             ffi.from_buffer("struct dsm_piece[]", pieces), len(pieces), places, room
         )
         self._record(batch.region, room, count)
-
-    def _scan(self, region: int, runs: Runs) -> bool:
-        """Record how pages differ from their twins, and return whether any do."""
-        cursor, found = ffi.new("uint64_t[2]"), 0
-        arguments = self._update(region), words(runs), len(runs), cursor
-        while cursor[0] < len(runs):
-            count = lib.dsm_changes_in_frames(*arguments, BATCH_BLOCKS, self._room)
-            self._record(region, self._room, count)
-            found += count
-        return found > 0
 
     def _update(self, region: int) -> Any:
         """Bring the places of all pages up to date, and return the region's structure."""

@@ -44,6 +44,7 @@ class RaceDriver:
         finder = ChangeFinder(pages, release, recorder, places)
         pages.engine.enable_race_check()
         release.set_observer(finder)
+        core.loop.before_wait.append(finder.take_changes)
         rows.recorders.append(finder.stored)
         regions.on_filling.subscribe(finder.begin_filling)
         regions.finishers.append(finder.end_filling)

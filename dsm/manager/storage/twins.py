@@ -18,14 +18,14 @@ from collections import deque
 import numpy as np
 import numpy.typing as npt
 
-from dsm._native import diffs, lib
+from dsm._native import diffs
 from dsm._native.table_memory import MAP_NORESERVE
 from dsm.base.limits import MAX_DIFF_BYTES, MIN_PAGE_BYTES
 from dsm.errors import InternalError, LimitError
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, count_of
+from dsm.protocol.coherence.release.runs import count_of
 from dsm.system.capacity import overcommit_is_strict
 
 #: Limit for the memory of dropped twins.
@@ -223,14 +223,6 @@ class Twins:
     def has_any(self, page: int, count: int) -> bool:
         """Return whether any of these pages has a twin."""
         return self._table is not None and self._table.has_any(page, count)
-
-    def live_pages(self) -> Pages:
-        """Return the pages that have a twin."""
-        if not self._live:
-            return NO_PAGES
-        states = self.table.state_array
-        parts = (np.flatnonzero(states[it] == lib.DSM_TWIN_LIVE) + it.start for it in sparse.parts(states))
-        return np.concatenate(list(parts))
 
     def settled(self, page: int, count: int) -> bytearray:
         """Return a copy of pages without their unflushed writes."""

@@ -137,17 +137,14 @@ class Ordering:
         if waiting:
             waiting.popleft()()
 
-    def before_plain_acquire(self, target: Time) -> None:
-        """Prepare for `acquire`, if the thread's call has not released (ordering rule 87)."""
-        if self._fence.needs_times:
-            self._driver.record_changes(target)
-
-    def acquire(self, target: Time, then: Callable[[], None]) -> None:
+    def acquire(self, target: Time, then: Callable[[], None], has_released: bool = True) -> None:
         """Call `then()` once no worker of this node can read a value that is stale as of time `target`."""
         if covers(self._fence.time, target) and self._fence.is_idle:
             then()
-        else:
+        elif has_released or not self._fence.needs_times:
             self._driver.acquire(target, then)
+        else:
+            self._driver.acquire_unreleased(target, then)
 
     # -- payloads ------------------------------------------------------------------------------------------
 

@@ -478,9 +478,8 @@ class Sync:
             return  # the reply to a CANCEL sent while the result was in flight; the call is about to finish
         if object_time and call is not None and call.op in ACQUIRING and not call.relaxed:
             call.stage = Stage.ACQUIRING
-            if call.op not in RELEASING:
-                self.ordering.before_plain_acquire(object_time)
-            self.ordering.acquire(object_time, lambda: self._finish(ticket, status, result))
+            finish = partial(self._finish, ticket, status, result)
+            self.ordering.acquire(object_time, finish, has_released=call.op in RELEASING)
         else:
             self._finish(ticket, status, result)
 

@@ -171,7 +171,7 @@ class RowAnswer(msgspec.Struct, array_like=True):
     number: int
     #: An int16 for each piece; empty if all were served.
     routes: bytes = b""
-    #: Under the home-based protocol: the time that covers the additions, and its write notices.
+    #: If the region has vector times: the time that covers the additions, and its write notices.
     time: _VectorTime = ()
     notices: bytes = b""
     #: The fields of a `RowError`, if the request has failed.

@@ -51,8 +51,8 @@ class Node:
         for do in timers:
             do()
 
-    def record_changes(self, target):
-        pass
+    def acquire_unreleased(self, target, then):
+        self.acquire(target, then)
 
     def acquire(self, target, then):
         """Start a memory acquire, in place of the driver; the test finishes it."""

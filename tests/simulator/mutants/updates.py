@@ -33,8 +33,9 @@ _NATIVE = Path(_native.__file__).parent
 _FILES = [it for it in sorted(_NATIVE.glob("manager/updates/*.c")) if it.name != "driver.c"]
 _FILES += [_NATIVE / "manager/diffs/diff.c", _NATIVE / "common/signal_safe/os.c"]
 _FILES += [_NATIVE / "manager/predictor/read_ahead.c", _NATIVE / "manager/races/changes.c"]
-#: A simulated region has no tables, in which a manager would count its traffic.
+#: A simulated region has no tables, in which a manager would count its traffic, and no remote stores.
 _STUBS = "void dsm_count_moved(void *tables, unsigned long bytes, _Bool is_requested) {}"
+_STUBS += "void dsm_pieces_copy(void) {}"
 _COMPILER = ["cc", "-std=c11", "-D_GNU_SOURCE", "-DDSM_PLAIN", "-w", "-fPIC", f"-I{_NATIVE}"]
 
 

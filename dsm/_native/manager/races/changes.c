@@ -2,8 +2,8 @@
 #include "common/races.h"
 #include "common/rows.h"
 #include "manager/diffs/diff.h"
-#include "manager/diffs/lines.h"
 #include "manager/diffs/runs.h"
+#include "manager/diffs/simd.h"
 
 static uint64_t page_of(const struct dsm_checked_region *region, uint64_t block) {
   return block >> (region->page_shift - DSM_BLOCK_SHIFT);
@@ -15,28 +15,6 @@ uint64_t dsm_changes_in_diff(const struct dsm_checked_region *region, const uint
   for (const uint8_t *at = payload; at < payload + length; found++) {
     at = dsm_read_entry(at, &out[found].block, out[found].mask, NULL);
     out[found].places = region->places[page_of(region, out[found].block)];
-  }
-  return found;
-}
-
-uint64_t dsm_changes_in_frames(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
-                               uint64_t *cursor, uint64_t room, struct dsm_change *out) {
-  uint32_t shift = region->page_shift - DSM_BLOCK_SHIFT; /* from pages to blocks */
-  uint64_t found = 0;
-  for (; cursor[0] < count; cursor[0]++, cursor[1] = 0) {
-    const uint64_t *run = runs + 2 * cursor[0];
-    for (; cursor[1] < run[1] << shift; cursor[1]++) {
-      if (found == room) return found;
-      uint64_t block = (run[0] << shift) + cursor[1];
-      bool ends_run = cursor[1] + 1 == run[1] << shift && cursor[0] + 1 < count;
-      struct dsm_block next = dsm_block_at(region->frames, region->twins, ends_run ? run[2] << shift : block + 1);
-      struct dsm_changes changes;
-      dsm_take_lines(dsm_block_at(region->frames, region->twins, block), next, false, &changes);
-      if (!changes.present) continue;
-      out[found].block = (uint32_t)block;
-      out[found].places = region->places[block >> shift];
-      memcpy(out[found++].mask, changes.masks, sizeof changes.masks);
-    }
   }
   return found;
 }

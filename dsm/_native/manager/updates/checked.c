@@ -7,7 +7,7 @@
 #include "common/rows.h"
 #include "manager/updates/state.h"
 
-#include <stdlib.h>
+_Static_assert(DSM_PIECE_BYTES == DSM_BLOCK, "a piece must be within one block");
 
 static struct dsm_change *add_change(updates_t *updates, const region_t *region) {
   *ADD(updates->found.regions, uint32_t) = region->number;
@@ -35,19 +35,16 @@ void dsm_store_checked(updates_t *updates, region_t *region, const uint8_t *entr
 }
 
 void dsm_store_pieces(updates_t *updates, region_t *region, const struct dsm_piece *pieces, uint64_t count,
-                      const uint8_t *data) {
+                      char *data) {
   for (const struct dsm_piece *piece = pieces; piece < pieces + count; piece++) {
     if (!region->copies[piece->offset >> region->page_shift].twin) {
-      memcpy(region->frames + piece->offset, data + piece->at, piece->count);
+      dsm_pieces_copy(piece, 1, (uint64_t)region->frames, data, true);
       continue;
     }
-    for (uint64_t at = piece->offset, end = at + piece->count, bytes; at < end; at += bytes) {
-      bytes = least(end - at, DSM_BLOCK - at % DSM_BLOCK);
-      memcpy((uint8_t *)updates->found.values + at % DSM_BLOCK, data + piece->at + (at - piece->offset), bytes);
-      struct dsm_change change;
-      dsm_changes_in_rows(&(struct dsm_piece){.offset = at, .count = (uint16_t)bytes}, 1, 0, &change);
-      replace(updates, region, &change, updates->found.values);
-    }
+    struct dsm_change change;
+    dsm_changes_in_rows(piece, 1, 0, &change);
+    memcpy((uint8_t *)updates->found.values + piece->offset % DSM_BLOCK, data + piece->at, piece->count);
+    replace(updates, region, &change, updates->found.values);
   }
 }
 

@@ -13,6 +13,7 @@
 #define CONGESTED_BYTES (UINT64_C(1) << 20) /* in a link's queue */
 #define RECHECK_NS 1000000                  /* a worker that has only locked a page reports no end of that */
 #define DROPPED_BYTES (UINT64_C(64) << 20)  /* RECLAIM_BYTES in frames.py */
+#define MANY_CHANGES 4096                   /* 2 MiB; Python then takes them without waiting for a release */
 
 struct dsm_update_driver {
   struct dsm_path path;
@@ -178,7 +179,7 @@ static uint64_t on_pass(struct dsm_path *path) {
   }
   if (updates->status.has_news && updates->status.is_watched) dsm_path_alert(path);
   if (updates->status.has_dropped && !has_dropped_much(updates)) updates->status.has_dropped = false;
-  if (updates->status.has_dropped) dsm_path_alert(path);
+  if (updates->status.has_dropped || updates->found.changes.count >= MANY_CHANGES) dsm_path_alert(path);
   return progress == DSM_IDLE ? 0 : dsm_now() + (progress == DSM_HAS_MORE ? 0 : RECHECK_NS);
 }
 

@@ -35,7 +35,8 @@ static void share(updates_t *updates, region_t *region, uint64_t page, bool is_l
   bool is_guess = for_writing && copy->flags & DSM_IS_CLAIMED && !copy->uses;
   copy->flags &= ~(DSM_IS_PRIVATE | DSM_IS_CLAIMED);
   if (region->is_checked) { /* it has a twin or is read-only already */
-    if (!may_rest || !for_writing || !(is_long || is_guess)) return;
+    bool is_unused = is_guess && is_zero(region->frames + (page << region->page_shift), page_bytes(region));
+    if (!may_rest || !for_writing || !(is_long || is_unused)) return;
   } else if (!is_long || !may_rest) {
     dsm_make_twin(updates, region, page);
     if (!may_rest || !is_guess || !is_zero(copy->twin->bytes, page_bytes(region))) return;

@@ -7,15 +7,15 @@
 
 /* ---- memory ---- */
 
-static void *checked(void *memory) {
+static void *or_die(void *memory) {
   if (!memory) dsm_die("dsm: cannot keep the pages of a release array coherent: the manager is out of memory\n");
   return memory;
 }
 
-void *dsm_allocate(size_t bytes) { return checked(aligned_alloc(64, (bytes + 63) / 64 * 64)); }
+void *dsm_allocate(size_t bytes) { return or_die(aligned_alloc(64, (bytes + 63) / 64 * 64)); }
 
 void *dsm_list_add(struct list *list, size_t size) {
-  if (list->count == list->room) list->items = checked(realloc(list->items, (list->room = 2 * list->room + 8) * size));
+  if (list->count == list->room) list->items = or_die(realloc(list->items, (list->room = 2 * list->room + 8) * size));
   return (char *)list->items + list->count++ * size;
 }
 

@@ -221,9 +221,9 @@ struct dsm_updates {
   } recovery;
 
   struct {
-    struct list changes, regions; /* struct dsm_change, and the number of each one's region */
-    uint32_t taken;
-    uint64_t values[DSM_BLOCK / 8];
+    struct list changes, regions;   /* struct dsm_change, and the number of each one's region */
+    uint32_t taken;                 /* those at the start that Python has got */
+    uint64_t values[DSM_BLOCK / 8]; /* room for the bytes that are being stored */
   } found;
 };
 

@@ -295,6 +295,8 @@ static bool leave(updates_t *updates, struct run run, enum dsm_progress *progres
       is_done = false;
     } else {
       copy->flags &= ~DSM_IS_LEAVING;
+      updates->status.has_news = true;
+      if (copy->flags & DSM_IS_PRIVATE) continue; /* only its twin had to end */
       run.region->states[page] = LEAVING;
       add_to_batch(updates, &batch, page);
     }

@@ -145,7 +145,7 @@ uint64_t dsm_obtain(struct dsm_updates *updates, struct dsm_update_region *regio
                     _Bool write);
 /* The same for a new fault at this byte, with read-ahead. */
 void dsm_obtain_around(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t offset, _Bool write);
-/* Revoke access to the shared, unpinned pages of a range, and unsubscribe from them. */
+/* Revoke access to the shared, unpinned pages of a range, and unsubscribe from them.  End the twins of private ones. */
 void dsm_unsubscribe(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end);
 /* The subscribers of a page in this node's directory, or those to which it sends its changes. */
 struct dsm_nodes dsm_subscribers_of(const struct dsm_update_region *region, uint64_t page);
@@ -166,7 +166,7 @@ uint64_t dsm_release(struct dsm_updates *updates);
 uint64_t dsm_take_changes(struct dsm_updates *updates, uint32_t *region, struct dsm_change **changes);
 /* Perform a remote store in a checked region, so that it does not show as a change of this node. */
 void dsm_store_pieces(struct dsm_updates *updates, struct dsm_update_region *region, const struct dsm_piece *pieces,
-                      uint64_t count, const uint8_t *data);
+                      uint64_t count, char *data);
 
 /* ---- counted rounds of a barrier (rounds.c) ---- */
 

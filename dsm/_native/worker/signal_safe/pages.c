@@ -170,7 +170,7 @@ SIGNAL_SAFE static int unpoison_run(struct dsm_region *region, uint64_t page, ui
 
 SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, int pin) {
   if (region->logs_writes && level == DSM_WRITE && !all_have(region, page, end, DSM_WRITE, 0))
-    dsm_log_write(region->number, page, end);
+    dsm_log_write(region, page, end);
   if (wants_guards(region, end - page)) guard_block(region, page, end, level);
   int64_t before = dsm_borders(region, page, end);
   bool expires = level == DSM_READ && region->expiries;

@@ -66,7 +66,7 @@ class Fence:
         self._phase = Phase.RUNNING
         self.evictions = ReleaseEvictions()
         self._batch_bytes: int | None = None
-        #: For the race check: the numbers of its regions that use the update protocol.
+        #: For the race check: the numbers of the regions that use the update protocol.
         self.checked: set[int] = set()
         #: For the race check: the region and pages of each addition that this node has yet to release.
         self.additions: dict[object, tuple[int, Pages]] = {}
@@ -154,7 +154,7 @@ class Fence:
 
     @property
     def needs_times(self) -> bool:
-        """True if they do so for any region."""
+        """True if vector times order the writes to any region."""
         return bool(self.regions or self.checked)
 
     @property

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -121,10 +120,6 @@ class UpdateRegion(RegionBase):
         if self.native.has_homes and not self.table.flags[page] & lib.DSM_IS_WRITER:
             return [home] if (home := self.placement.directory(page)) != self.node else []
         return nodes_of(lib.dsm_receivers_of(self.native, page))
-
-    def store_checked(self, pieces: Any, count: int, data: Any) -> None:
-        """Perform a remote store, so that the race check does not take it for this node's change."""
-        lib.dsm_store_pieces(self._updates.native, self.native, pieces, count, data)
 
     # -- pins --------------------------------------------------------------------------------------------
 

@@ -1,8 +1,8 @@
 /* The time that a rank may spend on sampling.
  *
  * Each nanosecond of the program's own processor time earns 1.5, and allows a debt of 0.5 more.  So sampling makes a
- * long program at most three times slower.  The write check costs about as much, so with it the time since the start
- * earns only a third of that.
+ * long program at most three times slower.  The write check costs about as much, so a rank with `release` memory earns
+ * only a third of that.
  */
 #include "worker/signal_safe/races/sampler.h"
 

@@ -6,12 +6,16 @@
  *   slot                  names the stack, until a later entry puts another stack into this slot
  *   words, stack          as in `struct dsm_sample`; SAME_STACK and nothing if the slot already has this stack
  *
+ * An entry with the slot CLOSING says that the worker has closed the whole region for writing (write_faults.c).
+ *
  * An entry is complete before its pages become writable.  If the ring is full, their lines stay unknown, and
  * a remote store gets the line of the previous one.
  */
 #include "worker/worker.h"
 
 #define SAME_STACK UINT32_MAX
+#define CLOSING UINT32_MAX
+#define HEAD_WORDS 5
 
 int dsm_worker_checks_races(void) { return dsm_worker_runs() && dsm_worker.control_block->writes.is_on; }
 
@@ -33,21 +37,33 @@ SIGNAL_SAFE static uint32_t append(struct dsm_write_log *log, uint32_t at, const
   return at;
 }
 
-SIGNAL_SAFE void dsm_log_write(uint32_t region, uint64_t page, uint64_t end) {
+/* Returns false if the ring is full. */
+SIGNAL_SAFE static bool add_entry(struct dsm_write_log *log, const uint32_t *head, uint32_t stack_words) {
+  uint32_t at = load_relaxed(&log->written);
+  if (at - load_ordered(&log->taken) + HEAD_WORDS + stack_words > DSM_WRITE_LOG_WORDS) return false;
+  store_release(&log->written, append(log, append(log, at, head, HEAD_WORDS), log->sample.stack, stack_words));
+  return true;
+}
+
+SIGNAL_SAFE void dsm_log_write(struct dsm_region *region, uint64_t page, uint64_t end) {
   struct dsm_write_log *log = &dsm_worker.control_block->writes;
+  add_relaxed(&region->logged_runs, end > page);
   store_relaxed(&dsm_worker.has_writable_pages, true);
   dsm_spin_lock(&log->locked);
   dsm_record_stack(&log->sample);
   uint64_t hash = dsm_hash_sample(&log->sample);
-  uint32_t slot = (uint32_t)((hash >> 32) % DSM_LOGGED_STACKS), at = load_relaxed(&log->written);
+  uint32_t slot = (uint32_t)((hash >> 32) % DSM_LOGGED_STACKS);
   bool is_new = log->hashes[slot] != hash;
   uint32_t words = is_new ? log->sample.words : 0;
-  const uint32_t head[] = {region, (uint32_t)page, (uint32_t)(end - page), slot, is_new ? words : SAME_STACK};
-  const uint32_t head_words = sizeof head / sizeof *head;
-  if (at - load_ordered(&log->taken) + head_words + words <= DSM_WRITE_LOG_WORDS) {
-    log->hashes[slot] = hash;
-    store_release(&log->written, append(log, append(log, at, head, head_words), log->sample.stack, words));
-  }
+  const uint32_t head[] = {region->number, (uint32_t)page, (uint32_t)(end - page), slot, is_new ? words : SAME_STACK};
+  if (add_entry(log, head, words)) log->hashes[slot] = hash;
+  dsm_spin_unlock(&log->locked);
+}
+
+void dsm_log_closing(const struct dsm_region *region) {
+  struct dsm_write_log *log = &dsm_worker.control_block->writes;
+  dsm_spin_lock(&log->locked);
+  add_entry(log, (const uint32_t[]){region->number, 0, 0, CLOSING, SAME_STACK}, 0);
   dsm_spin_unlock(&log->locked);
 }
 
