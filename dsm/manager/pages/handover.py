@@ -29,7 +29,7 @@ from dsm.protocol.coherence.page_table.copysets import INLINE_NODES
 from dsm.protocol.coherence.page_table.states import TABLES
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.requester import FaultWait
-from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction, Revocation
+from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction
 
 _NO_WORKER = (1 << 64) - 1
 #: C gets copies of at most this many of the engine's holds.
@@ -304,7 +304,7 @@ class Handover:
         """Lower the access again, which is harmless and tells the driver which workers to wait for."""
         for each in self.native.revocations[0 : self.native.revocation_count]:
             asked = message_of(each.asked)
-            self.regions[asked.region].region.holder.lower(Revocation(asked))
+            self.regions[asked.region].region.holder.lower(asked)
             self.engine.changed.add(asked.region)
 
     def adopt_inbox(self) -> None:

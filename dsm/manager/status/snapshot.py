@@ -328,14 +328,11 @@ class _Lists:
     def demands(self) -> Iterable[RevocationStatus]:
         """Yield the pages that this node has yet to send or invalidate for other nodes."""
         for number, region in self._engine.sequential.items():
-            workers = {
-                id(demand): self._revoking.get(token, ()) for token, demand in region.holder.lowering.items()
-            }
-            for demand in region.holder.pending:
-                asked = demand.message
+            holder = region.holder
+            started = [(asked, self._revoking.get(token, ())) for token, asked in holder.lowering.items()]
+            for asked, workers in started + [(asked, ()) for asked in holder.postponed]:
                 write = asked.kind == Kind.INVALIDATE or bool(asked.flags & Flag.WRITE)
-                hands = workers.get(id(demand), ())
-                yield RevocationStatus(number, demand.page, demand.count, write, asked.node, hands)
+                yield RevocationStatus(number, asked.page, asked.count, write, asked.node, workers)
 
     def fencing(self) -> Fencing | None:
         """Describe what this node's current memory release or acquire is waiting for, if there is one."""

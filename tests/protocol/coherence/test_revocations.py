@@ -1,6 +1,6 @@
 """A holder starts the revocations of different pages independently, however many are open."""
 
-from dsm.protocol.coherence.sequential.transactions import Revocation
+from dsm.protocol.coherence.sequential import serving
 from helpers.engines import ConnectedEngines
 
 PAGES = 300
@@ -11,7 +11,7 @@ def test_open_revocations_are_not_compared_with_each_other(monkeypatch):
     cluster.engines[0].prefetch(1, 0, 2 * PAGES, True, 9, 0)
     cluster.collect(0)
     tokens, comparisons = cluster.stopped.setdefault(0, []), []
-    monkeypatch.setattr(Revocation, "overlaps", lambda *pair: comparisons.append(pair))
+    monkeypatch.setattr(serving, "_overlaps", lambda *arguments: comparisons.append(arguments))
     for page in pages:
         cluster.engines[1].prefetch(1, page, 1, True, page, 0)
         cluster.collect(1)

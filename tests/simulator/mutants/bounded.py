@@ -20,6 +20,7 @@ from simulator.bounded import BoundedNode, BoundedShape, BoundedTiming, BoundedT
 from simulator.cluster import Shape
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
+from simulator.mutants.sequential import answer_early, answer_once
 from simulator.program import Style
 
 mutant = Mutants()
@@ -94,18 +95,14 @@ def second_token(serve, directory, message, page, count):
     serve(directory, message, page, count)
 
 
-@mutant(12, breaks=BoundedHolder._start)
-def token_sent_before_protected(start, holder, revocation):
+@mutant(12, breaks=BoundedHolder.lower)
+def token_sent_before_protected(lower, holder, message):
     """A page moves to its next writer before every worker has lost write access."""
-    start(holder, revocation)
-    if revocation.started:
-        answer(holder, revocation)
+    lower(holder, message)
+    answer_early(holder, message)
 
 
-@token_sent_before_protected.also(BoundedHolder._answer)
-def _(answer, holder, revocation):
-    if not revocation.started:
-        answer(holder, revocation)
+token_sent_before_protected.also(BoundedHolder._answer)(answer_once)
 
 
 # -- rule 18: count the lifetime of a copy from its request -------------------------------------------------

@@ -191,18 +191,31 @@ def stale_upgrade(start, directory, message, page, count):
     start(directory, message, page, count)
 
 
-@mutant(10, breaks=Holder._start)
-def invalidated_too_early(start, holder, revocation):
+#: The revocations that `answer_early` has answered, and whose workers are still losing access.
+_answered_early: set[tuple[Holder, Message]] = set()
+
+
+def answer_early(holder, message):
+    answer(holder, message)
+    _answered_early.add((holder, message))
+
+
+def answer_once(answer, holder, message):
+    if (holder, message) in _answered_early:
+        _answered_early.remove((holder, message))
+    else:
+        answer(holder, message)
+
+
+@mutant(10, breaks=Holder.lower)
+def invalidated_too_early(lower, holder, message):
     """A node acknowledges an invalidation before its workers have acknowledged theirs."""
-    start(holder, revocation)
-    if revocation.started and revocation.message.kind == Kind.INVALIDATE:
-        answer(holder, revocation)
+    lower(holder, message)
+    if message.kind == Kind.INVALIDATE:
+        answer_early(holder, message)
 
 
-@invalidated_too_early.also(Holder._answer)
-def _(answer, holder, revocation):
-    if not (revocation.started and revocation.message.kind == Kind.INVALIDATE):
-        answer(holder, revocation)
+invalidated_too_early.also(Holder._answer)(answer_once)
 
 
 @mutant(breaks=Directory.confirm)
@@ -251,18 +264,15 @@ def forgotten_owner(confirm, directory, message):
 # -- rules 11 and 12: freeze a frame while it is sent; protect, send, then discard ---------------------------
 
 
-@mutant(11, 12, breaks=Holder._start)
-def sent_before_protected(start, holder, revocation):
+@mutant(11, 12, breaks=Holder.lower)
+def sent_before_protected(lower, holder, message):
     """A frame is sent before every worker has lost write access."""
-    start(holder, revocation)
-    if revocation.started and revocation.message.kind == Kind.FETCH:
-        answer(holder, revocation)
+    lower(holder, message)
+    if message.kind == Kind.FETCH:
+        answer_early(holder, message)
 
 
-@sent_before_protected.also(Holder._answer)
-def _(answer, holder, revocation):
-    if not (revocation.started and revocation.message.kind == Kind.FETCH):
-        answer(holder, revocation)
+sent_before_protected.also(Holder._answer)(answer_once)
 
 
 @mutant(11, breaks=SimulatedNode.do_discard)
@@ -273,13 +283,13 @@ def punched_while_sending(do_discard, node, effect):
         frames.destroy(page)
 
 
-@mutant(12, breaks=Holder._start)
-def punched_too_early(start, holder, revocation):
+@mutant(12, breaks=Holder.lower)
+def punched_too_early(lower, holder, message):
     """A frame is discarded before every worker has lost its access."""
-    start(holder, revocation)
-    if revocation.started and revocation.message.kind == Kind.INVALIDATE:
+    lower(holder, message)
+    if message.kind == Kind.INVALIDATE:
         region = holder.region
-        region.effects.append(Discard(region.number, revocation.page, revocation.count))
+        region.effects.append(Discard(region.number, message.page, message.count))
 
 
 # -- rule 16: the first claim of a page is final -------------------------------------------------------------

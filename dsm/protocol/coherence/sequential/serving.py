@@ -34,7 +34,6 @@ from dsm.protocol.coherence.sequential.transactions import (
     CopyRemoval,
     CopySearch,
     DirectoryTransaction,
-    Revocation,
 )
 
 # Plain integers: arithmetic with members of an IntEnum or IntFlag costs up to a microsecond.
@@ -422,8 +421,19 @@ def _enqueue(transaction: DirectoryTransaction | CopySearch, message: Message, p
     transaction.queue.append((message, page, count))
 
 
+def _pages(message: Message) -> range:
+    return range(message.page, message.page + message.count)
+
+
+def _overlaps(message: Message, page: int, count: int) -> bool:
+    return message.page < page + count and page < message.page + message.count
+
+
 class Holder:
-    """Sends or drops the pages of this node when a directory requests it."""
+    """Sends or drops the pages of this node when a directory requests it.
+
+    A *revocation* is a FETCH or INVALIDATE that has not been answered yet.
+    """
 
     __slots__ = (
         "_lowered_pages",
@@ -444,9 +454,9 @@ class Holder:
         self.requester = requester
         self.directory = directory
         #: Revocations that have not started yet, in order of arrival.
-        self.postponed: list[Revocation] = []
+        self.postponed: list[Message] = []
         #: Token of a `Lower` -> the revocation that is waiting for it.  There can be thousands.
-        self.lowering: dict[int, Revocation] = {}
+        self.lowering: dict[int, Message] = {}
         #: The pages of these revocations, which never overlap.
         self._lowered_pages: set[int] = set()
         #: When to retry revocations that are waiting for a hold time; None if there are none.
@@ -459,32 +469,30 @@ class Holder:
         return {Kind.FETCH: self.revoke, Kind.INVALIDATE: self.revoke, Kind.LOCATE: self.locate}
 
     @property
-    def pending(self) -> list[Revocation]:
+    def pending(self) -> list[Message]:
         """The revocations that have not been answered yet."""
         return [*self.lowering.values(), *self.postponed]
 
     def revoke(self, message: Message) -> None:
         """Send pages to a requester (FETCH) or drop the copies (INVALIDATE), as soon as that is allowed."""
-        revocation = Revocation(message)
-        if self._follows_another(revocation) or self._must_wait(message):
-            self._postpone(revocation)
+        if self._follows_another(message) or self._must_wait(message):
+            self._postpone(message)
         else:
-            self._start(revocation)
+            self._start(message)
 
-    def _follows_another(self, revocation: Revocation) -> bool:
+    def _follows_another(self, message: Message) -> bool:
         """Return whether an earlier revocation of some of these pages is still open (ordering rule 76)."""
-        if self._lowered_pages and not self._lowered_pages.isdisjoint(revocation.pages):
+        if not self._lowered_pages.isdisjoint(_pages(message)):
             return True
-        return bool(self.postponed) and any(map(revocation.overlaps, self.postponed))
+        return any(_overlaps(each, message.page, message.count) for each in self.postponed)
 
-    def _postpone(self, revocation: Revocation) -> None:
+    def _postpone(self, message: Message) -> None:
         """Queue a revocation.  Split a read-ahead at pins, so that a pin delays only its own pages."""
-        message = revocation.message
         page, end = message.page, message.page + message.count
         pins = self.region.pins if message.flags & _SPECULATIVE else ()
         cuts = sorted({edge for pin in pins for edge in pin[:2] if page < edge < end})
         if not cuts:
-            self.postponed.append(revocation)
+            self.postponed.append(message)
             return
         for low, high in itertools.pairwise((page, *cuts, end)):
             self.revoke(replace(message, page=low, count=high - low))
@@ -528,14 +536,13 @@ class Holder:
             return state[page] in _READ_ONLY
         return _READ_ONLY.issuperset(state[page : page + count])
 
-    def _start(self, revocation: Revocation) -> None:
+    def _start(self, message: Message) -> None:
         region = self.region
-        message = revocation.message
-        page, count = revocation.page, revocation.count
+        page, count = message.page, message.count
         table = region.table
         if message.kind == _FETCH and not message.flags & _WRITE:
             if self._is_read_only(page, count):
-                self._answer(revocation)
+                self._answer(message)
                 return
             if message.flags & _SPECULATIVE and count > 1 and self._start_parts(message):
                 return
@@ -546,22 +553,21 @@ class Holder:
                 self.requester.void_ahead(page, count)
             table.transition("invalidate", page, count)
             if _HOLDING.isdisjoint(before):
-                self._answer(revocation)
+                self._answer(message)
                 self.requester.serve_waiters(page, count)
                 return
-        self.lower(revocation)
+        self.lower(message)
 
-    def lower(self, revocation: Revocation) -> None:
+    def lower(self, message: Message) -> None:
         """Revoke the workers' access for a FETCH or INVALIDATE whose pages have their transient state."""
-        region, message = self.region, revocation.message
-        page, count = revocation.page, revocation.count
+        region = self.region
+        page, count = message.page, message.count
         level = _LEVEL_READ if message.kind == _FETCH and not message.flags & _WRITE else _LEVEL_NONE
-        revocation.started = True
-        self._lowered_pages.update(revocation.pages)
+        self._lowered_pages.update(_pages(message))
         if self.requester.bulks.active:
             self.requester.bulks.rewind(page, count)
         token = region.engine.next_token(region)
-        self.lowering[token] = revocation
+        self.lowering[token] = message
         region.effects.append(Lower(region.number, page, count, level, token))
 
     def _start_parts(self, message: Message) -> bool:
@@ -575,35 +581,27 @@ class Holder:
         page, end = message.page, message.page + message.count
         cuts = [p for p in range(page + 1, end) if (state[p] in _READ_ONLY) != (state[p - 1] in _READ_ONLY)]
         for low, high in itertools.pairwise((page, *cuts, end)) if cuts else ():
-            self._start(
-                Revocation(
-                    Message(
-                        _FETCH, message.region, low, high - low, message.request, message.node, message.flags
-                    )
-                )
-            )
+            self._start(replace(message, page=low, count=high - low))
         return bool(cuts)
 
     def lowered(self, token: int) -> None:
         """Answer a revocation after every worker of this node has lost access."""
-        revocation = self.lowering.pop(token)
-        self._lowered_pages.difference_update(revocation.pages)
+        message = self.lowering.pop(token)
+        self._lowered_pages.difference_update(_pages(message))
         region = self.region
-        message = revocation.message
-        page, count = revocation.page, revocation.count
+        page, count = message.page, message.count
         if message.kind == _FETCH and not message.flags & _WRITE:
             region.table.transition("downgraded", page, count)
-            self._answer(revocation)
+            self._answer(message)
         else:
             region.table.transition("invalidated", page, count)
-            self._answer(revocation)
+            self._answer(message)
             region.effects.append(Discard(region.number, page, count))
         self.requester.serve_waiters(page, count)
         self.resume()
 
-    def _answer(self, revocation: Revocation) -> None:
+    def _answer(self, asked: Message) -> None:
         region = self.region
-        asked = revocation.message
         if asked.kind == _INVALIDATE:
             region.invalidations += asked.count
             done = Message(_INVALIDATED, region.number, asked.page, asked.count, asked.request, region.node)
@@ -626,8 +624,8 @@ class Holder:
             self.deadline = None
             self.region.engine.held_back.discard(self.region.number)
         postponed, self.postponed = self.postponed, []
-        for revocation in postponed:
-            self.revoke(revocation.message)
+        for message in postponed:
+            self.revoke(message)
 
     def recheck_soon(self) -> None:
         """Bring `deadline` forward to at most `_POLL_NS` from now."""
@@ -640,20 +638,16 @@ class Holder:
     def directory_lost(self, node: int) -> None:
         """Drop the revocations that a dead directory node requested, unless they have started."""
         directory = self.region.placement.directory
-        kept = [each for each in self.postponed if directory(each.page) != node]
-        if len(kept) != len(self.postponed):
-            self.postponed = kept
-            self.region.engine.resume_later(self.region)
+        self._drop_postponed(lambda each: directory(each.page) == node)
 
     def withdraw(self, page: int, count: int) -> bool:
         """Drop the revocation of these pages for a dead requester; return False if it has started."""
-        kept = [
-            each
-            for each in self.postponed
-            if each.message.flags & _SPECULATIVE
-            or each.page >= page + count
-            or page >= each.page + each.count
-        ]
+        return self._drop_postponed(
+            lambda each: not each.flags & _SPECULATIVE and _overlaps(each, page, count)
+        )
+
+    def _drop_postponed(self, is_obsolete: Callable[[Message], bool]) -> bool:
+        kept = [each for each in self.postponed if not is_obsolete(each)]
         if len(kept) == len(self.postponed):
             return False
         self.postponed = kept

@@ -1,4 +1,4 @@
-"""The serving side's work in progress: transactions, searches for copies, removals and revocations.
+"""The serving side's work in progress: transactions, searches for copies and removals.
 
 `serving` and `eviction` contain the rules for starting and ending them.
 """
@@ -109,25 +109,3 @@ class CopyRemoval(DirectoryTransaction):
         self.runs = runs
         #: The next owner, or the evicting node if it must keep its copies.
         self.keeper = witnesses[0]
-
-
-class Revocation:
-    """Holder: a FETCH or INVALIDATE that has not been answered yet."""
-
-    __slots__ = ("count", "message", "page", "started")
-
-    def __init__(self, message: Message) -> None:
-        self.message = message
-        self.page = message.page
-        self.count = message.count
-        #: True once the workers are losing access; `Holder.lowered` then completes the revocation.
-        self.started = False
-
-    @property
-    def pages(self) -> range:
-        """The pages to send or drop."""
-        return range(self.page, self.page + self.count)
-
-    def overlaps(self, other: Revocation) -> bool:
-        """Return whether the two revocations have a page in common."""
-        return self.page < other.page + other.count and other.page < self.page + self.count

@@ -24,7 +24,7 @@ from dsm.protocol.coherence.sequential.eviction import CopyEvictor
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.requester import FaultWait, Requester
 from dsm.protocol.coherence.sequential.serving import Directory, Holder
-from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction, Revocation
+from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction
 from dsm.protocol.replication.pages.backup_store import BackupStores
 from dsm.protocol.replication.pages.batches import Batcher
 
@@ -244,10 +244,10 @@ class BackedUpHolder(Holder):
         if not self.region.is_dropped:
             self.region.lowered(token)
 
-    def _answer(self, revocation: Revocation) -> None:
+    def _answer(self, asked: Message) -> None:
         if not self.region.is_paused:
             self.timestamp = self.region.batcher.clock
-            super()._answer(revocation)
+            super()._answer(asked)
 
 
 class BackedUpEvictor(CopyEvictor):
