@@ -6,6 +6,7 @@ nothing may be in progress, and the directories must agree with the nodes.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from random import Random
@@ -149,7 +150,7 @@ class SimulatedCluster:
         self.threads: list[Thread] = []
         self.truths: dict[int, Truth] = {}
         self.dropped: set[int] = set()
-        self.coverage: Coverage = {}
+        self.coverage: Counter[tuple[str, int]] = Counter()
         for number in range(self.shape.nodes):
             self._add_node(number)
         for region in self.shape.regions:

@@ -322,7 +322,7 @@ class Losses:
         involved = self._involved[number]
         involved.update(np.flatnonzero(region.table.owners == node + 1).tolist())
         for page, transaction in region.directory.busy.items():
-            if any(asked.node == node for asked, _, _ in transaction.queue or ()) or (
+            if any(asked.node == node for asked, _, _ in transaction.queue) or (
                 isinstance(transaction, DirectoryTransaction) and transaction.message.node == node
             ):
                 involved.add(page)

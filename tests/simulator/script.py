@@ -40,7 +40,7 @@ its node was told ``unchanged``.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from types import SimpleNamespace
 
@@ -100,7 +100,7 @@ class Script:
         self.closed: set[tuple[int, int]] = set()
         self.now = 0
         #: Rows of the transition table that any node has used.
-        self.coverage: dict[tuple[str, int], int] = {}
+        self.coverage: Counter[tuple[str, int]] = Counter()
         self.output: list[str] = []
 
     def run(self, line: str) -> str:

@@ -313,7 +313,7 @@ class _Lists:
         """Yield the transactions and searches that this node is running as a directory node."""
         for number, region in self._engine.sequential.items():
             for each in dict.fromkeys(region.directory.busy.values()):
-                queue = tuple(message.node for message, _, _ in each.queue or ())
+                queue = tuple(message.node for message, _, _ in each.queue)
                 if isinstance(each, CopySearch):
                     missing = tuple(each.unanswered)
                     yield TransactionStatus(number, each.page, each.count, False, each.dead, missing, queue)

@@ -175,8 +175,7 @@ class Engine(EngineBase):
         found.requester.fault(page, write, waiter, worker, ip)
         if self.last_request != last_request:  # the fault has requested its page
             turns.observe(found, page, write, worker, now)
-        if self.inbox or self._to_resume:
-            self._drain()
+        self._drain()
 
     def prefetch(self, region: int, page: int, count: int, write: bool, waiter: int, now: int) -> None:
         """Fetch pages.  Ends with `Wake` once each has arrived, even if some have since been revoked."""
@@ -313,8 +312,7 @@ class Engine(EngineBase):
         if region is not None and not isinstance(region, UpdateRegion):
             self.changed.add(region.number)
             region.requester.install(message)
-            if self.inbox or self._to_resume:
-                self._drain()
+            self._drain()
 
     def diff_arrived(self, message: Message, runs: Runs, payload: object, now: int) -> None:
         """Store a DIFF that has arrived completely.  `runs` lists the pages that it changes."""
@@ -334,8 +332,7 @@ class Engine(EngineBase):
         if region is not None and region.number in self.regions:
             self.changed.add(region.number)
             region.lowered(token)
-            if self.inbox or self._to_resume:
-                self._drain()
+            self._drain()
 
     def diffed(self, region: int, request: int, changed: Runs, parts: list[DiffPart], now: int) -> None:
         """Continue after a `SendDiff`.  `changed` lists the pages that differed from their twins.

@@ -104,8 +104,6 @@ class HoldTimes:
     def until(self, page: int, count: int, now: int) -> int:
         """Return when the last hold time in the range ends; 0 if no page is held."""
         held = self._until
-        if not held:
-            return 0
         if count == 1:
             time = held.get(page, 0)
         else:
@@ -123,13 +121,12 @@ class HoldTimes:
         return set().union(*self._kept.values())
 
     def _release(self, waiter: int, time: int) -> None:
-        if self._kept:
-            for page in self._kept.pop(waiter, ()):
-                self._hold_until(page, time)
+        for page in self._kept.pop(waiter, ()):
+            self._hold_until(page, time)
 
     def _hold_until(self, page: int, time: int) -> None:
         """Hold a page until `time`, unless another thread has yet to map it or is keeping it."""
         if page in self.unapplied.values():
             return
-        if not self._kept or not any(page in pages for pages in self._kept.values()):
+        if not any(page in pages for pages in self._kept.values()):
             self._until[page] = time

@@ -8,6 +8,7 @@ ranges through numpy arrays over the same memory.
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -63,31 +64,18 @@ class PageTable:
         self.state = memoryview(self.states.data)
         self.owner = memoryview(self.owners.data)
         #: (event, state before) -> count, for tests that measure coverage; None otherwise.
-        self.taken: dict[tuple[str, int], int] | None = None
+        self.taken: Counter[tuple[str, int]] | None = None
 
     def transition(self, event: str, page: int, count: int) -> None:
         """Apply an event of `TRANSITIONS` to all pages of a range, or change nothing and raise an error."""
-        table = TABLES[event]
-        state = self.state
-        if count == 1:
-            before = state[page]
-            after = table[before]
-            if after == ILLEGAL:
-                raise self.error(page, f"page {page} is {State(before).name}: no transition for {event!r}")
-            state[page] = after
-        else:
-            old = bytes(state[page : page + count])
-            new = old.translate(table)
-            bad = new.find(ILLEGAL)
-            if bad >= 0:
-                name = State(old[bad]).name
-                raise self.error(page + bad, f"page {page + bad} is {name}: no transition for {event!r}")
-            state[page : page + count] = new
+        old = bytes(self.state[page : page + count])
+        new = old.translate(TABLES[event])
+        bad = new.find(ILLEGAL)
+        if bad >= 0:
+            raise self._illegal(event, page + bad)
+        self.state[page : page + count] = new
         if self.taken is not None:
-            before_all = (before,) if count == 1 else old
-            for value in before_all:
-                key = (event, value)
-                self.taken[key] = self.taken.get(key, 0) + 1
+            self.taken.update((event, before) for before in old)
 
     def transition_pages(self, event: str, pages: npt.NDArray[np.int64]) -> None:
         """Apply an event to all of `pages`, or change none of them and raise an error."""
@@ -95,12 +83,13 @@ class PageTable:
         new = _ARRAYS[event].take(old)
         bad = new.tobytes().find(ILLEGAL)
         if bad >= 0:
-            page, name = int(pages[bad]), State(int(old[bad])).name
-            raise self.error(page, f"page {page} is {name}: no transition for {event!r}")
+            raise self._illegal(event, int(pages[bad]))
         self.states[pages] = new
         if self.taken is not None:
-            for value in old.tolist():
-                self.taken[event, value] = self.taken.get((event, value), 0) + 1
+            self.taken.update((event, before) for before in old.tolist())
+
+    def _illegal(self, event: str, page: int) -> InternalError:
+        return self.error(page, f"page {page} is {State(self.state[page]).name}: no transition for {event!r}")
 
     def missing_runs(self, page: int, end: int, write: bool) -> list[tuple[int, int]]:
         """Return the runs (page, count) in [page, end) that are missing and have not been requested."""

@@ -260,8 +260,7 @@ class Requester:
             if state == _EXCLUSIVE or (not wait.write and state in _READABLE):
                 region.hold.granted(wait.waiter, region.base + page, region.engine.now)
                 region.effects.append(Wake(wait.waiter, _OK))
-                if region.engine.held_back:
-                    region.engine.recheck_soon()
+                region.engine.recheck_soon()
             else:
                 left.append(wait)
         if left:
@@ -421,5 +420,4 @@ class Requester:
         """End the waits for pages that were lost with node `peer`."""
         for waited in [p for p in self.waiting if page <= p < page + count]:
             self._end(waited, self.waiting[waited], Status.PAGE_LOST, peer)
-        if self.bulks.active:
-            self.bulks.lose(page, count, peer)
+        self.bulks.lose(page, count, peer)

@@ -84,20 +84,12 @@ class Directory:
 
     def serve(self, message: Message, page: int, count: int) -> None:
         """Serve a GET: start transactions for idle pages, and queue the request for busy ones."""
-        busy = self.busy
-        if count == 1:
-            transaction = busy.get(page)
-            if transaction is None:
-                self._start(message, page, 1)
-            else:
-                _enqueue(transaction, message, page, 1)
-            return
         for run, pages in self.uniform_runs(page, count):
-            transaction = busy.get(run)
+            transaction = self.busy.get(run)
             if transaction is None:
                 self._start(message, run, pages)
             else:
-                _enqueue(transaction, message, run, pages)
+                transaction.queue.append((message, run, pages))
 
     def uniform_runs(self, page: int, count: int) -> list[tuple[int, int]]:
         """Split a range wherever the owner, copyset or transaction changes."""
@@ -158,10 +150,7 @@ class Directory:
             self._report_lost(message, page, count, owner - LOST)
             return
         transaction = DirectoryTransaction(message, page, count)
-        if count == 1:
-            self.busy[page] = transaction
-        else:
-            self.busy.update(dict.fromkeys(range(page, page + count), transaction))
+        self.busy.update(dict.fromkeys(range(page, page + count), transaction))
         if not message.flags & _WRITE:
             if owner == node + 1:
                 raise region.error(page, f"node {node} requested a copy of page {page}, which it owns")
@@ -198,15 +187,14 @@ class Directory:
         region = self.region
         asked = transaction.message
         page, count, number, node = transaction.page, transaction.count, asked.request, asked.node
-        dead = region.engine.dead
-        if dead and node in dead:
+        if node in region.engine.dead:
             self._abandon(transaction)
         elif transaction.upgrade:
             region.send(node, Message(_GRANT, region.number, page, count, number, node, _WRITE))
             self._complete(transaction)
         else:
             owner = region.table.owner[page] - 1
-            if dead and owner in dead:
+            if owner in region.engine.dead:
                 region.table.lose(page, count, owner)
                 self._report_lost(asked, page, count, owner)
                 self._end(transaction)
@@ -225,8 +213,7 @@ class Directory:
     def _complete(self, transaction: DirectoryTransaction) -> None:
         """Record which pages the requester has, and serve the next request."""
         asked = transaction.message
-        dead = self.region.engine.dead
-        if dead and asked.node in dead:
+        if asked.node in self.region.engine.dead:
             self._abandon(transaction)
             return
         self._record(asked.node, transaction.page, transaction.count, bool(asked.flags & _WRITE))
@@ -253,20 +240,16 @@ class Directory:
         search for copies first.
         """
         page, count = ended.page, ended.count
-        if count == 1:
-            del self.busy[page]
-        else:
-            for p in range(page, page + count):
-                del self.busy[p]
+        for p in range(page, page + count):
+            del self.busy[p]
         region = self.region
         owner = region.table.owner[page]
         if dead >= 0:
             self._search(page, count, dead)
-        elif region.engine.dead and 0 < owner < LOST and owner - 1 in region.engine.dead:
+        elif 0 < owner < LOST and owner - 1 in region.engine.dead:
             self._search(page, count, owner - 1)
-        if ended.queue is not None:
-            for queued in ended.queue:
-                self.serve(*queued)
+        for queued in ended.queue:
+            self.serve(*queued)
 
     def end_removal(self, removal: CopyRemoval) -> None:
         """End an eviction in the same way as a transaction."""
@@ -276,7 +259,7 @@ class Directory:
                 del self.busy[p]
             if owner in self.region.engine.dead:
                 self._search(page, count, owner)
-        for queued in removal.queue or ():
+        for queued in removal.queue:
             self.serve(*queued)
 
     def _find(self, page: int, count: int, event: str) -> DirectoryTransaction:
@@ -311,8 +294,7 @@ class Directory:
         table.copysets.forget(node)
         active = list(dict.fromkeys(self.busy.values()))
         for each in active:
-            if each.queue is not None:
-                each.queue = [queued for queued in each.queue if queued[0].node != node]
+            each.queue = [queued for queued in each.queue if queued[0].node != node]
         for each in active:
             if isinstance(each, CopyRemoval):
                 continue  # see `CopyRemovals.node_lost`
@@ -413,12 +395,6 @@ class Directory:
         """Tell a requester that the pages were lost with a node."""
         region = self.region
         region.send(message.node, Message(_LOST, region.number, page, count, message.request, dead))
-
-
-def _enqueue(transaction: DirectoryTransaction | CopySearch, message: Message, page: int, count: int) -> None:
-    if transaction.queue is None:
-        transaction.queue = []
-    transaction.queue.append((message, page, count))
 
 
 def _pages(message: Message) -> range:
@@ -531,10 +507,7 @@ class Holder:
         A FETCH for read-only pages must not wait, because a page may be UPGRADING here, and its grant comes
         only after the FETCH.
         """
-        state = self.region.table.state
-        if count == 1:
-            return state[page] in _READ_ONLY
-        return _READ_ONLY.issuperset(state[page : page + count])
+        return _READ_ONLY.issuperset(self.region.table.state[page : page + count])
 
     def _start(self, message: Message) -> None:
         region = self.region
@@ -548,7 +521,7 @@ class Holder:
                 return
             table.transition("downgrade", page, count)
         else:
-            before = (table.state[page],) if count == 1 else bytes(table.state[page : page + count])
+            before = bytes(table.state[page : page + count])
             if _AHEAD in before:
                 self.requester.void_ahead(page, count)
             table.transition("invalidate", page, count)
@@ -564,8 +537,7 @@ class Holder:
         page, count = message.page, message.count
         level = _LEVEL_READ if message.kind == _FETCH and not message.flags & _WRITE else _LEVEL_NONE
         self._lowered_pages.update(_pages(message))
-        if self.requester.bulks.active:
-            self.requester.bulks.rewind(page, count)
+        self.requester.bulks.rewind(page, count)
         token = region.engine.next_token(region)
         self.lowering[token] = message
         region.effects.append(Lower(region.number, page, count, level, token))

@@ -36,8 +36,8 @@ class DirectoryTransaction:
         self.source = NO_SOURCE
         #: True if the requester keeps its own copy, so that the grant carries no data.
         self.upgrade = False
-        #: Requests that are waiting for pages of this run; None if there are none.
-        self.queue: list[Queued] | None = None
+        #: Requests that are waiting for pages of this run.
+        self.queue: list[Queued] = []
 
     def blocked_by(self) -> int:
         """Return a node that has not answered yet."""
@@ -65,8 +65,8 @@ class CopySearch:
         self.unanswered = dict.fromkeys(nodes_in(copyset), count)
         #: For each page, a bit mask of the nodes that have it.
         self.found = [0] * count
-        #: Requests that are waiting for these pages; None if there are none.
-        self.queue: list[Queued] | None = None
+        #: Requests that are waiting for these pages.
+        self.queue: list[Queued] = []
 
     def answered(self, message: Message) -> None:
         """Record a PRESENT or ABSENT."""
