@@ -20,11 +20,18 @@ from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import Copysets
 from dsm.protocol.coherence.page_table.counts import PageCounts
 from dsm.protocol.coherence.page_table.states import ILLEGAL, MISSING_RUN, PRESENT_RUN, TABLES, State
+from dsm.protocol.coherence.release.runs import runs_of
 
 #: The owner of a page that was lost with node n is recorded as LOST + n.
 LOST: Final = 1 << 14
 #: Event -> array that maps each old state to the new state.
 _ARRAYS: Final = {event: np.frombuffer(table, np.uint8) for event, table in TABLES.items()}
+
+
+def split_runs(page: int, count: int, key: Callable[[int], object]) -> list[tuple[int, int]]:
+    """Split a range into runs (page, count) wherever ``key(page)`` changes."""
+    groups = (list(group) for _, group in itertools.groupby(range(page, page + count), key))
+    return [(group[0], len(group)) for group in groups]
 
 
 class PageTable:
@@ -128,7 +135,5 @@ class PageTable:
         runs: list[tuple[int, int]] = []
         for part in sparse.parts(self.owners):
             pages = np.flatnonzero(self.owners[part] == node + 1) + part.start
-            if len(pages):
-                cuts = np.flatnonzero(np.diff(pages) != 1) + 1
-                runs += [(int(run[0]), len(run)) for run in np.split(pages, cuts)]
+            runs += map(tuple, runs_of(pages).tolist())
         return runs

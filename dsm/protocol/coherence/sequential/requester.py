@@ -20,6 +20,7 @@ from dsm.errors import Status
 from dsm.protocol.coherence.base import Handlers, RegionBase
 from dsm.protocol.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Runs, Wake
 from dsm.protocol.coherence.page_table.states import PENDING, READABLE, State
+from dsm.protocol.coherence.page_table.table import split_runs
 from dsm.protocol.coherence.prefetch.read_ahead import Guess
 from dsm.protocol.coherence.sequential.bulk import BulkRequests
 
@@ -60,16 +61,7 @@ class Request:
         left = self.open
         if left is None:
             return [(page, count)]
-        runs: list[tuple[int, int]] = []
-        start = -1
-        for each in range(page, page + count + 1):
-            is_open = each < page + count and each in left
-            if is_open and start < 0:
-                start = each
-            elif not is_open and start >= 0:
-                runs.append((start, each - start))
-                start = -1
-        return runs
+        return [run for run in split_runs(page, count, left.__contains__) if run[0] in left]
 
     def close(self, page: int, count: int) -> bool:
         """Record that pages are answered or void; return whether any pages are still pending."""
@@ -178,22 +170,15 @@ class Requester:
     def post(self, kind: int, event: str, page: int, count: int, flags: int) -> None:
         """Change the state of pages, and send one request per run of pages with the same directory node."""
         region = self.region
-        placement = region.placement
-        dead = region.engine.dead
-        end = page + count
-        while page < end:
-            stop = end if count == 1 else min(end, placement.request_end(page))
-            directory = placement.directory(page)
-            if dead and directory in dead:
-                self._report_lost(page, stop - page, directory)
-                page = stop
+        for first, pages in region.placement.requests(page, count):
+            directory = region.placement.directory(first)
+            if directory in region.engine.dead:
+                self._report_lost(first, pages, directory)
                 continue
-            region.table.transition(event, page, stop - page)
+            region.table.transition(event, first, pages)
             number = region.engine.next_request()
-            self.requests[number] = Request(page, stop - page, kind == _AHEAD, region.engine.now)
-            message = Message(kind, region.number, page, stop - page, number, region.node, flags)
-            region.send(directory, message)
-            page = stop
+            self.requests[number] = Request(first, pages, kind == _AHEAD, region.engine.now)
+            region.send(directory, Message(kind, region.number, first, pages, number, region.node, flags))
 
     def ask_ahead(self, guess: Guess, write: bool) -> None:
         """Request pages that no thread needs yet."""

@@ -27,7 +27,7 @@ from dsm.protocol.coherence.base import Handlers, RegionBase
 from dsm.protocol.coherence.messages import Discard, Flag, Kind, Level, Lower, Message, SendPages
 from dsm.protocol.coherence.page_table.copysets import nodes_in
 from dsm.protocol.coherence.page_table.states import HOLDING, READABLE, State
-from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.page_table.table import LOST, split_runs
 from dsm.protocol.coherence.sequential.requester import Requester
 from dsm.protocol.coherence.sequential.transactions import (
     NO_SOURCE,
@@ -94,18 +94,9 @@ class Directory:
     def uniform_runs(self, page: int, count: int) -> list[tuple[int, int]]:
         """Split a range wherever the owner, copyset or transaction changes."""
         runs = self.region.table.directory_runs(page, count)
-        busy = self.busy
-        if not busy:
+        if not self.busy:
             return runs
-        parts: list[tuple[int, int]] = []
-        for start, pages in runs:
-            low = start
-            for p in range(start + 1, start + pages):
-                if busy.get(p) is not busy.get(p - 1):
-                    parts.append((low, p - low))
-                    low = p
-            parts.append((low, start + pages - low))
-        return parts
+        return [part for run in runs for part in split_runs(*run, self.busy.get)]
 
     def ahead(self, message: Message) -> None:
         """Serve the pages of a read-ahead that are idle, and decline the others."""
@@ -339,15 +330,10 @@ class Directory:
 
     def _search_idle(self, page: int, count: int, dead: int) -> None:
         """Search for copies of the pages that are not in a transaction."""
-        end = page + count
-        while page < end:
-            stop = page
-            while stop < end and stop not in self.busy:
-                stop += 1
-            for run, pages in self.region.table.directory_runs(page, stop - page) if stop > page else ():
+        for run, pages in self.uniform_runs(page, count):
+            if run not in self.busy:
                 for first, number in self.region.placement.requests(run, pages):
                     self._search(first, number, dead)
-            page = stop + 1
 
     def _search(self, page: int, count: int, dead: int) -> None:
         """Ask the nodes in the copyset which of these idle pages they have, after node `dead` has died."""
@@ -517,7 +503,7 @@ class Holder:
             if self._is_read_only(page, count):
                 self._answer(message)
                 return
-            if message.flags & _SPECULATIVE and count > 1 and self._start_parts(message):
+            if message.flags & _SPECULATIVE and self._start_parts(message):
                 return
             table.transition("downgrade", page, count)
         else:
@@ -550,11 +536,12 @@ class Holder:
         that answer.)
         """
         state = self.region.table.state
-        page, end = message.page, message.page + message.count
-        cuts = [p for p in range(page + 1, end) if (state[p] in _READ_ONLY) != (state[p - 1] in _READ_ONLY)]
-        for low, high in itertools.pairwise((page, *cuts, end)) if cuts else ():
-            self._start(replace(message, page=low, count=high - low))
-        return bool(cuts)
+        runs = split_runs(message.page, message.count, lambda page: state[page] in _READ_ONLY)
+        if len(runs) == 1:
+            return False
+        for page, count in runs:
+            self._start(replace(message, page=page, count=count))
+        return True
 
     def lowered(self, token: int) -> None:
         """Answer a revocation after every worker of this node has lost access."""
@@ -630,21 +617,16 @@ class Holder:
         """Tell the directory which of these pages this node has, because their owner or next owner died."""
         region = self.region
         state = region.table.state
-        page, end = message.page, message.page + message.count
-        self.withdraw(page, message.count)
-        while page < end:
+        self.withdraw(message.page, message.count)
+        for page, count in split_runs(message.page, message.count, lambda p: state[p] in self.surviving):
             present = state[page] in self.surviving
-            stop = page + 1
-            while stop < end and (state[stop] in self.surviving) == present:
-                stop += 1
             if not present:
-                self._abandon_ahead(page, stop)
+                self._abandon_ahead(page, page + count)
             kind = _PRESENT if present else _ABSENT
-            answer = Message(kind, region.number, page, stop - page, message.request, region.node)
+            answer = Message(kind, region.number, page, count, message.request, region.node)
             region.send(region.placement.directory(page), answer)
             if not present:
-                self.requester.serve_waiters(page, stop - page)
-            page = stop
+                self.requester.serve_waiters(page, count)
 
     def _abandon_ahead(self, page: int, end: int) -> None:
         """Stop waiting for read-ahead pages that a dead node should have sent."""
