@@ -42,7 +42,7 @@ class ConnectedEngines:
                     self.evicted.append((node, effect.ticket))
                 elif isinstance(effect, Wake):
                     self.wakes.append((node, effect.waiter, effect.status, effect.peer))
-                    engine.applied(effect.waiter, 0)
+                    engine.hold.applied(effect.waiter, 0)
 
     def fault(self, node, page, write=False, waiter=1, ip=1):
         self.engines[node].fault(1, page, write, waiter, 0, ip, 10**12)

@@ -289,10 +289,10 @@ class SimulatedNode:
     def poll(self) -> None:
         """Tell the engine which woken threads have mapped their pages by now."""
         engine = self.engine
-        for waiter in list(engine.unapplied):
+        for waiter in list(engine.hold.unapplied):
             if waiter not in self.slots:
                 self.world.note(What.APPLIED, self.number, waiter)
-                engine.applied(waiter, self.world.now)
+                engine.hold.applied(waiter, self.world.now)
 
     # -- effects -----------------------------------------------------------------------------------------
 

@@ -209,7 +209,7 @@ class Script:
         self.output.append("found" if found else "not waiting")
 
     def do_applied(self, words: list[str]) -> None:
-        self.engines[number_of(words[0], "n")].applied(number_of(words[1], "w"), self.now)
+        self.engines[number_of(words[0], "n")].hold.applied(number_of(words[1], "w"), self.now)
 
     def do_deliver(self, words: list[str]) -> None:
         ends = number_of(words[0], "n"), number_of(words[1], "n")

@@ -490,7 +490,7 @@ class PageDriver:
             engine.tick(now)
             self.perform()
             deadline = engine.deadline
-            if deadline is not None and engine.unapplied:
+            if deadline is not None and engine.hold.unapplied:
                 deadline = max(deadline, time.monotonic_ns() + _MAPPING_PAUSE_NS)
         if self._reclaimer.has_work or self.backups.deleted:
             self.backups.free_part()
@@ -503,12 +503,12 @@ class PageDriver:
 
     def poll_applied(self) -> None:
         """Tell the engine which woken threads have mapped their page, so that its hold time can start."""
-        unapplied = self.engine.unapplied
+        unapplied = self.engine.hold.unapplied
         if unapplied:
             now = time.monotonic_ns()
             for waiter in list(unapplied):
                 if not self._control_block.unapplied(waiter >> SLOT_BITS, waiter & SLOT_MASK):
-                    self.engine.applied(waiter, now)
+                    self.engine.hold.applied(waiter, now)
 
     # -- effects -----------------------------------------------------------------------------------------
 

@@ -243,15 +243,6 @@ class Engine(EngineBase):
             region.resume()
         self._drain()
 
-    @property
-    def unapplied(self) -> dict[int, int]:
-        """Woken waiters that are not known to have mapped their page yet."""
-        return self.hold.unapplied
-
-    def applied(self, waiter: int, now: int) -> None:
-        """Start the hold time of a page, because the woken thread has mapped it."""
-        self.hold.applied(waiter, now)
-
     # -- eviction ----------------------------------------------------------------------------------------
 
     def limit_memory(self, has_room: Callable[[int, int, int, bool], bool], regions: Container[int]) -> None:

@@ -11,7 +11,7 @@ from dsm.manager.pages.driver import PageDriver
 @pytest.mark.parametrize("unapplied", [{}, {1: 0}])
 def test_an_overdue_retry_waits_only_while_a_page_is_not_mapped(unapplied):
     now = time.monotonic_ns()
-    engine = mock.Mock(deadline=now, unapplied=unapplied)
+    engine = mock.Mock(deadline=now, hold=mock.Mock(unapplied=unapplied))
     driver = mock.Mock(
         engine=engine, _disk=None, _reclaimer=mock.Mock(has_work=False), backups=mock.Mock(deleted=())
     )

@@ -60,7 +60,7 @@ class _Driver:
         effects = self.engine.take()
         for effect in effects:
             if isinstance(effect, Wake) and effect.status == Status.OK:
-                self.engine.applied(effect.waiter, self._now)
+                self.engine.hold.applied(effect.waiter, self._now)
         if not self._has_holds:
             self._now += 2 * HOLD_WAIT_MAX_NS
         return stores_payload, effects
