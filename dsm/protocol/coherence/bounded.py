@@ -30,7 +30,6 @@ from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import Rows
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
-from dsm.protocol.coherence.prefetch.read_ahead import Guess
 from dsm.protocol.coherence.release.runs import Pages, runs_of
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor, true_runs
 from dsm.protocol.coherence.sequential.region import SequentialRegion
@@ -118,11 +117,6 @@ class BoundedRequester(Requester):
         """Fetch a page for a thread whose copy may have expired."""
         self.region.table.expire(page, page + 1)
         super().fault(page, write, waiter, worker, instruction)
-
-    def ask_ahead(self, guess: Guess, write: bool) -> None:
-        """Request pages that no thread needs yet, including those whose copies have expired."""
-        self.region.table.expire(guess.page, guess.page + guess.pages)
-        super().ask_ahead(guess, write)
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Request pages.  For writing, always request their contents, as the local copy may be stale."""

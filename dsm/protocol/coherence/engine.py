@@ -280,14 +280,7 @@ class Engine(EngineBase):
 
     def accepts(self, message: Message) -> bool:
         """Return whether all pages of a DATA message are wanted and may be written to their frames."""
-        region = self.regions.get(message.region)
-        if region is None or isinstance(region, UpdateRegion):
-            return False
-        request = region.requester.requests.get(message.request)
-        if request is None:
-            return False
-        left = request.open
-        return left is None or left.issuperset(range(message.page, message.page + message.count))
+        return self.wanted_runs(message) == [(message.page, message.count)]
 
     def wanted_runs(self, message: Message) -> list[tuple[int, int]]:
         """Return the runs (page, count) of a DATA message that are still wanted."""

@@ -15,7 +15,6 @@ from dsm.protocol.coherence.bounded import (
 )
 from dsm.protocol.coherence.messages import Discard, Flag, Kind, SendPages, SetExpiry
 from dsm.protocol.coherence.page_table.states import State
-from dsm.protocol.coherence.sequential.serving import Holder
 from simulator.bounded import BoundedNode, BoundedShape, BoundedTiming, BoundedTransfer, BoundedWorker
 from simulator.cluster import Shape
 from simulator.failures import AlwaysFaults
@@ -27,7 +26,6 @@ mutant = Mutants()
 
 _WRITE = int(Flag.WRITE)
 #: The original method, for mutants that call it in place of another.
-answer = Holder._answer
 
 
 class StopsOften(AlwaysFaults):
