@@ -188,13 +188,15 @@ class FileRequests:
 
     def _versions(
         self, frames: Frames, question: files.WriteStripes | files.ReadEdge
-    ) -> tuple[bytes, int, int] | None:
+    ) -> tuple[bytes, int, int, int] | None:
         """Return a value that changes if a frame is freed and refilled; None unless all pages are current."""
         page, end = question.start // frames.page_size, -(-question.stop // frames.page_size)
         if not page < end <= frames.region.pages or not self._current(frames, page, end).all():
             return None
-        versions = self._pages.engine.regions[question.region].table.versions
-        return versions.read(page, end - page).tobytes(), frames.sheddings, frames.relocations
+        versions = self._pages.engine.regions[question.region].table.versions.read(page, end - page)
+        # A version whose lowest byte is full may have stopped counting, so any freed frame could be its own.
+        frees = frames.frees if (versions % 256 == 255).any() else 0
+        return versions.tobytes(), frees, frames.sheddings, frames.relocations
 
     def _read(self, question: files.ReadEdge, reply: Reply) -> None:
         frames, length = self._pages.frames.get(question.region), question.stop - question.start

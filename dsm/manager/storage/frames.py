@@ -113,6 +113,8 @@ class Frames:
         self.handle: object = None
         #: How often the frames of a slab were copied to other memory or to the disk.
         self.relocations = 0
+        #: How often `free` or `reclaim` has freed obsolete frames.
+        self.frees = 0
         self._target: diffs.PatchTarget | None = None
         #: True if memory may have been allocated before its first use.  The system still reports such memory
         #: as a hole.
@@ -268,6 +270,7 @@ class Frames:
 
         On a disk, this frees only whole slabs that were paged out.
         """
+        self.frees += 1
         self._punch(*self._bytes(page, count))
         if self._spill:
             self._spill.free(*self._bytes(page, count))
@@ -403,6 +406,7 @@ class Frames:
         hole = self.region.size if self.allocates_ahead else 0
         shortest = 1 if frees_all else self._shortest_worth_freeing(states)
         for low, high in self._obsolete(states, shortest, page):
+            self.frees += 1
             if self._spill:
                 self._spill.free(low, high)
             while low < high:

@@ -2,11 +2,18 @@
 
 import mmap
 import os
+import select
+from unittest import mock
 
 import numpy as np
 import pytest
 
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
 from dsm.manager.arrays import files as requests
+from dsm.manager.storage.frames import Frames
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.page_table import counts
 from dsm.protocol.wire import files
 from dsm.system.files import file_systems
 from dsm.system.libc import libc
@@ -35,3 +42,38 @@ def test_the_earlier_parts_of_a_large_file_leave_the_cache(tmp_path, monkeypatch
             requests._write_stripes(question, [(frames.fileno(), 0, PART)])
     assert not is_cached(path, PART)
     assert path.read_bytes()[PART:] == 3 * data
+
+
+@pytest.mark.parametrize("is_freed", [False, True])
+@pytest.mark.parametrize("arrivals", [1, 300])
+def test_a_write_fails_if_a_page_is_freed_and_returns_meanwhile(tmp_path, monkeypatch, arrivals, is_freed):
+    monkeypatch.setattr(counts, "MAX_HOT", 0)  # versions stop at 255
+    size = mmap.PAGESIZE
+    region = RegionInfo(1, RegionOptions(nbytes=size, page_size=size), ADDRESS_LOW, (0,))
+    engine, frames, data = Engine(0), Frames(region), os.urandom(size)
+    engine.add_region(region)
+
+    def arrive():
+        frames.write(0, memoryview(data))
+        engine.regions[1].table.versions.one(0)
+
+    def write_while_the_page_is_away(*arguments, write=requests._write_stripes):
+        frames.reclaim(np.zeros(1, np.uint8))
+        write(*arguments)
+        arrive()
+
+    for _ in range(arrivals):
+        arrive()
+    if is_freed:
+        monkeypatch.setattr(requests, "_write_stripes", write_while_the_page_is_away)
+    path, token, core, answers = tmp_path / "a.npy", os.urandom(16), mock.MagicMock(), []
+    path.write_bytes((files.TEMPORARY_PREFIX + token).ljust(2 * size, b"\0"))
+    service = requests.FileRequests(core, mock.Mock(engine=engine, frames={1: frames}))
+    question = files.WriteStripes(1, 0, size, bytes(path), token, size, proc.host_identity())
+    service._write(question, answers.append)
+    done_fd, finish = core.loop.watch.call_args.args
+    assert select.select([done_fd], [], [], 10)[0]
+    finish(0)
+    frames.close()
+    assert path.read_bytes()[size:] == (bytes(size) if is_freed else data)
+    assert answers == [files.FileAnswer(not is_freed)]
