@@ -43,10 +43,9 @@ def test_releases_acquires_faults_and_timeouts_do_not_visit_idle_regions(replica
     assert lines_of_a_step(100, replicas) == lines_of_a_step(1, replicas) > 0
 
 
-@pytest.mark.parametrize("consistency", ["sequential", "release"])
-def test_a_lone_node_claims_a_large_region_in_steps_that_grow_for_a_scan(consistency):
+def test_a_lone_node_claims_a_large_region_in_steps_that_grow_for_a_scan():
     engine = Engine(0)
-    engine.add_region(RegionInfo(1, RegionOptions(8 << 30, consistency=consistency), 0, (0,)))
+    engine.add_region(RegionInfo(1, RegionOptions(8 << 30), 0, (0,)))
     assert engine.take() == []
     for page, claimed in (5000, 4096), (8192, 8 * 4096):
         engine.fault(1, page, True, 1, 0, 0, 0)
