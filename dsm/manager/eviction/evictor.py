@@ -42,7 +42,7 @@ class Evictor:
         self.locking: set[int] = set()
         self.budget = Budget(self, 0, timeout_ticks)
         self.offers = PageOffers(pages, self.budget, self.keys, changed)
-        self.pressure = Pressure(pages, self._leave_disk)
+        self.pressure = Pressure(pages)
         #: The error from the last failed attempt to open a section.
         self.disk_error = ""
         self._tickets = itertools.count()
@@ -111,11 +111,19 @@ class Evictor:
             return False
         return True
 
-    def _leave_disk(self, region: int) -> None:
-        """Close a region's sections on the disk.  Those that are still in use then reopen in memory."""
-        sections = self.gated[region]
-        keys = [key for key in self.budget.opened if key[0] == region]
-        self.budget.close([key for key in keys if sections.frames.may_leave_disk(key[1] * sections.pages)])
+    def sample(self) -> None:
+        """Close the calm regions' sections on the disk.  Those that are still in use then reopen in memory.
+
+        A section stays on the disk if a thread needs it before it has closed, so this is done repeatedly.
+        """
+        self.pressure.sample()
+        calm = {it for it, each in self.gated.items() if each.frames.on_disk and it not in self.pressure}
+        if calm:
+            self.budget.close([it for it in self.budget.opened if it[0] in calm and self._may_leave_disk(it)])
+
+    def _may_leave_disk(self, key: SectionKey) -> bool:
+        sections = self.gated[key[0]]
+        return sections.frames.may_leave_disk(key[1] * sections.pages)
 
     def close(self, batch: SectionBatch) -> None:
         """Unmap sections from all workers (ordering rule 68)."""

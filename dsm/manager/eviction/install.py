@@ -17,7 +17,7 @@ def install_eviction(core: Core, pages: PageDriver) -> tuple[ResidencyDriver, Me
     residency = ResidencyDriver(pages, core.settings, core.paths, call_later)
     core.loop.before_wait.insert(0, residency.renew_allowance)  # the hand-over of pages may use it
     memory = MemoryWatch(residency.memory_limit, core.members, sessions.workers, call_later)
-    memory.on_sample.subscribe(residency.evictor.pressure.sample)
+    memory.on_sample.subscribe(residency.evictor.sample)
     RegisteredFrames(core, pages, residency.evictor)
     offers = residency.evictor.offers
     core.inbox.families[Family.ROOM] = offers.receive

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 
 from dsm.manager.pages.driver import PageDriver
 from dsm.protocol.memory.eviction_policy import WORTHWHILE_BYTES
@@ -14,11 +13,10 @@ _FEWEST_SAMPLES, _MOST_SAMPLES = 2, 64
 
 
 class Pressure:
-    """Sets and clears the obstacle "evicting".  ``calmed(region)`` follows the clearing."""
+    """Sets and clears the obstacle "evicting"."""
 
-    def __init__(self, pages: PageDriver, calmed: Callable[[int], None]) -> None:
+    def __init__(self, pages: PageDriver) -> None:
         self._pages = pages
-        self._calmed = calmed
         #: The bytes that were evicted from each region since the last sample.
         self._evicted: Counter[int] = Counter()
         #: Region -> the samples that must still pass until it is calm.
@@ -48,7 +46,6 @@ class Pressure:
                         2 * self._patience.get(region, _FEWEST_SAMPLES), _MOST_SAMPLES
                     )
                 self._pages.set_obstacle(region, "evicting", False)
-                self._calmed(region)
 
     def forget(self, region: int) -> None:
         """Forget a region that was destroyed or is no longer gated."""

@@ -257,7 +257,8 @@ class Frames:
 
     def may_leave_disk(self, page: int) -> bool:
         """Return whether a page's frame is on the disk, but need not stay there."""
-        return self._may_use_memory and self.is_on_disk(page)
+        spill = self._spill if self._may_use_memory and self.is_on_disk(page) else None
+        return spill is not None and spill.may_give_back(page * self.page_size)
 
     def move_to_memory(self, page: int) -> None:
         """Move the slab that starts at `page` back from the disk, if that is possible."""

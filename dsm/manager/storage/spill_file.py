@@ -103,13 +103,15 @@ class SpillFile(DiskMap):
         self._in_memory.remove(start)
         spill.punch(self._memory_fd, start, self._end(start))
 
+    def may_give_back(self, start: int) -> bool:
+        """Return whether a slab is in this file, and the memory file and the memory maps have room for it."""
+        is_isolated = self._in_memory.isdisjoint((start - SLAB_BYTES, start + SLAB_BYTES))
+        lacks_maps = is_isolated and len(self._in_memory) >= _MOST_RUNS
+        return self.has(start) and start not in self._overflowing and not lacks_maps
+
     def give_back(self, start: int) -> None:
-        """Move a slab to the memory file, unless a worker may have it mapped or memory maps are short."""
-        if not self.has(start) or start in self._open or start in self._overflowing:
-            return
-        if len(self._in_memory) >= _MOST_RUNS and self._in_memory.isdisjoint(
-            (start - SLAB_BYTES, start + SLAB_BYTES)
-        ):
+        """Move a slab to the memory file if possible, unless a worker may have it mapped."""
+        if not self.may_give_back(start) or start in self._open:
             return
         end = self._end(start)
         try:
