@@ -371,7 +371,8 @@ node.barrier()
     assert (list(races_in(done)), done.returncode) == (["array 'a', element [7, 7]"], 66), done.stderr
 
 
-def test_a_late_race_gets_its_own_ranks_and_line(check):
+@pytest.mark.parametrize("options", [(), ("--replicas", "1")])
+def test_a_late_race_gets_its_own_ranks_and_line(check, options):
     code = """
 a, busy = node.array("a", 20, "i8"), node.array("busy", 10_000)
 for step in range(100):
@@ -383,7 +384,7 @@ if rank in (0, 7):
     a[0] += 2**rank
 node.barrier()
 """
-    done = check(code, ranks=8)
+    done = check(code, *options, ranks=8)
     lines = [f"rank {rank} (node {rank // 4}) writes: a[0] += 2**rank" for rank in (0, 7)]
     assert races_in(done) == {"array 'a', element [0]": lines}, done.stderr
 

@@ -49,7 +49,7 @@ KNOWN_SEEDS = {
     ("release_eviction", "eviction-overtaken"): 31,
     ("release_eviction", "orphan-evicted"): 11,
     ("races", "write-recorded-after-acquire"): 68,
-    ("races", "checker-not-awaited"): 427,
+    ("races", "checker-not-awaited"): 17,
     ("bounded", "never-asked-again"): 1,
     ("bounded", "looked-once"): 5,
     ("bounded", "expiry-ignored"): 5,

@@ -19,7 +19,7 @@ struct dsm_change {
 struct dsm_checked_region {
   uint64_t frames, twins;
   const uint8_t *twin_states;
-  uint16_t *places; /* for each page; 0 if no worker can write to it, and odd after a release */
+  const uint16_t *places; /* for each page (places.py) */
   uint32_t page_shift;
 };
 
@@ -37,8 +37,6 @@ struct dsm_piece;
 uint64_t dsm_changes_in_rows(const struct dsm_piece *pieces, uint64_t count, uint32_t places, struct dsm_change *out);
 /* Give changes the places of their pages. */
 void dsm_place_changes(struct dsm_change *changes, uint64_t count, const uint16_t *places, uint32_t page_shift);
-/* Update the places of pages after a flush.  With `keep`, the pages stay writable. */
-void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep);
 
 /* ---- the last write to each byte (history.c) ---- */
 

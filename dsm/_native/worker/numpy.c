@@ -167,8 +167,8 @@ static bool request_block(struct block *block) {
   sem_init(&block->done, 0, 0);
   queue_job(block);
   unlock_hook();
-  int state =
-      dsm_python.PyGILState_Ensure(); /* the only reliable way to release a lock that this thread may not hold */
+  /* This is the only reliable way to release a lock that this thread may not hold. */
+  int state = dsm_python.PyGILState_Ensure();
   void *thread = dsm_python.PyEval_SaveThread();
   bool done = wait_for_post(&block->done, TIMEOUT_S);
   dsm_python.PyEval_RestoreThread(thread);

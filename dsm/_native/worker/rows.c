@@ -129,14 +129,13 @@ static void take_answer(struct batch *batch, const struct dsm_row_area *area) {
 
 static uint32_t ask_manager(struct batch *batch) {
   _Atomic uint32_t *lock = &dsm_worker.control_block->rows_locked;
-  uint32_t closed = DSM_STATUS_CLOSED;
   while (is_attached(batch) && atomic_exchange(lock, 1)) dsm_futex_wait(lock, 1, RECHECK_NS);
-  uint32_t status = is_attached(batch) ? await_answer(batch, &dsm_worker.control_block->rows) : closed;
+  uint32_t status = is_attached(batch) ? await_answer(batch, &dsm_worker.control_block->rows) : DSM_STATUS_CLOSED;
   if (!status) take_answer(batch, &dsm_worker.control_block->rows);
   if (!is_attached(batch)) {                                     /* a stop has replaced the control block with zeros */
     struct timespec rest = dsm_timespec(batch->call->expiry_ns); /* ordering rule 85 */
     while (nanosleep(&rest, &rest) && errno == EINTR) continue;
-    if (!status) status = closed;
+    if (!status) status = DSM_STATUS_CLOSED;
   }
   if (load_ordered(&dsm_worker.generation) == batch->generation) store_release(lock, 0);
   dsm_futex_wake(lock);

@@ -109,9 +109,10 @@ struct dsm_region {
   _Atomic uint8_t *guards; /* NULL: the region cannot have guards */
   _Atomic bool has_guards; /* true once a page has had one */
 
-  bool logs_writes;                        /* write_log.c */
-  _Atomic uint64_t logged_runs, repaid_at; /* since the last closing, and the budget for the next (write_faults.c) */
-  bool is_sampled;                         /* sampler.c */
+  bool logs_writes;                                        /* write_log.c */
+  _Atomic uint64_t logged_runs;                            /* since it was last write-protected */
+  _Atomic uint64_t faults_repaid_at, protection_repaid_at; /* write_faults.c */
+  bool is_sampled;                                         /* sampler.c */
 
   /* poison.c */
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */
@@ -396,9 +397,9 @@ SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write,
 /* ---- write_log.c and write_faults.c ---- */
 
 SIGNAL_SAFE void dsm_log_write(struct dsm_region *region, uint64_t page, uint64_t end); /* with signals blocked */
-void dsm_log_closing(const struct dsm_region *region);                                  /* likewise */
-void dsm_close_for_writing(void);                                                       /* before a releasing call */
-SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(void); /* how much the next write fault may map */
+void dsm_log_protection(const struct dsm_region *region);                               /* likewise */
+void dsm_protect_logged(void);                                                          /* before a releasing call */
+SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(struct dsm_region *region); /* how much the next write fault may map */
 
 /* ---- signal_chain.c ---- */
 

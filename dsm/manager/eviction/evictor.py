@@ -112,7 +112,7 @@ class Evictor:
         return True
 
     def sample(self) -> None:
-        """Close the calm regions' sections on the disk.  Those that are still in use then reopen in memory.
+        """Advance `pressure`, and close the spilled sections of calm regions, so that they reopen in memory.
 
         A section stays on the disk if a thread needs it before it has closed, so this is done repeatedly.
         """

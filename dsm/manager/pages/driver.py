@@ -341,8 +341,9 @@ class PageDriver:
             return 0
 
     def claim(self, region: int, page: int, count: int) -> None:
-        """Prefetch pages for writing; no thread waits for the result."""
-        self.engine.prefetch(region, page, count, True, NO_WAITER, time.monotonic_ns())
+        """Prefetch pages without waiting, and for writing unless they would need twins."""
+        write = not self.frames[region].region.options.is_home_based
+        self.engine.prefetch(region, page, count, write, NO_WAITER, time.monotonic_ns())
         self.perform()
 
     def cancel(self, waiter: int) -> None:

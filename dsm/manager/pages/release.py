@@ -40,8 +40,11 @@ class ChangeObserver(Protocol):
     def take_changes(self) -> None:
         """Read the changes that the update protocol has found so far."""
 
-    def begin_release(self) -> Callable[[], None]:
-        """Return a function that reads the rest of them, after its next release."""
+    def begin_release(self) -> int:
+        """Return the number of a release that begins."""
+
+    def end_release(self, number: int) -> None:
+        """Note that a release has shown all its changes."""
 
 
 class ReleaseDriver:
@@ -80,12 +83,19 @@ class ReleaseDriver:
 
     def release(self, then: Callable[[Time], None]) -> None:
         """Send the writes of this node to their homes and subscribers, then call ``then(time)``."""
-        observe = self._observer.begin_release() if self._observer else None
-        self._pages.updates.release(partial(self._close_interval, observe, then))
+        if observer := self._observer:
+            then = partial(self._end_observing, observer, observer.begin_release(), then)
+        self._pages.updates.release(partial(self._close_interval, then))
 
-    def _close_interval(self, observe: Callable[[], None] | None, then: Callable[[Time], None]) -> None:
-        if observe:
-            observe()
+    @staticmethod
+    def _end_observing(
+        observer: ChangeObserver, number: int, then: Callable[[Time], None], now: Time
+    ) -> None:
+        observer.end_release(number)
+        then(now)
+
+    def _close_interval(self, then: Callable[[Time], None]) -> None:
+        self.take_changes()
         self._tickets += 1
         self._releases[self._tickets] = then
         self._pages.engine.fence.release(self._tickets, time.monotonic_ns())

@@ -65,7 +65,6 @@ class ChangeFinder:
         for runs, payload in parts:
             room = self._room_for(self._most_entries(effect.region, runs, payload))
             self._record(effect.region, room, lib.dsm_changes_in_diff(region, *_native(payload), room))
-        lib.dsm_places_flushed(region, words(effect.runs), len(effect.runs), effect.keep)
 
     def take_changes(self) -> None:
         """Record the changes that the update protocol has found so far."""
@@ -77,15 +76,13 @@ class ChangeFinder:
                 lib.dsm_place_changes(first[0], count, table, frames.page_size.bit_length() - 1)
                 self._record(number[0], first[0], count)
 
-    def begin_release(self) -> Callable[[], None]:
-        """Return a function to call when the update protocol has released the changes so far."""
-        end_places = self._places.begin_release()
+    def begin_release(self) -> int:
+        """Return the number of a release that begins."""
+        return self._places.begin_release()
 
-        def released() -> None:
-            self.take_changes()
-            end_places()
-
-        return released
+    def end_release(self, number: int) -> None:
+        """Forget the lines that cannot have made any later change."""
+        self._places.end_release(number)
 
     def _twins(self, region: int) -> Twins:
         return self._pages.twins.of(self._pages.frames[region])

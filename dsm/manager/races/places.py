@@ -6,8 +6,8 @@ The workers log this in their control blocks (``dsm/_native/worker/signal_safe/r
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -20,17 +20,15 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.profile.source import program_line
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.release.runs import Pages, distinct, pages_of, union
+from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, distinct, pages_of, union
 from dsm.protocol.wire.races import MAX_PATH_LENGTH, MAX_PLACE_SETS, MAX_PLACES, Places, WritePlace
 
 _HEAD_WORDS = 5
-_SAME_STACK = _CLOSING = 0xFFFFFFFF
+_SAME_STACK = 0xFFFFFFFF
+_PROTECTED = 0xFFFFFFFF
 #: In `WritePlaces.known`, 0 means no places and 1 means too many.  The other numbers come in pairs, and the
 #: odd one marks old places.
 _TOO_MANY = 1
-
-#: Runs of pages (page, count), each with the number of its place.
-_PlacedRuns = dict[tuple[int, int], int]
 
 
 @dataclass(eq=False)
@@ -41,8 +39,21 @@ class _WorkerLog:
     slots: dict[int, int]
     #: The number for the worker's latest remote store.
     remote_store: int = _TOO_MANY
-    #: Region of the update protocol -> the runs that the worker has logged since it last closed the region.
-    open_runs: dict[int, _PlacedRuns] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Access:
+    """A worker's write access to a run of pages."""
+
+    #: The number of its place.
+    number: int
+    #: The first release that begins after the worker got the access, and after it lost the access.
+    since: int
+    until: int | None = None
+
+
+#: (worker, page, count) -> its access, oldest first.
+_Accesses = dict[tuple[_WorkerLog, int, int], _Access]
 
 
 class WritePlaces:
@@ -57,15 +68,20 @@ class WritePlaces:
         #: Region -> such a number for each page.
         self._tables: dict[int, npt.NDArray[np.uint16]] = {}
         self._engine = pages.engine
-        #: Since the last release began: the runs that were logged, by region, and those that were closed.
-        self._logged: defaultdict[int, _PlacedRuns] = defaultdict(dict)
-        self._closed: defaultdict[tuple[_WorkerLog, int], _PlacedRuns] = defaultdict(dict)
+        #: Region -> the accesses from which its table follows, and the release that must review them next.
+        self._accesses: defaultdict[int, _Accesses] = defaultdict(dict)
+        self._due: dict[int, int] = {}
+        self._next_release = 0
         self._logs: dict[WorkerSession, _WorkerLog] = {}
         self._buffer = ffi.new("uint32_t[]", lib.DSM_WRITE_LOG_WORDS)
         core.sessions.on_workers_changed.subscribe(self._open_logs)
         core.sessions.on_leaving.subscribe(self._end_log)
         core.loop.before_wait.append(self.update)
-        pages.events.on_dropped.subscribe(lambda region: self._tables.pop(region, None))
+        pages.events.on_dropped.subscribe(self._forget)
+
+    def _forget(self, region: int) -> None:
+        for each in (self._tables, self._accesses, self._due):
+            each.pop(region, None)
 
     def table(self, region: int) -> npt.NDArray[np.uint16]:
         """Return the number of each page's places, as of the last `update`."""
@@ -87,8 +103,8 @@ class WritePlaces:
     def _end_log(self, session: WorkerSession) -> None:
         log = self._logs.pop(session)
         self._read(log)
-        for region in list(log.open_runs):
-            self._close(log, region)
+        for region in self._accesses:
+            self._end_accesses(log, region)
 
     def update(self) -> None:
         """Read the workers' logs."""
@@ -106,67 +122,82 @@ class WritePlaces:
                 log.slots[slot] = self._number((WritePlace(log.session.rank, file[-MAX_PATH_LENGTH:], line),))
                 at += length
             number = log.slots.get(slot, _TOO_MANY)
-            if slot == _CLOSING:
-                self._close(log, region)
-            elif not count:
-                log.remote_store = number
-            elif region in self._frames:
+            if region not in self._frames:
+                continue
+            if slot == _PROTECTED:
+                self._end_accesses(log, region)
+            elif count:
                 self._add(self.table(region)[page : page + count], number)
-                if region in self._engine.fence.checked:
-                    self._logged[region][page, count] = number
-                    log.open_runs.setdefault(region, {})[page, count] = number
+                self._accesses[region].pop((log, page, count), None)
+                self._accesses[region][log, page, count] = _Access(number, self._next_release)
+                self._due[region] = self._next_release
+            else:
+                log.remote_store = number
 
-    def _close(self, log: _WorkerLog, region: int) -> None:
-        if runs := log.open_runs.pop(region, None):
-            self._closed[log, region].update(runs)
+    def _end_accesses(self, log: _WorkerLog, region: int) -> None:
+        for (worker, _, _), access in self._accesses.get(region, {}).items():
+            if worker is log and access.until is None:
+                access.until = self._due[region] = self._next_release
 
-    def begin_release(self) -> Callable[[], None]:
-        """Return a function that ends the places so far, once the update protocol has found their changes."""
+    # -- releases ----------------------------------------------------------------------------------------
+
+    def begin_release(self) -> int:
+        """Return the number of a release that is about to look for changes."""
         self.update()
-        logged, closed = self._logged, self._closed
-        self._logged, self._closed = defaultdict(dict), defaultdict(dict)
+        self._next_release += 1
+        return self._next_release - 1
 
-        def end() -> None:
-            for region in logged.keys() & self._tables.keys():
-                table, pages = self._tables[region], _pages_in(logged[region])
-                table[pages] |= table[pages] > 0
-            for (log, region), runs in closed.items():
-                if region in self._tables:
-                    self._drop_places(log, region, _pages_in(runs))
+    def end_release(self, release: int) -> None:
+        """Mark the places from before a release as old, and drop those whose access had ended by then."""
+        for region in self._due.keys() & self._engine.regions.keys():
+            if self._due[region] <= release:
+                del self._due[region]
+            self._age(region, release)
+            self._drop_ended(region, release)
 
-        return end
+    def _age(self, region: int, release: int) -> None:
+        runs = []
+        for (_, page, count), access in self._accesses[region].items():
+            if access.since <= release and not access.number & 1:
+                access.number |= 1
+                runs.append((page, count))
+        table, pages = self._tables[region], _pages_in(runs)
+        table[pages] |= table[pages] > 0
 
-    def _drop_places(self, log: _WorkerLog, region: int, pages: Pages) -> None:
-        """Remove a worker's places from pages that it has closed, unless it has opened them again."""
-        table, rank = self._tables[region], log.session.rank
-        pages = pages[~self._engine.regions[region].pinned(pages, write=True)]
-        numbers = table[pages]
-        self._rewrite(numbers, lambda old: self._number(it for it in self.known[old] if it.rank != rank))
-        table[pages] = numbers
-        reopened = self._closed.get((log, region), {}) | log.open_runs.get(region, {})
-        for (page, count), number in reopened.items():
-            self._add(table[page : page + count], number)
+    def _drop_ended(self, region: int, release: int) -> None:
+        accesses, table, known = self._accesses[region], self._tables[region], self._engine.regions[region]
+        ended = []
+        for key in [key for key, it in accesses.items() if it.until is not None and it.until <= release]:
+            if known.pins and known.pinned(_pages_in([key[1:]]), write=True).any():  # they stay writable
+                accesses[key].until = None
+            else:
+                del accesses[key]
+                ended.append(key[1:])
+        if len(pages := _pages_in(ended)):
+            table[pages] = 0
+            first, last = pages.item(0), pages.item(-1)
+            for (_, page, count), access in accesses.items():
+                if page <= last and page + count > first:
+                    self._add(table[page : page + count], access.number)
+
+    # -- sets of places ----------------------------------------------------------------------------------
 
     def _add(self, numbers: npt.NDArray[np.uint16], new: int) -> None:
-        def joined(old: int) -> int:
-            if _TOO_MANY in (old, new):
-                return _TOO_MANY
-            ranks = {it.rank for it in self.known[new]}
-            places = {it for it in self.known[old] if not (it.is_old and it.rank in ranks)}
-            if len({*places, *self.known[new]}) > MAX_PLACES:  # keep the first of each rank
-                return self._number({it.rank: it for it in (*self.known[new], *sorted(places))}.values())
-            return self._number({*places, *self.known[new]})
-
-        if np.count_nonzero(numbers):
-            self._rewrite(numbers, joined)
-        else:
+        if not np.count_nonzero(numbers):
             numbers.fill(new)
-
-    @staticmethod
-    def _rewrite(numbers: npt.NDArray[np.uint16], change: Callable[[int], int]) -> None:
+            return
         before = numbers.astype(np.int64)
         for old in distinct(before):
-            numbers[before == old] = change(old)
+            numbers[before == old] = _TOO_MANY if _TOO_MANY in (old, new) else self._joined(old, new)
+
+    def _joined(self, old: int, new: int) -> int:
+        """A rank's new place replaces its old ones.  Of too many places, each rank keeps its first."""
+        added = self.known[new]
+        ranks = {it.rank for it in added}
+        kept = [it for it in self.known[old] if not (it.is_old and it.rank in ranks)]
+        if len({*kept, *added}) > MAX_PLACES:
+            return self._number({it.rank: it for it in (*added, *kept)}.values())
+        return self._number({*kept, *added})
 
     def _number(self, found: Iterable[WritePlace]) -> int:
         places = tuple(sorted(found))
@@ -178,5 +209,5 @@ class WritePlaces:
         return self._numbers[places]
 
 
-def _pages_in(runs: _PlacedRuns) -> Pages:
-    return pages_of(union([np.array(list(runs), np.int64)]))
+def _pages_in(runs: list[tuple[int, int]]) -> Pages:
+    return pages_of(union([np.array(runs, np.int64)])) if runs else NO_PAGES

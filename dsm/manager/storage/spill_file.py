@@ -104,7 +104,7 @@ class SpillFile(DiskMap):
         spill.punch(self._memory_fd, start, self._end(start))
 
     def may_give_back(self, start: int) -> bool:
-        """Return whether a slab is in this file, and the memory file and the memory maps have room for it."""
+        """Return whether a slab is in this file and could leave it, with enough memory maps."""
         is_isolated = self._in_memory.isdisjoint((start - SLAB_BYTES, start + SLAB_BYTES))
         lacks_maps = is_isolated and len(self._in_memory) >= _MOST_RUNS
         return self.has(start) and start not in self._overflowing and not lacks_maps

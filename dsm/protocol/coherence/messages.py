@@ -203,7 +203,7 @@ class SendPages(msgspec.Struct, frozen=True, gc=False):
     """Send `message` with the frames of its pages as payload, in order with `Send`.
 
     The frames must not be written or discarded until the kernel has accepted their last byte (ordering rule
-    11).
+    11).  A page that has a twin is sent as that twin (ordering rule 8).
     """
 
     node: int

@@ -25,7 +25,6 @@ from simulator.program import Style
 mutant = Mutants()
 
 _WRITE = int(Flag.WRITE)
-#: The original method, for mutants that call it in place of another.
 
 
 class StopsOften(AlwaysFaults):

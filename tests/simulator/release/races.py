@@ -156,9 +156,7 @@ class CheckedNode(CrampedNode):
 
     def before_acquire(self, call) -> None:
         if not releases(call):
-            self.record_all()
-            if self.engine.fence.has_changes:
-                self.engine.fence.release(_INTERNAL, self.world.now)
+            self.engine.fence.release(_INTERNAL, self.world.now)
 
     # -- an unlock waits for its release -----------------------------------------------------------------
 

@@ -37,14 +37,6 @@ void dsm_place_changes(struct dsm_change *changes, uint64_t count, const uint16_
     it->places = places[it->block >> (page_shift - DSM_BLOCK_SHIFT)];
 }
 
-void dsm_places_flushed(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count, int keep) {
-  for (const uint64_t *run = runs; run < runs + 2 * count; run += 2) {
-    for (uint16_t *places = region->places + run[0], *end = places + run[1]; places < end; places++) {
-      *places = keep && *places ? *places | 1 : 0;
-    }
-  }
-}
-
 #define EACH_BYTE UINT64_C(0x0101010101010101)
 
 /* A word with 1 in each byte that is not 0. */

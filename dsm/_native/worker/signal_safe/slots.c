@@ -248,7 +248,7 @@ int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_
   if (dsm_is_sampling) dsm_sampler_before_call(op & ~DSM_OP_NO_REPLY, object, c);
   if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) {
     dsm_self_invalidate();
-    dsm_close_for_writing();
+    dsm_protect_logged();
   }
   if (is_timed) dsm_timer_unmapped();
   int call = post_call(op, object, abc);

@@ -2,7 +2,7 @@
 
 A copy is dropped as in an acquire: if it is dirty, its home stores the diff first.  A master copy only loses
 its twin.  It can be dropped after another node has become its home.  Eviction sends no messages of its own,
-so the node stays in the copysets until a write notice names the pages.
+so the node stays in the copysets.
 
 Evictions overlap with releases and acquires, because an acquire may be waiting for a pin whose thread is
 waiting for memory.  But a node flushes only one batch at a time.  This bounds the diffs in flight, and lets a

@@ -2,8 +2,8 @@
 
 Each page is copied to a twin before it becomes writable, even at its home.
 
-A release of the node is a *round*.  The writer revokes write access to these pages.  Then, while the
-frames cannot change, it sends the bytes that differ from the twins to the pages' homes (ordering rule 1).
+A release of the node is a *round*.  The writer revokes write access to the pages with twins.  Then, while
+the frames cannot change, it sends the bytes that differ from the twins to the pages' homes (ordering rule 1).
 Unchanged pages cause no write notice.  A page that was flushed before the release stays in the interval's
 notices (ordering rule 3), and the interval closes only after every home has acknowledged its diff (ordering
 rule 6).
@@ -13,8 +13,8 @@ becomes the new twin.
 
 The diffs of a home show which of its pages have changed, and go to its backups.
 
-Pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which
-saves a fault and a revocation in each interval.
+Pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which saves a fault
+and a revocation in each interval.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Writer:
 
     def __init__(self, region: ReleaseBase, on_stored: Callable[[int], None]) -> None:
         self.region = region
-        #: Tracked pages that became writable since the last round began, as runs in any order.
+        #: Pages that became writable since the last round began, as runs in any order.
         self._written: list[tuple[int, int]] = []
         #: Pages known to have changed in the open interval, and in the one that is closing.
         self._changed: list[Runs] = []
@@ -86,8 +86,8 @@ class Writer:
         self._idle = sparse.zeros(len(self._opened), np.uint8)
         #: Token of a `LowerRuns` -> pages to which workers are losing write access for a round.
         self.lowering: dict[int, Pages] = {}
-        #: A round flushes pages in batches, because a node whose manager stays busy for too
-        #: long is declared dead.  A memory limit also requires batches.  The backlog has the remaining pages.
+        #: A round flushes pages in batches, because a node whose manager stays busy for too long is declared
+        #: dead.  A memory limit also requires batches.  The backlog has the remaining pages.
         self.batch_pages = 2 * region.bulk_pages
         self._backlog = NO_PAGES
         #: Diffs in flight, by number.

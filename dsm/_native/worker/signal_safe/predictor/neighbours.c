@@ -160,7 +160,7 @@ SIGNAL_SAFE void dsm_add_neighbours(struct dsm_region *region, struct dsm_mappin
   if (mapping->scan == SCAN_OF_HOLES && dsm_is_timing()) mapping->allocating_since = dsm_now();
   if (mapping->scan == SCAN_OF_HOLES && try_huge(region, page)) mapping->scan = SCAN_OF_FRAMES;
   bool is_logged = region->logs_writes && need == DSM_WRITE;
-  uint64_t most = is_logged ? dsm_logged_fault_bytes() : most_bytes_for(region, page, mapping->scan);
+  uint64_t most = is_logged ? dsm_logged_fault_bytes(region) : most_bytes_for(region, page, mapping->scan);
   bool is_armed = dsm_is_armed(region); /* the race check wants a fault for any other access */
   if (!is_armed) lock_neighbours(region, &mapping->first, &mapping->end, level | bits, most, now);
   if (bits & DSM_PROBE) use_piece(region, mapping, need);
