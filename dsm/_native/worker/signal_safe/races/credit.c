@@ -1,14 +1,16 @@
 /* The time that a rank may spend on sampling.
  *
  * Each nanosecond of the program's own processor time earns 1.5, and allows a debt of 0.5 more.  So sampling makes a
- * long program at most three times slower.  The write check costs about as much, so a rank with `release` memory earns
- * only a third of that.
+ * long program at most three times slower.  A rank with `release` memory soon earns only a third of that, because the
+ * write check costs time too.  Its first steps are too fast to earn enough, so it starts with more credit.
  */
 #include "worker/signal_safe/races/sampler.h"
 
 #define LEAST_RANGE_NS INT64_C(100000000)
 #define MOST_EARLIER_NS INT64_C(500000000) /* the most processor time before the start that earns credit */
-#define EARNING_PERIOD_NS 1000000          /* reading the processor time is a system call */
+#define RELEASE_CREDIT_NS INT64_C(900000000)
+#define FULL_EARNING_NS INT64_C(2000000000)
+#define EARNING_PERIOD_NS 1000000 /* reading the processor time is a system call */
 
 static struct {
   /* Processor time of the program, and the costs of sampling: all, of this segment, and of the costliest one. */
@@ -20,7 +22,8 @@ static struct {
 
 /* The initial credit pays for the first phases, whatever their numbers. */
 SIGNAL_SAFE static int64_t credit(void) {
-  return LEAST_RANGE_NS + load_relaxed(&account.own_ns) * 3 / 2 - load_relaxed(&account.spent_ns);
+  int64_t initial = dsm_worker_logs_writes() ? RELEASE_CREDIT_NS : LEAST_RANGE_NS;
+  return initial + load_relaxed(&account.own_ns) * 3 / 2 - load_relaxed(&account.spent_ns);
 }
 
 SIGNAL_SAFE static int64_t most_debt(void) { return 2 * LEAST_RANGE_NS + load_relaxed(&account.own_ns) / 2; }
@@ -33,7 +36,7 @@ SIGNAL_SAFE void dsm_credit_earn(uint64_t now) {
   int64_t cpu_ns = (int64_t)cpu.tv_sec * 1000000000 + cpu.tv_nsec;
   cpu_ns -= load_relaxed(&account.spent_ns) + load_relaxed(&account.ignored_ns);
   int64_t gained = cpu_ns - atomic_exchange(&account.cpu_ns, cpu_ns); /* costs include waits, so it can be negative */
-  if (last && dsm_worker_logs_writes()) gained /= 3;
+  if (dsm_worker_logs_writes() && load_relaxed(&account.own_ns) > FULL_EARNING_NS) gained /= 3;
   if (gained > 0) add_relaxed(&account.own_ns, last || gained < MOST_EARLIER_NS ? gained : MOST_EARLIER_NS);
 }
 
