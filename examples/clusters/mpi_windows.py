@@ -44,6 +44,8 @@ for size in SIZES:
         comm.send(None, dest=0)
 
 usage = pool.info()
-print(f"rank {comm.rank}: {len(SIZES)} objects, registrations: {usage.registrations}", flush=True)
+counts = comm.gather(usage.registrations)  # mpirun can mix the lines of several ranks
+for rank, count in enumerate(counts or ()):
+    print(f"rank {rank}: {len(SIZES)} objects, registrations: {count}", flush=True)
 pool.close()  # detach the extents before freeing the window
 window.Free()
