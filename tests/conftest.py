@@ -121,14 +121,6 @@ def forked_commands(command_server):
         yield
 
 
-@pytest.fixture(scope="module")
-def home_based():
-    """Give `release` arrays the home-based protocol.  Request it with `usefixtures`, before any cluster."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DSM_SINGLE_WRITER", "off")
-        yield
-
-
 @pytest.fixture(autouse=True)
 def _clean_test(_clean_session):
     mark = uuid.uuid4().hex

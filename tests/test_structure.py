@@ -25,7 +25,7 @@ def test_the_simulator_drives_only_the_protocols(imports):
         imported.split(".")[1]
         for module in imports
         if module.startswith("simulator.") and ".test_" not in module
-        if not {"metadata", "fast_path", "plans", "races", "updates"} & set(module.split("."))
+        if not {"metadata", "fast_path", "plans", "races", "release", "updates"} & set(module.split("."))
         for imported in imports[module]
         if imported.startswith("dsm.")
     }

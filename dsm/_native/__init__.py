@@ -5,7 +5,7 @@ use them.  ``worker.h`` lists the C files of the worker's side, ``handler.c`` ha
 the headers in `build_shim.HEADERS` document each function that Python calls.
 
 The manager uses two classes, `ControlBlock` and `Tables`.  A process has at most one worker, so the worker's
-side is a set of functions.  `diffs` and `caches` wrap the functions for diffs and for block caches.
+side is a set of functions.  `caches` wraps the functions for block caches.
 
 Some methods run for every page fault: `ControlBlock.wait`, `ControlBlock.complete`, `ControlBlock.unapplied`,
 `Tables.raise_` and `Tables.lower`.  They allocate nothing but their result, and leave all checks to C.

@@ -24,7 +24,7 @@ void dsm_control_block_free(struct dsm_control_block *control_block);
 void dsm_control_block_set_replicated(struct dsm_control_block *control_block);
 /* Add to the counter of destructions that covers a synchronization object, and return the sum. */
 uint32_t dsm_control_block_destructions(struct dsm_control_block *control_block, uint32_t object, uint32_t more);
-/* Tell all workers whether a region uses the home-based protocol, or is checked for races. */
+/* Tell all workers whether a region is checked for races. */
 void dsm_control_block_set_vector_times(struct dsm_control_block *control_block, int exist);
 /* The caller chooses the worker's number, below DSM_WORKERS. */
 int dsm_control_block_add(struct dsm_control_block *control_block, uint32_t worker, int worker_fd, int nudge_fd);

@@ -54,8 +54,8 @@ _READ_AHEAD = FastPath.READ_AHEAD | FastPath.LONG_WINDOWS
 _ALL_C = FastPath.FAULTS | _PREFETCHING
 
 Obstacle: TypeAlias = Literal[
-    "disabled", "replicas", "bounded", "home-based", "checked", "node number", "evicting", "spilled", "shed",
-    "large fill", "oversized", "small limit", "loaded", "registered",
+    "disabled", "replicas", "bounded", "release replicas", "checked", "node number", "evicting", "spilled",
+    "shed", "large fill", "oversized", "small limit", "loaded", "registered",
 ]  # fmt: skip
 
 
@@ -72,10 +72,7 @@ _EFFECTS: dict[Obstacle, _Effect] = {
         "it has replicas",
     ),
     "bounded": _Effect(_ALL_C | FastPath.REMOTE_ACCESS, "its copies expire"),
-    "home-based": _Effect(
-        _ALL_C | FastPath.SYNCHRONIZATION,
-        "it uses the home-based protocol",
-    ),
+    "release replicas": _Effect(FastPath.REMOTE_ACCESS | FastPath.SYNCHRONIZATION, "it has replicas"),
     "checked": _Effect(FastPath.SYNCHRONIZATION, "it is checked for races"),
     "node number": _Effect(_ALL_C, "the node's number is above 62"),
     "evicting": _Effect(
@@ -98,10 +95,8 @@ _EFFECTS: dict[Obstacle, _Effect] = {
 def obstacles_of(options: RegionOptions) -> set[Obstacle]:
     """Return the obstacles that follow from a region's options."""
     if options.replicas:
-        return {"replicas"}
-    if options.consistency == "bounded":
-        return {"bounded"}
-    return {"home-based"} if options.is_home_based else set()
+        return {"release replicas" if options.consistency == "release" else "replicas"}
+    return {"bounded"} if options.consistency == "bounded" else set()
 
 
 def paths_off(obstacles: Iterable[Obstacle]) -> FastPath:

@@ -53,21 +53,10 @@ ADDRESS_WAIT_S = 5.0
 DIRECTORY_BLOCK_BYTES = 1024 * 1024
 #: Maximum number of bytes that a prefetch or pin can have requested but not yet received.
 BULK_WINDOW_BYTES = 8 * 1024 * 1024
-#: With first-touch placement, the first node that touches a page becomes the home of a whole block of pages.
-#: This is the size of such a block in bytes.
-CLAIM_BYTES = 256 * 1024
-#: Limits on the write notices that a node keeps: the number of intervals for each node, and the total number
-#: of runs of pages.
-LOG_INTERVALS = 1024
-LOG_RUNS = 256 * 1024
-#: A node asks to become a page's home after being the page's only writer for this many releases.
-SOLE_WRITER_RELEASES = 3
 #: Maximum number of bytes of pages in one data message.
 MAX_DATA_BYTES = MAX_PAGE_BYTES
-#: Maximum number of bytes of changed pages in one message that a release sends.
-MAX_DIFF_BYTES = 4 * 1024 * 1024
-#: Maximum number of bytes of write notices that one message about a synchronization object can carry.
-MAX_NOTICE_BYTES = 4 * 1024 * 1024
+#: Maximum payload of a page report, or of a synchronization message without its values.
+MAX_REPORT_BYTES = 4 * 1024 * 1024
 #: A barrier is lent once the same workers have met this many times in a row, unless it has too many parties.
 #: The job's barrier gets its first loan after one round.
 BARRIER_STREAK, MAX_TREE_PARTIES = 3, 32767
@@ -240,16 +229,12 @@ OBJECT_TRANSFER_THREADS = 8
 assert MAX_PAGE_BYTES % OS_PAGE_BYTES == 0
 assert DIRECTORY_BLOCK_BYTES <= MAX_DATA_BYTES
 assert BULK_WINDOW_BYTES >= 2 * DIRECTORY_BLOCK_BYTES, "one request is in progress while another is answered"
-assert DIRECTORY_BLOCK_BYTES % CLAIM_BYTES == 0, "a block has one arbiter"
 assert MAX_NODES < 1 << 14, "an owner and its mark for lost pages fit into a signed 16-bit number"
 assert MAX_REPLICATED_NODES <= 64, "the writers of a page with backup batches are one 64-bit word"
 assert ADDRESS_LOW % ADDRESS_ALIGNMENT == 0 and ADDRESS_HIGH % ADDRESS_ALIGNMENT == 0
 assert PAGE_TIMEOUT_S > PEER_SILENCE_S
 assert HANDSHAKE_TIMEOUT_S <= JOIN_TIMEOUT_S < JOIN_WAIT_S
 assert MAX_METADATA_BYTES < MAX_UNREAD_BYTES
-assert LOG_RUNS * 8 <= MAX_NOTICE_BYTES, "the runs of a full log fit into one message, at 8 bytes each"
-assert MAX_PAGE_BYTES < MAX_DIFF_BYTES < MAX_UNREAD_BYTES, "all changes to a page fit into one message"
-assert 0 < SOLE_WRITER_RELEASES < 256, "streaks are counted in one byte"
 assert MIN_STALENESS_NS < MAX_STALENESS_NS < 1 << 62, "a copy's remaining time fits into 64 bits"
 assert LEASE_COPY_BYTES < MAX_LEASE_UNREAD_BYTES, "a copied answer fits into the buffer"
 assert MAX_FOREIGN_TRANSFER_BYTES <= MAX_FOREIGN_BYTES, "there is enough memory for the largest request"
@@ -267,7 +252,7 @@ MAX_CHANGE_BYTES = 2 * MAX_TRANSACTION_BYTES
 CHAIN_WINDOW_BYTES = 4 * 1024 * 1024
 #: A leader sends this many bytes of a snapshot at a time.
 FILL_STEP_BYTES = 1024 * 1024
-#: After saving this much that came from other nodes, a node tells them to free their older backup batches.
+#: Once a node has saved this many bytes that may have older backups elsewhere, it asks to free those.
 SUPERSEDED_BYTES = 1024 * 1024
 
 #: The lowest memory limit.  One instruction can need several of the largest pages, and their twins.

@@ -271,11 +271,11 @@ class Settings:
         "`dsm.attach(consistency=...)` overrides it.",
         "--consistency MODEL",
     )
-    update_protocol = Variable(
+    moves_homes = Variable(
         "DSM_SINGLE_WRITER",
         parsers.switch,
         True,
-        "If off, `release` arrays send every change to its home, which is slower.",
+        "If off, the home of a `release` page keeps it and gets every change, even if it does not use it.",
     )
     syscalls = Variable("DSM_SYSCALLS", parsers.switch, True, "Let system calls fetch absent pages.")
     announce = Variable("DSM_ANNOUNCE", parsers.switch, True, "Fetch the pages of a fancy index in bulk.")

@@ -105,9 +105,8 @@ class RegionOptions(msgspec.Struct, frozen=True):
     source: SourceFile | None = None
     #: The only rank that may write; None if all workers may.
     writer: int | None = None
-    #: True if a "release" region uses the update protocol.  The creator only allows this; the coordinator
-    #: decides.
-    has_subscribers: bool = False
+    #: True if the owner of a "release" page keeps it even if it does not use it.
+    keeps_homes: bool = False
     #: Lets `Node.load` tell whether an existing region holds the requested file.  Nodes ignore it.
     origin: FileOrigin | Literal["checkpoint"] | None = None
     #: Set instead of `layout` if the region holds an object.
@@ -118,11 +117,6 @@ class RegionOptions(msgspec.Struct, frozen=True):
         """True if untouched pages need not be filled."""
         return not self.fill and self.source is None
 
-    @property
-    def is_home_based(self) -> bool:
-        """True if the region uses the home-based protocol."""
-        return self.consistency == "release" and not self.has_subscribers
-
 
 class RegionInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """Describes a region in the metadata store and in all processes of the cluster."""
@@ -132,7 +126,7 @@ class RegionInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     options: RegionOptions
     #: Address of the region's first byte, which is the same in every worker.
     address: int
-    #: Nodes that can be the first home of a page: all that were alive when the region was created.  Nodes
+    #: Nodes that can keep the directory of a page: all that were alive when the region was created.  Nodes
     #: join one at a time in ascending order, so any other node below the highest member was already dead.
     #: Recovery with replicas relies on this to decide whether a lost company may have held pages.
     members: tuple[int, ...]

@@ -275,14 +275,6 @@ class Blockers:
         for other in fencing.nodes:
             if other in self._view.silent:
                 yield Blocker(BlockingManager(other), f"has not acknowledged the writes of node {node.node}")
-        for number in fencing.workers:
-            deed = f"has not unmapped pages that node {node.node} must release or invalidate"
-            yield self._worker(node.node, number, deed, [])
-        for pin in node.pins if fencing.pinned else ():
-            if pin.granted:
-                deed = f"has pinned {self._view.pages(pin.region, pin.page, pin.count)}"
-                waits = self._waits_of_main_thread(node.node, pin.worker)
-                yield self._worker(node.node, pin.worker, f"{deed} for {seconds(pin.since_s)}", waits)
 
     def _region_change(self, thread: WaitingThread) -> Iterator[Blocker]:
         """Yield what delays opening or destroying a region: unresponsive nodes, or the region's creator."""

@@ -115,7 +115,7 @@ class Manager:
         self._install_race_check(parts, release, regions)
         self.job, self.pages, self._store = job, pages, store
 
-        # These follow all features.  Home recovery must know an epoch before its takeovers begin, and C may
+        # These follow all features, which must know an epoch before its takeovers begin.  Also, C may
         # take over the pages only when Python has finished its round.
         members.on_group_config.subscribe(replicator.update)
         sessions.on_workers_changed.subscribe(self._check_empty)

@@ -1,7 +1,7 @@
 """Vector times, which record how many intervals of each node happened before an event.
 
-This module compares and joins vector times, and keeps the times of synchronization objects.  The coherence
-protocol counts the intervals.  Synchronization only passes the times from one thread to the next.
+This module compares and joins vector times, and keeps the times of synchronization objects.  The fence
+counts the intervals, for the race check.  Synchronization only passes the times on.
 """
 
 from __future__ import annotations

@@ -485,7 +485,7 @@ class Node(StoreCalls, ParallelCalls, Group):
                         self.prefetch(region, write=True)
                     fill(region)
                 has_other_homes = options.home != "first-touch"
-                if options.consistency == "release" and (has_other_homes or region.options.is_home_based):
+                if options.consistency == "release" and (has_other_homes or region.options.replicas):
                     self.release()  # other nodes and backups need the contents
                 self._regions.mark_ready(region)
             except BaseException:

@@ -439,22 +439,6 @@ def test_a_rank_whose_node_still_releases_memory_is_not_missing():
     assert "has not acknowledged the writes of node 0: rank 0 is waiting for it, and rank 1" in sentence
 
 
-def test_a_stopped_worker_blocks_the_release_of_its_node():
-    stopped = WorkerStatus(1, 1, 101, "T", 0.1)
-    sentence = one(node(0, [fenced(0, barrier_wait(0, "all")), stopped], fencing=Fencing(workers=(1,))))
-    assert sentence.startswith(
-        "rank 1 (pid 101, node 0) has not unmapped pages that node 0 must release or invalidate"
-    )
-    assert "rank 0 is waiting for it" in sentence and "`kill -CONT 101`" in sentence
-
-
-def test_a_pin_blocks_the_acquire_of_its_node():
-    pin = PinStatus(1, 1, 4, 2, True, 12.0)
-    waiting = fenced(0, lock_wait(0, "best", 7))
-    sentence = one(node(0, [waiting, worker(1)], pins=(pin,), fencing=Fencing(pinned=True)))
-    assert "rank 1 (pid 101, node 0) has pinned pages 4 to 5 of region 'grid' for 12 s" in sentence
-
-
 def test_the_holder_is_not_blamed_for_a_lock_that_its_node_is_releasing():
     held = lock(7, "best", party(0, 0), (party(1, 1),))
     first = node(0, [worker(0)], fencing=Fencing(nodes=(2,), released=(7,)), objects=(held,))

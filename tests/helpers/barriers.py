@@ -3,7 +3,7 @@
 A run is a series of episodes on one barrier.  In each, the parties pass some rounds, and then something
 unusual happens while messages are still in flight.  Links and memory releases have very different speeds.
 
-* No party leaves a round before all have arrived, and it then sees their writes and has their notices.
+* No party leaves a round before all have arrived, and it then sees their writes.
 * Each party gets exactly the values that were brought to its round.
 * A round succeeds for all living parties or for none, and their indices are distinct.
 * Parties that arrive long after each other get their indices in that order, and status lists them.
@@ -19,8 +19,6 @@ from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
-import numpy as np
-
 from dsm._native import SLOTS, lib, node_control_block_bytes
 from dsm.base.types import JOB_BARRIER, SyncObject
 from dsm.errors import Status, WireError
@@ -29,7 +27,6 @@ from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.round_buffers import values_in
 from dsm.manager.sync.router import Sync
-from dsm.protocol.coherence.release.intervals import Interval, Log
 from dsm.protocol.vector_time import at, join
 from dsm.protocol.wire.calls import HAS_VALUES, WITH_VALUE, Op
 from dsm.protocol.wire.header import unpack
@@ -48,8 +45,8 @@ class BarrierNode:
 
     def __init__(self, cluster, number, nodes):
         self.cluster, self.number = cluster, number
-        self.needs_times, self.backup_batch, self.is_idle = cluster.is_fenced, None, True
-        self.time, self.log = (), Log()
+        self.checked, self.backup_batch, self.is_idle = cluster.is_fenced, None, True
+        self.time = ()
         self.checked_bytes = (number == 1) << 30  # one node delays its releases
         #: The interval that contains the latest write.
         self.written = 0
@@ -95,7 +92,6 @@ class BarrierNode:
     def release(self, then):
         def finish(written):
             if written > at(self.time, self.number):
-                self.log.learn([Interval(self.number, written, {1: np.array([[0, 1]])})])
                 self.time = join(self.time, (0,) * self.number + (written,))
             then(self.time)
 
@@ -103,7 +99,6 @@ class BarrierNode:
 
     def acquire(self, target, then):
         def finish():
-            require(self.log.is_complete(self.time, target), "write notices are missing")
             self.time = join(self.time, target)
             then()
 

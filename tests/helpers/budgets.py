@@ -131,10 +131,10 @@ def _only_guarded(budget):
 
 
 budgets = {
-    "measured-while-mapped": BudgetMutant((68,), {"_close": _finish_early}),
-    "admitted-without-room": BudgetMutant((68,), {"need": lambda budget, keys: 0}),
-    "reopened-section-evicted": BudgetMutant((69,), {"_unlink": _stay_in_batch}),
-    "pin-closed": BudgetMutant((69,), {"_kept": _only_guarded}),
-    "no-guard": BudgetMutant((69,), {"_kept": lambda budget: budget._store.pinned()}),
-    "offers-wait-for-offers": BudgetMutant((70,), {"_refuse_offers": lambda budget: None}),
+    "measured-while-mapped": BudgetMutant((56,), {"_close": _finish_early}),
+    "admitted-without-room": BudgetMutant((56,), {"need": lambda budget, keys: 0}),
+    "reopened-section-evicted": BudgetMutant((57,), {"_unlink": _stay_in_batch}),
+    "pin-closed": BudgetMutant((57,), {"_kept": _only_guarded}),
+    "no-guard": BudgetMutant((57,), {"_kept": lambda budget: budget._store.pinned()}),
+    "offers-wait-for-offers": BudgetMutant((58,), {"_refuse_offers": lambda budget: None}),
 }

@@ -10,11 +10,12 @@ import ctypes
 import struct
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 
 from dsm import _native
-from dsm._native import diffs
+from dsm._native import ffi, lib
 
 NATIVE = Path(_native.__file__).parent
 PAGE = 4096
@@ -25,27 +26,41 @@ def aligned(size):
     return memory[-memory.ctypes.data % PAGE :][:size]
 
 
-def address(array):
-    return diffs.address_of(array.data)
-
-
 class Shim:
-    """The shim as this machine runs it."""
+    """The shim as this machine runs it.  A payload is a sequence of entries, one for each changed block."""
 
-    def diff(self, frames, twins, keep=False):
-        pages = frames.size // PAGE
-        runs = np.array([[0, pages]], np.int64)
-        comparison = diffs.DiffStream(address(frames), address(twins), pages, PAGE, runs, keep)
-        buffer = bytearray(pages * diffs.ENTRY_MAX)
-        used = comparison.fill(buffer)
-        assert comparison.done
-        return bytes(buffer[:used])
+    functions = lib
 
-    def patch(self, frames, payload):
-        diffs.PatchTarget(address(frames), -1, frames.size // PAGE, PAGE).patch(payload)
+    def diff(self, frames, twins):
+        """Return the payload of all changes, which the twins then have too."""
+        out, payload = ffi.new("uint8_t[]", self.functions.dsm_entry_max()), b""
+        for block in range(frames.size // PAGE):
+            at = _bytes(frames[block * PAGE :]), _bytes(twins[block * PAGE :])
+            payload += ffi.buffer(out, self.functions.dsm_diff_block(at, at, block, out))[:]
+        return payload
+
+    def entries(self, payload):
+        """Split a payload; None if an entry is malformed."""
+        found, left = [], memoryview(payload)
+        while left and (size := self.functions.dsm_check_entry(_bytes(left), len(left))):
+            found.append(left[:size])
+            left = left[size:]
+        return None if left else found
+
+    def patch(self, frames, payload, twins=None, kept=None, is_writable=True):
+        """Store a valid payload, except for the bytes of each block that are true in `kept`."""
+        mask = ffi.NULL if kept is None else np.packbits(kept, bitorder="little").view(np.uint64).tolist()
+        for each in map(_bytes, self.entries(payload)):
+            at = self.functions.dsm_entry_block(each) * PAGE
+            twin = ffi.NULL if twins is None else _bytes(twins[at:])
+            self.functions.dsm_store_entry(each, mask, _bytes(frames[at:]), twin, is_writable)
 
 
-class Plain:
+def _bytes(buffer):
+    return ffi.from_buffer("uint8_t[]", buffer)
+
+
+class Plain(Shim):
     """The same C code, built for any processor."""
 
     def __init__(self, directory):
@@ -63,26 +78,11 @@ class Plain:
         ]
         sources = [str(NATIVE / name) for name in ("manager/diffs/diff.c", "common/signal_safe/os.c")]
         subprocess.run(["gcc", *flags, f"-I{NATIVE}", *sources, "-o", str(library)], check=True)
-        self.library = ctypes.CDLL(str(library))
-        self.library.dsm_diff.restype = ctypes.c_int64
-
-    def diff(self, frames, twins, keep=False):
-        u64, pages = ctypes.c_uint64, frames.size // PAGE
-        room = pages * diffs.ENTRY_MAX
-        out, cursor, changed = (ctypes.c_uint8 * room)(), (u64 * 3)(), (u64 * (2 * pages + 2))()
-        where = u64(address(frames)), u64(address(twins)), u64(pages), 12
-        runs = (u64 * 2)(0, pages), u64(1)
-        used = self.library.dsm_diff(*where, *runs, keep, cursor, out, u64(room), changed)
-        assert cursor[0] == 1
-        return bytes(out[:used])
-
-    def patch(self, frames, payload):
-        u64, pages = ctypes.c_uint64, frames.size // PAGE
-        prepared = (ctypes.c_uint8 * pages)()
-        code = self.library.dsm_patch(
-            u64(address(frames)), -1, u64(pages), 12, prepared, payload, u64(len(payload)), None, u64(0)
-        )
-        assert code == 0
+        loaded = ctypes.CDLL(str(library))
+        self.functions = SimpleNamespace()
+        for name in (name for name in dir(lib) if hasattr(loaded, name)):
+            address = ctypes.cast(getattr(loaded, name), ctypes.c_void_p).value
+            setattr(self.functions, name, ffi.cast(ffi.typeof(ffi.addressof(lib, name)), address))
 
 
 # -- the reference -----------------------------------------------------------------------------------------

@@ -21,31 +21,31 @@ class Edit(NamedTuple):
 
 _ONE, _ALL = "self.delegation.reclaim(number)", "self.delegation.reclaim_all()"
 locks = {
-    "recall-with-open-cell": Edit((55,), _ONE, "", Sync, "_receive_recall"),
-    "stale-home": Edit((55,), _ONE, "", Sync, "_serve"),
-    "cancel-misses-call": Edit((55,), _ONE, "", Sync, "cancel"),
-    "dead-worker-waits": Edit((55,), _ALL, "", Sync, "remove_worker"),
-    "dead-node-waits": Edit((55,), _ALL, "", Sync, "remove_node"),
-    "place-shared": Edit((55,), "former != number", "False", Delegation, "_take_place"),
-    "cell-release-forgotten": Edit((56,), "since, True", "since, False", CachedLocks, "resume"),
-    "cell-hides-death": Edit((56,), "lock.died or", "", CachedLocks, "is_plain"),
-    "cell-open-during-return": Edit((56,), "or lock.is_returning", "", CachedLocks, "is_plain"),
-    "time-dropped": Edit((57,), "not self._ordering.is_unused", "False", Delegation, "delegate"),
+    "recall-with-open-cell": Edit((46,), _ONE, "", Sync, "_receive_recall"),
+    "stale-home": Edit((46,), _ONE, "", Sync, "_serve"),
+    "cancel-misses-call": Edit((46,), _ONE, "", Sync, "cancel"),
+    "dead-worker-waits": Edit((46,), _ALL, "", Sync, "remove_worker"),
+    "dead-node-waits": Edit((46,), _ALL, "", Sync, "remove_node"),
+    "place-shared": Edit((46,), "former != number", "False", Delegation, "_take_place"),
+    "cell-release-forgotten": Edit((47,), "since, True", "since, False", CachedLocks, "resume"),
+    "cell-hides-death": Edit((47,), "lock.died or", "", CachedLocks, "is_plain"),
+    "cell-open-during-return": Edit((47,), "or lock.is_returning", "", CachedLocks, "is_plain"),
+    "time-dropped": Edit((48,), "not self._ordering.is_unused", "False", Delegation, "delegate"),
     "cell-of-another-lock": Edit((), "tag = number / DSM_CELLS", "tag = 0"),
     "endless-turn": Edit((), "lock->handovers + 1", "0"),
     "loan-taken-for-grant": Edit((), " || header->page", ""),
     "streak-not-counted": Edit((), "? 1 : lock->streak + 1", "? 1 : lock->streak"),
-    "stale-atomic": Edit((55,), _ONE, "", Sync, "_serve", "atomic"),
+    "stale-atomic": Edit((46,), _ONE, "", Sync, "_serve", "atomic"),
     "timeout-misses-call": Edit(
-        (55,), "self.delegation.reclaim_timed_calls()", "", Sync, "expire_calls", "atomic"
+        (46,), "self.delegation.reclaim_timed_calls()", "", Sync, "expire_calls", "atomic"
     ),
-    "timeout-restarts": Edit((55,), " and not is_aging", "", Delegation, "_may_hand_over", "atomic"),
+    "timeout-restarts": Edit((46,), " and not is_aging", "", Delegation, "_may_hand_over", "atomic"),
     "atomic-without-time": Edit(
-        (57,), "not self._ordering.is_unused", "False", Delegation, "delegate", "atomic"
+        (48,), "not self._ordering.is_unused", "False", Delegation, "delegate", "atomic"
     ),
     "result-dropped": Edit((), "&caller, header->value)", "&caller, 0)", uses="atomic"),
     "exchange-without-compare": Edit((), " && old == caller->a", "", uses="atomic"),
-    "dead-worker-gets-units": Edit((55,), _ALL, "", Sync, "_receive_remove_worker", "semaphore"),
+    "dead-worker-gets-units": Edit((46,), _ALL, "", Sync, "_receive_remove_worker", "semaphore"),
     "one-grant-for-a-release": Edit(
         (), "while (semaphore->waiting", "if (semaphore->waiting", uses="semaphore"
     ),

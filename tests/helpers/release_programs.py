@@ -14,9 +14,9 @@ from dsm.errors import UsageError
 ITEMS = OS_PAGE_BYTES // 8
 
 
-def under(node, protocol, name, program, *arguments):
-    """Run a program whose array `name` uses the "update" or the "home-based" protocol."""
-    os.environ["DSM_SINGLE_WRITER"] = "on" if protocol == "update" else "off"
+def under(node, homes, name, program, *arguments):
+    """Run a program whose array `name` has "moving homes" or "kept homes"."""
+    os.environ["DSM_SINGLE_WRITER"] = "on" if homes == "moving homes" else "off"
     try:
         result = program(node, *arguments)
     finally:

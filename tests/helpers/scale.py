@@ -22,7 +22,6 @@ from dsm.base.types import RegionInfo, RegionOptions, SyncObject
 from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
-from dsm.protocol.coherence.release.intervals import Log
 from dsm.protocol.wire.calls import Op
 from dsm.protocol.wire.header import unpack
 from simulator.cluster import Shape
@@ -70,6 +69,7 @@ class BarrierNode(TimedNode):
         self._links = LazyLinks(self)
         self._round = _BARRIER
         fence = self.engine.fence
+        fence.backup_batch = lambda then: then()  # so that Python performs the releases
         driver = SimpleNamespace(release=self._release_memory, acquire=self._acquire_memory)
         self.sync = Sync(self.number, self._links, self._proceed, self._call_later, Ordering(fence, driver))
         self.receivers[SyncBytes] = self._receive
@@ -94,7 +94,7 @@ class BarrierNode(TimedNode):
 
     def sync_call(self, what) -> None:
         self._round += 1
-        if self.engine.fence.regions:
+        if self.updates.regions:
             self.clocks.arrives(self._round, what[0].clock)
         barriers = self.sync.barriers
         if (
@@ -115,7 +115,7 @@ class BarrierNode(TimedNode):
 
     def _release_memory(self, then) -> None:
         self.releasing[0] = then
-        self.engine.fence.release(0, self.world.now)
+        self.release_memory(0)
 
     def _acquire_memory(self, target, then) -> None:
         self.acquiring[0] = then
@@ -157,14 +157,15 @@ def size_of(*roots) -> int:
 
 def run_sweeps(count: int, consistency: str) -> Costs:
     """Run the program on `count` nodes."""
-    options = RegionOptions(count << 20, page_size=1 << 20, home="block", consistency=consistency)
+    options = RegionOptions(count << 12, page_size=1 << 12, home="block", consistency=consistency)
     shape = Shape(count, 1, 1, [RegionInfo(_REGION, options, ADDRESS_LOW, tuple(range(count)))])
-    cluster = ReleaseCluster(0, shape, replace(RELEASE_PARTS, node=BarrierNode, faults=NoFaults))
+    cluster = ReleaseCluster(
+        0, shape, replace(RELEASE_PARTS, node=BarrierNode, faults=NoFaults), chunk_pages=1
+    )
     nodes, barrier = cluster.nodes, SyncObject(_BARRIER, "barrier", "all", home=0, value=count)
     nodes[0].sync.create(barrier)
     for node in nodes:
-        node.engine.fence.log = Log()
-        node.engine.regions[_REGION].read_ahead = SimpleNamespace(guess=lambda page, write: [])
+        node.engine.regions[_REGION].read_ahead.native.pages = 0  # leaves nothing to guess
         node.objects[_BARRIER] = barrier
         node.sync.add_object(barrier)
     wait, pairs = TimedCall(Op.BARRIER_WAIT, _BARRIER), set()
@@ -206,6 +207,6 @@ def compare(count: int, consistency: str) -> tuple[Costs, Costs]:
 
 
 if __name__ == "__main__":
-    gc.disable()  # it would keep walking the write notices of all nodes
+    gc.disable()  # it would keep walking the tables of all nodes
     for model in ("sequential", "release"):
         print(f"{model}, 250 and 1,000 nodes:", *compare(1000, model), sep="\n  ", flush=True)

@@ -12,31 +12,31 @@ from simulator.mutants import Mutants
 takeovers = Mutants()
 
 
-@takeovers(40, breaks=ReplicatedHomes._reply_when_safe)
+@takeovers(31, breaks=ReplicatedHomes._reply_when_safe)
 def reply_before_backups(reply_when_safe, homes, company, replies):
     """A leader replies before its backups have the call."""
     homes._reply(company, replies)
 
 
-@takeovers(40, breaks=ReplicatedHomes.call)
+@takeovers(31, breaks=ReplicatedHomes.call)
 def call_executed_twice(call, homes, company, given):
     """A new leader executes a repeated call again."""
     homes.execute(company, given)
 
 
-@takeovers(40, breaks=CallStream.redirect)
+@takeovers(31, breaks=CallStream.redirect)
 def calls_not_repeated(redirect, stream, leader):
     """A node does not repeat its calls for a new leader."""
     stream.leader = leader
 
 
-@takeovers(40, breaks=SyncMachine.unacknowledged)
+@takeovers(31, breaks=SyncMachine.unacknowledged)
 def replies_not_repeated(unacknowledged, machine):
     """A new leader does not repeat the old leader's replies."""
     return []
 
 
-@takeovers(41, breaks=Replicator.hold_fill)
+@takeovers(32, breaks=Replicator.hold_fill)
 def filled_before_flush(hold_fill, replicator):
     """A backup can take over while unnumbered messages are in flight."""
 
@@ -44,12 +44,12 @@ def filled_before_flush(hold_fill, replicator):
 filled_before_flush.also(Replicator.resume_fill)(lambda resume_fill, replicator: None)
 
 
-@takeovers(41, breaks=Lending.return_all)
+@takeovers(32, breaks=Lending.return_all)
 def lock_stays_lent(return_all, lending):
     """A node keeps a cached lock when replication starts."""
 
 
-@takeovers(42, breaks=SyncReplicas.remove_node)
+@takeovers(33, breaks=SyncReplicas.remove_node)
 def only_the_last_death(remove_node, replicas, node):
     """A new leader learns only of the latest death."""
     for machine in replicas.homes.led.values():
@@ -58,7 +58,7 @@ def only_the_last_death(remove_node, replicas, node):
     remove_node(replicas, node)
 
 
-@takeovers(42, breaks=SyncReplicas.__init__)
+@takeovers(33, breaks=SyncReplicas.__init__)
 def no_grace_period(init, replicas, *arguments):
     """A barrier breaks when the workers of a failing host die before their manager."""
     init(replicas, *arguments[:-1], lambda then: then())

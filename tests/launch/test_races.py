@@ -59,7 +59,7 @@ turn.fetch_add(1)
         pytest.param("1 - rank", "node.release()", (), id="last rank first"),
         pytest.param("0", "os._exit(0)", (), id="never released"),
         pytest.param("0", "", ("--replicas", "1"), id="replicas"),
-        pytest.param("0", "", ("-x", "DSM_SINGLE_WRITER=off"), id="home-based"),
+        pytest.param("0", "", ("-x", "DSM_SINGLE_WRITER=off"), id="kept homes"),
     ],
 )
 def test_the_report_names_elements_ranks_and_lines(check, wait, then, options):

@@ -42,7 +42,6 @@ def test_an_array_above_the_commit_limit_raises_an_error():
     assert "LimitError" in done.stderr and "--spill" in done.stderr
 
 
-@pytest.mark.usefixtures("home_based")
 @pytest.mark.parametrize("consistency", ["sequential", "release"])
 def test_a_sparse_array_may_exceed_the_commit_limit(consistency, tmp_path):
     (tmp_path / "job.py").write_text(f"""if True:

@@ -111,5 +111,5 @@ def test_the_locks_of_a_departed_worker_are_passed_on_last(core):
 
 
 def test_pages_know_an_epoch_before_barriers_and_takeovers_use_it(core):
-    assert features(core.members.on_epoch) == ["pages", "paths", "sync", "sync"]
-    assert features(core.members.on_group_config) == ["pages", "replication"]
+    assert features(core.members.on_epoch) == ["pages", "paths", "pages", "sync", "sync"]
+    assert features(core.members.on_group_config) == ["replication"]

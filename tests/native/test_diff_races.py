@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from helpers.diffs import PAGE, address, aligned
+from helpers.diffs import PAGE, aligned
 from helpers.waiting import wait_until
 
 
@@ -31,11 +31,11 @@ def test_every_write_during_a_diff_arrives(machine, writer):
         if seed >= 40 and during:
             break
         written = ctypes.c_uint64(0)
-        arguments = (address(frames), frames.size, seed * 7919 + 1, 100, ctypes.byref(written))
+        arguments = (frames.ctypes.data, frames.size, seed * 7919 + 1, 100, ctypes.byref(written))
         thread = threading.Thread(target=writer.write_all, args=arguments)
         thread.start()
         while written.value < frames.size:
-            payload = machine.diff(frames, twins, keep=True)
+            payload = machine.diff(frames, twins)
             if payload:
                 machine.patch(home, payload)
                 during += 1
@@ -44,7 +44,6 @@ def test_every_write_during_a_diff_arrives(machine, writer):
         if payload:
             machine.patch(home, payload)
         assert (home == frames).all()
-        twins[:] = frames
 
 
 @pytest.mark.parametrize(
@@ -57,11 +56,11 @@ def test_neighbours_of_changed_bytes_are_not_written(machine, writer, first, ste
     theirs[first::step] = False
     payloads = []
     for value in (1, 2):
-        frames[:] = np.where(theirs, value, old)
+        frames[:], twins[:] = np.where(theirs, value, old), old
         payloads.append(machine.diff(frames, twins))
     home = aligned(2 * PAGE)
     stop, rounds = ctypes.c_uint64(0), ctypes.c_uint64(0)
-    arguments = (address(home), home.size, first, step, ctypes.byref(stop), ctypes.byref(rounds))
+    arguments = (home.ctypes.data, home.size, first, step, ctypes.byref(stop), ctypes.byref(rounds))
     with ThreadPoolExecutor(1) as pool:
         lost = pool.submit(writer.count_up, *arguments)
         try:

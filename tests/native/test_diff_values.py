@@ -27,8 +27,7 @@ def _carry(machine, old, new):
     assert payload == reference.payload(new, old, PAGE, [(0, new.size // PAGE)])
     if payload:
         machine.patch(target, payload)
-    kept = machine.diff(frames, twins, keep=True)
-    assert kept == payload and (twins == new).all()
+    assert (twins == new).all()
     return target
 
 

@@ -26,7 +26,7 @@ from dsm.protocol.coherence.messages import (
 )
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
-from dsm.protocol.coherence.release.runs import pages_of
+from dsm.protocol.coherence.runs import pages_of
 from dsm.protocol.replication.pages.bounded import NEVER
 from dsm.protocol.replication.pages.service import BackupBatchService
 from simulator.bounded import (
@@ -178,7 +178,7 @@ class BatchingNode(SimulatedNode):
             self.engine, self.replicator, self.run, lambda step: self.post((self.run, step))
         )
         self.service.recovery.step_pages = 1
-        self.service.batcher.batch_bytes = self.world.random.choice((1, 4, 1000)) * _PAGE.size
+        self.service.superseding_bytes = self.world.random.choice((1, 4, 1000)) * _PAGE.size
         self.releasing = 0
         self._ever_pinned: set[tuple[int, int]] = set()
         self.receivers[bytes] = self.service.receive

@@ -57,7 +57,7 @@ class NodeEvictions:
         crashed = sum(other.dead << other.number for other in node.network.nodes)
         self.running[self._last] = (number, page, count, crashed)
         node.poll()
-        node.engine.evict(number, page, count, True, self._last, node.world.now)
+        node.engine.evict(number, page, count, self._last, node.world.now)
 
     def _watch_message(self, what: tuple[int, Any]) -> None:
         node, message = self.node, what[1]

@@ -113,7 +113,7 @@ class FastNode(SimulatedNode):
         self._mapped_at[waiter] = self.world.now
         super().release(waiter)
 
-    # -- hold times (ordering rule 52) -------------------------------------------------------------------
+    # -- hold times (ordering rule 43) -------------------------------------------------------------------
 
     def do_wake(self, effect: Wake) -> None:
         """Wake a thread, and remember its hold time."""
@@ -358,7 +358,7 @@ class FastNode(SimulatedNode):
         if message.kind in (Kind.DATA, Kind.INVALIDATED):
             for page in range(message.page, message.page + message.count):
                 waiting = self._revocations.get((message.region, page))
-                if waiting and waiting.pop(0) != message.request:  # ordering rule 76
+                if waiting and waiting.pop(0) != message.request:  # ordering rule 64
                     raise Violation(f"node {self.number}: C answers revocations of p{page} out of order")
         self._do((SendPages if message.kind == Kind.DATA else Send)(node, message))
 

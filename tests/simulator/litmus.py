@@ -180,13 +180,12 @@ def _program(steps: tuple[Step, ...], random: Random, same_page: bool) -> list[O
 
 
 #: Tests whose relaxed outcome this implementation never shows, although release consistency allows it: no
-#: thread reads ahead of its program (LB), a node's copy of a page never gets older (CoRR), and a home sends
-#: no write that was not flushed (MP).
+#: thread reads ahead of its program (LB), a node's copy of a page never gets older (CoRR), and a node sends
+#: no write that was not released (MP).
 NEVER_RELAXED = frozenset({"LB", "CoRR", "MP"})
 _LOCK, _CELL, _BARRIER = 50, 51, 52
 _WIDTH = 4
-#: With pages of this size, neighbouring pages have different homes.
-_PAGE = 1 << 20
+_PAGE = 4096
 
 
 def run_release_litmus(
@@ -209,7 +208,7 @@ def run_release_litmus(
     pages = ROUNDS if same_page else 2 * ROUNDS
     options = RegionOptions(nbytes=pages * _PAGE, page_size=_PAGE, home="cyclic", consistency="release")
     shape.regions.append(RegionInfo(1, options, ADDRESS_LOW, tuple(range(shape.nodes))))
-    cluster = ReleaseCluster(seed, shape)
+    cluster = ReleaseCluster(seed, shape, chunk_pages=1)
     random = cluster.world.random
     truth = cluster.truths[1]
     truth.racy = {(page, offset) for page in range(pages) for offset in range(PAGE_BYTES)}

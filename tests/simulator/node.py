@@ -78,6 +78,10 @@ class NodeRegion:
         self.to_discard: set[int] = set()
         self.dropped = False
 
+    def start_as_zeros(self) -> None:
+        """Make the frames read as zeros."""
+        self.frames = [[0] * self.words for _ in range(self.pages)]
+
     def send(self, sender: SimulatedNode, receiver: SimulatedNode, message: Message) -> Transfer:
         """Start to send frames."""
         transfer = Transfer(sender, receiver, message, self)
@@ -170,7 +174,7 @@ class SimulatedNode:
         self.engine.add_region(region)
         if region.members == (self.number,) and not region.options.fill:
             # The engine relies on a new memory file reading as zeros if no other node uses the region.
-            home.frames = [[0] * home.words for _ in range(home.pages)]
+            home.start_as_zeros()
         for worker in self.workers:
             worker.add_region(home)
         self.collect()

@@ -3,7 +3,7 @@
 A wrong guess may only cost time, so the usual checks must hold.  Objects are acquired at random moments.
 Some get arbitrary plans.  The others get the real planner, which learns from random findings.  The threads
 that announce pages are imaginary: the node checks only that C answers each of them once, and in time
-(ordering rule 80).  It also checks that relays end in time (ordering rule 78).
+(ordering rule 68).  It also checks that relays end in time (ordering rule 66).
 """
 
 from __future__ import annotations

@@ -146,8 +146,7 @@ class SimulatedHost:
         if isinstance(home.truth, ReleaseTruth):
             latest, adder = self.ledger.latest.get((home.number, page), (home.fill, adder))
         is_undone = node.losses.is_gone(adder) and found >= self.ledger.confirmed.get((home.number, page), 0)
-        is_excused = node.losses.is_gone(node.number) or page in getattr(home.truth, "tainted", ())
-        if found != latest and not is_undone and not is_excused:
+        if found != latest and not is_undone and not node.losses.is_gone(node.number):
             raise Violation(f"node {node.number} finds {found} in r{home.number} p{page}, not {latest}")
 
     def _write(self, home: NodeRegion, page: int, value: int) -> None:
@@ -166,8 +165,6 @@ class SimulatedHost:
             self.ledger.latest[home.number, page] = frame[word], node.number
         if not isinstance(home.truth, ReleaseTruth):
             home.truth.stored(node.number, page, word, frame[word])
-        elif home.number not in node.engine.fence.regions:
-            home.truth.pages[page][word] = frame[word]
         if isinstance(node.losses, WriteHistory):
             node.losses.wrote(node.number, (home.number, page, word), old, frame[word], False)
 
@@ -193,7 +190,7 @@ class SimulatedHost:
                 node.losses.sees(node.number, seen)
             if isinstance(home.truth, BoundedTruth) and not node.losses.gone:
                 home.truth.seen(node.number, page, home.words - 1, seen)
-            elif isinstance(home.truth, ReleaseTruth) and writes and page not in home.truth.tainted:
+            elif isinstance(home.truth, ReleaseTruth) and writes:
                 key = batch.region, page
                 self.ledger.confirmed[key] = max(seen, self.ledger.confirmed.get(key, 0))
                 is_readable = (home.truth.wanted_read[page] | home.truth.mapped_read[page]) >> node.number & 1
@@ -235,7 +232,11 @@ class SimulatedHost:
         return not (self._node.effects or self._node.engine.effects)
 
     def release(self, then: Callable[[], None]) -> None:
-        self._node.engine.fence.release(self._ticket(lambda _: then()), self._node.world.now)
+        node, ticket = self._node, self._ticket(lambda _: then())
+        if node.engine.updates:
+            node.release_memory(ticket)
+        else:
+            node.engine.fence.release(ticket, node.world.now)
 
     def acquire(self, time: Any, then: Callable[[], None]) -> None:
         self._node.engine.fence.acquire(self._ticket(lambda _: then()), time, self._node.world.now)

@@ -41,7 +41,6 @@ from simulator.mutants import (
     pages,
     races,
     release,
-    release_eviction,
     rows,
     sequential,
     turns,
@@ -63,7 +62,6 @@ MAX_EVENTS = 400_000
 #: Lines of the trace in the report of a failure.
 REPORT_LINES = 60
 #: Events that only one consistency model has.
-RELEASE_ONLY = frozenset({"upgrade", "claim", "receive"})
 BOUNDED_ONLY = frozenset({"expire"})
 #: Events that occur only when memory is short.
 EVICTION_ONLY = frozenset({"evict", "retain"})
@@ -82,9 +80,9 @@ class Model(NamedTuple):
 
 
 MODELS = {
-    "sequential": Model(SimulatedCluster, Parts(), sequential.mutant, 3_000, RELEASE_ONLY | BOUNDED_ONLY),
-    "release": Model(ReleaseCluster, RELEASE_PARTS, release.mutant, 2_000, BOUNDED_ONLY),
-    "release_eviction": Model(ReleaseCluster, CRAMPED_PARTS, release_eviction.mutant, 2_000, BOUNDED_ONLY),
+    "sequential": Model(SimulatedCluster, Parts(), sequential.mutant, 3_000, BOUNDED_ONLY),
+    "release": Model(ReleaseCluster, RELEASE_PARTS, release.mutant, 2_000, frozenset(TRANSITIONS)),
+    "release_eviction": Model(ReleaseCluster, CRAMPED_PARTS, Mutants(), 2_000, frozenset(TRANSITIONS)),
     "races": Model(CheckedCluster, CHECKED_PARTS, races.mutant, 2_000, frozenset(TRANSITIONS)),
     "races_remote": Model(
         CheckedCluster, CHECKED_REMOTE_PARTS, races.remote_mutant, 2_000, frozenset(TRANSITIONS)
@@ -94,7 +92,7 @@ MODELS = {
         BOUNDED_PARTS,
         bounded.mutant,
         3_000,
-        RELEASE_ONLY | {"downgrade", "downgraded", "invalidate", "invalidated"},
+        {"downgrade", "downgraded", "invalidate", "invalidated"},
     ),
     "backup_batches": Model(
         BackupBatchCluster, BACKUP_BATCH_PARTS, backup_batches.mutant, 4_000, frozenset(TRANSITIONS)

@@ -23,19 +23,6 @@ payload between ``header`` and ``end``, a `Lower` until ``lowered``, and the clo
 ``crash n2``                               n2 crashes; its messages in flight may still arrive
 ``lose n2 n1 [count]``                     the last (default: all) messages on that link are lost
 ========================================  =========================================================
-
-Release consistency has more commands.  There is no memory: each page of a `SendDiff` counts as changed unless
-its node was told ``unchanged``.
-
-========================================  =========================================================
-``cluster ... log=2``                      the log keeps the last two intervals of a node
-``release n1 t5``                          n1 releases; ends with `Released`
-``acquire n1 t6 n0``                       n1 acquires what n0 has acquired and released; ends with `Acquired`
-``unchanged n1``                           the next `SendDiff` of n1 finds no changes
-``rehome n1 p0+2 w9``                      n1 requests the homes of pages
-``log n1``                                 show n1's time, and the write notices in its log
-``pages p0+2``                             show the states, homes and copysets
-========================================  =========================================================
 """
 
 from __future__ import annotations
@@ -44,8 +31,6 @@ from collections import Counter, deque
 from collections.abc import Callable
 from types import SimpleNamespace
 
-import numpy as np
-
 from dsm.base.limits import ADDRESS_LOW, HOLD_NS
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.errors import DSMError
@@ -53,19 +38,14 @@ from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import (
     Kind,
     Lower,
-    LowerRuns,
     Message,
-    Runs,
     Send,
-    SendDiff,
     SendPages,
-    SendPayload,
 )
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.prefetch.read_ahead import Guess
-from dsm.protocol.coherence.release.intervals import Log
-from simulator.trace import effect_text, message_text, runs_text, time_text
+from simulator.trace import effect_text, message_text
 
 REGION = 1
 
@@ -327,110 +307,3 @@ def replay(text: str, script: Script | None = None) -> str:
                 out.append("")
                 break
     return "\n".join(out).rstrip() + "\n"
-
-
-_NO_RUNS = np.empty((0, 2), np.int64)
-
-
-class ReleaseScript(Script):
-    """The same for release consistency."""
-
-    consistency = "release"
-
-    def __init__(self) -> None:
-        super().__init__()
-        #: Identity of a message with changed bytes -> the message and its pages.
-        self.diffs: dict[int, tuple[Message, Runs]] = {}
-        #: Nodes whose next diff finds no changes.
-        self.unchanged: set[int] = set()
-
-    def collect(self, engine: Engine) -> None:
-        """Record the effects of an engine, and answer those that need no worker."""
-        answered = True
-        while answered:
-            effects = list(engine.effects)
-            super().collect(engine)
-            answered = False
-            for effect in effects:
-                if isinstance(effect, LowerRuns):
-                    self.lowering[engine.node].append(effect.token)
-                elif isinstance(effect, SendPayload):
-                    self._send_diff(engine.node, effect.node, effect.message, effect.runs)
-                elif isinstance(effect, SendDiff):
-                    self._diff(engine, effect)
-                    answered = True
-
-    def _diff(self, engine: Engine, effect: SendDiff) -> None:
-        if engine.node in self.unchanged:
-            self.unchanged.discard(engine.node)
-            engine.diffed(effect.region, effect.request, _NO_RUNS, [], self.now)
-            return
-        low, high = int(effect.runs[0, 0]), int(effect.runs[-1].sum())
-        message = Message(int(Kind.DIFF), effect.region, low, high - low, effect.request, engine.node)
-        self._send_diff(engine.node, effect.node, message, effect.runs)
-        engine.diffed(effect.region, effect.request, effect.runs, [(effect.runs, None)], self.now)
-
-    def _send_diff(self, sender: int, receiver: int, message: Message, runs: Runs) -> None:
-        self.diffs[id(message)] = message, runs
-        self.put(sender, receiver, message)
-
-    def take(self, ends: tuple[int, int], message: Message) -> None:
-        """Deliver a message without pages."""
-        if message.kind != Kind.DIFF:
-            super().take(ends, message)
-            return
-        runs = self.diffs.pop(id(message))[1]
-        self.output.append(f"n{ends[1]} has all of {message_text(message)}, {runs_text(runs)}")
-        self.engines[ends[1]].diff_arrived(message, runs, runs, self.now)
-
-    # -- commands -----------------------------------------------------------------------------------
-
-    def do_cluster(self, words: list[str]) -> None:
-        kept = [word for word in words if word.startswith("log=")]
-        super().do_cluster([word for word in words if word not in kept])
-        for engine in self.engines:
-            for word in kept:
-                engine.fence.log = Log(int(word[4:]))
-
-    def do_release(self, words: list[str]) -> None:
-        self.engines[number_of(words[0], "n")].fence.release(number_of(words[1], "t"), self.now)
-
-    def do_acquire(self, words: list[str]) -> None:
-        engine, source = self.engines[number_of(words[0], "n")], self.engines[number_of(words[2], "n")]
-        fence, other = engine.fence, source.fence
-        fence.log.learn(other.log.since(fence.time, other.time))
-        fence.acquire(number_of(words[1], "t"), other.time, self.now)
-
-    def do_unchanged(self, words: list[str]) -> None:
-        self.unchanged.add(number_of(words[0], "n"))
-
-    def do_rehome(self, words: list[str]) -> None:
-        page, count = range_of(words[1])
-        self.engines[number_of(words[0], "n")].rehome(REGION, page, count, number_of(words[2], "w"), self.now)
-
-    def do_log(self, words: list[str]) -> None:
-        fence = self.engines[number_of(words[0], "n")].fence
-        self.output.append(f"time {time_text(fence.time)}")
-        for engine in self.engines:
-            known = fence.log.known(engine.node)
-            for interval in fence.log.since((), (0,) * engine.node + (known,)):
-                pages = runs_text(interval.pages[REGION])
-                self.output.append(f"interval {interval.number} of n{interval.node}: {pages}")
-
-    def do_pages(self, words: list[str]) -> None:
-        first, count = range_of(words[0])
-        for page in range(first, first + count):
-            regions = [(engine, engine.fence.regions[REGION]) for engine in self.living()]
-            states = " ".join(
-                f"n{e.node} {State(e.regions[REGION].table.state[page]).name}" for e, _ in regions
-            )
-            homes = [
-                (e.node, region.table.copysets.of(page))
-                for e, region in regions
-                if region.placement.is_mine(page)
-            ]
-            shown = "no home"
-            for home, copyset in homes:
-                copies = ",".join(f"n{n}" for n in range(64) if copyset >> n & 1)
-                shown = f"home n{home}, copies {copies or 'none'}"
-            self.output.append(f"p{page}: {states}; {shown}")

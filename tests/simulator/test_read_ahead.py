@@ -38,7 +38,7 @@ def test_strided_and_dense_programs(model):
 
 @pytest.mark.parametrize(
     "model",
-    ["sequential", "release", "bounded", "backup_batches", "bounded_backup_batches", "plans"],
+    ["sequential", "bounded", "backup_batches", "bounded_backup_batches", "plans"],
 )
 def test_arbitrary_guesses(model, monkeypatch):
     random = Random()

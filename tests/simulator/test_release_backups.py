@@ -6,23 +6,11 @@ from random import Random
 import pytest
 
 from simulator import report, run_seed
-from simulator.failures import AlwaysFaults
-from simulator.mutants.release import LaggingBackups, Rehoming
+from simulator.mutants.release import CrashesWhileSaving, DeathsInQuickSuccession, LaggingBackups, Rehoming
 from simulator.release.cluster import RELEASE_PARTS, BackedShape
 
 
-class DeathsInQuickSuccession(AlwaysFaults):
-    """A second node dies during the recovery from the first death.  With one replica, pages may be lost."""
-
-    def plan(self, cluster):
-        mortal = cluster.membership.survivors()[1:]
-        when = self.random.randrange(2_000_000)
-        for node in self.random.sample(mortal, min(2, len(mortal))):
-            cluster.world.after(when, node.crash)
-            when += self.random.randrange(2 * cluster.membership.notice)
-
-
-@pytest.mark.parametrize("faults", [LaggingBackups, DeathsInQuickSuccession])
+@pytest.mark.parametrize("faults", [CrashesWhileSaving, LaggingBackups, DeathsInQuickSuccession])
 def test_no_read_misses_a_released_write(faults):
     parts = replace(RELEASE_PARTS, shape=BackedShape, style=Rehoming, faults=faults)
     outcomes = [run_seed(seed, model="release", parts=parts) for seed in range(12)]

@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from dsm.protocol.coherence.release.home import Home
+from dsm.protocol.wire.updates import UpdateKind
 from helpers.matrix import EVERYTHING, repeats
 from simulator import report, rows_not_taken, run_seed
 from simulator.bounded import BoundedCluster, BoundedTruth
 from simulator.mutants.release import Locking
-from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
+from simulator.release.cluster import RELEASE_PARTS
+from simulator.release.frames import UpdatingNode
 from simulator.release.lending import LendingNode
 from simulator.script import Script, replay
 
@@ -112,34 +113,17 @@ def test_seeds_and_traces_use_every_row_of_the_transition_table():
     pytest.fail(f"not used: {rows_not_taken(coverage)}")
 
 
-def test_release_programs_use_every_mechanism():
-    coverage = {}
-    lengths = set()
-    for seed in range(20):
-        cluster = ReleaseCluster(seed)
-        cluster.run_random(1500, 100_000)
-        coverage |= cluster.coverage
-        for truth in cluster.truths.values():
-            lengths |= {len(writes) > 1 for writes in truth.history.values()}
-    assert lengths == {False, True}
-    events = {event for event, _ in coverage}
-    assert events >= {"upgrade", "claim", "receive", "downgrade", "invalidate", "ask-ahead", "abandon"}
-
-
-def test_homes_move_and_logs_are_trimmed(monkeypatch):
-    moved, trimmed = [], []
-    transfer = Home._transfer_home
-    monkeypatch.setattr(Home, "_transfer_home", lambda *it: (moved.append(it), transfer(*it)))
-    for seed in range(20):
-        cluster = ReleaseCluster(seed)
-        for node in cluster.nodes:
-            skip = node.engine.fence.log.skip
-            node.engine.fence.log.skip = lambda time, skip=skip: (trimmed.append(time), skip(time))
-        cluster.run_random(1500, 100_000)
-        if not EVERYTHING and min(len(moved), len(trimmed)) > 20:
+def test_release_programs_use_every_message_of_the_update_protocol(monkeypatch):
+    kinds, arrived = set(), UpdatingNode._update_arrived
+    monkeypatch.setattr(
+        UpdatingNode, "_update_arrived", lambda *it: (kinds.add(it[2].header[4]), arrived(*it))
+    )
+    missing = set(UpdateKind) - {UpdateKind.PING, UpdateKind.PONG}  # these belong to counted rounds
+    for seed in range(300):
+        check([seed], faults="all", **RELEASE)
+        if missing <= kinds:
             break
-    assert len(moved) > 20
-    assert len(trimmed) > 20
+    assert not missing - kinds
 
 
 def test_bounded_programs_read_old_values_and_copies_expire():

@@ -2,7 +2,6 @@
 
 import pytest
 
-from dsm.protocol.coherence.release.home import Home
 from helpers.scale import compare
 from simulator.runner import WIDE, report, run_seed
 
@@ -12,11 +11,6 @@ def test_the_rules_hold_with_high_node_numbers(model):
     for seed in range(3):
         outcome = run_seed(seed, model=f"wide_{model}", min_events=500)
         assert outcome.ok, report(outcome)
-
-
-def test_a_home_that_moves_without_its_high_holders_is_detected(monkeypatch):
-    monkeypatch.setattr(Home, "add_holders", lambda home, message: None)
-    assert not all(run_seed(seed, model="wide_release", min_events=500).ok for seed in range(40))
 
 
 @pytest.mark.parametrize("consistency", ["sequential", "release"])

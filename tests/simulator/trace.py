@@ -10,7 +10,6 @@ from enum import IntEnum
 
 from dsm.protocol.coherence.messages import (
     Acquired,
-    Apply,
     Discard,
     Effect,
     Fill,
@@ -24,10 +23,7 @@ from dsm.protocol.coherence.messages import (
     Released,
     Runs,
     Send,
-    SendDiff,
     SendPages,
-    SendPayload,
-    Twin,
     Wake,
 )
 
@@ -75,7 +71,6 @@ class What(IntEnum):
     MENDED = 36
     STOPPED = 37
     AGE = 38
-    DIFF = 39
     FENCE = 40
     STORE_IN = 41
     STORE_OUT = 42
@@ -119,7 +114,6 @@ _TEXT = {
     What.MENDED: "the link from n{a} to n{b} works again",
     What.STOPPED: "{more}",
     What.AGE: "ages, time {a}",
-    What.DIFF: "has received {more} from n{a}",
     What.FENCE: "{more}",
     What.STORE_IN: "receives on connection {a}: {more}",
     What.STORE_OUT: "sends on connection {a}: {more}",
@@ -163,17 +157,6 @@ def effect_text(effect: object) -> str:
             return f"Discard r{region} {pages(page, count)}"
         case LowerRuns(region, runs, level, token):
             return f"LowerRuns r{region} {runs_text(runs)} to {level_name(level)}, token {token}"
-        case Twin(region, page, count):
-            return f"Twin r{region} {pages(page, count)}"
-        case SendDiff(node, region, runs, request, keep):
-            tail = ", keep" if keep else ""
-            return f"Diff to n{node}: r{region} {runs_text(runs)} #{request}{tail}"
-        case Apply(region, runs):
-            return f"Apply r{region} {runs_text(runs)}"
-        case SendPayload(node, message, None):
-            return f"Payload to n{node}: {message_text(message)}"
-        case SendPayload(node, message, runs):
-            return f"Resend to n{node}: {message_text(message)}, {runs_text(runs)}"
         case Released(ticket, time):
             return f"Released ticket {ticket}, time {time_text(time)}"
         case Acquired(ticket):

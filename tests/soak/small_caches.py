@@ -10,7 +10,6 @@ from dsm.manager.coordinator import leases
 from dsm.manager.heaps import requests
 from dsm.manager.metadata import embedded
 from dsm.protocol.coherence.prefetch import planner
-from dsm.protocol.coherence.release.intervals import Log
 from dsm.protocol.memory import addresses
 from dsm.protocol.memory.lease_table import LeaseTable
 from dsm.worker.synchronization import barriers
@@ -22,5 +21,4 @@ leases._SAVED_ENDINGS = requests.CLEAN_UP_EACH = _ENTRIES
 addresses.QUARANTINED_REGIONS = planner._MEMORY_GRANTS = 8 * _ENTRIES
 embedded.UNPACKED_REGIONS = 3  # so that a round needs only a few arrays to reach an arena
 LeaseTable.__init__.__defaults__ = (_ENTRIES,)
-Log.__init__.__defaults__ = 4 * _ENTRIES, limits.LOG_RUNS
 gc.set_threshold(700, 2, 2)  # the same goes for garbage that waits for a full collection

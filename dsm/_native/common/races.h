@@ -11,28 +11,12 @@ struct dsm_change {
   uint64_t mask[64]; /* bit b % 64 of word b / 64 is set if byte b changed */
 };
 
-/* ---- finding changes (changes.c) ----
- *
- * These functions return the number of changes in `out`, which needs room for one per block.  Payloads must be valid.
- * manager/diffs/diff.h explains the other arguments. */
+/* ---- finding changes (changes.c) ---- */
 
-struct dsm_checked_region {
-  uint64_t frames, twins;
-  const uint8_t *twin_states;
-  const uint16_t *places; /* for each page (places.py) */
-  uint32_t page_shift;
-};
-
-uint64_t dsm_changes_in_diff(const struct dsm_checked_region *region, const uint8_t *payload, uint64_t length,
-                             struct dsm_change *out);
-/* Store a diff in those pages of the runs that have a twin, and in these twins.  List the unflushed changes that it
- * overwrites. */
-uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
-                                 const uint8_t *payload, uint64_t length, struct dsm_change *out);
 /* Store the bytes of `values` that `mask` names in a block and its twin.  `mask` keeps those that differed between the
  * two.  Returns whether there are any. */
 _Bool dsm_replace_block(uint64_t *frame, uint64_t *twin, const uint64_t *values, uint64_t *mask);
-/* List all bytes of a store's pieces, whose offsets ascend. */
+/* List all bytes of a store's pieces, whose offsets ascend.  Returns the number of changes, at most one per block. */
 struct dsm_piece;
 uint64_t dsm_changes_in_rows(const struct dsm_piece *pieces, uint64_t count, uint32_t places, struct dsm_change *out);
 /* Give changes the places of their pages. */

@@ -18,7 +18,7 @@
  *              the regions by address and by number (registry.c); errors that Python has yet to raise (poison.c); the
  *              program's signal handlers (signal_chain.c); spare buffers for system calls (bounce.c)
  *   manager    its maps of the files: struct dsm_control_block (manager.c) and struct dsm_tables (tables.c);
- *              twins (twin.c)
+ *              twins (updates/copies.c)
  *
  * To ask for something, a thread posts a question in a slot of its worker's control block and increments the doorbell.
  * The manager answers in the slot.  To grant access to a page, the manager raises the page's wanted level and answers;
@@ -117,7 +117,7 @@ SIGNAL_SAFE static inline uint64_t dsm_next_exceeding(const _Atomic uint8_t *zon
   return end;
 }
 
-/* The gate comes next.  Pages of a closed section count as DSM_NONE, whatever their wanted level (ordering rule 68). */
+/* The gate comes next.  Pages of a closed section count as DSM_NONE, whatever their wanted level (ordering rule 56). */
 struct dsm_gate {
   _Atomic uint64_t unclaimed;  /* bytes that have moved, and that a profile has yet to charge to a line */
   _Atomic uint8_t order;       /* a section has 1 << (order - 1) pages; 0: all sections are open */
@@ -283,7 +283,7 @@ struct dsm_cell {
 
 struct dsm_node_control_block {
   _Atomic uint32_t replicated;            /* the cluster has replicas */
-  _Atomic uint32_t has_vector_times;      /* some region is home-based, or checked for races */
+  _Atomic uint32_t has_vector_times;      /* some region is checked for races */
   _Atomic uint32_t has_peers;             /* this node has had a link to another one */
   _Atomic uint64_t room;                  /* bytes that a gated node has recently had free (allowance.c) */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */

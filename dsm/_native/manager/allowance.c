@@ -2,7 +2,7 @@
  *
  * Before each wait, Python sets the allowance to its budget's free memory.  C takes the full size of each section that
  * it opens, and lists the section.  After the wait, Python charges the listed sections to the budget before it does
- * anything else.  The two never run at the same time, so they cannot spend the same memory (ordering rule 68).
+ * anything else.  The two never run at the same time, so they cannot spend the same memory (ordering rule 56).
  */
 #include "manager/allowance.h"
 #include "manager/member.h"

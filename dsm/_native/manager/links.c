@@ -1,7 +1,7 @@
 /* The sockets to other nodes: one queue of output for each, and a buffer in which its input is split into messages.
  *
  * Python and the fast paths append to the same queue, so messages leave in the order in which they were sent (ordering
- * rule 31).  A part of the queue either holds copies of messages or refers to memory, such as frames.  Python keeps
+ * rule 24).  A part of the queue either holds copies of messages or refers to memory, such as frames.  Python keeps
  * that memory alive if it queued the part, and otherwise as long as the link is blocked: the wait always flushes before
  * it returns.
  *

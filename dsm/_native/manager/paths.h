@@ -82,7 +82,7 @@ bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
  * returns.  If sending fails, Python loses the
  * link.  If there is no link, the wait returns, and Python opens one unless the node is dead. */
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload);
-/* The same, but without a copy of the payload, which must be frames (ordering rule 11). */
+/* The same, but without a copy of the payload, which must be frames (ordering rule 6). */
 void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
                           struct dsm_extent frames);
 /* Keep the wait from sleeping before another pass. */

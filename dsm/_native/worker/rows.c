@@ -70,7 +70,7 @@ static void cut(struct batch *batch) {
 /* ---- asking the manager ---- */
 
 /* `w[rows] -= f(w[rows])` loads its rows twice.  In a `release` region, the first answer is still valid if the node has
- * neither acquired nor written anything since it asked (ordering rule 84). */
+ * neither acquired nor written anything since it asked (ordering rule 72). */
 static bool is_repeated(const struct batch *batch, struct dsm_row_area *area) {
   const struct dsm_row_load load = {batch->region->number, batch->posted, load_ordered(&dsm_worker.node->write_events)};
   bool is_load = batch->call->is_remote && !batch->call->writes;
@@ -133,7 +133,7 @@ static uint32_t ask_manager(struct batch *batch) {
   uint32_t status = is_attached(batch) ? await_answer(batch, &dsm_worker.control_block->rows) : DSM_STATUS_CLOSED;
   if (!status) take_answer(batch, &dsm_worker.control_block->rows);
   if (!is_attached(batch)) {                                     /* a stop has replaced the control block with zeros */
-    struct timespec rest = dsm_timespec(batch->call->expiry_ns); /* ordering rule 85 */
+    struct timespec rest = dsm_timespec(batch->call->expiry_ns); /* ordering rule 73 */
     while (nanosleep(&rest, &rest) && errno == EINTR) continue;
     if (!status) status = DSM_STATUS_CLOSED;
   }

@@ -31,8 +31,7 @@ from dsm.protocol.coherence.engine import AnyRegion
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import UNKNOWN
 from dsm.protocol.coherence.page_table.states import State
-from dsm.protocol.coherence.release.region import ReleaseRegion
-from dsm.protocol.coherence.release.runs import runs_of
+from dsm.protocol.coherence.runs import runs_of
 from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.wire import control, files
 from dsm.protocol.wire.files import FileAnswer, Stripe
@@ -135,9 +134,7 @@ class FileRequests:
             current |= states == int(State.SHARED)
         if frames.sheddings:
             current &= ~frames.is_shed[page:end]
-        if isinstance(region, ReleaseRegion):
-            current &= region.placement.mine(np.arange(page, end)) & (not region.placement.phase)
-        elif isinstance(region, UpdateRegion):
+        if isinstance(region, UpdateRegion):
             current &= not region.withholds_requests
         return current
 

@@ -39,7 +39,7 @@ def install_arrays(
     rows = RowDriver(core, pages, release, residency)
 
     def finish_rows(worker: int) -> float:
-        """Delay the report of a worker's death until its batch has ended (ordering rules 85 and 86)."""
+        """Delay the report of a worker's death until its batch has ended (ordering rules 73 and 74)."""
         if rows.abandon(worker):
             return 0
         pages.remove_worker(worker)  # the batch must not wait for the worker's acknowledgements or pins

@@ -114,8 +114,8 @@ class RowDriver:
         self.service.advance()
 
     def _schedule(self) -> None:
-        if self.service.waiting and self._pages.updates.is_behind:
-            self._pages.updates.watch()
+        if self.service.waiting and (self._pages.updates.is_behind or self._pages.engine.dead):
+            self._pages.updates.watch()  # rounds and resets end in C
         if self.service.waiting and self.service.can_advance:
             self._core.loop.call_later(0, self.service.advance)
 
@@ -157,7 +157,7 @@ class RowDriver:
         lib.dsm_pieces_unpack(*_native(pieces), ffi.from_buffer(batch.data), ffi.from_buffer(packed))
 
     def has_memory(self, region: int, pieces: Pieces) -> Flags | bool:
-        """Return which pieces are in open sections, or need no new memory (ordering rule 68)."""
+        """Return which pieces are in open sections, or need no new memory (ordering rule 56)."""
         frames = self._pages.frames[region]
         if frames.failed or not self._pages.gate:
             return not frames.failed

@@ -357,8 +357,6 @@ class Coordinator:
             )
         is_checked = self._members.checks_races and options.consistency == "release"
         may_pack = is_packable(options) and not is_checked
-        if options.replicas or options.consistency != "release":
-            options = replace(options, has_subscribers=False)
         region, created = self._store.create_region(options, self._store.nodes(), ready, address, may_pack)
         if not created:
             self._when_ready(region, answer)

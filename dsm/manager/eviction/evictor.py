@@ -16,7 +16,7 @@ from dsm.manager.eviction.pressure import Pressure
 from dsm.manager.eviction.sections import RegionSections
 from dsm.manager.pages.driver import PageDriver
 from dsm.protocol.coherence.messages import Evicted
-from dsm.protocol.coherence.release.runs import runs_of
+from dsm.protocol.coherence.runs import runs_of
 from dsm.protocol.memory.eviction_policy import Budget, EvictionCost, SectionBatch, SectionKey
 
 
@@ -126,8 +126,7 @@ class Evictor:
         return sections.frames.may_leave_disk(key[1] * sections.pages)
 
     def close(self, batch: SectionBatch) -> None:
-        """Unmap sections from all workers (ordering rule 68)."""
-        self._pages.twins.trim()
+        """Unmap sections from all workers (ordering rule 56)."""
         for region, index in batch.keys:
             self.gated[region].tables.set_section(index, False)
         runs = self._runs(batch.keys)
@@ -136,7 +135,7 @@ class Evictor:
             self._pages.unmap(region, np.array(rows, np.int64), done)
 
     def evict(self, batch: SectionBatch, is_urgent: bool) -> None:
-        """Drop, flush or offer the pages of closed sections, and free their frames."""
+        """Drop or offer the pages of closed sections, and free their frames."""
         self._pages.poll_applied()
         if batch.cost != EvictionCost.SOLE:
             self._drop(batch)
@@ -162,7 +161,7 @@ class Evictor:
         for region, page, count in runs:
             ticket = next(self._tickets)
             self._evicting[ticket] = region, done
-            self._pages.engine.evict(region, page, count, True, ticket, time.monotonic_ns())
+            self._pages.engine.evict(region, page, count, ticket, time.monotonic_ns())
             self._pages.perform()
 
     def _evicted(self, ticket: int) -> None:

@@ -1,6 +1,6 @@
 """Moves the last copies of pages from this node to nodes with free memory.
 
-An offer only asks the other node to make room, and then to fetch the pages as their new owner or home.  So
+An offer only asks the other node to make room, and then to fetch the pages as their new owner.  So
 the coherence protocol moves them, and a late or lost offer cannot harm any data.
 """
 
@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dsm.base.limits import BULK_WINDOW_BYTES
 from dsm.errors import WireError
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.link import Link
@@ -63,8 +62,6 @@ class PageOffers:
         self._paused: dict[tuple[int, bool], float] = {}
         #: The nodes that believe this one to be above its limit.
         self._warned: set[int] = set()
-        #: The nodes that know that this one can run short of memory, and therefore send diffs in batches.
-        self._informed: set[int] = set()
         self._handlers: dict[int, Callable[[int, Fields, memoryview], None]] = {
             RoomKind.OFFER: self._offered,
             RoomKind.TAKEN: self._answered,
@@ -179,10 +176,6 @@ class PageOffers:
 
     def warn_if_above(self, limit: int) -> None:
         """Tell other nodes when to stop and resume writing, because diffs and backups cannot be refused."""
-        if self._pages.gate:
-            for node in (self._pages.links.keys() & self._pages.engine.nodes) - self._informed:
-                self._informed.add(node)
-                self._send(node, RoomKind.OVERFULL, 0, node in self._warned)
         if self._budget.used > limit:
             for node in (self._pages.links.keys() & self._pages.engine.nodes) - self._warned:
                 self._warned.add(node)
@@ -192,5 +185,4 @@ class PageOffers:
                 self._send(self._warned.pop(), RoomKind.OVERFULL, 0, 0)
 
     def _overfull(self, node: int, fields: Fields, _payload: memoryview) -> None:
-        self._pages.engine.fence.limit_diffs(BULK_WINDOW_BYTES)
         self._budget.overfull = self._budget.overfull & ~(1 << node) | bool(fields[12]) << node

@@ -23,7 +23,7 @@ from dsm.manager.eviction.memory_limit import MemoryLimit
 from dsm.manager.eviction.sections import RegionSections
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.waiters import SLOT_BITS
-from dsm.protocol.coherence.messages import Apply, Discard, Fill, Raise, ReadFrames, SendDiff, SendPages, Twin
+from dsm.protocol.coherence.messages import Discard, Fill, Raise, ReadFrames, SendPages
 from dsm.protocol.memory.eviction_policy import Demand, FaultCycles, SectionKey
 from dsm.system.capacity import find_capacity
 from dsm.system.loop import CallLater
@@ -84,18 +84,17 @@ class ResidencyDriver:
         self._cycles = FaultCycles()
         #: Sections that were not open when the manager used their frames.
         self._stale: set[SectionKey] = set()
-        self._is_scheduled = self._is_ticking = self._is_paused = False
+        self._is_scheduled = self._is_ticking = False
         #: Number of ticks for which other nodes have been above their limits.
         self._overfull_ticks = 0
         self._observers: dict[type, Callable[[Any], None]] = {
-            **dict.fromkeys((Raise, Fill, Discard, Twin), self._saw_range),
-            **dict.fromkeys((Apply, SendDiff, ReadFrames), self._saw_runs),
+            **dict.fromkeys((Raise, Fill, Discard), self._saw_range),
+            ReadFrames: self._saw_runs,
             SendPages: lambda effect: self._saw_range(effect.message),  # reading a hole allocates it
         }
         pages.events.on_added.subscribe(partial(self._region_changed, exists=True))
         pages.events.on_dropping.subscribe(partial(self._region_changed, exists=False))
         pages.engine.limit_memory(self._has_room, self._gated)
-        pages.engine.fence.limit_diffs(self.memory_limit.limit // 8)
         pages.limit_backup_batches(self.memory_limit.limit)
         self.memory_limit.on_change.subscribe(self._resize)
         self._resize()
@@ -180,7 +179,7 @@ class ResidencyDriver:
     # -- the fast paths ----------------------------------------------------------------------------------
 
     def renew_allowance(self) -> None:
-        """Let C use the free memory in the next wait (ordering rule 68)."""
+        """Let C use the free memory in the next wait (ordering rule 56)."""
         if not self._gated:
             return
         budget, new_twins = self._budget, self._counts.twin_bytes - self._twin_bytes
@@ -333,12 +332,12 @@ class ResidencyDriver:
 
     def _saw(self, region: int, keys: list[SectionKey]) -> None:
         self._stale.update(key for key in keys if key not in self._budget.opened)
-        if self._stale or self._pages.twins.get(region):
+        if self._stale:
             self._schedule()
 
     def _overhead(self) -> int:
         pages = self._pages
-        twins: int = pages.twins.resident_bytes + self._counts.twin_bytes
+        twins: int = self._counts.twin_bytes
         return twins + pages.backup_bytes + sum(link.unread for link in pages.links.values())
 
     # -- running the budget ------------------------------------------------------------------------------
@@ -363,19 +362,18 @@ class ResidencyDriver:
         self.evictor.offers.warn_if_above(self.memory_limit.limit)
         # Backups grow without any effect, so they are polled.
         if not self._is_ticking and (
-            budget.needs_ticks or self._is_paused or (is_gated and self._replicated)
+            budget.needs_ticks or (self._replicated and (is_gated or budget.overfull))
         ):
             self._is_ticking = True
             self._call_later(TICK_S, self._tick)
 
     def _pace_releases(self) -> None:
-        """Hold back large releases while another node is making room."""
+        """Hold back the backups of large releases while another node is making room."""
         if not self._budget.overfull:
             self._overfull_ticks = 0
-        is_paused = bool(self._budget.overfull) and self._overfull_ticks < _PAUSE_TICKS
-        if is_paused != self._is_paused:
-            self._is_paused = is_paused
-            self._pages.run(partial(self._pages.engine.fence.pause_rounds, is_paused))
+        if backups := self._pages.backup_batches.updates:
+            is_held = bool(self._replicated and self._budget.overfull) and self._overfull_ticks < _PAUSE_TICKS
+            self._pages.run(partial(backups.hold, is_held))
 
     def _tick(self) -> None:
         self._overfull_ticks += 1

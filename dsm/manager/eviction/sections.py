@@ -6,7 +6,6 @@ import contextlib
 import re
 import time
 from collections.abc import Iterator
-from typing import cast
 
 import numpy as np
 
@@ -16,8 +15,7 @@ from dsm.manager.storage.huge_pages import can_collapse
 from dsm.protocol.coherence.engine import AnyRegion
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import PENDING, State
-from dsm.protocol.coherence.release.region import ReleaseRegion
-from dsm.protocol.coherence.release.runs import runs_of
+from dsm.protocol.coherence.runs import runs_of
 from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.memory.eviction_policy import EvictionCost, SectionKey
 
@@ -92,14 +90,11 @@ class RegionSections:
 
     def awaited(self) -> list[tuple[int, int]]:
         """Return the ranges for which a fault, prefetch, pin or rehoming is waiting."""
-        runs = self.region.requester.awaited_runs()
-        if isinstance(self.region, ReleaseRegion):
-            runs += [(each.page, each.count) for each in self.region.requester.rehomings.active]
-        return runs
+        return self.region.requester.awaited_runs()
 
     def twin_bytes(self, page: int, count: int) -> int:
         """Estimate how much memory the twins need if these pages become writable."""
-        if not isinstance(self.region, UpdateRegion | ReleaseRegion):
+        if not isinstance(self.region, UpdateRegion):
             return 0
         states = self.region.table.states[page : page + count]  # those yet to arrive may be shared too
         return int(np.count_nonzero(states != State.EXCLUSIVE)) * self.frames.page_size
@@ -109,15 +104,10 @@ class RegionSections:
         if self.frames.region.options.replicas:
             return -1
         region = self.region
-        if isinstance(region, UpdateRegion):
-            return sum(1 << node for node in region.receivers(page))
-        return 1 << region.placement.directory(page) if isinstance(region, ReleaseRegion) else 0
+        return sum(1 << node for node in region.receivers(page)) if isinstance(region, UpdateRegion) else 0
 
     def _has_twins(self, page: int, count: int) -> bool:
-        if isinstance(region := self.region, UpdateRegion):
-            return region.has_twins(page, count)
-        twins = self._driver.twins.get(self.number)
-        return twins is not None and twins.has_any(page, count)
+        return isinstance(region := self.region, UpdateRegion) and region.has_twins(page, count)
 
     def set_gate(self, is_on: bool) -> None:
         """Make faults in closed sections wait for the budget, or let all pass."""
@@ -151,8 +141,8 @@ class RegionSections:
         frames, size = self.frames, self.frames.page_size
         page, count = self.run(index)
         states = bytes(self.region.table.state[page : page + count]).replace(_DORMANT, bytes([_SHARED]))
-        if self.number in self._driver.engine.fence.checked:  # its only copies can be read-only
-            is_private = cast(UpdateRegion, self.region).private(slice(page, page + count))
+        if isinstance(region := self.region, UpdateRegion) and region.tracks_changes:
+            is_private = region.private(slice(page, page + count))  # such a page can be read-only
             states = np.where(is_private, np.uint8(State.EXCLUSIVE), np.frombuffer(states, "u1")).tobytes()
         valid = (count - states.count(_INVALID)) * size
         if frames.sheddings:
@@ -210,7 +200,7 @@ class RegionSections:
                 self._split(*self.run(index))
 
     def _detach_sends(self, page: int, count: int) -> None:
-        """End all sends that refer to some frames (ordering rule 11)."""
+        """End all sends that refer to some frames (ordering rule 6)."""
         frames = self.frames
         for link in self._driver.links.values():
             if link.sending:

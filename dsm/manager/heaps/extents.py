@@ -116,7 +116,7 @@ class HeapExtents:
             home=self._node,
             use="extent",
             heap=options.name,
-            has_subscribers=settings.update_protocol,
+            keeps_homes=options.consistency == "release" and not settings.moves_homes,
         )
         try:
             self._check_room(nbytes)

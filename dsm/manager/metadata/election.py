@@ -3,7 +3,7 @@
 The coordinator is the member with the lowest number.  A node that has lost its links to all lower members is
 a *candidate*, and becomes the coordinator by removing them from the head in etcd.  That compare-and-swap
 alone keeps two coordinators from acting.  The rest of this module makes the larger side of a partition win
-(ordering rule 45):
+(ordering rule 36):
 
 * After each loss, the coordinator or candidate canvasses its peers.  A node supports only the lowest member
   that it can reach.  With half of the members, the canvasser acts immediately.
@@ -226,7 +226,7 @@ class Election:
                 self._send(EtcdRequest("", {}), self._claim)
 
     def _has_mandate(self) -> bool:
-        """Return whether this node may expel the members that it has lost (ordering rule 45)."""
+        """Return whether this node may expel the members that it has lost (ordering rule 36)."""
         side = len(self._supporters)
         if self._missing <= self.left or 2 * side >= len(self._members - self.left):
             return True

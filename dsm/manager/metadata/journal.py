@@ -1,7 +1,7 @@
 """Writes the coordinator's changes to etcd in order, and holds back its output until etcd has them.
 
 One key, the *head*, lists the members; the first of them is the coordinator.  Every transaction replaces the
-head, on condition that it still has the value that the writer left there (ordering rule 44).  So a deposed
+head, on condition that it still has the value that the writer left there (ordering rule 35).  So a deposed
 coordinator cannot write, and a transaction whose answer was lost can be sent again.
 
 All changes since the previous write form a batch, which takes effect as a whole.  A batch that exceeds etcd's
@@ -130,7 +130,7 @@ class EtcdJournal:
             self._soon(self._begin_batch)
 
     def when_durable(self, then: Callable[[], None]) -> None:
-        """Call `then` once etcd has all changes so far, and after earlier callbacks (ordering rule 43)."""
+        """Call `then` once etcd has all changes so far, and after earlier callbacks (ordering rule 34)."""
         if self._held or self._durable < self.version:
             self._held.append((self.version, then))
         else:

@@ -48,7 +48,6 @@ from dsm.manager.storage.backup_pages import BackupPages
 from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.source_file import SourceReader
 from dsm.manager.storage.spill_maps import SpillDisk
-from dsm.manager.storage.twins import NodeTwins
 from dsm.protocol.coherence.base import NodeQueries
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import (
@@ -58,6 +57,7 @@ from dsm.protocol.coherence.messages import (
     Fill,
     Kind,
     Lower,
+    LowerRuns,
     Message,
     Raise,
     Runs,
@@ -75,7 +75,7 @@ from dsm.system.log import logger
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
-_DATA, _DIFF = int(Kind.DATA), int(Kind.DIFF)
+_DATA = int(Kind.DATA)
 
 #: Pause between freeing two parts of a large region, so that the loop can do other work.
 _FREE_PAUSE_NS = 1_000_000
@@ -137,7 +137,6 @@ class PageDriver:
         self.replicator = replicator
         #: Number of worker events and coherence messages that no fast path has handled.
         self.python_events = 0
-        self.twins = NodeTwins()
         #: Callbacks that are due once the effects have been performed.
         self._due: list[Callable[[], None]] = []
         self.access = WorkerAccess(control_block, self._lowered)
@@ -145,12 +144,10 @@ class PageDriver:
         #: The directory of ``--spill``; None if frames and backups are in memory.
         self.spill = core.settings.spill_directory
         self._disk = SpillDisk(self.spill) if self.spill else None
-        self.backups = BackupPages(self.frames, self._disk)
+        self.backups = BackupPages(self.frames, self._disk) if self._disk else None
         self._backup_batch_bytes = _MAX_BACKUP_BATCH_BYTES
-        new_contents = self.backups.backup_store_contents if self._disk else None
+        new_contents = self.backups.backup_store_contents if self.backups else None
         self._call_later, self._shut_down = core.loop.call_later, core.members.shut_down
-        self.backup_batches = BackupBatchService(self.engine, replicator, self.run, self.soon, new_contents)
-        self._unreported = self.backup_batches.recovery.awaited
         #: Epoch of the cluster, which goes into every header.
         self.epoch = 0
         self.links = links
@@ -160,8 +157,10 @@ class PageDriver:
         self._payloads = Payloads(self.engine, self.frames)
         self.fast = FastPages(self.engine, self.access, links, self.perform, core.paths)
         self.updates = self.engine.updates = start_updates(
-            self.engine.node, core.paths, self.frames, self.access, self._observe_frames
+            self.engine.node, core.paths, self.frames, self.access, self._prepare_frames
         )
+        self.backup_batches = BackupBatchService(self.engine, replicator, self.run, self.soon, new_contents)
+        self._unreported = self.backup_batches.recovery.awaited
         self._reclaimer = Reclaimer(self.engine, self.frames)
         #: What to do once the workers have lost access to a destroyed region or to closed sections, by a
         #: negative token.
@@ -179,6 +178,7 @@ class PageDriver:
             Send: self._send,
             SendPages: self._send_pages,
             Lower: self._lower,
+            LowerRuns: self._lower_runs,
             Fill: self._fill,
             Raise: self._raise,
             SetExpiry: self._set_expiry,
@@ -199,9 +199,17 @@ class PageDriver:
         """Put a new epoch into all later messages."""
         self.epoch = epoch
 
-    def _observe_frames(self, fill: Fill) -> None:
+    def _prepare_frames(self, frames: Frames, page: int, count: int, is_untouched: bool) -> None:
+        """Fill frames that no node has, or get others ready for the update protocol."""
+        number = frames.region.region
+        if is_untouched:
+            frames.fill(page, count)
+            for first, contents in self.backup_batches.backup_stores.stored(number, page, count):
+                frames.write(first, memoryview(contents))
+        else:
+            frames.view(page, count)  # restores shed frames, and reserves space on disk
         if self.gate:
-            self.gate.observe([fill])
+            self.gate.observe([Fill(number, page, count)])
             self.updates.interrupt()
 
     def set_gate(self, gate: MemoryGate | None) -> None:
@@ -242,9 +250,7 @@ class PageDriver:
         if region.region not in self.frames:
             try:
                 resources.check_region(region, self.engine.node)
-                # The twins of the home-based protocol cannot follow their frames to another file.
-                may_use_memory = not region.options.is_home_based
-                frames = self.frames[region.region] = Frames(region, self._disk, may_use_memory)
+                frames = self.frames[region.region] = Frames(region, self._disk)
                 try:
                     self.access.add_region(frames)
                     self.engine.add_region(region)
@@ -281,9 +287,9 @@ class PageDriver:
         self.fast.drop_region(number)
         self.engine.drop_region(number)
         self.perform()
-        self.twins.drop_region(number)
         self.events.on_dropped(number)
-        self.backups.drop_region(number)
+        if self.backups:
+            self.backups.drop_region(number)
 
         def free() -> None:
             logger.info("region %d was destroyed", number)
@@ -342,7 +348,8 @@ class PageDriver:
 
     def claim(self, region: int, page: int, count: int) -> None:
         """Prefetch pages without waiting, and for writing unless they would need twins."""
-        write = not self.frames[region].region.options.is_home_based
+        found = self.engine.regions[region]
+        write = not (isinstance(found, UpdateRegion) and found.tracks_changes)
         self.engine.prefetch(region, page, count, write, NO_WAITER, time.monotonic_ns())
         self.perform()
 
@@ -369,11 +376,6 @@ class PageDriver:
         kind = message.kind
         if kind == _DATA:
             self._install(message, payload)
-            return
-        if kind == _DIFF:
-            frames = self.frames.get(message.region)
-            if frames is not None:
-                self._store_diff(message, payload, frames)
             return
         if kind in (_FETCH, _INVALIDATE):
             self.poll_applied()
@@ -402,31 +404,15 @@ class PageDriver:
     def pages(self, link: Link, fields: Fields) -> None:
         """Handle the header of a long page message, whose payload is still arriving."""
         message = self._checked(link, fields)
-        if message.kind == _DATA:
-            self._frames_of(message, fields[7])
-        elif message.kind != _DIFF:
-            raise WireError(
-                f"malformed message of kind {message.kind}: only pages and diffs may have a payload"
-            )
+        self._frames_of(message, fields[7])
         self._payloads.begin(link, message, fields[7])
 
     def received(self, link: Link, fields: Fields) -> None:
         """Handle a long page message whose payload is complete."""
         self.python_events += 1
-        message, diff = self._payloads.finish(link, fields[7])
-        frames = self.frames.get(message.region)
-        if frames is None:
-            return
-        if diff is None:
+        message = self._payloads.finish(link)
+        if frames := self.frames.get(message.region):
             self._installed(message, frames)
-        else:
-            self._store_diff(message, diff, frames)
-
-    def _store_diff(self, message: Message, payload: memoryview, frames: Frames) -> None:
-        """Report a complete diff to the engine; raise `WireError` if it is malformed."""
-        self.access.count_moved(message.region, len(payload), is_requested=False)
-        self.engine.diff_arrived(message, frames.named(payload), payload, time.monotonic_ns())
-        self.perform()
 
     def _installed(self, message: Message, frames: Frames) -> None:
         self.pages_in += message.count
@@ -493,11 +479,11 @@ class PageDriver:
             deadline = engine.deadline
             if deadline is not None and engine.hold.unapplied:
                 deadline = max(deadline, time.monotonic_ns() + _MAPPING_PAUSE_NS)
-        if self._reclaimer.has_work or self.backups.deleted:
-            self.backups.free_part()
-            if not any(link.sending for link in self.links.values()):  # ordering rule 11
+        has_shelves = self.backups is not None and self.backups.free_part()
+        if self._reclaimer.has_work or has_shelves:
+            if not any(link.sending for link in self.links.values()):  # ordering rule 6
                 self._reclaimer.free()
-            if self.backups.deleted or self._reclaimer.has_steps:
+            if has_shelves or self._reclaimer.has_steps:
                 soon = now + _FREE_PAUSE_NS
                 return soon if deadline is None else min(deadline, soon)
         return deadline
@@ -546,10 +532,6 @@ class PageDriver:
         message = effect.message
         frames = self.frames[message.region]
         frames.restore(message.page, message.count)
-        twins = self.twins.get(message.region)
-        if twins is not None and twins.has_any(message.page, message.count):  # ordering rule 8
-            self.send_data(effect.node, message, memoryview(twins.settled(message.page, message.count)))
-            return
         read = frames.copy if effect.live else frames.view
         self.send_data(effect.node, message, read(message.page, message.count))
 
@@ -569,6 +551,9 @@ class PageDriver:
 
     def _lower(self, effect: Lower) -> None:
         self.access.lower(effect.region, effect.page, effect.count, effect.level, effect.token)
+
+    def _lower_runs(self, effect: LowerRuns) -> None:
+        self.access.lower_runs(effect.region, effect.runs, effect.level, effect.token)
 
     def _lowered(self, token: int) -> None:
         if token < 0:
@@ -625,5 +610,5 @@ class PageDriver:
 
     @property
     def backup_bytes(self) -> int:
-        """The memory that shelves and backup stores occupy."""
-        return self.backups.resident_bytes + (0 if self._disk else self.backup_batches.backup_stores.nbytes)
+        """The memory that backup stores occupy."""
+        return self.backups.resident_bytes if self.backups else self.backup_batches.backup_stores.nbytes

@@ -85,7 +85,7 @@ class Reservations:
         region, native = self.region, self.native
         native.closed = self.has_range_calls() or (region.is_claiming and len(region.engine.nodes) <= 1)
         native.is_paused = region.requester.is_paused
-        busy = region.busy_ranges()  # ordering rule 50
+        busy = region.busy_ranges()  # ordering rule 41
         if busy != self._busy:
             self._change(lib.DSM_RESERVED_BUSY, self._busy - busy, busy)
             self._busy = busy
@@ -93,11 +93,11 @@ class Reservations:
             self.reserve_pins()
 
     def has_range_calls(self) -> bool:
-        """Return whether a prefetch or pin is in progress (ordering rule 51)."""
+        """Return whether a prefetch or pin is in progress (ordering rule 42)."""
         return bool(self.region.requester.bulks.active)
 
     def reserve_pins(self) -> None:
-        """Reserve the pinned pages (ordering rule 51)."""
+        """Reserve the pinned pages (ordering rule 42)."""
         old, new = ({(page, end - page) for page, end, _ in pins} for pins in (self._pins, self.region.pins))
         self._change(lib.DSM_RESERVED_PINNED, old - new, new if old - new else new - old)
         self._pins = self.region.pins.copy()
@@ -188,7 +188,7 @@ class Handover:
         engine.changed.clear()
 
     def reserve_held(self, now: int) -> None:
-        """Make C respect the engine's hold times (ordering rule 52).
+        """Make C respect the engine's hold times (ordering rule 43).
 
         C gets copies of them where possible, because a reservation would last until the engine runs again.
         """
@@ -214,7 +214,7 @@ class Handover:
         self._held = held - copied
 
     def exclude_dead(self) -> None:
-        """Keep all work that involves a dead node for the engine (ordering rule 53)."""
+        """Keep all work that involves a dead node for the engine (ordering rule 44)."""
         self.native.dead = sum(1 << node for node in self.engine.dead if node < INLINE_NODES)
 
     # -- advice ------------------------------------------------------------------------------------------
@@ -236,7 +236,7 @@ class Handover:
     # -- from C to the engine ----------------------------------------------------------------------------
 
     def take_back(self, now: int, adopt_payloads: Callable[[], None] | None = None) -> None:
-        """Bring the engine up to date (ordering rule 49).  The caller then performs the engine's effects.
+        """Bring the engine up to date (ordering rule 40).  The caller then performs the engine's effects.
 
         `adopt_payloads` runs when the engine knows C's requests, but has not changed them yet.
         """
@@ -259,7 +259,7 @@ class Handover:
         engine.run(partial(self._read_logs, now), now)
 
     def continue_numbers(self) -> None:
-        """Skip the request numbers and tokens that C has used (ordering rule 54)."""
+        """Skip the request numbers and tokens that C has used (ordering rule 45)."""
         engine, native = self.engine, self.native
         engine.last_request, engine.last_token = self._numbers = native.last_request, native.last_token
 

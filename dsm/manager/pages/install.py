@@ -7,11 +7,10 @@ from collections.abc import Callable
 from dsm._native import table_memory
 from dsm.base.types import RegionInfo
 from dsm.manager.core import Core
+from dsm.manager.pages.backups import connect_backup_batches
 from dsm.manager.pages.blockers import Blockers
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
-from dsm.manager.pages.release_backups import connect_home_recovery
-from dsm.manager.pages.sequential_backups import connect_backup_batches
 from dsm.manager.pages.tracing import TracedPageDriver
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.replication.replicator import Replicator
@@ -26,7 +25,6 @@ def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, Relea
     pages = (TracedPageDriver if core.is_tracing else PageDriver)(core, replicator)
     release = ReleaseDriver(pages)
     connect_backup_batches(pages)
-    connect_home_recovery(members, pages)
 
     def add_region(region: RegionInfo, done: Callable[[], None]) -> None:
         pages.add_region(region)
@@ -47,6 +45,7 @@ def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, Relea
     members.on_announcement(MetaKind.REGION_DROP, drop_region)
     members.on_epoch.subscribe(pages.set_epoch)
     members.on_epoch.subscribe(core.paths.set_epoch)
+    members.on_epoch.subscribe(lambda _: pages.engine.set_nodes(members.nodes))
     members.on_link_lost.subscribe(pages.link_lost)
     members.on_node_lost.subscribe(pages.node_lost)
     core.sessions.on_gone.subscribe(lambda session: pages.remove_worker(session.worker))

@@ -4,8 +4,7 @@ The payload goes straight from the socket into the frames of its pages.  If thes
 writes it to their file, which saves a fault per page.
 
 If some of the pages are invalidated in the meantime, the rest of the payload goes to scratch memory, and only
-the pages that are still wanted are copied from there to their frames (ordering rule 5).  A diff always goes
-to scratch memory first.
+the pages that are still wanted are copied from there to their frames (ordering rule 1).
 """
 
 from __future__ import annotations
@@ -17,9 +16,8 @@ import msgspec
 from dsm.manager.peers.link import Link
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.engine import Engine
-from dsm.protocol.coherence.messages import Kind, Message
+from dsm.protocol.coherence.messages import Message
 
-_DIFF = int(Kind.DIFF)
 #: The largest page whose trailing zeros are not sent (`DSM_FEW_BYTES`).
 _MAX_TRIMMED_BYTES = 16 << 10
 _ZEROS = bytes(_MAX_TRIMMED_BYTES)
@@ -68,9 +66,6 @@ class Payloads:
         self._frames = frames
         #: The incomplete payload on each link.
         self.arriving: dict[Link, _Payload] = {}
-        #: The last diff's scratch memory, kept for reuse because allocating takes longer than applying a
-        #: diff.
-        self._spare = bytearray()
 
     def begin(self, link: Link, message: Message, length: int) -> None:
         """Tell the link where the payload of `message` belongs."""
@@ -78,10 +73,6 @@ class Payloads:
         payload = self.arriving[link] = _Payload(message)
         if frames is None:
             link.sink(None)
-        elif message.kind == _DIFF:
-            payload.scratch = self._spare if len(self._spare) >= length else bytearray(length)
-            self._spare = bytearray()
-            link.sink(memoryview(payload.scratch)[:length])
         elif not frames.live and self._engine.accepts(message):
             payload.in_frames = True
             target = frames.view(message.page, message.count)
@@ -94,24 +85,13 @@ class Payloads:
         else:
             link.sink(None)
 
-    def finish(self, link: Link, length: int) -> tuple[Message, memoryview | None]:
-        """Complete a payload, and copy the pages that are still wanted from scratch memory to their frames.
-
-        Returns
-        -------
-        message
-            The message whose payload has arrived.
-        diff
-            The payload of a diff; None if the message carries pages or the region was destroyed.
-        """
+    def finish(self, link: Link) -> Message:
+        """Copy the pages that are still wanted from scratch memory to their frames; return the message."""
         payload = self.arriving.pop(link)
         message, scratch = payload.message, payload.scratch
         frames = self._frames.get(message.region)
         if frames is None or scratch is None:
-            return message, None
-        if message.kind == _DIFF:
-            self._spare = scratch
-            return message, memoryview(scratch)[:length]
+            return message
         size = frames.page_size
         for page, count in self._engine.wanted_runs(message):
             low = max((page - message.page) * size, payload.direct)
@@ -120,7 +100,7 @@ class Payloads:
                 frames.store(page, memoryview(scratch)[low:high])
             elif low < high:
                 frames.view(message.page, message.count)[low:high] = memoryview(scratch)[low:high]
-        return message, None
+        return message
 
     def divert(self) -> None:
         """Send the rest of each payload to scratch memory if some of its pages are no longer wanted."""

@@ -59,7 +59,7 @@ class Predictor:
             self._plans.report = ffi.NULL
 
     def stop(self) -> None:
-        """Wake the threads that are waiting for announced pages (ordering rule 80)."""
+        """Wake the threads that are waiting for announced pages (ordering rule 68)."""
         if self.native.announcement_count:
             lib.dsm_predictor_stop(self.native)
 

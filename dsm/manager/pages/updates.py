@@ -10,7 +10,6 @@ from dsm._native.paths import FastPaths
 from dsm.base.types import RegionInfo
 from dsm.manager.storage.access import WorkerAccess
 from dsm.manager.storage.frames import Frames
-from dsm.protocol.coherence.messages import Fill
 from dsm.protocol.coherence.updates.node import Updates
 
 #: Why a node shuts down if its `is_stale` is set.
@@ -18,30 +17,26 @@ STALE = (
     "another node died while its changes were on their way, so this node's copies of release arrays are out "
     "of date. Use replicas to survive that"
 )
-#: Reports frames that may get memory, to the memory limit.
-Observe = Callable[[Fill], None]
+#: ``prepare(frames, page, count, is_untouched)`` does the work of `dsm_prepare_frames`.
+Prepare = Callable[[Frames, int, int, bool], None]
 
 
 class _Context(NamedTuple):
     frames: Frames
-    observe: Observe
+    prepare: Prepare
 
 
 @ffi.def_extern(error=False)  # type: ignore[untyped-decorator]
 def dsm_prepare_frames(region: Any, page: int, count: int, is_untouched: bool) -> bool:
     """Fill untouched frames, or get others ready for use; return False if the region's source has failed."""
-    frames, observe = ffi.from_handle(region.context)
-    if is_untouched:
-        frames.fill(page, count)
-    else:
-        frames.view(page, count)  # restores shed frames, and reserves space on disk
-    observe(Fill(region.number, page, count))
+    frames, prepare = ffi.from_handle(region.context)
+    prepare(frames, page, count, is_untouched)
     region.has_failed = frames.failed
     return not frames.failed
 
 
 def start_updates(
-    node: int, paths: FastPaths, frames: Mapping[int, Frames], access: WorkerAccess, observe: Observe
+    node: int, paths: FastPaths, frames: Mapping[int, Frames], access: WorkerAccess, prepare: Prepare
 ) -> Updates:
     """Return the node's state of the update protocol, which the wait serves from now on."""
     links = paths.control_block.links
@@ -52,7 +47,7 @@ def start_updates(
 
     def bind(info: RegionInfo, native: Any) -> None:
         bound = frames[info.region]
-        native.context = bound.handle = ffi.new_handle(_Context(bound, observe))
+        native.context = bound.handle = ffi.new_handle(_Context(bound, prepare))
         native.frames = ffi.cast("uint8_t *", bound.address)
         native.tables = access.tables[info.region].native
 

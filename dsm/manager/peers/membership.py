@@ -230,7 +230,7 @@ class Membership(Messenger):
                 self.links[node].lose("the coordinator declared it dead")
         if self._decides and self.node == self.coordinator:
             self.on_publish(members)
-        elif members.group_config.replicas or self.etcd:  # ordering rule 31
+        elif members.group_config.replicas or self.etcd:  # ordering rule 24
             for link in filter(None, map(self.reach, self.nodes)):
                 self.send(link, MetaKind.MEMBERS, members)
         self.begin_epoch()

@@ -18,7 +18,6 @@ from dsm.errors import UsageError, WireError
 from dsm.manager.metadata.options import check_options
 from dsm.protocol.coherence.engine import AnyRegion
 from dsm.protocol.coherence.messages import NO_REGION, Flag, Kind, Message
-from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.transactions import CopyRemoval, CopySearch
 from dsm.protocol.coherence.updates.region import UpdateRegion
@@ -29,20 +28,14 @@ from dsm.protocol.wire import membership as meta
 _CONFIRM, _DATA, _INVALIDATED, _ABSENT, _LOST = (
     int(k) for k in (Kind.CONFIRM, Kind.DATA, Kind.INVALIDATED, Kind.ABSENT, Kind.LOST)
 )
-_GRANT, _DIFF, _DIFFED, _MOVED = (int(k) for k in (Kind.GRANT, Kind.DIFF, Kind.DIFFED, Kind.MOVED))
-_HOME, _REFUSED, _HOLDERS = int(Flag.HOME), int(Kind.REFUSED), int(Kind.HOLDERS)
 _EVICT, _KEEPER = int(Kind.EVICT), int(Kind.KEEPER)
 _ABOUT_EVICTION = frozenset((_EVICT, int(Kind.PROBE), _KEEPER))
-#: Requests to a directory node or home.
+#: Requests to a directory node.
 _REQUESTS = frozenset(int(k) for k in (Kind.GET, Kind.AHEAD))
 #: Answers from holders and requesters to a directory node.
 _TO_DIRECTORY = frozenset(int(k) for k in (Kind.INVALIDATED, Kind.CONFIRM, Kind.PRESENT, Kind.ABSENT))
 #: Answers to a requester.
 _TO_REQUESTER = frozenset(int(k) for k in (Kind.DATA, Kind.GRANT, Kind.DECLINE, Kind.VOID, Kind.LOST))
-#: Answers from a home under release consistency.
-_FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED, _REFUSED))
-#: Further kinds that name their sender, as (in regions without replicas, in regions with replicas).
-_BY_REPLICATION = (int(Kind.REHOMED),), (int(Kind.HOME_CLAIM), int(Kind.TAKEN))
 
 
 def page_message(region: AnyRegion, message: Message, sender: int) -> str | None:
@@ -51,8 +44,6 @@ def page_message(region: AnyRegion, message: Message, sender: int) -> str | None
         return (
             None if message.node == sender else f"node {sender} has named node {message.node} as its sender"
         )
-    if isinstance(region, ReleaseRegion):
-        return _release(region, message, sender)
     return _sequential(region, message, sender)
 
 
@@ -61,32 +52,6 @@ def turn_message(message: Message, sender: int) -> str | None:
     if message.region != NO_REGION:
         return f"it names region {message.region}"
     return None if message.node == sender else f"node {sender} sent it on behalf of node {message.node}"
-
-
-def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None:
-    """Check a message under release consistency.  The sender can be a former home that is forwarding it."""
-    page, count, node, kind = message.page, message.count, message.node, message.kind
-    if kind in _REQUESTS:
-        if region.placement.request_end(page) < page + count and count > region.placement.chunk_pages:
-            return f"pages {page}+{count} span more than one block"
-        return f"node {sender} forwarded this node's own request" if node == sender == region.node else None
-    if kind == _DIFF or kind in _BY_REPLICATION[region.replica is not None]:
-        return None if node == sender else f"node {sender} sent it on behalf of node {node}"
-    if kind in _FROM_HOME:
-        if node != region.node and kind != _LOST:  # LOST names the node that died
-            return f"it answers a request from node {node}"
-        if kind in (_DATA, _GRANT) and not message.flags & _HOME and message.value > MAX_NODES:
-            return f"it names node {message.value - 1} as the home of page {page}"
-        if kind in (_MOVED, _REFUSED) and message.value >= MAX_NODES:
-            return f"it names node {message.value} as the home of page {page}"
-        if kind in (_DIFFED, _REFUSED) or (kind == _MOVED and message.value == region.node):
-            return None
-        return _answer_to_request(region, message)
-    if kind == _HOLDERS:
-        if node + message.value.bit_length() > MAX_NODES:
-            return f"it names impossible holders of pages {page}+{count}"
-        return _answer_to_request(region, message)
-    return "the region's consistency model does not use such messages"
 
 
 def _mask(message: Message) -> str | None:
@@ -139,7 +104,7 @@ def _eviction(region: SequentialRegion, message: Message) -> str | None:
     return None
 
 
-def _answer_to_request(region: SequentialRegion | ReleaseRegion, message: Message) -> str | None:
+def _answer_to_request(region: SequentialRegion, message: Message) -> str | None:
     """Check that an answer matches the requested pages.  A late answer to a finished request is allowed."""
     page, count = message.page, message.count
     request = region.requester.requests.get(message.request)

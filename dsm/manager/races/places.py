@@ -20,7 +20,7 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.profile.source import program_line
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, distinct, pages_of, union
+from dsm.protocol.coherence.runs import NO_PAGES, Pages, distinct, pages_of, union
 from dsm.protocol.wire.races import MAX_PATH_LENGTH, MAX_PLACE_SETS, MAX_PLACES, Places, WritePlace
 
 _HEAD_WORDS = 5

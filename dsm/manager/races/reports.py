@@ -113,11 +113,11 @@ class RaceReports:
     def flush_all(self, then: Callable[[], None]) -> None:
         """Have the changes of all nodes checked, because a region is about to lose its twins."""
         self._fanout.ask(
-            self._members.nodes if self._fence.needs_times else (), FlushChanges(), lambda *_: then()
+            self._members.nodes if self._fence.checked else (), FlushChanges(), lambda *_: then()
         )
 
     def _note_region(self, number: int) -> None:
-        self._job.has_release_memory |= self._fence.orders(number)
+        self._job.has_release_memory |= number in self._fence.checked
 
     def _note_loss(self, _node: int) -> None:
         if self._job.has_release_memory or self._job.accesses.ranks:
@@ -217,7 +217,7 @@ class RaceReports:
             job.listed += len(races)
         is_bystander = is_alone and workers > 1  # it must leave the results to the job that is running
         if is_final and not is_bystander:
-            self._job = _JobResults(self._fence.needs_times)
+            self._job = _JobResults(bool(self._fence.checked))
         reply(
             RaceReport(
                 races,

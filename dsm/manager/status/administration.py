@@ -10,8 +10,6 @@ import hmac
 import time
 from collections.abc import Callable
 
-import numpy as np
-
 from dsm.base.types import RegionInfo
 from dsm.errors import AuthenticationError, Status, UsageError
 from dsm.manager.core import Core
@@ -19,7 +17,6 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.waiters import NO_WAITER
 from dsm.manager.peers.rpc import Fanout
 from dsm.manager.workers.session import WorkerSession
-from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.replication.planning import survives
 from dsm.protocol.wire import membership as meta
@@ -142,10 +139,7 @@ class AdminRequests:
         node, home = self._members.node, info.options.home
         if node in ((home,) if isinstance(home, int) else info.members):
             return True
-        region = self._pages.engine.regions[info.region]
-        if isinstance(region, ReleaseRegion) and np.asarray(region.placement.home).any():
-            return True  # other nodes may find a moved home only through this node
-        return bool(region.table.states.any())
+        return bool(self._pages.engine.regions[info.region].table.states.any())
 
 
 class _HomeMove:
@@ -200,9 +194,7 @@ class _HomeMove:
         if status != Status.OK:
             return  # `_expire` reports the failure
         region = self._pages.engine.regions.get(self._info.region)
-        if isinstance(region, ReleaseRegion):
-            self._moved += int(region.placement.mine(np.arange(self._next, stop)).sum())
-        elif isinstance(region, UpdateRegion):
+        if isinstance(region, UpdateRegion):
             self._moved += int(region.owned(slice(self._next, stop)).sum())
         self._next = stop
         self._call_later(_STEP_PAUSE_S, self.step)

@@ -20,7 +20,6 @@ from dsm.manager.status.statistics import StatisticsRequests
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.page_table.states import READABLE, State
 from dsm.protocol.coherence.page_table.table import LOST
-from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
@@ -97,13 +96,7 @@ class ObservationRequests:
             return wire.MapPart()
         pages = _representatives(question, region.table.pages)
         states = region.table.states[pages]
-        if isinstance(region, ReleaseRegion):
-            touched = states != 0
-            for holding in region.replica.led() if region.replica else ():
-                touched |= holding.shelved[pages]  # taken over, but not used since
-            owners = (region.placement.mine(pages) & touched) * np.uint16(engine.node + 1)
-        else:
-            owners = region.table.owners[pages]
+        owners = region.table.owners[pages]
         lost = set(engine.dead)
         if self._frames[question.region].region.options.replicas:
             lost -= {company.number for company in self._members.group_config.companies if company.chain}

@@ -182,9 +182,9 @@ class _Lists:
         self._revoking = pages.access.revoking()
         #: The nodes that have yet to acknowledge updates.
         self._receivers = set(nodes_of(pages.updates.status.awaited))
-        self._fenced = (
-            set() if self._engine.fence.is_idle and not self._receivers else sync.calls.waiting_for_memory()
-        )
+        is_stalled = self._receivers or pages.updates.status.is_saving or pages.updates.status.is_paused
+        self._is_fencing = bool(is_stalled) or not self._engine.fence.is_idle
+        self._fenced = sync.calls.waiting_for_memory() if self._is_fencing else set()
         self._fenced |= sync.barriers.waiting_for_memory()
         self.left_out = 0
 
@@ -336,18 +336,9 @@ class _Lists:
 
     def fencing(self) -> Fencing | None:
         """Describe what this node's current memory release or acquire is waiting for, if there is one."""
-        fence = self._engine.fence
-        if fence.is_idle and not self._receivers:
+        if not self._is_fencing:
             return None
-        regions = fence.regions.values()
-        homes = {flush.home for region in regions for flush in region.writer.flushes.values()}
-        tokens = [t for r in regions for role in (r.writer, r.acquirer) for t in role.lowering]
-        return Fencing(
-            nodes=tuple(sorted((homes | self._receivers) - {self._engine.node})),
-            workers=tuple(sorted({worker for token in tokens for worker in self._revoking.get(token, ())})),
-            pinned=any(region.acquirer.waits_for_pins for region in regions),
-            released=self._sync.unsent_releases(),
-        )
+        return Fencing(tuple(sorted(self._receivers)), self._sync.unsent_releases())
 
     # -- synchronization objects -------------------------------------------------------------------------
 

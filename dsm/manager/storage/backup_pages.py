@@ -1,11 +1,7 @@
-"""Stores the pages that this node keeps as a backup.
+"""Keeps the backup stores of a node with ``--spill`` on its disk.
 
-All of them are in one sparse memory file.  Each pair of a company and a region gets a *shelf*: a range of the
-file that is as large as the region.  Workers never map the file.  After a takeover, a page stays on its shelf
-until it is first used.
-
-With ``--spill``, the file is on a disk, and also holds the backup stores of `sequential` and `bounded`
-regions.
+All of them are in one sparse file.  Each pair of a company and a region gets a *shelf*: a range of the file
+that is as large as the region.  Workers never map the file.
 """
 
 from __future__ import annotations
@@ -19,118 +15,48 @@ from functools import partial
 
 import numpy as np
 
-from dsm._native import SLAB_BYTES, diffs
-from dsm._native.diffs import Buffer
+from dsm._native import SLAB_BYTES
 from dsm.base.types import RegionInfo
 from dsm.errors import LimitError
-from dsm.manager.storage.frames import FREE_BYTES, Frames
-from dsm.manager.storage.source_file import SourceReader
+from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.spill_maps import DiskMap, SpillDisk
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.release.runs import NONE, union
-from dsm.system.files.spill import create_file, punch, write_all
+from dsm.protocol.coherence.runs import NONE, union
+from dsm.system.files.spill import create_file, punch
 from dsm.system.libc import libc
 
 
 class Shelf:
     """One company's pages of one region.  A page that has not been written reads as zeros."""
 
-    def __init__(self, fd: int, start: int, region: RegionInfo) -> None:
+    def __init__(self, fd: int, start: int, region: RegionInfo, disk: SpillDisk) -> None:
         self._fd = fd
-        self._region = region
         self._page_size = region.options.page_size
         self.start, self.end = start, start + region.size
         #: False if a part of the deleted shelf could not be freed, and still has its contents.
         self.is_reusable = True
-        #: Set if the region was loaded from a file.
-        self.source: SourceReader | None = None
-        #: The shelf is mapped when it gets its first diff.
-        self._address = 0
-        self._target: diffs.PatchTarget | None = None
-
-    def read(self, page: int, count: int) -> bytes:
-        """Return a copy of pages."""
-        return os.pread(self._fd, count * self._page_size, self.start + page * self._page_size)
-
-    def write(self, page: int, data: Buffer) -> None:
-        """Store whole pages."""
-        write_all(self._fd, memoryview(data), self.start + page * self._page_size)
-
-    def fill(self, page: int, count: int) -> None:
-        """Write the region's initial contents into pages that have not been written."""
-        fill, size = self._region.options.fill, self._page_size
-        if self.source:
-            self.source.fill(page, count, size, self.write)
-        elif fill:
-            pattern = memoryview(fill * (size // len(fill) + 2))
-            for each in range(page, page + count):
-                phase = each * size % len(fill)
-                self.write(each, pattern[phase : phase + size])
-
-    def patch(self, payload: Buffer) -> None:
-        """Apply a diff; raise `WireError` if it is malformed."""
-        (self._target or self._map()).patch(payload)
-
-    def free(self, page: int, count: int) -> None:
-        """Return the memory of pages to the system."""
-        low = self.start + page * self._page_size
-        punch(self._fd, low, low + count * self._page_size)
-
-    def free_part(self) -> bool:
-        """Free the next part of a deleted shelf; return False if nothing was left."""
-        try:
-            low = os.lseek(self._fd, self.start, os.SEEK_DATA)
-        except OSError:  # no data follows
-            return False
-        if low < self.end:
-            punch(self._fd, low, min(low + FREE_BYTES, self.end))
-        return low < self.end
-
-    def unmap(self) -> None:
-        """Remove the mapping, if there is one."""
-        if self._target is not None:
-            self._target = None
-            libc.munmap(self._address, self._region.size)
-
-    def _map(self) -> diffs.PatchTarget:
-        region = self._region
-        access = mmap.PROT_READ | mmap.PROT_WRITE
         # `mmap.mmap` would use one file descriptor per shelf.
-        self._address = libc.mmap(None, region.size, access, mmap.MAP_SHARED, self._fd, self.start)
+        access = mmap.PROT_READ | mmap.PROT_WRITE
+        self._address = libc.mmap(None, region.size, access, mmap.MAP_SHARED, fd, start)
         if self._address == -1:
             raise LimitError(
                 f"cannot map {region.size} bytes for the backup of region {region.region}: "
                 f"{os.strerror(ctypes.get_errno())}. Check vm.max_map_count and `ulimit -v`."
             )
         libc.madvise(self._address, region.size, mmap.MADV_DONTDUMP)
-        self._target = diffs.PatchTarget(self._address, -1, region.pages, self._page_size)
-        return self._target
-
-
-class DiskShelf(Shelf):
-    """A shelf in a spill file."""
-
-    def __init__(self, fd: int, start: int, region: RegionInfo, disk: SpillDisk) -> None:
-        super().__init__(fd, start, region)
-        self._map()
         self.disk_map = DiskMap(disk, fd, start, self._address, region.size)
 
     def read(self, page: int, count: int) -> bytes:
         """Return a copy of pages."""
+        low, high = self._bytes(page, count)
         if not self.disk_map.overflow_bytes:
-            return super().read(page, count)
-        self.disk_map.prepare(*self._bytes(page, count))
-        return bytes(self.disk_map.view(*self._bytes(page, count)))
+            return os.pread(self._fd, high - low, self.start + low)
+        self.disk_map.prepare(low, high)
+        return bytes(self.disk_map.view(low, high))
 
-    def write(self, page: int, data: Buffer) -> None:
+    def write(self, page: int, data: bytes) -> None:
         """Store whole pages."""
         self.disk_map.write(page * self._page_size, memoryview(data))
-
-    def patch(self, payload: Buffer) -> None:
-        """Apply a diff; raise `WireError` if it is malformed."""
-        for run in diffs.pages_of(self._region.pages, self._page_size, payload).tolist():
-            self.disk_map.prepare(*self._bytes(*run))
-        super().patch(payload)
 
     def free(self, page: int, count: int) -> None:
         """Delete pages."""
@@ -151,7 +77,7 @@ class DiskShelf(Shelf):
         """Remove the mapping."""
         self.is_reusable &= not self.disk_map.has_overflowed  # a failed write may have left data
         self.disk_map.close()
-        super().unmap()
+        libc.munmap(self._address, self.end - self.start)
 
     def _bytes(self, page: int, count: int) -> tuple[int, int]:
         return page * self._page_size, (page + count) * self._page_size
@@ -212,28 +138,25 @@ class BackupPages:
     frames
         Frames of all regions by number.
     disk
-        The disk for the file; None to keep it in memory.
+        The disk for the file.
     """
 
-    def __init__(self, frames: dict[int, Frames], disk: SpillDisk | None = None) -> None:
+    def __init__(self, frames: dict[int, Frames], disk: SpillDisk) -> None:
         self._disk = disk
         self._frames = frames
-        #: The file and its length.  A memory file is created with the first shelf, but the disk may be full
-        #: by then.
-        self._fd = create_file("dsm-backups", disk.directory) if disk else -1
+        #: The file and its length.
+        self._fd = create_file("dsm-backups", disk.directory)
         self._end = 0
         #: The ranges (start, length) of the file that deleted shelves have left empty.
         self._vacant = NONE
         #: Region -> company -> shelf.
         self._shelves: dict[int, dict[int, Shelf]] = {}
-        #: Deleted shelves that still use memory.
+        #: Deleted shelves that still use disk space.
         self.deleted: deque[Shelf] = deque()
 
     @property
     def resident_bytes(self) -> int:
         """The memory in use, without the kernel's cache of a spill file."""
-        if self._disk is None:
-            return self.nbytes
         if not self._disk.overflow_bytes:
             return 0
         return self._disk.overflow_bytes - sum(frames.overflow_bytes for frames in self._frames.values())
@@ -241,18 +164,15 @@ class BackupPages:
     @property
     def nbytes(self) -> int:
         """The space that the file occupies."""
-        return 0 if self._fd < 0 else os.fstat(self._fd).st_blocks * 512
+        return os.fstat(self._fd).st_blocks * 512
 
     def shelf(self, company: int, region: int) -> Shelf:
         """Return a company's shelf for an existing region, creating it if necessary."""
         shelves = self._shelves.setdefault(region, {})
         if company not in shelves:
-            if self._fd < 0:
-                self._fd = os.memfd_create("dsm-backups", os.MFD_CLOEXEC)
             info = self._frames[region].region
-            place = self._fd, self._take_range(info.size + -info.size % SLAB_BYTES), info
-            shelf = shelves[company] = DiskShelf(*place, self._disk) if self._disk else Shelf(*place)
-            shelf.source = self._frames[region].source
+            start = self._take_range(info.size + -info.size % SLAB_BYTES)
+            shelves[company] = Shelf(self._fd, start, info, self._disk)
         return shelves[company]
 
     def _take_range(self, size: int) -> int:
@@ -281,11 +201,12 @@ class BackupPages:
         """Delete the shelves of a destroyed region."""
         self.deleted += self._shelves.pop(region, {}).values()
 
-    def free_part(self) -> None:
-        """Free the next part of the deleted shelves.  Parts are small, so that faults are not delayed."""
+    def free_part(self) -> bool:
+        """Free a small part of the deleted shelves, so as not to delay faults; return True if more remain."""
         while self.deleted and not self.deleted[0].free_part():
             shelf = self.deleted.popleft()
             shelf.unmap()
             if shelf.is_reusable:
                 size = shelf.end + -shelf.end % SLAB_BYTES - shelf.start
                 self._vacant = union([self._vacant, np.array([[shelf.start, size]], np.int64)])
+        return bool(self.deleted)

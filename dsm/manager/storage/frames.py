@@ -19,17 +19,15 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm import _native
-from dsm._native import SLAB_BYTES, diffs
-from dsm._native.diffs import Buffer
+from dsm._native import SLAB_BYTES, ffi
 from dsm.base.types import RegionInfo
 from dsm.errors import LimitError
 from dsm.manager.storage.huge_pages import gets_huge_pages_unasked
 from dsm.manager.storage.source_file import SourceReader
 from dsm.manager.storage.spill_file import SpillFile
 from dsm.manager.storage.spill_maps import SpillDisk, covering
-from dsm.protocol.coherence.messages import Runs
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.release.runs import runs_of
+from dsm.protocol.coherence.runs import runs_of
 from dsm.system.files.spill import create_file, is_hole, punch, write_all
 from dsm.system.libc import MAP_FIXED, last_error, libc
 
@@ -46,6 +44,10 @@ FREE_BYTES = 16 * 1024 * 1024
 _SPARSE_RATIO = 16
 
 
+def _address_of(buffer: memoryview) -> int:
+    return int(ffi.cast("uintptr_t", ffi.from_buffer(buffer)))
+
+
 def _map_frames(fd: int, size: int) -> tuple[mmap.mmap, int]:
     """Give a file this size and map it; return the map and the offset of the file's start in it.
 
@@ -58,7 +60,7 @@ def _map_frames(fd: int, size: int) -> tuple[mmap.mmap, int]:
         return whole, 0
     os.ftruncate(fd, size)
     with memoryview(whole) as view:
-        address = diffs.address_of(view)
+        address = _address_of(view)
     start, access = -address % SLAB_BYTES, mmap.PROT_READ | mmap.PROT_WRITE
     if libc.mmap(address + start, size, access, mmap.MAP_SHARED | MAP_FIXED, fd, 0) == -1:
         raise last_error()
@@ -66,14 +68,9 @@ def _map_frames(fd: int, size: int) -> tuple[mmap.mmap, int]:
 
 
 class Frames:
-    """The frames of one region, and the file that holds its wanted table.
+    """The frames of one region, and the file that holds its wanted table.  With a `disk`, they can spill."""
 
-    With a `disk`, the frames are always in a spill file there, unless they `may_use_memory`.
-    """
-
-    def __init__(
-        self, region: RegionInfo, disk: SpillDisk | None = None, may_use_memory: bool = False
-    ) -> None:
+    def __init__(self, region: RegionInfo, disk: SpillDisk | None = None) -> None:
         self.region = region
         self.page_size = region.options.page_size
         #: True if workers may access pages while the manager writes or sends them, so that it must copy whole
@@ -81,7 +78,6 @@ class Frames:
         self.live = region.options.consistency == "bounded"
         self._directory = disk.directory if disk else None
         self.can_spill = disk is not None
-        self._may_use_memory = may_use_memory
         self.spill_fd = -1
         with contextlib.ExitStack() as undo:
             self.memory_fd = create_file(f"dsm-frames-{region.region}", None)
@@ -98,12 +94,10 @@ class Frames:
             self._map.madvise(mmap.MADV_DONTDUMP)  # a core dump would allocate every page
             self._view = memoryview(self._map)[self._start : self._start + region.size]
             #: Address of the frames in this process; valid until `close`.
-            self.address = diffs.address_of(self._view)
+            self.address = _address_of(self._view)
             self._spill = (
                 SpillFile(disk, self.spill_fd, self.memory_fd, self.address, region.size) if disk else None
             )
-            if self._spill and not may_use_memory:
-                self._spill.activate(())
             undo.pop_all()
         #: True if scans may ask for huge pages (`RegionSections.allow_huge_pages`).
         self.allows_huge = False
@@ -115,7 +109,6 @@ class Frames:
         self.relocations = 0
         #: How often `free` or `reclaim` has freed obsolete frames.
         self.frees = 0
-        self._target: diffs.PatchTarget | None = None
         #: True if memory may have been allocated before its first use.  The system still reports such memory
         #: as a hole.
         self.allocates_ahead = False
@@ -159,7 +152,7 @@ class Frames:
 
     @property
     def send_fd(self) -> int:
-        """The descriptor for `sendfile`; -1 if freeing could zero frames in a socket (ordering rule 11)."""
+        """The descriptor for `sendfile`; -1 if freeing could zero frames in a socket (ordering rule 6)."""
         return -1 if gets_huge_pages_unasked() else self.direct_fd
 
     def files(self, low: int, high: int) -> list[tuple[int, int, int]]:
@@ -257,7 +250,7 @@ class Frames:
 
     def may_leave_disk(self, page: int) -> bool:
         """Return whether a page's frame is on the disk, but need not stay there."""
-        spill = self._spill if self._may_use_memory and self.is_on_disk(page) else None
+        spill = self._spill if self.is_on_disk(page) else None
         return spill is not None and spill.may_give_back(page * self.page_size)
 
     def move_to_memory(self, page: int) -> None:
@@ -366,31 +359,6 @@ class Frames:
         for p in range(page, page + count):
             phase = p * size % item
             self._view[p * size : (p + 1) * size] = pattern[phase : phase + size]
-
-    def named(self, payload: Buffer) -> Runs:
-        """Return the pages that the payload of a `DIFF` would change.
-
-        Raises
-        ------
-        WireError
-            The payload is malformed, or contains pages outside the region.
-        """
-        return diffs.pages_of(self.region.pages, self.page_size, payload)
-
-    def apply(self, payload: Buffer, runs: Runs | None = None) -> None:
-        """Apply a `DIFF` to the pages in `runs` (default: all).  Raises the same errors as `named`."""
-        if self._disk_map or self.sheddings:
-            for run in (self.named(payload) if runs is None else runs).tolist():
-                self.view(*run)  # prepares or restores the frames
-        target = self._target
-        if target is None:
-            target = diffs.PatchTarget(self.address, self.direct_fd, self.region.pages, self.page_size)
-            self._target = target
-        target.patch(payload, runs)
-
-    def forwarded(self, payload: Buffer, runs: Runs) -> bytearray:
-        """Return the part of a `DIFF` for these pages, possibly empty.  Raises the same errors as `named`."""
-        return diffs.select(self.region.pages, self.page_size, payload, runs)
 
     def discard(self, count: int) -> bool:
         """Record that the contents of `count` frames are obsolete; return True if it is time to `reclaim`."""
@@ -504,7 +472,7 @@ class Frames:
         self._map.madvise(mmap.MADV_DONTNEED, self._start + low, high - low)
 
     def _punch(self, low: int, high: int) -> None:
-        # The kernel would zero a part of a huge page, which a socket may still refer to (ordering rule 11).
+        # The kernel would zero a part of a huge page, which a socket may still refer to (ordering rule 6).
         if low % SLAB_BYTES and self.may_be_huge(low // self.page_size):
             low += -low % SLAB_BYTES
         if high % SLAB_BYTES and self.may_be_huge(high // self.page_size):
@@ -513,5 +481,3 @@ class Frames:
             return
         punch(self.memory_fd, low, high)
         self.is_shed[low // self.page_size : high // self.page_size] = False
-        if self._target is not None:
-            self._target.punched(low, high)

@@ -11,7 +11,7 @@ from dsm.errors import LimitError
 from dsm.system.processes import proc
 
 #: Bytes of the manager's tables for each page.  Every consistency model needs the page's state, owner,
-#: copyset, three counters and wanted level.  `release` adds its home or its writers, and `bounded` its
+#: copyset, three counters and wanted level.  `release` adds its writers, and `bounded` its
 #: expiry.  The record of a copy is small beside its frame, and does not count.
 _PAGE_ENTRY_BYTES = {"sequential": 15, "release": 25, "bounded": 31}
 #: Page tables up to this size are allocated without checking the available memory.

@@ -6,7 +6,7 @@
   has its state (`dsm.manager.sync.records`).  On other nodes, it has the calls that are waiting for a reply.
 
 While an object is delegated, its Python state is stale.  So the manager reclaims an object before it reads or
-changes that state (ordering rule 55).  Before the manager waits again, it delegates the reclaimed objects
+changes that state (ordering rule 46).  Before the manager waits again, it delegates the reclaimed objects
 that are in a simple state.  Deaths, cancellations, timeouts, errors, conditions, loans and memory ordering
 thus stay in Python.
 """
@@ -167,7 +167,7 @@ class Delegation:
 
     def delegate(self) -> None:
         """Delegate the objects that Python has just used.  Call this before every wait."""
-        if self._records and not self._ordering.is_unused:  # ordering rule 57
+        if self._records and not self._ordering.is_unused:  # ordering rule 48
             for number in list(self._records):
                 self._read_record(number)
         while self._used:

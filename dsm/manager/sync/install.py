@@ -74,7 +74,7 @@ def install_sync(
         done()
 
     def review_fence() -> None:
-        lib.dsm_control_block_set_vector_times(core.control_block.native, pages.engine.fence.needs_times)
+        lib.dsm_control_block_set_vector_times(core.control_block.native, bool(pages.engine.fence.checked))
         sync.barriers.review()
 
     for op in Op:

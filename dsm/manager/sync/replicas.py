@@ -20,7 +20,7 @@ import msgspec
 from dsm.base.types import SyncObject
 from dsm.errors import InternalError, UsageError, WireError
 from dsm.manager.metadata.options import check_sync
-from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.ordering import Ordering, decode_time, encode_time
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.sync.machine import Casualties, HomeCall, NodeOutlived, NumberedReply, SyncMachine
@@ -83,7 +83,7 @@ class SyncReplicas:
         self._unflushed = (
             set(self._replicator.group_config.nodes) - {self._node} if home.has_objects else set()
         )
-        if self._unflushed:  # ordering rule 41
+        if self._unflushed:  # ordering rule 32
             self._replicator.hold_fill()
         for node in self._unflushed:
             self._send(node, SyncKind.FLUSH, 0, 0, 0, 0, 0, b"", 0)
@@ -126,9 +126,9 @@ class SyncReplicas:
         if call.created is not None:
             payload += msgspec.msgpack.encode(call.created)
         elif call.kind == SyncKind.FORGET:
-            payload += self._ordering.payload(leader, call.time, len(payload) + len(call.value) + 4)
+            payload += encode_time(call.time)
         elif call.time:
-            payload += self._ordering.call_payload(leader)
+            payload += self._ordering.call_payload()
         payload, flags = append_values(payload, NUMBERED, call.value)
         self._send(leader, call.kind, call.object, call.worker, call.ticket, call.a, call.b, payload, flags)
 
@@ -140,8 +140,8 @@ class SyncReplicas:
         if flags & NUMBERED:
             company, call.serial, call.received, payload = _split(payload)
         if kind != SyncKind.CREATE:
-            read = self._ordering.read_reply if kind == SyncKind.FORGET else self._ordering.read_call
-            call.time = read(node, payload)  # the sender of a FORGET has not acquired its time
+            is_acquired = kind != SyncKind.FORGET
+            call.time = self._ordering.read_call(node, payload) if is_acquired else decode_time(payload)
             self.serve(company, call)
             return
         try:
@@ -178,7 +178,7 @@ class SyncReplicas:
         company, serial, executed, payload = _split(payload)
         if not self.homes.led or self._replicator.leader(company) != node:
             raise WireError(f"node {node} replied for company {company}, which it does not lead")
-        object_time = self._ordering.read_reply(node, payload)
+        object_time = decode_time(payload)
         if self._stream(company).accept(serial, executed):
             self._replied(Reply(self._node, ticket, status, result, number, values=values), object_time)
 
@@ -221,7 +221,7 @@ class SyncReplicas:
             self._after_grace(partial(self.homes.execute, company, NodeOutlived(*worker)))
 
     def _report_casualties(self, *dead: int) -> None:
-        """Report all losses so far, because an earlier leader may have missed some (ordering rule 42)."""
+        """Report all losses so far, because an earlier leader may have missed some (ordering rule 33)."""
         living, missing = set(self._replicator.group_config.nodes), self._missing.items()
         founders = {each.number for each in self._replicator.group_config.companies}
         casualties = Casualties(

@@ -31,7 +31,7 @@ from dsm.manager.sync.cached_locks import Lending
 from dsm.manager.sync.calls import NO_TICKET, PendingCalls, SlotCall, Stage
 from dsm.manager.sync.delegation import Delegation
 from dsm.manager.sync.local_barriers import LocalBarriers
-from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.ordering import Ordering, decode_time, encode_time
 from dsm.manager.sync.replicas import NUMBERED, SyncReplicas, check_object
 from dsm.manager.sync.tree_barriers import TreeBarriers
 from dsm.protocol.replication.replicator import Replicator
@@ -255,7 +255,7 @@ class Sync:
         elif home == self.node:
             self._serve_forget(home, ticket, request.numbers, request.time)
         elif self.reach(home) is not None:
-            payload = self.ordering.payload(home, request.time, len(value) + 4)
+            payload = encode_time(request.time)
             self._send(home, _FORGET, 0, 0, ticket, 0, 0, *append_values(payload, 0, value))
         else:
             self._forgets.pop(ticket).then(None)
@@ -414,7 +414,7 @@ class Sync:
         elif home == self.node:
             self._serve(op, number, home, ticket, worker, a, b, time_here, value)
         elif self.reach(home) is not None:
-            payload = b"" if relaxed else self.ordering.call_payload(home)
+            payload = b"" if relaxed else self.ordering.call_payload()
             self._send(home, op, number, worker, ticket, a, b, *append_values(payload, 0, value))
         else:
             self._finish_lost(ticket, home)
@@ -533,7 +533,7 @@ class Sync:
         now = time.monotonic_ns()
         self._deliver(self.home.remove_worker(self.node, worker, now, died=died, rank=rank))
         for home in homes - {self.node}:
-            self._send(home, _REMOVE_WORKER, 0, worker, 0, rank, died, self.ordering.call_payload(home))
+            self._send(home, _REMOVE_WORKER, 0, worker, 0, rank, died, self.ordering.call_payload())
         self.lending.return_free()
 
     def remove_node(self, node: int) -> None:
@@ -585,7 +585,7 @@ class Sync:
 
     def _receive_forget(self, node: int, fields: Fields, payload: memoryview) -> None:
         payload, value = split_values(payload, fields[4])
-        self._serve_forget(node, fields[10], decode_numbers(value), self.ordering.read_reply(node, payload))
+        self._serve_forget(node, fields[10], decode_numbers(value), decode_time(payload))
 
     def _receive_replicated_call(self, node: int, fields: Fields, payload: memoryview) -> None:
         _check_worker(fields[9])
@@ -602,7 +602,7 @@ class Sync:
         if asked is not None and asked.home != node:
             raise WireError(f"node {node} replied to a call that was sent to another node")
         payload, values = split_values(payload, flags)
-        object_time = self.ordering.read_reply(node, payload)
+        object_time = decode_time(payload)
         if lent == _LENT:
             if not self._is_home(node, number) or number in self.lending:
                 raise WireError(

@@ -26,7 +26,7 @@ from dsm.errors import WireError
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.sync.calls import SlotCall
 from dsm.manager.sync.local_barriers import LOCAL_BARRIERS, PARTY_BYTES, LocalBarrier, LocalBarriers
-from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.ordering import Ordering, decode_time, encode_time
 from dsm.protocol.sync.barrier import BarrierState
 from dsm.protocol.sync.barrier_tree import Branch, add_routes, make_branches
 from dsm.protocol.sync.queue import NO_NODE, Party
@@ -173,7 +173,7 @@ class TreeBarriers:
                 self._send(node, SyncKind.BRANCH, number, 0, 0, loan, 0, msgspec.msgpack.encode(branch))
 
     def _begin_counting(self, info: SyncObject) -> bool:
-        """Let a job's barrier replace the acknowledgements of updates, unless another one does that."""
+        """Let a lasting barrier of node 0 replace the acknowledgements of updates, if no other does."""
         updates, former = self._ordering.updates, self._counting
         if not updates or self._node != 0 or info.is_transient or self._needs_fence:
             return False
@@ -192,7 +192,7 @@ class TreeBarriers:
         return any(node in self._peers or node == self._node for node in self._unconfirmed.get(number, ()))
 
     def recall(self, number: int) -> None:
-        """End the loan of a barrier whose home is this node, if there is one (ordering rule 59)."""
+        """End the loan of a barrier whose home is this node, if there is one (ordering rule 50)."""
         branches = self._lent.pop(number, None)
         if branches is None:
             return
@@ -279,7 +279,7 @@ class TreeBarriers:
             return
         updates, home = self._ordering.updates, local_barrier.info.home
         if local_barrier.branch.routes and updates and updates.status.is_in_round and home != self._node:
-            # The resubmissions may have to wait for the recall (ordering rule 82).
+            # The resubmissions may have to wait for the recall (ordering rule 70).
             self._send(home, SyncKind.BRANCH_CLOSED, number, 0, 0, local_barrier.loan, 0, b"")
         threads, round = local_barrier.close(), local_barrier.released_round
         for position, (worker, slot, token, since, value) in enumerate(threads):
@@ -288,7 +288,7 @@ class TreeBarriers:
             call = SlotCall(
                 worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0, value=value
             )
-            self._resubmit(call, round is not None and not local_barrier.branch.routes)  # ordering rule 82
+            self._resubmit(call, round is not None and not local_barrier.branch.routes)  # ordering rule 70
 
     def remove_object(self, number: int) -> None:
         """Forget a barrier that was closed or dropped, if this node has no further part in it."""
@@ -321,7 +321,7 @@ class TreeBarriers:
             if local_barrier.branch.is_fenced != self._needs_fence:
                 self.close(number)
 
-    # -- rounds that the fast path has left to Python (ordering rule 58) ----------------------------------
+    # -- rounds that the fast path has left to Python (ordering rule 49) ----------------------------------
 
     def gathered(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
         """Handle a thread's report that it has filled a local barrier."""
@@ -344,8 +344,7 @@ class TreeBarriers:
         end = middle + value_bytes
         if end > len(payload):
             raise WireError(f"malformed message for barrier {number}: {count} parties, {len(payload)} bytes")
-        # Even the notices in a stale message count, because the sender will not repeat them.
-        time_there = () if flags & _HAS_DELIVERIES else self._ordering.read_reply(node, payload[end:])
+        time_there = () if flags & _HAS_DELIVERIES else decode_time(payload[end:])
         parties, values = bytes(payload[:middle]), bytes(payload[middle:end])
         deliveries = bytes(payload[end:]) if flags & _HAS_DELIVERIES else b""
         message = _TreeMessage(node, kind, loan, round, parties, values, time_there, deliveries)
@@ -403,11 +402,10 @@ class TreeBarriers:
 
     def _pass_on(self, local_barrier: LocalBarrier, node: int, kind: int, parties: bytes, upto: Time) -> None:
         values = local_barrier.completed_values() if kind == _PROCEED else local_barrier.gathered_values()
-        is_fenced = local_barrier.branch.is_fenced
-        notices = self._ordering.payload(node, upto, len(parties) + len(values)) if is_fenced else b""
+        stamp = encode_time(upto) if local_barrier.branch.is_fenced else b""
         count, round = len(parties) // PARTY_BYTES, local_barrier.rounds - (kind == _PROCEED)
         deliveries = local_barrier.deliveries_for(node)
-        number, payload = local_barrier.info.object, parties + values + notices + deliveries
+        number, payload = local_barrier.info.object, parties + values + stamp + deliveries
         flags = _HAS_DELIVERIES if deliveries else 0
         self._send(node, kind, number, count, len(values), local_barrier.loan, round, payload, flags)
 

@@ -422,7 +422,7 @@ class Sessions:
 
     def _remove_worker(self, session: WorkerSession) -> None:
         delay_s = max((delay(session.worker) for delay in self.removal_delays), default=0)
-        if delay_s:  # ordering rule 85
+        if delay_s:  # ordering rule 73
             self._loop.call_later(delay_s, lambda: self._remove_worker(session))
             return
         del self.workers[session.worker]

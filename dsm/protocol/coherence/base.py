@@ -89,8 +89,6 @@ class EngineBase(abc.ABC):
         self.awaited: set[int] = set()
         #: (region, page) -> the node that holds up an overdue page, as its directory node has reported.
         self.blockers: dict[tuple[int, int], int] = {}
-        #: Numbers of the `release` regions that take part in the next round.
-        self.active: set[int] = set()
         #: True if every writable page of a `release` region needs a twin, for the race check.
         self.checks_races = False
         self.last_token = 0
@@ -132,7 +130,7 @@ class RegionBase(abc.ABC):
     info
         The region's description from the metadata store.
     placement
-        Determines the directory node, or home, of each page.
+        Determines the directory node of each page.
     table
         The page table; by default, one from `make_table`.
     """
@@ -163,7 +161,7 @@ class RegionBase(abc.ABC):
     pins_for_writing = False
     #: True if write access takes a page away from other nodes.
     has_one_writer = True
-    #: True if writes reach their homes or backups only with a memory release.
+    #: True if writes reach other nodes or backups only with a memory release.
     needs_releases = False
 
     def __init__(
@@ -249,7 +247,7 @@ class RegionBase(abc.ABC):
         self.resume()
 
     @abc.abstractmethod
-    def evict(self, page: int, count: int, flush: bool, ticket: int) -> None:
+    def evict(self, page: int, count: int, ticket: int) -> None:
         """Drop the copies in a range that other nodes also have; see `Engine.evict`."""
 
     @abc.abstractmethod
@@ -263,8 +261,7 @@ class RegionBase(abc.ABC):
     def rows(self, page: int, count: int) -> Rows:
         """Return what this node knows about these pages, for the page table that users see.
 
-        Each consistency model adds the owner and copyset of the pages whose directory node or home is this
-        node.
+        Each consistency model adds the owner and copyset of the pages whose directory node is this node.
         """
         rows = rows_of(self.table, page, count)
         homes = rows["home"] = self.placement.directories(np.arange(page, page + count))

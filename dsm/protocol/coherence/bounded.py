@@ -6,7 +6,7 @@ This model differs from sequential consistency as follows:
   messages to do so.  The token moves the way a page does under `sequential`, and the previous owner keeps no
   copy.
 * Other nodes read copies that expire `max_staleness` after the request was *sent*, minus a safety margin that
-  gives the workers time to revoke their own access (ordering rule 18).  Workers find the expiry times in
+  gives the workers time to revoke their own access (ordering rule 11).  Workers find the expiry times in
   shared memory, so they stop reading even if the manager is stopped or a connection is lost (after Gray and
   Cheriton, 1989).  Writers do not notify readers.
 * Reads do not start a transaction.  The directory passes their requests on to the owner and forgets them, so
@@ -30,7 +30,7 @@ from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import Rows
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
-from dsm.protocol.coherence.release.runs import Pages, runs_of
+from dsm.protocol.coherence.runs import Pages, runs_of
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor, true_runs
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.requester import Request, Requester

@@ -1,4 +1,4 @@
-"""The coherence engine of a node.  Every change of protocol state starts in one of its methods.
+"""The coherence engine of a node.  It gets each event that the fast path in C leaves to Python.
 
 The driver (the manager or the simulator) reports what happened: a fault, a message, an acknowledgement, or
 the passage of time.  The engine responds with effects, which the driver performs strictly in order.  The
@@ -15,17 +15,16 @@ An impossible state raises `InternalError` with the history of the page.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from typing import TypeAlias
 
 from dsm.base.types import RegionInfo
 from dsm.errors import InternalError, Status
 from dsm.protocol.coherence.base import EngineBase, NodeQueries, RegionBase
 from dsm.protocol.coherence.bounded import BoundedRegion
-from dsm.protocol.coherence.messages import TURN_KINDS, DiffPart, Effect, Kind, Message, Runs
+from dsm.protocol.coherence.fence import Fence
+from dsm.protocol.coherence.messages import TURN_KINDS, Effect, Kind, Message
 from dsm.protocol.coherence.page_table.rows import Rows
-from dsm.protocol.coherence.release.fence import Fence
-from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.turns import Turns
 from dsm.protocol.coherence.updates.node import Updates
@@ -35,7 +34,7 @@ from dsm.protocol.coherence.updates.region import UpdateRegion
 _HISTORY_LENGTH = 64
 
 #: A region of any consistency model; a `BoundedRegion` is a `SequentialRegion`.
-AnyRegion: TypeAlias = SequentialRegion | ReleaseRegion | UpdateRegion
+AnyRegion: TypeAlias = SequentialRegion | UpdateRegion
 
 
 class Engine(EngineBase):
@@ -63,20 +62,19 @@ class Engine(EngineBase):
         super().__init__(node, queries or NodeQueries(), sync_count or memoryview(bytearray(4)).cast("I"))
         self.timeout_ticks = timeout_ticks
         self.regions: dict[int, AnyRegion] = {}
-        #: Orders the releases and acquires of all `release` regions together.
         self.fence = Fence(self)
         self.turns = Turns(self, self.regions)
-        #: The driver must set this before it adds a region of the update protocol.
+        #: The driver must set this before it adds a `release` region.
         self.updates: Updates | None = None
         #: Set by `use_backups`.
-        self._add_backed_up: Callable[[RegionInfo], SequentialRegion]
+        self._add_backed_up: Callable[[RegionInfo], AnyRegion]
         self._drop_backed_up: Callable[[int], None] | None = None
         self._recent: deque[Message] = deque(maxlen=_HISTORY_LENGTH)
 
     # -- regions -----------------------------------------------------------------------------------------
 
-    def use_backups(self, add: Callable[[RegionInfo], SequentialRegion], drop: Callable[[int], None]) -> None:
-        """Let `add` create the `sequential` and `bounded` regions that have replicas.
+    def use_backups(self, add: Callable[[RegionInfo], AnyRegion], drop: Callable[[int], None]) -> None:
+        """Let `add` create the regions that have replicas.
 
         Call this before adding such a region.  `drop` is called with the number of every destroyed region.
         """
@@ -86,18 +84,20 @@ class Engine(EngineBase):
         """Make every change to a `release` page show in a diff.  Call this before adding regions."""
         self.checks_races = True
 
+    def require_updates(self) -> Updates:
+        """Return the state of the update protocol."""
+        assert self.updates is not None
+        return self.updates
+
     def add_region(self, info: RegionInfo) -> None:
         """Start managing the pages of a region."""
         number = info.region
-        if info.options.has_subscribers:
-            assert self.updates is not None
-            self.regions[number] = UpdateRegion(self, info, self.updates)
-            if self.checks_races:
-                self.fence.checked.add(number)
-        elif info.options.consistency == "release":
-            self.regions[number] = self.fence.add_region(info)
-        elif info.options.replicas:
+        if self.checks_races and info.options.consistency == "release":
+            self.fence.checked.add(number)
+        if info.options.replicas:
             self.regions[number] = self._add_backed_up(info)
+        elif info.options.consistency == "release":
+            self.regions[number] = UpdateRegion(self, info, self.require_updates())
         elif info.options.consistency == "bounded":
             self.regions[number] = BoundedRegion(self, info)
         else:
@@ -109,7 +109,7 @@ class Engine(EngineBase):
         self.held_back.discard(number)
         self.changed.discard(number)
         self.awaited.discard(number)
-        self.fence.drop_region(number)
+        self.fence.checked.discard(number)
         if region is not None:
             region.requester.end_all(Status.CLOSED)
             if isinstance(region, UpdateRegion):
@@ -117,7 +117,6 @@ class Engine(EngineBase):
             if self._drop_backed_up:
                 self._drop_backed_up(number)
             self._drain()
-            self.fence.advance()
 
     def awaited_regions(self) -> list[AnyRegion]:
         """Return the regions with pins, or for which a fault, prefetch, pin or rehoming is waiting."""
@@ -125,6 +124,10 @@ class Engine(EngineBase):
         regions = [region for region in regions if region.pins or region.requester.has_waits]
         self.awaited = {region.number for region in regions}
         return regions
+
+    def set_nodes(self, nodes: Iterable[int]) -> None:
+        """Adopt the members of a new epoch."""
+        self.nodes = tuple(nodes)
 
     def node_lost(self, node: int, now: int) -> None:
         """Recover from the death of a node.  The cluster has declared it dead, so it sends no more messages.
@@ -144,7 +147,6 @@ class Engine(EngineBase):
             self._drain()
         self.turns.node_lost(node)
         self._drain()
-        self.fence.advance()
 
     def age(self, now: int) -> None:
         """End waits with `PAGE_TIMEOUT` once they have lasted for `timeout_ticks` calls to this method.
@@ -205,20 +207,18 @@ class Engine(EngineBase):
         self._drain()
 
     def rehome(self, region: int, page: int, count: int, waiter: int, now: int, write: bool = True) -> bool:
-        """Move the homes of pages to this node and, with `write`, make the pages writable.
+        """Make this node the owner of `release` pages and, with `write`, make the pages writable.
 
-        Ends with `Wake`.  Returns False if the region has no homes.
+        Ends with `Wake`.  Returns False if the region has another consistency.
         """
         self.now = now
         found = self.regions[region]
-        if isinstance(found, UpdateRegion) and write:
-            found.rehome(page, count, waiter)
-        elif isinstance(found, UpdateRegion):  # the next owner need only subscribe
-            found.requester.begin(page, count, False, waiter, False)
-        elif isinstance(found, ReleaseRegion):
-            found.requester.rehomings.begin(page, count, waiter, write)
-        else:
+        if not isinstance(found, UpdateRegion):
             return False
+        if write:
+            found.rehome(page, count, waiter)
+        else:  # the next owner need only subscribe
+            found.requester.begin(page, count, False, waiter, False)
         self.changed.add(region)
         self.awaited.add(region)
         self._drain()
@@ -249,15 +249,14 @@ class Engine(EngineBase):
         """Ask `has_room` before reading ahead.  The caller keeps the gated `regions` up to date."""
         self.has_room, self.is_gated = has_room, regions.__contains__
 
-    def evict(self, region: int, page: int, count: int, flush: bool, ticket: int, now: int) -> None:
+    def evict(self, region: int, page: int, count: int, ticket: int, now: int) -> None:
         """Drop the copies in a range that other nodes also have, except pinned, held and in-flight ones.
 
-        With `flush`, dirty `release` pages go to their homes first.  Ends with `Evicted`, unless the region
-        is destroyed in the meantime.
+        Ends with `Evicted`, unless the region is destroyed in the meantime.
         """
         self.now = now
         self.changed.add(region)
-        self.regions[region].evict(page, count, flush, ticket)
+        self.regions[region].evict(page, count, ticket)
         self._drain()
 
     def sole_runs(self, region: int, page: int, count: int, now: int) -> list[tuple[int, int]]:
@@ -266,7 +265,7 @@ class Engine(EngineBase):
         return self.regions[region].sole_runs(page, count)
 
     def take_over(self, region: int, page: int, count: int, waiter: int, now: int) -> None:
-        """Become the owner or home of pages for which another node has no room.  Ends with `Wake`."""
+        """Become the owner of pages for which another node has no room.  Ends with `Wake`."""
         if not self.rehome(region, page, count, waiter, now, write=False):
             self.prefetch(region, page, count, True, waiter, now)
 
@@ -298,15 +297,6 @@ class Engine(EngineBase):
             region.requester.install(message)
             self._drain()
 
-    def diff_arrived(self, message: Message, runs: Runs, payload: object, now: int) -> None:
-        """Store a DIFF that has arrived completely.  `runs` lists the pages that it changes."""
-        self.now = now
-        region = self.regions.get(message.region)
-        if isinstance(region, ReleaseRegion):
-            self._recent.append(message)
-            region.home.patch(message, runs, payload)
-            self._drain()
-
     # -- the driver --------------------------------------------------------------------------------------
 
     def lowered(self, token: int, now: int) -> None:
@@ -316,17 +306,6 @@ class Engine(EngineBase):
         if region is not None and region.number in self.regions:
             self.changed.add(region.number)
             region.lowered(token)
-            self._drain()
-
-    def diffed(self, region: int, request: int, changed: Runs, parts: list[DiffPart], now: int) -> None:
-        """Continue after a `SendDiff`.  `changed` lists the pages that differed from their twins.
-
-        `parts` are its payloads, which the engine keeps until they are stored.
-        """
-        self.now = now
-        found = self.regions.get(region)
-        if isinstance(found, ReleaseRegion):
-            found.writer.diffed(request, changed, parts)
             self._drain()
 
     def run(self, action: Callable[[], None], now: int) -> None:

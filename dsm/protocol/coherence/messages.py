@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum, IntFlag
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, TypeAlias
 
 import msgspec
 import numpy as np
@@ -20,14 +20,12 @@ from dsm.protocol.vector_time import Time
 #: Runs of pages as an array of shape (n, 2).  Each row is (page, count).  The rows are in ascending order,
 #: with gaps between the runs.
 Runs: TypeAlias = npt.NDArray[np.int64]
-#: The pages that one payload of a diff changes, and that payload.
-DiffPart: TypeAlias = tuple[Runs, object]
 
 
 class Kind(IntEnum):
     """Kinds of messages, with sender and receiver.
 
-    R is the requester, D the directory node, O the owner, C another node with a copy, H the home, W a writer.
+    R is the requester, D the directory node, O the owner, and C another node with a copy.
     """
 
     #: R to D: send me these pages.  Each page is answered by `DATA` or `GRANT`.
@@ -60,21 +58,6 @@ class Kind(IntEnum):
     ABSENT = 13
     #: D to R: these pages were lost with `node`.
     LOST = 14
-    #: W to H: the bytes of these pages that W has changed, as payload (`release`).  Answered by `DIFFED`.
-    DIFF = 15
-    #: H to W: the bytes are stored.
-    DIFFED = 16
-    #: Old H or arbiter to a requester: the home of these pages is node `value`.
-    MOVED = 18
-    #: Old H to W: I have not stored the changes to these pages; try node `value`.  With `HOME`: I have
-    #: requested their home.
-    REFUSED = 19
-    #: New H to other nodes, without replicas: I am the home of these pages.
-    REHOMED = 20
-    #: Old H to R, with replicas: the next answer gives you the home claim `value` to these pages.
-    HOME_CLAIM = 21
-    #: New H to old H: my backups have these pages under the home claim `value`.
-    TAKEN = 22
     #: C or O to D: I want to drop my copies of these pages.  Each page is answered by `KEEPER`.
     EVICT = 23
     #: D to C or O: do you have all of these pages?  Answered by `PRESENT` or `ABSENT`.
@@ -82,8 +65,6 @@ class Kind(IntEnum):
     #: D to the sender of an `EVICT`: `node` keeps these pages.  If that is another node, drop your copies
     #: (`ABSENT`) or refuse (`PRESENT`).
     KEEPER = 25
-    #: Old H to R, before an answer with `HOME`: for each bit n of `value`, node `node` + n is in the copyset.
-    HOLDERS = 26
     #: Thrashing node to the arbiter of turns: I want the turn.  Answered by `TURN`.
     WANT_TURN = 27
     #: Arbiter to that node: you have the turn.
@@ -112,8 +93,6 @@ class Flag(IntFlag):
     #: The pages come from a node other than the directory node, so the requester must confirm their arrival
     #: to the directory node.
     CONFIRM = 16
-    #: In a request, asks for the home of the pages as well.  In an answer, hands the home over.
-    HOME = 32
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
@@ -127,21 +106,12 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: The requester.  In an answer to a directory node, the node that answers; in `LOST`, the node that died.
     node: int
     flags: int = 0
-    #: Depends on the kind.  `DATA` and `GRANT` under `release`: 1 + the home, or with `HOME` the copyset.
+    #: Depends on the kind.
     #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
-    #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
+    #: clock (0 on the first attempt).
     #: Other `DATA` of a region with backup batches: at least the timestamp of its pages.
     #: `EVICT`, `PROBE` and `KEEPER`: a bit mask of pages in the range, or 0 for all.
     value: int = 0
-
-
-class HomeClaimReport(msgspec.Struct, frozen=True, rename={"home_recovery": "census"}):
-    """In home recovery, a node's first message without rows ends its report; the second means "ready"."""
-
-    home_recovery: int
-    region: int = 0
-    #: Home claim, company, page, count.
-    rows: list[tuple[int, int, int, int]] = []
 
 
 _VectorTime = Annotated[
@@ -157,7 +127,7 @@ class RowRequest(msgspec.Struct, array_like=True):
     #: `Operation.name`.
     operation: str
     pieces: bytes
-    #: The sender has the write notices up to this time.
+    #: The sender's vector time, for the race check.
     time: _VectorTime
     #: From this time on, by the receiver's clock, it must not perform a store.
     deadline: int
@@ -171,9 +141,8 @@ class RowAnswer(msgspec.Struct, array_like=True):
     number: int
     #: An int16 for each piece; empty if all were served.
     routes: bytes = b""
-    #: If the region has vector times: the time that covers the additions, and its write notices.
+    #: If the region is checked for races: the time that covers the additions.
     time: _VectorTime = ()
-    notices: bytes = b""
     #: The fields of a `RowError`, if the request has failed.
     status: Annotated[int, msgspec.Meta(ge=0, lt=256)] = 0
     culprit: Annotated[int, msgspec.Meta(ge=0, lt=MAX_NODES)] = 0
@@ -203,7 +172,7 @@ class SendPages(msgspec.Struct, frozen=True, gc=False):
     """Send `message` with the frames of its pages as payload, in order with `Send`.
 
     The frames must not be written or discarded until the kernel has accepted their last byte (ordering rule
-    11).  A page that has a twin is sent as that twin (ordering rule 8).
+    6).
     """
 
     node: int
@@ -282,66 +251,17 @@ class LowerRuns(msgspec.Struct, frozen=True, gc=False):
     token: int
 
 
-class Twin(msgspec.Struct, frozen=True, gc=False):
-    """Copy these frames to their twins.  No worker has write access yet; a `Raise` to WRITE follows."""
-
-    region: int
-    page: int
-    count: int
-
-
-class SendDiff(msgspec.Struct, frozen=True, gc=False):
-    """Compare these frames with their twins, and send the changed bytes to `node` in `DIFF` messages.
-
-    If `node` is this node, nothing is sent.
-
-    The driver takes one snapshot of each frame, compares it, and sends the differences (ordering rule 1).
-    With `keep`, the snapshot becomes the new twin.  Without `keep`, no worker has write access, and the twin
-    is dropped.  The driver calls `Engine.diffed(region, request, changed, parts)` before the next effect.
-    """
-
-    node: int
-    region: int
-    runs: Runs
-    request: int
-    keep: bool = False
-
-
-class Apply(msgspec.Struct, frozen=True, gc=False):
-    """Apply the payload of a `DIFF` to these pages and their twins, writing only the bytes that changed."""
-
-    region: int
-    runs: Runs
-    payload: object
-
-
-class SendPayload(msgspec.Struct, frozen=True, gc=False):
-    """Send the part of a `DIFF` payload that covers `runs` to `node`, with `message` as the header."""
-
-    node: int
-    message: Message
-    runs: Runs
-    payload: object
-
-
 class Released(msgspec.Struct, frozen=True, gc=False):
-    """The release `ticket` is complete: the writes up to `time` are in the log and at their homes."""
+    """The release `ticket` is complete, and the node's vector time is `time`."""
 
     ticket: int
     time: Time
 
 
 class Acquired(msgspec.Struct, frozen=True, gc=False):
-    """The acquire `ticket` is complete: this node's workers can no longer read stale values."""
+    """The acquire `ticket` is complete."""
 
     ticket: int
-
-
-class Replicate(msgspec.Struct, frozen=True):
-    """Call `action` with the `PageMemory` of a replicated `release` region."""
-
-    region: int
-    action: Callable[[Any], None]
 
 
 class WhenSafe(msgspec.Struct, frozen=True):
@@ -397,11 +317,6 @@ Effect = (
     | WriteFrames
     | SendContents
     | SendPageReport
-    | Twin
-    | SendDiff
-    | Apply
-    | SendPayload
-    | Replicate
     | Released
     | Acquired
     | WhenSafe

@@ -15,9 +15,9 @@ from dsm.base.types import RegionInfo, RegionOptions
 
 def is_packable(options: RegionOptions) -> bool:
     """Return whether a region is small, and an arena can keep all the promises of its options."""
-    # In an arena, a released write stays with its writer.  Other programs may expect it to reach a home.
+    # In an arena, a released write stays with its writer.  Other programs may expect it to survive that node.
     may_stay_with_writer = bool(options.replicas) or (
-        options.has_subscribers and options.home == "first-touch"
+        not options.keeps_homes and options.home == "first-touch"
     )
     return (
         options.use == "array"

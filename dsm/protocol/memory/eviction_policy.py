@@ -200,7 +200,7 @@ class Budget:
             self._file(key, *self._store.measure(key, False))
 
     def finished(self, batch: SectionBatch) -> None:
-        """Measure the sections of a complete batch (ordering rule 69)."""
+        """Measure the sections of a complete batch (ordering rule 57)."""
         self.batches.remove(batch)
         before = self.used
         for key in sorted(batch.keys):
@@ -396,7 +396,7 @@ class Budget:
         return self._store.can_move(True) and self._evict(EvictionCost.SOLE, amount, True)
 
     def _refuse_offers(self) -> None:
-        """Offers never wait for this node's own offers, which may be waiting for them (ordering rule 70)."""
+        """Offers never wait for this node's own offers, which may be waiting for them (ordering rule 58)."""
         offers, self.incoming_offers = self.incoming_offers, []
         for offer in offers:
             offer.refused(offer)

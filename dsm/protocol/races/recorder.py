@@ -1,10 +1,10 @@
 """The writer's side of the race check: sends each change, with the node's vector time, to its checker.
 
 A release ends only after the checkers have acknowledged all changes.  So if one write happens before another,
-their checker gets them in that order (ordering rule 77).
+their checker gets them in that order (ordering rule 65).
 
 The driver must `record` every change before it becomes invisible or the node's time advances: in each diff,
-before an acquire, when another node's diff overwrites it, and after a remote store (ordering rule 87).
+before an acquire, when another node's diff overwrites it, and after a remote store (ordering rule 75).
 Recording a change twice does no harm.
 """
 

@@ -43,7 +43,7 @@ class Chain:
         self.begin_term(company)
 
     def begin_term(self, company: Company) -> None:
-        """Find the new neighbours, and repeat what they may have missed (ordering rule 30)."""
+        """Find the new neighbours, and repeat what they may have missed (ordering rule 23)."""
         self.company = company
         members = (None, *company.chain, None)
         place = members.index(self._node)

@@ -35,9 +35,9 @@ def plan(group_config: GroupConfig, hosts: Mapping[int, str], filled: int | None
     planned = []
     for company in companies:
         new = replace(company, wanted=tuple(wanted.get(company.number, ())))
-        if known and company.number not in known:  # its founder has just joined (ordering rule 28)
+        if known and company.number not in known:  # its founder has just joined (ordering rule 21)
             new = replace(new, backups=new.wanted)
-        if not new.filling:  # ordering rule 29
+        if not new.filling:  # ordering rule 22
             new = replace(new, backups=tuple(node for node in new.backups if node in new.wanted))
         before = old[company.number]
         is_same = (new.chain, new.backups) == (before.chain, before.backups)
@@ -54,7 +54,7 @@ def survives(group_config: GroupConfig, nodes: Set[int]) -> bool:
 
 
 def _survivors(company: Company, hosts: Mapping[int, str], is_filled: bool) -> Company:
-    """Remove dead members.  The first complete backup succeeds a dead leader (ordering rule 28)."""
+    """Remove dead members.  The first complete backup succeeds a dead leader (ordering rule 21)."""
     complete = company.chain if is_filled else (company.leader, *company.backups)
     leader, *backups = [node for node in complete if node in hosts] or [NO_LEADER]
     added = tuple(node for node in company.added if node in hosts and node != leader)

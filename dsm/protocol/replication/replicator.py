@@ -1,7 +1,7 @@
 """Replicates the state of a node's services: pages, synchronization objects, heaps and the store.
 
 On a leader, a service calls `Replicator.record` for each change, and holds back every message that reveals
-the change until `Replicator.when_safe` calls back (ordering rule 27).  On a backup, the replicator passes the
+the change until `Replicator.when_safe` calls back (ordering rule 20).  On a backup, the replicator passes the
 changes to the same service.  The replicator does not interpret them.
 """
 
@@ -202,7 +202,7 @@ class Replicator:
         """Handle a message from a neighbour in a chain; raise `WireError` if it is invalid."""
         number = message.company
         chain = self._chains.get(number)
-        if chain is None or message.term != chain.company.term:  # ordering rule 30
+        if chain is None or message.term != chain.company.term:  # ordering rule 23
             return
         if message.kind == ChainKind.SAFE:
             chain.acknowledged(sender, message.position)

@@ -3,7 +3,7 @@
 Clients stay connected to their own node, so they do not notice a takeover.  The proxy numbers its messages,
 keeps each one until the store has safely handled it, and sends the rest again to a new leader.  The store
 (`dsm.protocol.store.replicated`) does the same in the other direction.  Both ignore repetitions (ordering
-rule 47).
+rule 38).
 """
 
 from __future__ import annotations

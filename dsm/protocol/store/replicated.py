@@ -2,10 +2,10 @@
 
 After each event, the host sends one batch to the backups: the records that changed, the answers and notices
 that resulted, and the number of the message that caused them.  Only when that batch is safe do the answers
-leave (ordering rule 46).  Reads take the same path, so a leader that was declared dead answers nothing.
+leave (ordering rule 37).  Reads take the same path, so a leader that was declared dead answers nothing.
 
 Deadlines use the store's own clock, which stands still during a takeover.  So no lock or cached copy expires
-early on the new leader (ordering rule 48).
+early on the new leader (ordering rule 39).
 """
 
 from __future__ import annotations

@@ -233,7 +233,7 @@ class BarrierState(SyncState):
             self._streak = 0
 
     def _lent_index(self, node: int, round: int | None, position: int) -> int | None:
-        """Return the index of a resubmitted thread whose round is already complete (ordering rule 60)."""
+        """Return the index of a resubmitted thread whose round is already complete (ordering rule 51)."""
         indices = self._lent_indices.get(node, ())
         is_complete = round is not None and round != self._lent_rounds % 2
         return indices[position] if is_complete and position < len(indices) else None

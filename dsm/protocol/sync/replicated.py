@@ -1,6 +1,6 @@
 """Runs the `SyncMachine` of every company that this node leads or backs up.
 
-The leader records each input, and holds the replies back until the backups have it (ordering rule 27).
+The leader records each input, and holds the replies back until the backups have it (ordering rule 20).
 
 A worker's departure changes all objects together, so a snapshot must show them at one instant.  The leader
 saves the whole machine and sends it in pieces.  A new backup skips the inputs before the first piece, and
@@ -73,7 +73,7 @@ class ReplicatedHomes:
         expected = self.led[company].executed(call.node) + 1
         if call.serial > expected:
             raise WireError(f"node {call.node} sent call {call.serial} before call {expected}")
-        if call.serial in (0, expected):  # ordering rule 40
+        if call.serial in (0, expected):  # ordering rule 31
             self.execute(company, call)
 
     def execute(self, company: int, given: Input) -> None:
@@ -143,6 +143,6 @@ class ReplicatedHomes:
         self._arriving.pop(company, None)
 
     def take_over(self, company: int) -> None:
-        """Lead a company, and repeat the replies that may have been lost (ordering rule 40)."""
+        """Lead a company, and repeat the replies that may have been lost (ordering rule 31)."""
         machine = self.led[company] = self._copies.pop(company)
         self._reply_when_safe(company, machine.unacknowledged())

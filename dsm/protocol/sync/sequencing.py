@@ -1,4 +1,4 @@
-"""The caller's end of the stream between a node and a company (ordering rule 40).
+"""The caller's end of the stream between a node and a company (ordering rule 31).
 
 Calls and replies are numbered, and each acknowledges the messages in the other direction.  After a takeover,
 both ends repeat their unacknowledged messages and skip those that they already have.  So the stream behaves

@@ -41,10 +41,11 @@ A condition is part of its lock.  Its operations name the lock as their object, 
 everything that threads write under the lock.  CONDITION_WAIT releases the lock and, like an acquire, ends
 when the thread holds the lock again.  After CANCELLED, the thread does not hold the lock.
 
-*Memory order.*  An operation in `RELEASING` is performed only after the writes of its node have reached their
-homes.  After the reply to an operation in `ACQUIRING` (even if the status is OWNER_DIED or BROKEN), the node
-sees everything that was written before earlier `RELEASING` operations on the same object.  A relaxed
-operation on an atomic neither releases nor acquires.  Operand c is used only by the thread's own manager.
+*Memory order.*  An operation in `RELEASING` is performed only after the writes of its node have reached all
+subscribers and backups.  After the reply to an operation in `ACQUIRING` (even if the status is OWNER_DIED or
+BROKEN), the node sees everything that was written before earlier `RELEASING` operations on the same object.
+A relaxed operation on an atomic neither releases nor acquires.  Operand c is used only by the thread's own
+manager.
 
 ==========================================  =========  =========  ==========================================
 operation                                   RELEASING  ACQUIRING  why
@@ -68,7 +69,7 @@ ATOMIC_ADD, _EXCHANGE, _COMPARE_EXCHANGE    yes        yes
 For OWNER_DIED and BROKEN, the result contains the cause (`Cause`).
 
 Between nodes these calls are messages of the sync family: kind = operation, node, region = object, request =
-ticket, count = worker, page = a, value = b.  The payload is a vector time with write notices
+ticket, count = worker, page = a, value = b.  The payload is a vector time
 (`dsm.manager.sync.ordering`), or empty.  `SyncKind` lists the remaining messages of this family, such as a
 home's reply.
 """

@@ -54,8 +54,7 @@ class GroupConfig(msgspec.Struct, frozen=True):
 class Topic(IntEnum):
     """The service that a change belongs to.  After a takeover, services resume in this order."""
 
-    RELEASE_PAGES = 1
-    SEQUENTIAL_PAGES = 2
+    PAGES = 2
     SYNC = 3
     HEAPS = 4
     STORE = 5

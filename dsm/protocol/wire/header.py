@@ -23,9 +23,8 @@ from typing import TypeAlias
 from dsm.base.limits import (
     MAX_CHANGE_BYTES,
     MAX_DATA_BYTES,
-    MAX_DIFF_BYTES,
     MAX_NODES,
-    MAX_NOTICE_BYTES,
+    MAX_REPORT_BYTES,
     MAX_ROUND_BYTES,
 )
 from dsm.errors import WireError
@@ -69,10 +68,9 @@ LOCAL_OPS = (Op.PREFETCH, Op.PIN, Op.UNPIN, Op.REHOME)
 LENGTH_LIMITS: dict[int, int] = {
     **{Family.COHERENCE << 8 | kind: 0 for kind in Kind},
     Family.COHERENCE << 8 | Kind.DATA: MAX_DATA_BYTES,
-    Family.COHERENCE << 8 | Kind.DIFF: MAX_DIFF_BYTES,
-    **{Family.SYNC << 8 | kind: MAX_NOTICE_BYTES for kind in (*SyncKind, *Op) if kind not in LOCAL_OPS},
+    **{Family.SYNC << 8 | kind: MAX_REPORT_BYTES for kind in (*SyncKind, *Op) if kind not in LOCAL_OPS},
     **{
-        Family.SYNC << 8 | kind: MAX_NOTICE_BYTES + MAX_ROUND_BYTES
+        Family.SYNC << 8 | kind: MAX_REPORT_BYTES + MAX_ROUND_BYTES
         for kind in (Op.BARRIER_WAIT, SyncKind.REPLY)
     },
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
@@ -81,7 +79,7 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.ROOM << 8 | kind: 0 for kind in RoomKind},
     Family.ROOM << 8 | RoomKind.OFFER: MAX_OFFERED_PAGES * OFFERED_RUN.size,
     **{Family.UPDATES << 8 | kind: limit for kind, limit in updates.LENGTH_LIMITS.items()},
-    Family.BACKUP_BATCHES << 8 | REPORT_KIND: MAX_NOTICE_BYTES,
+    Family.BACKUP_BATCHES << 8 | REPORT_KIND: MAX_REPORT_BYTES,
 }
 
 _pack = _HEADER.pack

@@ -13,11 +13,7 @@ import msgspec
 from dsm.base.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES, MESH_NODES, OS_PAGE_BYTES
 from dsm.base.types import RegionInfo, RetiredRegion, SyncObject
 from dsm.base.version import RELEASE
-from dsm.protocol.coherence.messages import (
-    HomeClaimReport,
-    RowAnswer,
-    RowRequest,
-)
+from dsm.protocol.coherence.messages import RowAnswer, RowRequest
 from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.control import (
     AwaitAddresses,
@@ -114,8 +110,6 @@ class MetaKind(IntEnum):
     ASK_ACTION = 26
     #: The answer: `Administered` or `Failed`.
     ACTION = 27
-    #: Node to all others, with replicas: `HomeClaimReport`.
-    HOME_CLAIMS = 28
     #: Member to each other member, once: `MemorySource`.
     MEMORY_SOURCE = 29
     #: Coordinator to members: destroy the heap in the header's region field; acknowledged.
@@ -410,7 +404,6 @@ PAYLOADS: dict[int, object] = {
     MetaKind.OBSERVATION: ObservationPart,
     MetaKind.ASK_ACTION: NodeAction,
     MetaKind.ACTION: Administered | Failed,
-    MetaKind.HOME_CLAIMS: HomeClaimReport,
     MetaKind.MEMORY_SOURCE: MemorySource,
     MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,

@@ -25,7 +25,7 @@ class EndBackupBatch(msgspec.Struct, array_like=True, tag=2):
 
 
 class StorePages(msgspec.Struct, array_like=True, tag=3):
-    """Pages of earlier backup batches, for a new backup."""
+    """The pages of a `release` region that a release has changed, or earlier ones for a new backup."""
 
     region: int
     pages: list[_Number]
@@ -55,6 +55,8 @@ class HoldingsEnd(msgspec.Struct, array_like=True, tag=2):
     """The sender has reported everything.  Its later coherence messages are valid again."""
 
     deaths: int
+    #: The sender's time under the update protocol.
+    time: Annotated[int, msgspec.Meta(ge=0, lt=1 << 52)] = 0
 
 
 class Superseded(msgspec.Struct, array_like=True, tag=3):

@@ -244,7 +244,7 @@ def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool
     requested.
     """
     requested = msgspec.structs.replace(
-        requested, source=existing.source, origin=existing.origin, has_subscribers=existing.has_subscribers
+        requested, source=existing.source, origin=existing.origin, keeps_homes=existing.keeps_homes
     )
     if not contents:
         requested = msgspec.structs.replace(requested, fill=existing.fill)

@@ -98,7 +98,7 @@ def _read(descriptor: int, answer: PageTableRows) -> Rows:
 def assemble(answer: PageTableRows, rows: Rows) -> npt.NDArray[Any]:
     """Convert `rows`, which has the shape (nodes, pages), to a table that is sorted by page and then by node.
 
-    Only a page's home node knows the page's home, owner and copyset.  These three values are copied from the
+    Only a page's directory knows the page's home, owner and copyset.  These three values are copied from the
     home's row to the rows of the other nodes.
     """
     nodes = np.array(answer.nodes, np.int16)
@@ -123,7 +123,7 @@ def assemble(answer: PageTableRows, rows: Rows) -> npt.NDArray[Any]:
     for name in ("owner", "copyset"):
         table[name] = np.where(known, rows[name][which, every], rows[name].max(axis=0))[:, None]
     table["home"] = np.where(known, nodes[which], rows["home"]).T
-    if answer.consistency == "release":  # under the update protocol, the owner counts as the home
+    if answer.consistency == "release":  # the owner counts as the home
         table["home"] = np.where(table["owner"] >= 0, table["owner"], table["home"])
     return table.reshape(-1)
 

@@ -330,7 +330,7 @@ class RegionTable:
         """
         self._check_writer(requested.writer)
         if requested.consistency == "release":
-            requested = replace(requested, has_subscribers=settings.update_protocol)
+            requested = replace(requested, keeps_homes=not settings.moves_homes)
         answers: list[control.Opened] = []
 
         def arrived(opened: control.Opened, received: Descriptors) -> None:

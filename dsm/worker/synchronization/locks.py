@@ -71,7 +71,7 @@ class HeldLocks:
     def __init__(self) -> None:
         self.holds: dict[tuple[int, int], LockHold] = {}
         #: Keys whose release was interrupted, so that a duplicate may be on its way to the manager.  Their
-        #: next acquire must follow it there (ordering rule 56).
+        #: next acquire must follow it there (ordering rule 47).
         self.interrupted: set[tuple[int, int]] = set()
 
     def clear(self) -> None:

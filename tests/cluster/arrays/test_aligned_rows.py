@@ -6,8 +6,6 @@ import pytest
 import dsm
 from dsm.base.limits import OS_PAGE_BYTES
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 MODELS = {"sequential": None, "release": None, "bounded": 3600}
 
 

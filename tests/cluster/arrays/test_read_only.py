@@ -21,8 +21,6 @@ from helpers.etcd import needs_etcd
 from helpers.object_programs import call, serve
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 VALUES = np.arange(3000.0)[::-1].copy()
 MODELS = {"sequential": None, "release": None, "bounded": 0.005}
 STORES = [

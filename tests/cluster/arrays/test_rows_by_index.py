@@ -23,7 +23,7 @@ from helpers.waiting import wait_until
 MODELS = {
     "sequential": {"consistency": "sequential"},
     "release": {"consistency": "release"},
-    "home-based": {"consistency": "release", "home": "block"},
+    "kept homes": {"consistency": "release", "home": "block"},
     "bounded": {"consistency": "bounded", "max_staleness": 60},
 }
 SHAPE = 16_384, 64
@@ -48,13 +48,13 @@ def _together(workers, function, *arguments):
     return [each.result() for each in [worker.start(function, *arguments) for worker in workers]]
 
 
-def _protocol(options):
-    """Give the arrays that have a `home` the home-based protocol."""
+def _homes(options):
+    """Let the arrays that have a `home` keep it."""
     return mock.patch.dict(os.environ, DSM_SINGLE_WRITER="off" if options.get("home") == "block" else "on")
 
 
 def _fill(node, name, shape, options, part, parts):
-    with _protocol(options):
+    with _homes(options):
         mine = np.array_split(node.array(name, shape, **options), parts)[part]
     node.prefetch(mine, write=True)
     mine[:] = 1
@@ -262,7 +262,7 @@ def test_a_row_may_be_longer_than_a_batch(cluster):
 
 def _contend(node, name, model):
     """Two threads add to the first columns, while plain accesses to the others move and copy the pages."""
-    with _protocol(MODELS[model]):
+    with _homes(MODELS[model]):
         table, rows = node.array(name, (60, 100), "i8", **MODELS[model]), np.arange(60)
 
     def work(thread):
@@ -390,7 +390,7 @@ def _update_file(node, path, model):
 def test_a_loaded_file_may_exceed_the_memory_limit(tmp_path, spills):
     np.save(path := tmp_path / "table.npy", np.ones((6 * SHAPE[0], 64)))
     with Cluster(nodes=2, memory="32M", spill=tmp_path if spills else None) as cluster:
-        for model in "sequential", "home-based":
+        for model in "sequential", "kept homes":
             assert cluster.all(_update_file, path, model) == [({3}, {1})] * 2
 
 

@@ -14,8 +14,6 @@ from helpers.companies import kill_node, wait_protected
 from helpers.etcd import needs_etcd
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 
 class Tagged(np.ndarray):
     pass

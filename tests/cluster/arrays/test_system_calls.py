@@ -12,8 +12,6 @@ import pytest
 import dsm
 from dsm.testing import Cluster
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 WORDS = 300_000
 
 

@@ -78,7 +78,6 @@ def write_between(node, expression):
         assert a[step % 2].tolist() == [step] * node.size
 
 
-@pytest.mark.usefixtures("home_based")
 @pytest.mark.parametrize("options", [{}, {"replicas": 1}, {"tls": True}], ids=str)
 def test_each_operation_orders_memory(options):
     if "tls" in options:

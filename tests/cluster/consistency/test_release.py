@@ -14,9 +14,9 @@ from helpers import release_programs as programs
 HOMES = ["first-touch", "block", "cyclic", 0]
 
 
-@pytest.fixture(params=["update", "home-based"])
+@pytest.fixture(params=["moving homes", "kept homes"])
 def run(request, cluster):
-    """``run(array, program, *arguments)`` runs a program in all workers, under each protocol."""
+    """``run(array, program, *arguments)`` runs a program in all workers, with each kind of homes."""
     return partial(cluster.all, programs.under, request.param)
 
 

@@ -27,7 +27,7 @@ def two():
 
 @pytest.fixture(params=["first-touch", 0])
 def home(request):
-    """Choose the update protocol or the home-based one."""
+    """Let the homes move, or keep them on node 0."""
     return request.param
 
 

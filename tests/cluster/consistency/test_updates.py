@@ -250,3 +250,22 @@ def test_a_node_that_joins_late_reads_and_writes_an_existing_array():
         assert first.call(_add, 0) == [2, 1, 1]
         assert late.call(_add, 1) == [2, 2, 1]
         assert second.call(_add, 2) == [2, 2, 2]
+
+
+def _count_beside_the_home(node, name):
+    array = node.array(name, 512, "i8", consistency="release", home=0)
+    for _ in range(20):
+        array[0] += 1
+        node.release()
+
+
+def _copyset(node, name):
+    return node.page_table(node.open(name))["copyset"].max()
+
+
+@pytest.mark.parametrize(("setting", "subscribers"), [("on", 1), ("off", 2)])
+def test_an_idle_home_keeps_its_copy_only_without_single_writer(setting, subscribers, monkeypatch):
+    monkeypatch.setenv("DSM_SINGLE_WRITER", setting)
+    with Cluster(nodes=2) as cluster:
+        cluster.workers[1].call(_count_beside_the_home, "count")
+        assert cluster.workers[0].call(_copyset, "count") == subscribers

@@ -18,8 +18,6 @@ from helpers.frames import frame_files
 from helpers.sequential_programs import ITEMS
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 _LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 #: Pages that are too far apart and too irregular for read-ahead.
 PAGES = [16 * block for block in random.Random(1).sample(range(512), 40)]

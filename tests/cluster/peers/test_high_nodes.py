@@ -10,8 +10,6 @@ from dsm.protocol.wire.membership import MetaKind
 from dsm.testing.cluster import Worker
 from helpers.raw_connections import TIMEOUT_S, OpenCluster
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 NODES = (0, MAX_NODES - 2, MAX_NODES - 1)
 
 
@@ -67,9 +65,9 @@ def _save(node, path):
     node.save(path, _moving(node))
 
 
-def test_a_home_moves_with_its_high_readers(cluster, tmp_path):
+def test_a_high_node_takes_a_page_from_its_high_readers(cluster, tmp_path):
     assert cluster.all(_read) == [0] * 3
-    assert cluster.workers[1].call(_move_and_write) == {(NODES[1], 3)}
+    assert cluster.workers[1].call(_move_and_write) == {(NODES[1], 1)}
     assert cluster.all(_read) == [7] * 3
     cluster.workers[0].call(_save, tmp_path / "moving.npy")
     assert (np.load(tmp_path / "moving.npy") == 7).all()

@@ -22,8 +22,6 @@ from helpers.matrix import IS_LARGE
 from helpers.raw_connections import OpenCluster, RawPeer
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 large_only = pytest.mark.skipif(not IS_LARGE, reason="run by `make scale`")
 
 

@@ -191,3 +191,29 @@ def test_a_node_that_joins_after_a_death_finds_all_pages():
         cluster.workers.append(late)
         late.wait_attached(60)
         late.call(_check, [1])
+
+
+def _exchange(node, steps):
+    """Return this node's faults and fetched pages while each rank reads what its neighbour has written."""
+    array, before = node.array("ring", (node.size, 512), "i8", consistency="release"), node.statistics()
+    for step in steps:
+        array[node.rank] = step
+        node.barrier()
+        assert array[node.rank - 1, 0] == step
+        node.barrier()
+    after = node.statistics()
+    return after.faults - before.faults, after.pages_in - before.pages_in
+
+
+def _last_steps(node):
+    return node.open("ring")[:, -1].tolist()
+
+
+def test_a_steady_step_has_no_faults_and_survives_its_last_writer_and_reader():
+    with Cluster(nodes=4, replicas=2) as cluster:
+        cluster.all(_exchange, range(1, 50))
+        assert cluster.all(_exchange, range(50, 70)) == [(0, 0)] * 4
+        wait_protected(cluster)
+        kill_node(cluster, 1)
+        kill_node(cluster, 2)
+        assert cluster.workers[0].call(_last_steps) == [69] * 4

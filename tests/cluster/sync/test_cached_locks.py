@@ -15,8 +15,6 @@ from dsm.testing import Cluster
 from helpers.processes import waits_in_futex
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 #: Deadline, in seconds, for waits that a death should end.
 SOON_S = 10
 

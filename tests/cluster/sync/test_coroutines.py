@@ -12,8 +12,6 @@ import dsm
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization.coroutines import LONG_WAITS
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 #: More tasks than a process has slots.
 MANY = 300
 SCENARIOS = []

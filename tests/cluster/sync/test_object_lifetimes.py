@@ -25,7 +25,7 @@ def shrink_caches(node):
 
 
 @pytest.fixture(scope="module", params=[0, 1], ids=["plain", "replicas"])
-def cluster(request, home_based):
+def cluster(request):
     with Cluster(3, replicas=request.param) as cluster:
         cluster.all(shrink_caches)
         yield cluster
@@ -189,7 +189,7 @@ def test_waiters_see_an_event_that_was_set_before_it_was_destroyed(cluster):
 
 
 @needs_etcd
-def test_a_new_coordinator_knows_which_nodes_have_an_object_open(home_based):
+def test_a_new_coordinator_knows_which_nodes_have_an_object_open():
     with Cluster(3, replicas=1, metadata="etcd") as cluster:
         cluster.all(shrink_caches)
         first, second, third = cluster.workers

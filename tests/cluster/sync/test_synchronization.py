@@ -14,8 +14,6 @@ from dsm.testing import Cluster
 from helpers.processes import waits_in_futex
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 #: Deadline, in seconds, for waits that a death should end.
 SOON_S = 10
 SHAPES = [(1, 3), (2, 2), (3, 1)]

@@ -19,8 +19,6 @@ from dsm.testing import Cluster
 from dsm.worker.synchronization import barriers
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("home_based")
-
 
 def meet(node, name, parties, rounds=1, timeout=None):
     return [node.barrier(name, parties, timeout=timeout) for _ in range(rounds)]
@@ -210,7 +208,7 @@ def test_only_the_barrier_of_the_job_is_lent_after_its_first_round():
 
 def meet_around_a_release_region(node):
     meet(node, "renewed", 2, BARRIER_STREAK + 1)
-    node.array("needs notices", 1, consistency="release")
+    node.array("needs releases", 1, consistency="release")
     meet(node, "renewed", 2, BARRIER_STREAK - 1)
 
 

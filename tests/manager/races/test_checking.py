@@ -5,7 +5,7 @@ import ctypes
 import numpy as np
 import pytest
 
-from dsm._native import diffs, ffi, lib, words
+from dsm._native import ffi, lib
 from dsm.base.dtypes import encode_dtype
 from dsm.base.types import ArrayLayout, RegionInfo, RegionOptions
 from dsm.errors import WireError
@@ -77,17 +77,12 @@ def test_the_history_does_not_grow_with_the_number_of_writes():
 
 
 def test_a_diff_reveals_exactly_the_unflushed_writes_that_it_overwrites():
-    random, memory = np.random.default_rng(0), np.zeros(5 * 4096, "u1")
-    theirs, zeros, frame, twin = memory[-memory.ctypes.data % 4096 :][: 4 * 4096].reshape(4, 4096)
-    theirs[:], frame[:] = random.integers(0, 256, (2, 4096)) * (random.random((2, 4096)) < 0.5)
-    ours, payload, found, runs = frame.copy(), bytearray(8192), np.empty(1, CHANGE), np.array([[0, 1]])
-    stream = diffs.DiffStream(theirs.ctypes.data, zeros.ctypes.data, 1, 4096, runs, False)
-    diff = ffi.from_buffer("uint8_t[]", payload), stream.fill(payload)
-    tables = ffi.new("uint8_t[]", [lib.DSM_TWIN_LIVE]), ffi.new("uint16_t[]", [6])
-    native = ffi.new("struct dsm_checked_region *", (frame.ctypes.data, twin.ctypes.data, *tables, 12))
-    out = ffi.from_buffer("struct dsm_change[]", found)
-    assert lib.dsm_changes_overwritten(native, words(runs), 1, *diff, out) == 1
-    assert found["places"] == 6
+    random, twin = np.random.default_rng(0), np.zeros(4096, "u1")
+    theirs, frame = (random.integers(0, 256, (2, 4096)) * (random.random((2, 4096)) < 0.5)).astype("u1")
+    ours, found = frame.copy(), np.frombuffer(change(theirs > 0), CHANGE).copy()
+    assert lib.dsm_replace_block(
+        *(ffi.from_buffer("uint64_t[]", it) for it in (frame, twin, theirs, found["mask"][0]))
+    )
     assert offsets(found) == np.flatnonzero((ours > 0) & (theirs > 0)).tolist()
     assert (frame == np.where(theirs, theirs, ours)).all()
     assert (twin == theirs).all()
@@ -141,7 +136,6 @@ def test_a_later_death_does_not_hide_a_race_in_the_backlog():
 def test_a_large_release_has_few_batches_in_flight_and_waits_for_all():
     engine, sent, info = Engine(0), [], region(20 * BATCH_BLOCKS * 4096, members=(1,))
     recorder = ChangeRecorder(engine, lambda node, batch: sent.append(batch), [()])
-    engine.add_region(info)
     changes = np.zeros(info.pages, CHANGE)
     changes["block"] = range(info.pages)
     recorder.record(info, memoryview(changes.tobytes()))

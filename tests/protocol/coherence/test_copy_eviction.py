@@ -29,7 +29,7 @@ def shared(runs=((0, PAGES),)):
 
 
 def evict(cluster, node):
-    call(cluster, node, "evict", 0, PAGES, False, TICKET)
+    call(cluster, node, "evict", 0, PAGES, TICKET)
 
 
 def kept(cluster, node):

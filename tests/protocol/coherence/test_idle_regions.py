@@ -2,22 +2,17 @@
 
 import sys
 
-import numpy as np
-import pytest
-
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Raise, Wake
-from dsm.protocol.coherence.release.intervals import Interval
+from simulator.updates.node import Node
+from simulator.updates.program import Program, Step
 
 
-def lines_of_a_step(regions, replicas):
-    engine = Engine(0, timeout_ticks=10)
-    options = RegionOptions(4096, consistency="release", home=1, replicas=replicas)
-    for number in range(1, regions + 1):
-        engine.add_region(RegionInfo(number, options, 0, (0, 1)))
-    engine.fence.release(1, 0)
-    engine.fence.log.learn([Interval(1, 1, {1: np.array([[0, 1]])})])
+def lines_of_a_step(regions):
+    steps = [Step("release"), Step("load")]
+    node = Node(0, Program({0: [steps], 1: [[]]}, regions=regions, members=(1,)), is_eager=True)
+    node.engine.timeout_ticks = 10
     lines = 0
 
     def count(frame, *_):
@@ -28,19 +23,18 @@ def lines_of_a_step(regions, replicas):
     tracer = sys.gettrace()
     sys.settrace(count)
     try:
-        engine.fence.release(2, 0)
-        engine.fence.acquire(3, (0, 1), 0)
-        engine.fault(1, 0, False, 1, 0, 0, 0)
-        engine.age(0)
-        engine.cancel(2, 0)
+        for _ in steps:
+            node.apply(("step", 0))
+        node.engine.age(0)
+        node.engine.cancel(2, 0)
     finally:
         sys.settrace(tracer)
+        node.close()
     return lines
 
 
-@pytest.mark.parametrize("replicas", [0, 1])
-def test_releases_acquires_faults_and_timeouts_do_not_visit_idle_regions(replicas):
-    assert lines_of_a_step(100, replicas) == lines_of_a_step(1, replicas) > 0
+def test_releases_faults_and_timeouts_do_not_visit_idle_regions():
+    assert lines_of_a_step(100) == lines_of_a_step(1) > 0
 
 
 def test_a_lone_node_claims_a_large_region_in_steps_that_grow_for_a_scan():

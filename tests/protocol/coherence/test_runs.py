@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from dsm.protocol.coherence.release.runs import runs_of, union
+from dsm.protocol.coherence.runs import runs_of, union
 
 
 @pytest.mark.parametrize("count", [2, 5, 16, 17, 60])

@@ -75,12 +75,11 @@ def test_a_node_takes_turns_only_if_one_node_at_a_time_is_faster(nodes, share, e
     assert observe(make_engine(nodes, share), [*range(200)] * 2) == expected
 
 
-def test_limited_regions_and_release_regions_take_no_turns():
+def test_limited_regions_take_no_turns():
     limited = make_engine()
     for region in limited.regions.values():
         region.set_obstacle("evicting", True)
     assert not observe(limited, [*range(200)] * 2)
-    assert not observe(make_engine(consistency="release"), [*range(200)] * 2)
 
 
 def test_a_pause_without_faults_ends_so_that_the_node_can_find_other_thrashing():

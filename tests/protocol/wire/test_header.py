@@ -8,11 +8,10 @@ from hypothesis import strategies as st
 
 from dsm.base.limits import (
     MAX_DATA_BYTES,
-    MAX_DIFF_BYTES,
     MAX_JOIN_BYTES,
     MAX_METADATA_BYTES,
     MAX_NODES,
-    MAX_NOTICE_BYTES,
+    MAX_REPORT_BYTES,
 )
 from dsm.errors import WireError
 from dsm.protocol.coherence.messages import Flag, Kind, Message
@@ -104,10 +103,9 @@ def test_unknown_family_or_kind_is_refused(family, kind):
     ("family", "kind", "limit"),
     [
         (Family.COHERENCE, Kind.DATA, MAX_DATA_BYTES),
-        (Family.COHERENCE, Kind.DIFF, MAX_DIFF_BYTES),
         (Family.COHERENCE, Kind.GET, 0),
         (Family.COHERENCE, Kind.DECLINE, 0),
-        (Family.SYNC, Op.LOCK_ACQUIRE, MAX_NOTICE_BYTES),
+        (Family.SYNC, Op.LOCK_ACQUIRE, MAX_REPORT_BYTES),
         (Family.METADATA, MetaKind.JOIN, MAX_JOIN_BYTES),
         (Family.METADATA, MetaKind.READY, 0),
         (Family.METADATA, MetaKind.ASK, MAX_METADATA_BYTES),

@@ -72,7 +72,7 @@ class _Driver:
         self.engine.run(lambda: self.region.requester.ask_ahead(Guess(PAGE, 1), False), self._now)
 
     def evict(self) -> None:
-        self.engine.evict(REGION, PAGE, 1, False, 1, self._now)
+        self.engine.evict(REGION, PAGE, 1, 1, self._now)
 
     def receive(self, message: Message) -> bool:
         if reason := self.region.check(message):

@@ -32,7 +32,7 @@ if EVERYTHING:
 planted = Mutants()
 
 
-@planted(5, breaks=Requester.void_ahead)
+@planted(1, breaks=Requester.void_ahead)
 def read_ahead_not_voided(void_ahead, requester, page, count):
     """An invalidation does not void the read-ahead that it overtakes."""
 

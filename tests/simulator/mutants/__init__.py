@@ -4,7 +4,7 @@ A mutant replaces a method while a simulation runs.  It stands in the module of 
 the method that it breaks, and gives the numbers of the ordering rules (docs/internals/ordering.md) that no
 longer hold with it::
 
-    @mutant(10, breaks=Directory.confirm)
+    @mutant(5, breaks=Directory.confirm)
     def forgotten_owner(confirm, directory, message):
         \"""After a write, the directory still names the old owner.\"""
         ...

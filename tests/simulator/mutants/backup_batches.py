@@ -1,7 +1,7 @@
 """Deliberate bugs in backup batches and in the recovery from them."""
 
 from dsm.protocol.coherence.bounded import BoundedHolder
-from dsm.protocol.coherence.release.fence import Fence
+from dsm.protocol.coherence.fence import Fence
 from dsm.protocol.coherence.sequential.serving import Holder
 from dsm.protocol.replication.pages.backup_store import BackupStores
 from dsm.protocol.replication.pages.batches import Batcher
@@ -17,49 +17,49 @@ mutant = Mutants()
 bounded_mutant = Mutants()
 
 
-@mutant(36, breaks=BackedUpHolder.lowered, faults=FaultsAndReleases)
+@mutant(27, breaks=BackedUpHolder.lowered, faults=FaultsAndReleases)
 def sent_before_saved(lowered, holder, token):
     """A dirty page leaves its owner without a backup batch."""
     Holder.lowered(holder, token)
 
 
-@bounded_mutant(36, breaks=BackedUpBoundedHolder._send_copy, faults=OnlyNodeZeroSurvives)
+@bounded_mutant(27, breaks=BackedUpBoundedHolder._send_copy, faults=OnlyNodeZeroSurvives)
 def copied_before_saved(send_copy, holder, data):
     """A reader gets a copy of a dirty page without a backup batch."""
     BoundedHolder._send_copy(holder, data)
 
 
-@mutant(36, breaks=Fence.release, faults=FaultsAndReleases)
+@mutant(27, breaks=Fence.release, faults=FaultsAndReleases)
 def released_before_saved(release, fence, ticket, now):
     """A release makes no backup batch."""
     fence.backup_batch = None
     release(fence, ticket, now)
 
 
-@mutant(37, breaks=BackupStores.take_over, faults=CrashesInBackupBatches)
+@mutant(28, breaks=BackupStores.take_over, faults=CrashesInBackupBatches)
 def half_a_backup_batch(take_over, backup_stores, company):
     """A new leader keeps the parts of an unfinished backup batch."""
     backup_stores.change(company, EndBackupBatch(1 << 40))
 
 
-@mutant(37, breaks=Batcher._protect, faults=FaultsAndReleases)
+@mutant(28, breaks=Batcher._protect, faults=FaultsAndReleases)
 def pinned_page_counts_as_clean(protect, batcher, region, pages):
     """Later backup batches omit a page that a pin has kept writable."""
     protect(batcher, region, pages)
     batcher.dirty.pop(region, None)
 
 
-@mutant(38, breaks=BackedUpRequester._advance_clock, faults=FaultsAndReleases)
+@mutant(29, breaks=BackedUpRequester._advance_clock, faults=FaultsAndReleases)
 def clock_stays_behind(advance_clock, requester, message):
     """A node ignores the timestamps of the pages that it receives."""
 
 
-@mutant(38, breaks=BackedUpRegion._lose, faults=OnlyNodeZeroSurvives)
+@mutant(29, breaks=BackedUpRegion._lose, faults=OnlyNodeZeroSurvives)
 def older_backup_batch_is_served(lose, region, company):
     """After the loss of a company, its pages are restored from other companies."""
 
 
-@mutant(39, breaks=BackupBatchService.is_stale, faults=FaultsAndReleases)
+@mutant(30, breaks=BackupBatchService.is_stale, faults=FaultsAndReleases)
 def stale_message_is_handled(is_stale, service, sender, region):
     """Messages from before a recovery are handled after it."""
     return False

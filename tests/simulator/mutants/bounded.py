@@ -80,10 +80,10 @@ class Pinning(Watching):
         self.weights = (1, 0, 0, 0, 4, 0)
 
 
-# -- rules 10 and 12: one transaction per page; protect, send, then discard -------------------------------
+# -- rules 5 and 7: one transaction per page; protect, send, then discard -------------------------------
 
 
-@mutant(10, breaks=BoundedDirectory.serve)
+@mutant(5, breaks=BoundedDirectory.serve)
 def second_token(serve, directory, message, page, count):
     """The directory gives a page to two writers at the same time."""
     if message.flags & _WRITE:
@@ -92,7 +92,7 @@ def second_token(serve, directory, message, page, count):
     serve(directory, message, page, count)
 
 
-@mutant(12, breaks=BoundedHolder.lower)
+@mutant(7, breaks=BoundedHolder.lower)
 def token_sent_before_protected(lower, holder, message):
     """A page moves to its next writer before every worker has lost write access."""
     lower(holder, message)
@@ -102,10 +102,10 @@ def token_sent_before_protected(lower, holder, message):
 token_sent_before_protected.also(BoundedHolder._answer)(answer_once)
 
 
-# -- rule 18: count the lifetime of a copy from its request -------------------------------------------------
+# -- rule 11: count the lifetime of a copy from its request -------------------------------------------------
 
 
-@mutant(18, breaks=BoundedRequester.install)
+@mutant(11, breaks=BoundedRequester.install)
 def expiry_from_arrival(install, requester, message):
     """The lifetime of a copy is counted from its arrival."""
     request = requester.requests.get(message.request)
@@ -116,7 +116,7 @@ def expiry_from_arrival(install, requester, message):
     install(requester, message)
 
 
-@mutant(18, breaks=BoundedRequester.install, timing=Slow, shape=Hot, style=Watching)
+@mutant(11, breaks=BoundedRequester.install, timing=Slow, shape=Hot, style=Watching)
 def expiry_from_last_attempt(install, requester, message):
     """The lifetime is counted from the last attempt although an earlier one was answered."""
     request = requester.requests.get(message.request)
@@ -125,7 +125,7 @@ def expiry_from_last_attempt(install, requester, message):
     install(requester, message)
 
 
-@mutant(18, breaks=ExpiryTable.expire, faults=StopsOften)
+@mutant(11, breaks=ExpiryTable.expire, faults=StopsOften)
 def expired_discarded(expire, table, page, end):
     """The frame of an expired copy is discarded although a worker may still read it."""
     region = table.error.__self__
@@ -136,7 +136,7 @@ def expired_discarded(expire, table, page, end):
             region.effects.append(Discard(region.number, each, 1))
 
 
-@mutant(18, breaks=BoundedWorker.look, faults=StopsOften, shape=Hot, style=Watching)
+@mutant(11, breaks=BoundedWorker.look, faults=StopsOften, shape=Hot, style=Watching)
 def ended_by_the_manager(look, worker, due):
     """Only the manager, which may be stopped, ends access to expired copies."""
     worker.node.post((lambda _: look(worker, due), due))

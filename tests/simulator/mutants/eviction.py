@@ -12,7 +12,7 @@ from simulator.mutants import backup_batches, bounded
 from simulator.mutants.sequential import mutant
 
 
-@mutant(62, breaks=CopyEvictor.keeper_named, evictions=AlwaysEvictions)
+@mutant(53, breaks=CopyEvictor.keeper_named, evictions=AlwaysEvictions)
 def last_copy_evicted(keeper_named, evictor, message):
     """A node drops its copies although the directory has named it as their keeper."""
     if message.node == evictor.region.node and evictor._are_still_idle(message, [(message.page, 1)]):
@@ -20,19 +20,19 @@ def last_copy_evicted(keeper_named, evictor, message):
     keeper_named(evictor, message)
 
 
-@mutant(62, breaks=CopyEvictor._is_irreplaceable, evictions=CrashesOfKeepers)
+@mutant(53, breaks=CopyEvictor._is_irreplaceable, evictions=CrashesOfKeepers)
 def dead_keeper_trusted(is_irreplaceable, evictor, keeper):
     """A node drops its copies after it has learned of their keeper's death."""
     return False
 
 
-@backup_batches.mutant(62, breaks=BackedUpEvictor._has_directory, evictions=CrashesOfKeepers)
+@backup_batches.mutant(53, breaks=BackedUpEvictor._has_directory, evictions=CrashesOfKeepers)
 def evicted_during_recovery(has_directory, evictor, page):
     """An eviction continues while the directory is being rebuilt."""
     return CopyEvictor._has_directory(evictor, page)
 
 
-@mutant(63, breaks=CopyRemovals.answered, evictions=AlwaysEvictions)
+@mutant(54, breaks=CopyRemovals.answered, evictions=AlwaysEvictions)
 def copyset_trusted(answered, removals, message):
     """A copy that is still in flight counts as present."""
     if message.node != removals.directory.busy[message.page].message.node:
@@ -40,19 +40,19 @@ def copyset_trusted(answered, removals, message):
     answered(removals, message)
 
 
-@mutant(64, breaks=CopyEvictor.idle, evictions=AlwaysEvictions)
+@mutant(55, breaks=CopyEvictor.idle, evictions=AlwaysEvictions)
 def pinned_copy_evicted(idle, evictor, page, count):
     """An eviction ignores pins and hold times."""
     return np.ones(count, np.bool_)
 
 
-@mutant(64, breaks=CopyEvictor._are_still_idle, evictions=AlwaysEvictions)
+@mutant(55, breaks=CopyEvictor._are_still_idle, evictions=AlwaysEvictions)
 def idle_checked_once(are_still_idle, evictor, message, runs):
     """A node drops copies that it has needed since it proposed them."""
     return True
 
 
-@bounded.mutant(64, breaks=BoundedEvictor._begin, evictions=AlwaysEvictions)
+@bounded.mutant(55, breaks=BoundedEvictor._begin, evictions=AlwaysEvictions)
 def freed_while_mapped(begin, evictor, page, count, ticket):
     """A copy is freed without waiting for the workers to unmap it."""
     begin(evictor, page, count, ticket)

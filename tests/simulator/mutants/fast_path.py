@@ -18,59 +18,59 @@ mutant = Mutants()
 plans_mutant = Mutants()
 
 
-@mutant(49, breaks=Handover.adopt_requests)
+@mutant(40, breaks=Handover.adopt_requests)
 def request_not_adopted(adopt_requests, handover, now):
     """The engine never learns of C's requests and waiting threads."""
 
 
-@mutant(49, breaks=Handover.adopt_transactions)
+@mutant(40, breaks=Handover.adopt_transactions)
 def transaction_not_adopted(adopt_transactions, handover):
     """The engine never learns of C's transactions."""
 
 
-@mutant(49, breaks=Handover.adopt_revocations)
+@mutant(40, breaks=Handover.adopt_revocations)
 def revocation_not_adopted(adopt_revocations, handover):
     """The engine never learns of the revocations that C has started."""
 
 
-@mutant(49, breaks=Handover.adopt_inbox)
+@mutant(40, breaks=Handover.adopt_inbox)
 def inbox_not_adopted(adopt_inbox, handover):
     """The engine never learns of the messages that are waiting in C."""
 
 
-@mutant(50, breaks=SequentialRegion.busy_ranges)
+@mutant(41, breaks=SequentialRegion.busy_ranges)
 def transaction_not_reserved(busy_ranges, region):
     """C serves a page that is in a transaction of the engine."""
     return {(each.page, each.count) for each in region.holder.pending}
 
 
-@mutant(51, breaks=Reservations.reserve_pins)
+@mutant(42, breaks=Reservations.reserve_pins)
 def pin_not_reserved(reserve_pins, reservations):
     """C revokes pinned pages."""
 
 
-@mutant(51, breaks=Reservations.has_range_calls)
+@mutant(42, breaks=Reservations.has_range_calls)
 def unfinished_pin_ignored(has_range_calls, reservations):
     """C revokes the pages that an unfinished pin has already collected."""
     return False
 
 
-@mutant(52, breaks=Handover.reserve_held)
+@mutant(43, breaks=Handover.reserve_held)
 def hold_not_reserved(reserve_held, handover, now):
     """C revokes a page before the thread that the engine has woken has used it."""
 
 
-@mutant(52, breaks=Handover.adopt_holds)
+@mutant(43, breaks=Handover.adopt_holds)
 def hold_not_adopted(adopt_holds, handover, now):
     """The engine revokes a page before the thread that C has woken has used it."""
 
 
-@mutant(53, breaks=Handover.exclude_dead, faults=AlwaysFaults)
+@mutant(44, breaks=Handover.exclude_dead, faults=AlwaysFaults)
 def dead_node_asked(exclude_dead, handover):
     """C sends requests to a dead node."""
 
 
-@mutant(54, breaks=Handover.continue_numbers)
+@mutant(45, breaks=Handover.continue_numbers)
 def request_number_reused(continue_numbers, handover):
     """The engine reuses the request numbers of C."""
     handover.engine.last_token = handover.native.last_token
@@ -93,7 +93,7 @@ class HotPages(Style):
         self.weights, self.write_chance, self.hot_chance, self.think = (1, 0, 0, 0, 0, 0), 0.9, 1, 10_000
 
 
-@plans_mutant(76, breaks=FastNode.finish_pass, timing=FastLinks, style=HotPages)
+@plans_mutant(64, breaks=FastNode.finish_pass, timing=FastLinks, style=HotPages)
 def revocation_overtakes(finish_pass, node):
     """In C, the waiting revocations for writers overtake those for read-ahead."""
     inbox = node.native.inbox
@@ -104,13 +104,13 @@ def revocation_overtakes(finish_pass, node):
     finish_pass(node)
 
 
-@plans_mutant(78, breaks=Predictor.__init__)
+@plans_mutant(66, breaks=Predictor.__init__)
 def deferred_forever(init, predictor, *arguments):
     """A node keeps its relayed runs until it synchronizes, however long that takes."""
     init(predictor, *arguments)
     predictor.native.patience_ns = 1 << 45
 
 
-@plans_mutant(80, breaks=Predictor.stop)
+@plans_mutant(68, breaks=Predictor.stop)
 def announcement_outlives_hand_over(stop, predictor):
     """Threads keep waiting for announced pages while the engine has the pages."""

@@ -12,7 +12,7 @@ from simulator.mutants import Mutants
 mutant = Mutants()
 
 
-@mutant(43, breaks=EtcdJournal.when_durable)
+@mutant(34, breaks=EtcdJournal.when_durable)
 def revealed_before_etcd(when_durable, journal, then):
     """Once the cluster is in etcd, the coordinator no longer waits for its writes."""
     if journal._durable and not journal._held:
@@ -21,31 +21,31 @@ def revealed_before_etcd(when_durable, journal, then):
         when_durable(journal, then)
 
 
-@mutant(43, breaks=AnswerBook._record)
+@mutant(34, breaks=AnswerBook._record)
 def answer_not_stored(record, book, key, reply):
     """A successor executes a repeated question again."""
 
 
-@mutant(43, breaks=Coordinator.take_over)
+@mutant(34, breaks=Coordinator.take_over)
 def drop_not_finished(take_over, coordinator):
     """A successor does not repeat a half-done announcement."""
     with patch.object(coordinator._store, "retired_regions", list):
         take_over(coordinator)
 
 
-@mutant(44, breaks=SimulatedEtcd.accepts)
+@mutant(35, breaks=SimulatedEtcd.accepts)
 def head_not_compared(accepts, etcd, expected):
     """Writes succeed whatever the head is, as long as there is one."""
     return accepts(etcd, expected) or accepts(etcd, None)
 
 
-@mutant(45, breaks=Election._has_mandate)
+@mutant(36, breaks=Election._has_mandate)
 def minority_acts_at_once(has_mandate, election):
     """A node expels the peers that it has lost without asking the others."""
     return True
 
 
-@mutant(45, breaks=Election._begin_ballot)
+@mutant(36, breaks=Election._begin_ballot)
 def support_assumed(begin_ballot, election):
     """Every peer whose link has not closed yet counts as a supporter."""
     begin_ballot(election)

@@ -40,38 +40,38 @@ def _altered(steps, request=lambda request: request, answer=lambda answer: answe
 # -- copies --------------------------------------------------------------------------------------------------
 
 
-@mutant(20, breaks=PageCopies.invalidate)
+@mutant(13, breaks=PageCopies.invalidate)
 def stored_before_acknowledgement(invalidate, copies, keys, frozen, then):
     """A commit sends its invalidations, but does not wait for them."""
     invalidate(copies, keys, frozen, lambda: None)
     then()
 
 
-@mutant(20, breaks=PageCopies.invalidate)
+@mutant(13, breaks=PageCopies.invalidate)
 def cached_during_commit(invalidate, copies, keys, frozen, then):
     """Clients get new copies of a page while a commit waits for the old ones."""
     invalidate(copies, keys, [each for each in frozen if isinstance(each, int)], then)
 
 
-@mutant(20, breaks=PageCopies.invalidate)
+@mutant(13, breaks=PageCopies.invalidate)
 def cached_during_resize(invalidate, copies, keys, frozen, then):
     """Clients get new copies of pages that a resize is about to remove."""
     invalidate(copies, keys, [each for each in frozen if not isinstance(each, int)], then)
 
 
-@mutant(21, breaks=PageCopies.session_ended, faults=AlwaysFaults)
+@mutant(14, breaks=PageCopies.session_ended, faults=AlwaysFaults)
 def broken_session_trusted(session_ended, copies, session, cleanly):
     """The store forgets the copies of a client whose connection broke."""
     session_ended(copies, session, True)
 
 
-@mutant(21, breaks=PageCopies.grant, faults=AlwaysFaults)
+@mutant(14, breaks=PageCopies.grant, faults=AlwaysFaults)
 def copy_outlives_record(grant, copies, *arguments):
     """A client uses a copy for longer than the store remembers it."""
     return grant(copies, *arguments) and 1.3 * COPY_EXPIRY_S
 
 
-@mutant(22, breaks=PageCache.read)
+@mutant(15, breaks=PageCache.read)
 def entry_inserted_by_answer(read, pages, index, now):
     """The answer to a read is cached even if an invalidation has overtaken it."""
     answers = []
@@ -81,14 +81,14 @@ def entry_inserted_by_answer(read, pages, index, now):
     return page
 
 
-@mutant(23, breaks=PageCache.read, style=OneBusyCache)
+@mutant(16, breaks=PageCache.read, style=OneBusyCache)
 def read_timestamped_early(read, pages, index, now):
     """A read takes its timestamp before it inserts its entry."""
     timestamp = next(cache._timestamps)
     return _altered(read(pages, index, now), lambda request: structs.replace(request, timestamp=timestamp))
 
 
-@mutant(23, breaks=(cache, "commit"), style=OneBusyCache)
+@mutant(16, breaks=(cache, "commit"), style=OneBusyCache)
 def commit_timestamped_late(commit, *arguments):
     """A commit takes its timestamp after it removes its entries."""
     return _altered(
@@ -96,13 +96,13 @@ def commit_timestamped_late(commit, *arguments):
     )
 
 
-@mutant(23, breaks=PageCopies.dropped)
+@mutant(16, breaks=PageCopies.dropped)
 def timestamp_ignored(dropped, copies, key, session, timestamp):
     """The store never invalidates the writer's own copy."""
     dropped(copies, key, session, math.inf)
 
 
-@mutant(23, breaks=PageCopies.grant, style=OneBusyCache)
+@mutant(16, breaks=PageCopies.grant, style=OneBusyCache)
 def timestamp_of_last_arrival(grant, copies, key, session, timestamp):
     """A copy has the timestamp of the read that arrived last, instead of the highest one."""
     if seconds := grant(copies, key, session, timestamp):
@@ -113,14 +113,14 @@ def timestamp_of_last_arrival(grant, copies, key, session, timestamp):
 # -- commits -------------------------------------------------------------------------------------------------
 
 
-@mutant(24, breaks=TableService._finish)
+@mutant(17, breaks=TableService._finish)
 def reads_validated_on_arrival(finish, service, call, request, claim):
     """After a wait, a commit does not validate the pages that it only read."""
     expected = {key: version for key, version in request.expected.items() if key in request.writes}
     finish(service, call, structs.replace(request, expected=expected), claim)
 
 
-@mutant(24, breaks=TableService._store)
+@mutant(17, breaks=TableService._store)
 def stored_page_by_page(store, service, request):
     """A commit stores its first page before it validates the others."""
     writes = list(request.writes.items())
@@ -130,7 +130,7 @@ def stored_page_by_page(store, service, request):
     return first + store(service, structs.replace(request, writes=dict(writes[1:])))
 
 
-@mutant(25, breaks=TableService._set_count)
+@mutant(18, breaks=TableService._set_count)
 def versions_restart(set_count, service, table, count):
     """A page that is removed and added again has version 0."""
     set_count(service, table, count)
@@ -140,7 +140,7 @@ def versions_restart(set_count, service, table, count):
 # -- locks ---------------------------------------------------------------------------------------------------
 
 
-@mutant(26, breaks=PageLocks.withdraw)
+@mutant(19, breaks=PageLocks.withdraw)
 def revoked_while_committing(withdraw, locks, call):
     """A lock can be revoked while its commit waits for invalidations."""
     if call in locks.claims:
@@ -154,7 +154,7 @@ def _(release, locks, claim):
         release(locks, claim)
 
 
-@mutant(26, breaks=LockedPage.admits)
+@mutant(19, breaks=LockedPage.admits)
 def reader_joins_writer(admits, page, claim):
     """A shared lock is granted while the page is locked exclusively."""
     return claim.shared or admits(page, claim)
@@ -196,32 +196,32 @@ def copies_need_no_tick(busy, copies):
 _TAKEOVERS = {"style": TakeoverStyle, "faults": AlwaysFaults}
 
 
-@mutant(46, breaks=StoreHost._reveal, **_TAKEOVERS)
+@mutant(37, breaks=StoreHost._reveal, **_TAKEOVERS)
 def deposed_store_answers(reveal, host, output, effects):
     """The leader answers its own node's clients without waiting for its backups."""
     host._emit([each for each in output if each[0] == host._replicator.node], [])
     reveal(host, output, effects)
 
 
-@mutant(47, breaks=StoreHost._is_repeated, **_TAKEOVERS)
+@mutant(38, breaks=StoreHost._is_repeated, **_TAKEOVERS)
 def request_executed_again(is_repeated, host, node, message):
     """A new leader executes the commits that the old one has already executed."""
     is_last = message.serial == host._proxies[node].received and not host._dispatcher.postponed
     return is_repeated(host, node, message) and not (is_last and b"CommitPages" in message.body)
 
 
-@mutant(47, breaks=Dispatcher.postpone, **_TAKEOVERS)
+@mutant(38, breaks=Dispatcher.postpone, **_TAKEOVERS)
 def waiting_request_forgotten(postpone, dispatcher, call, request):
     """A new leader does not know the requests that were waiting."""
 
 
-@mutant(48, breaks=PageCopies._restore, **_TAKEOVERS)
+@mutant(39, breaks=PageCopies._restore, **_TAKEOVERS)
 def copies_expire_at_takeover(restore, copies, serial, saved):
     """A new leader does not wait for the copies that the old one has granted."""
     restore(copies, serial, (*saved[:3], 0.0))
 
 
-@mutant(48, breaks=PageLocks._restore, **_TAKEOVERS)
+@mutant(39, breaks=PageLocks._restore, **_TAKEOVERS)
 def locks_expire_at_takeover(restore, locks, session, connection, number, saved):
     """A new leader revokes the locks that the old one has granted."""
     restore(locks, session, connection, number, (*saved[:3], 0.0))

@@ -32,13 +32,13 @@ class HotPages(BoundedShape):
         return cls(4, 2, 1, [bounded_region(random, region)])
 
 
-@release(61, breaks=RowServer._permitted)
+@release(52, breaks=RowServer._permitted)
 def added_to_a_copy(permitted, server, region, batch, pages):
-    """A former home adds to its writable copy."""
+    """A writer that is not the owner adds to its copy."""
     return region.writable(pages) | permitted(server, region, batch, pages)
 
 
-@backup_batches(61, breaks=RowRequester.node_lost, faults=AlwaysFaults)
+@backup_batches(52, breaks=RowRequester.node_lost, faults=AlwaysFaults)
 def unanswered_addition_repeated(node_lost, requester, node):
     """A node sends an addition again if it does not know whether a dead owner has done it."""
     for asked in requester.asked.values():
@@ -46,7 +46,7 @@ def unanswered_addition_repeated(node_lost, requester, node):
     node_lost(requester, node)
 
 
-@bounded(61, breaks=BulkRequests.skip, shape=HotPages)
+@bounded(52, breaks=BulkRequests.skip, shape=HotPages)
 def expired_copy_counts_as_writable(skip, bulks, page, count):
     """A prefetch for writing ends when an expired copy of its page arrives."""
     for bulk in list(bulks.active):
@@ -55,19 +55,18 @@ def expired_copy_counts_as_writable(skip, bulks, page, count):
             bulks._advance(bulk)
 
 
-@release(86, breaks=RowRequester._drop_stale_copies)
-def own_addition_not_acquired(drop_stale_copies, requester, batch):
-    """A caller keeps the copies from before its addition."""
-    return ()
+@release(74, breaks=RowServer._release)
+def sum_not_released(release, server, batch, then):
+    """An owner answers before its subscribers have the sums."""
 
 
-@bounded(86, breaks=BoundedRegion.expire_now)
+@bounded(74, breaks=BoundedRegion.expire_now)
 def copy_outlives_call(expire_now, region, pages, then):
     """A caller keeps its copies until they expire."""
     then()
 
 
-@bounded(86, breaks=BoundedRequester.reads_of, shape=HotPages)
+@bounded(74, breaks=BoundedRequester.reads_of, shape=HotPages)
 def copy_in_flight_ignored(reads_of, requester, pages):
     """A copy from before a call arrives after it."""
     return set()
@@ -76,48 +75,48 @@ def copy_in_flight_ignored(reads_of, requester, pages):
 # -- remote access -----------------------------------------------------------------------------------------
 
 
-@sequential(84, breaks=RowServer._permitted)
+@sequential(72, breaks=RowServer._permitted)
 def copy_served(permitted, server, region, batch, pages):
     """A node stores rows in a read-only copy."""
     with mock.patch.object(batch, "operation", LOAD if batch.operation.may_decline else batch.operation):
         return permitted(server, region, batch, pages)
 
 
-@sequential(84, breaks=RowServer._blocked)
+@sequential(72, breaks=RowServer._blocked)
 def pinned_row_served(blocked, server, region, batch, pages):
     """A node serves remote access from a pinned page."""
     return not batch.operation.may_decline and blocked(server, region, batch, pages)
 
 
-@sequential(85, breaks=RowRequester._deadline)
+@sequential(73, breaks=RowRequester._deadline)
 def store_never_expires(deadline, requester, batch, node):
     """A store has no deadline."""
     deadline(requester, batch, node)
     return 1 << 62
 
 
-@sequential(85, breaks=RowRequester._deadline)
+@sequential(73, breaks=RowRequester._deadline)
 def cancelled_store_repeated(deadline, requester, batch, node):
     """A store gets a new deadline after its thread has stopped waiting."""
     with mock.patch.object(requester._backend, "is_cancelled", return_value=False):
         return deadline(requester, batch, node)
 
 
-@sequential(85, breaks=RowService.abandon)
+@sequential(73, breaks=RowService.abandon)
 def death_reported_early(abandon, service, batch):
     """A node reports the death of a worker whose store is still in flight."""
     batch.expires = 0
     abandon(service, batch)
 
 
-@sequential(85, breaks=RowService.age, faults=AlwaysFaults)
+@sequential(73, breaks=RowService.age, faults=AlwaysFaults)
 def timeout_before_expiry(age, service):
     """A thread times out while its store can still take effect."""
     with mock.patch.object(service, "_has_expired", return_value=True):
         age(service)
 
 
-@sequential(85, breaks=RowRequester.node_lost, faults=AlwaysFaults)
+@sequential(73, breaks=RowRequester.node_lost, faults=AlwaysFaults)
 def unanswered_store_repeated(node_lost, requester, node):
     """A node stores rows again if it does not know whether a dead owner has done so."""
     for asked in requester.asked.values():

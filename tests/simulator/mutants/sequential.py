@@ -88,10 +88,10 @@ def store_payload(node, transfer):
         frames[page][:] = words
 
 
-# -- rule 5: an invalidation voids the data in flight ------------------------------------------------------
+# -- rule 1: an invalidation voids the data in flight ------------------------------------------------------
 
 
-@mutant(5, breaks=Requester.install)
+@mutant(1, breaks=Requester.install)
 def voided_installed(install, requester, message):
     """A fetch that an invalidation voided is installed."""
     request = requester.requests.get(message.request)
@@ -107,7 +107,7 @@ def _(live_runs, requester, message):
     return [(message.page, message.count)] if message.request in requester.requests else []
 
 
-@mutant(5, breaks=SimulatedNode.end, timing=SlowPages, style=Windows, shape=OneBlock)
+@mutant(1, breaks=SimulatedNode.end, timing=SlowPages, style=Windows, shape=OneBlock)
 def late_bytes_stored(end, node, transfer):
     """The last bytes of a voided fetch still go into the frame."""
     if transfer.accepted:
@@ -115,7 +115,7 @@ def late_bytes_stored(end, node, transfer):
     end(node, transfer)
 
 
-@mutant(5, breaks=SimulatedNode.end, timing=SlowPages, style=Windows, shape=OneBlock)
+@mutant(1, breaks=SimulatedNode.end, timing=SlowPages, style=Windows, shape=OneBlock)
 def late_bytes_of_local_void(end, node, transfer):
     """The last bytes still go into the frame if this node's own directory voided the fetch."""
     if transfer in vars(node).get("direct", ()):
@@ -139,10 +139,10 @@ def _(handle, node, what):
         direct.difference_update([each for each in direct if not node.engine.accepts(each.message)])
 
 
-# -- rule 10: one transaction per page ---------------------------------------------------------------------
+# -- rule 5: one transaction per page ---------------------------------------------------------------------
 
 
-@mutant(10, breaks=Directory._start)
+@mutant(5, breaks=Directory._start)
 def transaction_closed_early(start, directory, message, page, count):
     """The directory takes the next request before the requester has installed the page."""
     start(directory, message, page, count)
@@ -169,7 +169,7 @@ def _(confirm, directory, message):
     pass
 
 
-@mutant(10, breaks=Directory.serve)
+@mutant(5, breaks=Directory.serve)
 def second_transaction(serve, directory, message, page, count):
     """The directory starts a second transaction for a page."""
     for run, pages in directory.region.table.directory_runs(page, count):
@@ -182,7 +182,7 @@ def _(confirm, directory, message):
         confirm(directory, message)
 
 
-@mutant(10, breaks=Directory._start)
+@mutant(5, breaks=Directory._start)
 def stale_upgrade(start, directory, message, page, count):
     """A node that has lost its copy gets a write grant without the data."""
     if message.flags & Flag.HAVE:
@@ -207,7 +207,7 @@ def answer_once(answer, holder, message):
         answer(holder, message)
 
 
-@mutant(10, breaks=Holder.lower)
+@mutant(5, breaks=Holder.lower)
 def invalidated_too_early(lower, holder, message):
     """A node acknowledges an invalidation before its workers have acknowledged theirs."""
     lower(holder, message)
@@ -261,10 +261,10 @@ def forgotten_owner(confirm, directory, message):
             table.owner[page] = before
 
 
-# -- rules 11 and 12: freeze a frame while it is sent; protect, send, then discard ---------------------------
+# -- rules 6 and 7: freeze a frame while it is sent; protect, send, then discard ---------------------------
 
 
-@mutant(11, 12, breaks=Holder.lower)
+@mutant(6, 7, breaks=Holder.lower)
 def sent_before_protected(lower, holder, message):
     """A frame is sent before every worker has lost write access."""
     lower(holder, message)
@@ -275,7 +275,7 @@ def sent_before_protected(lower, holder, message):
 sent_before_protected.also(Holder._answer)(answer_once)
 
 
-@mutant(11, breaks=SimulatedNode.do_discard)
+@mutant(6, breaks=SimulatedNode.do_discard)
 def punched_while_sending(do_discard, node, effect):
     """A frame is discarded before its last byte has left."""
     frames = node.live(effect.region, effect)
@@ -283,7 +283,7 @@ def punched_while_sending(do_discard, node, effect):
         frames.destroy(page)
 
 
-@mutant(12, breaks=Holder.lower)
+@mutant(7, breaks=Holder.lower)
 def punched_too_early(lower, holder, message):
     """A frame is discarded before every worker has lost its access."""
     lower(holder, message)
@@ -292,10 +292,10 @@ def punched_too_early(lower, holder, message):
         region.effects.append(Discard(region.number, message.page, message.count))
 
 
-# -- rule 16: the first claim of a page is final -------------------------------------------------------------
+# -- rule 9: the first claim of a page is final -------------------------------------------------------------
 
 
-@mutant(16, breaks=Directory._start)
+@mutant(9, breaks=Directory._start)
 def claimed_twice(start, directory, message, page, count):
     """Two nodes get a page as untouched."""
     table = directory.region.table
@@ -307,10 +307,10 @@ def claimed_twice(start, directory, message, page, count):
             table.copysets.word[each] = 0
 
 
-# -- rule 17: write the wanted table, then read the applied tables -------------------------------------------
+# -- rule 10: write the wanted table, then read the applied tables -------------------------------------------
 
 
-@mutant(17, breaks=SimulatedNode.begin_lower)
+@mutant(10, breaks=SimulatedNode.begin_lower)
 def applied_read_first(_, node, effect):
     """The manager reads the applied tables before it writes the wanted table."""
     finish_lower(node, effect)
@@ -321,7 +321,7 @@ def _(_, node, effect):
     begin_lower(node, effect)
 
 
-@mutant(17, breaks=SimulatedNode.finish_lower)
+@mutant(10, breaks=SimulatedNode.finish_lower)
 def page_lock_overlooked(finish_lower, node, effect):
     """The manager does not ask a worker that has locked the page and is about to map it."""
     locked = []
@@ -335,7 +335,7 @@ def page_lock_overlooked(finish_lower, node, effect):
         region.applied[page] |= LOCKED
 
 
-@mutant(17, breaks=Thread._woken)
+@mutant(10, breaks=Thread._woken)
 def grant_after_revocation(woken, thread, argument):
     """The fault handler reads the wanted level before it locks the page."""
     if not isinstance(thread.program[thread.position], ProgramCall):
@@ -348,13 +348,13 @@ def _(granted, thread, argument):
     thread._take(thread.seen)
 
 
-@mutant(17, breaks=Thread._lock)
+@mutant(10, breaks=Thread._lock)
 def handler_without_lock(lock, thread, then):
     """The fault handler does not wait for the page lock."""
     thread.world.after(thread.world.pause(), then)
 
 
-@mutant(17, breaks=SimulatedWorker._lock)
+@mutant(10, breaks=SimulatedWorker._lock)
 def service_without_lock(lock, worker, argument):
     """The service thread does not wait for page locks."""
     _, _, page, count = worker.commands[0]
@@ -385,16 +385,16 @@ def _(acknowledge, worker, sequence):
     pass
 
 
-# -- rule 19: only node 0 declares nodes dead ----------------------------------------------------------------
+# -- rule 12: only node 0 declares nodes dead ----------------------------------------------------------------
 
 
-@mutant(19, breaks=SimulatedNode.suspect, faults=Cuts)
+@mutant(12, breaks=SimulatedNode.suspect, faults=Cuts)
 def acts_on_suspicion(suspect, node, number):
     """A node recovers the pages of a silent node before node 0 has declared it dead."""
     node.post((node.lost, number))
 
 
-@mutant(19, breaks=SimulatedNode.close, faults=Cuts)
+@mutant(12, breaks=SimulatedNode.close, faults=Cuts)
 def dead_still_heard(close, node, number):
     """A node accepts messages from a node that was declared dead."""
 
@@ -544,7 +544,7 @@ def no_hold(until, hold, page, count, now):
 # -- the order of revocations, grants and messages -----------------------------------------------------------
 
 
-@mutant(76, breaks=Holder._follows_another)
+@mutant(64, breaks=Holder._follows_another)
 def demands_out_of_order(follows_another, holder, revocation):
     """A revocation overtakes an earlier one for the same page."""
     return False

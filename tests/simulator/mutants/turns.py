@@ -10,13 +10,13 @@ from simulator.mutants import Mutants
 mutant = Mutants()
 
 
-@mutant(79, breaks=Requester.set_paused)
+@mutant(67, breaks=Requester.set_paused)
 def paused_faults_forgotten(set_paused, requester, is_paused):
     """The faults that have waited for the turn never request their pages."""
     requester.is_paused = is_paused
 
 
-@mutant(79, breaks=Turns.stop)
+@mutant(67, breaks=Turns.stop)
 def pause_never_ends(stop, turns):
     """A node stays paused after its deadline."""
     if turns.phase is TurnPhase.PAUSED:
@@ -25,13 +25,13 @@ def pause_never_ends(stop, turns):
         stop(turns)
 
 
-@mutant(79, breaks=Turns.node_lost, faults=AlwaysFaults)
+@mutant(67, breaks=Turns.node_lost, faults=AlwaysFaults)
 def dead_node_keeps_turn(node_lost, turns, node):
     """The arbiter keeps a dead node in its queue."""
     turns.stop()
 
 
-@mutant(79, breaks=TurnArbiter.add)
+@mutant(67, breaks=TurnArbiter.add)
 def turn_granted_twice(add, arbiter, node, request):
     """The arbiter grants the turn although another node has it."""
     arbiter.queue.clear()

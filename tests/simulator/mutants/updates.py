@@ -16,8 +16,10 @@ from unittest import mock
 from dsm import _native
 from dsm._native import ffi, lib
 from dsm.protocol.coherence.updates import node, region, waits
+from dsm.protocol.replication.pages import updates
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutant, Mutants
+from simulator.release import frames
 from simulator.updates import barrier
 from simulator.updates.program import (
     CheckedChurn,
@@ -79,7 +81,7 @@ class SourceMutant(Mutant):
     @contextmanager
     def active(self):
         with ExitStack() as patches:
-            for module in (node, region, waits, barrier):
+            for module in (node, region, waits, barrier, updates, frames):
                 patches.enter_context(mock.patch.object(module, "lib", _compiled(*self._change)))
             yield
 
@@ -92,73 +94,75 @@ def _add(rule, name, about, *change, **conditions):
 
 
 # fmt: off
-_add(71, "markers-not-awaited", "The owner sends a page while another writer's change is on its way to it",
+_add(4, "whole-block-sent", "A diff contains bytes that have not changed",
+     "changes.bytes == DSM_BLOCK", "true")
+_add(59, "markers-not-awaited", "The owner sends a page while another writer's change is on its way to it",
      "&& is_empty(&missing)", "", style=Churn)
-_add(71, "sent-without-receivers", "A release does not wait until the directory has named the subscribers",
+_add(59, "sent-without-receivers", "A release does not wait until the directory has named the subscribers",
      "DSM_IS_WRITER)) return false;", "DSM_IS_WRITER)) {}")
-_add(72, "frame-sent-instead-of-twin", "A new subscriber gets a change that is undone before its release",
+_add(60, "frame-sent-instead-of-twin", "A new subscriber gets a change that is undone before its release",
      "twin->bytes + offset % page_bytes(region)", "region->frames + offset", style=Churn)
-_add(72, "sent-before-revocation", "The owner sends a page without a twin while a worker can write to it",
+_add(60, "sent-before-revocation", "The owner sends a page without a twin while a worker can write to it",
      "!is_settled(updates, it->run)", "false", style=PrivatePages)
-_add(72, "twin-ended-before-revocation", "A twin ends while a worker can still write to its page",
+_add(60, "twin-ended-before-revocation", "A twin ends while a worker can still write to its page",
      "updates->host.is_revoked(twin->region, twin->page, 1, DSM_READ)", "true", style=PrivatePages)
-_add(73, "departure-overtakes-join", "The directory lets an owner leave before a new subscriber has the page",
+_add(61, "departure-overtakes-join", "The directory lets an owner leave before a new subscriber has the page",
      "if (overlaps(join->run, run)) return true;", "")
-_add(73, "joining-node-becomes-owner", "After a death, a node that has no copy yet becomes the owner",
+_add(61, "joining-node-becomes-owner", "After a death, a node that has no copy yet becomes the owner",
      "exclude_joining(updates, &part, &holders);", "", faults=AlwaysFaults, style=Churn)
-_add(73, "page-not-reset", "Copies keep the different parts of a dead writer's release",
+_add(61, "page-not-reset", "Copies keep the different parts of a dead writer's release",
      "if (may_differ) reset(", "if (false) reset(", faults=AlwaysFaults, style=Churn)
-_add(73, "joined-during-reset", "A node gets one version of a page, and another one survives the reset",
+_add(61, "joined-during-reset", "A node gets one version of a page, and another one survives the reset",
      "if (run.region->copies[page].is_resetting) return true;", "", faults=AlwaysFaults, style=Churn)
-_add(73, "reset-not-awaited", "A thread acquires before its node has heard which pages are reset",
+_add(61, "reset-not-awaited", "A thread acquires before its node has heard which pages are reset",
      "!is_empty(&updates->recovery.awaited) ||", "", faults=AlwaysFaults, style=Churn)
-_add(73, "recovered-before-the-news", "A directory answers before it has heard of the death",
+_add(61, "recovered-before-the-news", "A directory answers before it has heard of the death",
      "if (updates->host.is_uninformed(updates)) return false;", "", faults=AlwaysFaults, style=Churn)
-_add(73, "orphan-stays-writable", "Copies that may differ stay writable after their directory has died",
+_add(61, "orphan-stays-writable", "Copies that may differ stay writable after their directory has died",
      "(!may_differ && same_nodes(&receivers, &survivors))", "true", faults=AlwaysFaults, style=Churn)
-_add(74, "left-with-twin", "A node unsubscribes before it has sent its changes",
+_add(62, "left-with-twin", "A node unsubscribes before it has sent its changes",
      "if (copy->twin || (copy->flags", "if ((copy->flags")
-_add(74, "left-before-acknowledgement", "A writer unsubscribes while its changes are in flight",
+_add(62, "left-before-acknowledgement", "A writer unsubscribes while its changes are in flight",
      "&& !is_released(updates)", "&& false", style=Churn)
-_add(74, "left-while-mapped", "A node unsubscribes while a worker can still read its copy",
+_add(62, "left-while-mapped", "A node unsubscribes while a worker can still read its copy",
      "!updates->host.is_revoked(run.region, page, 1, DSM_NONE)", "false")
-_add(75, "early-change-dropped", "A change that overtakes its page is lost",
+_add(63, "early-change-dropped", "A change that overtakes its page is lost",
      "&& !is_included", "&& false", style=Churn)
-_add(75, "early-change-acknowledged", "A change is acknowledged before its page has arrived",
+_add(63, "early-change-acknowledged", "A change is acknowledged before its page has arrived",
      "|| peer->early", "", style=Relay)
-_add(75, "early-change-repeated", "A change of an earlier round replaces a later one in the arriving page",
+_add(63, "early-change-repeated", "A change of an earlier round replaces a later one in the arriving page",
      "precedes(it->round, data->request)", "false", style=ChurningRounds)
-_add(75, "owners-change-repeated", "The owner's old change replaces its later store to the private page",
+_add(63, "owners-change-repeated", "The owner's old change replaces its later store to the private page",
      "it->sender == owner", "false", style=PrivatePages)
-_add(75, "owners-later-change-dropped", "The owner's change is dropped if it overtakes the page",
+_add(63, "owners-later-change-dropped", "The owner's change is dropped if it overtakes the page",
      "&& it->stamp <= stamp_of(data->value, owner)", "", style=ChurningRounds)
-_add(81, "never-behind", "A node acts on messages from the next step before it has this step's updates",
+_add(69, "never-behind", "A node acts on messages from the next step before it has this step's updates",
      "!is_empty(&updates->round.acknowledged)", "false", style=Rounds)
-_add(81, "served-while-behind", "A node that lacks a round's updates handles other nodes' messages",
+_add(69, "served-while-behind", "A node that lacks a round's updates handles other nodes' messages",
      "if (!dsm_is_behind(updates)) return false;", "return false;", style=ChurningRounds)
-_add(81, "page-sent-while-behind", "An owner that lacks a round's updates sends a page as if it had them",
+_add(69, "page-sent-while-behind", "An owner that lacks a round's updates sends a page as if it had them",
      "if (dsm_is_behind(updates)) return progress;", "", style=ChurningRounds)
-_add(82, "counted-update-unconfirmed", "A release relies on a round that has not ended",
+_add(70, "counted-update-unconfirmed", "A release relies on a round that has not ended",
      "release->receivers = release->unconfirmed;", "", style=Rounds)
-_add(82, "cancelled-round-not-drained", "After a recall, a node does not wait for the round's updates",
+_add(70, "cancelled-round-not-drained", "After a recall, a node does not wait for the round's updates",
      "awaited = updates->round.acknowledged", "awaited = (nodes_t){0}", style=Rounds)
-_add(82, "dead-sender-ignored", "A node passes a round without the updates of a sender that has died",
+_add(70, "dead-sender-ignored", "A node passes a round without the updates of a sender that has died",
      "!needs_dead_node(updates, node)", "true", faults=AlwaysFaults, style=ChurningRounds)
-_add(83, "racing-changes-unordered", "Changes of one byte take effect in their order of arrival",
+_add(71, "racing-changes-unordered", "Changes of one byte take effect in their order of arrival",
      "? later : NULL", "? NULL : NULL", style=RacingChurn)
-_add(83, "timestamps-not-sent", "A new subscriber does not learn which bytes have recent timestamps",
+_add(71, "timestamps-not-sent", "A new subscriber does not learn which bytes have recent timestamps",
      "dsm_send_changes(updates, transfer->node, run, transfer->time);", "", style=RacingChurn)
-_add(83, "change-in-flight-overlooked", "A node that joins again cannot reject an old change",
+_add(71, "change-in-flight-overlooked", "A node that joins again cannot reject an old change",
      "? settled_time(updates)", "? updates->time", style=RacingChurn)
-_add(87, "private-page-without-twin", "A checked page is writable without a twin once it is private",
-     "region->is_checked && !copy->twin ? SHARED : EXCLUSIVE", "EXCLUSIVE", style=CheckedChurn)
-_add(87, "twin-of-private-page-ended", "The last subscriber of a checked page drops its unreleased changes",
-     "copy->twin && !region->is_checked", "copy->twin", style=CheckedChurn)
-_add(87, "overwritten-change-forgotten", "An update overwrites an unreleased change without a trace",
+_add(75, "private-page-without-twin", "A checked page is writable without a twin once it is private",
+     "tracks_changes(region) && !copy->twin ? SHARED : EXCLUSIVE", "EXCLUSIVE", style=CheckedChurn)
+_add(75, "twin-of-private-page-ended", "The last subscriber of a checked page drops its unreleased changes",
+     "copy->twin && !tracks_changes(region)", "copy->twin", style=CheckedChurn)
+_add(75, "overwritten-change-forgotten", "An update overwrites an unreleased change without a trace",
      "if (twin && region->is_checked)", "if (false)", style=CheckedChurn)
 # fmt: on
 
 
-@mutant(82, breaks=barrier.Barrier.on_closed, style=Rounds)
+@mutant(70, breaks=barrier.Barrier.on_closed, style=Rounds)
 def closing_not_reported(on_closed, home, loan):
     """The home ignores BRANCH_CLOSED, although the node's resubmission must wait for the recall."""

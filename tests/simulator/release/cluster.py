@@ -1,8 +1,7 @@
 """One simulated cluster with release consistency, built from a seed and run in rounds.
 
 The programs of a round follow one plan.  Most rounds end with a barrier of all threads, after which every
-node reads everything.  Then every page must have one home, every copy must equal that home's frame, and both
-must hold the last writes.
+node reads everything.  Then all copies of a page and its newest backup must hold the last writes.
 """
 
 from __future__ import annotations
@@ -16,14 +15,13 @@ from msgspec.structs import replace
 from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions, SyncObject
 from dsm.protocol.coherence.page_table.states import State
-from dsm.protocol.coherence.release.intervals import Log
-from dsm.protocol.coherence.release.region import ReleaseRegion
-from dsm.protocol.coherence.release.writer import Writer
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.wire.calls import Op
 from simulator.cluster import Parts, Shape, SimulatedCluster, name_filled, with_replicas
 from simulator.failures import Losses
 from simulator.node import SimulatedNode
-from simulator.release.backups import check_backups, check_copies
+from simulator.release.backups import check_backups, newest_backup
 from simulator.release.failures import LivingTruth, ReleaseLosses
 from simulator.release.lending import LendingNode
 from simulator.release.node import ReleaseThread
@@ -92,7 +90,7 @@ class ReleaseShape(Shape):
     @classmethod
     def draw_region(cls, random: Random, number: int, nodes: int) -> RegionInfo:
         """Draw a region: its size, its page size, its members and its homes."""
-        page_size = random.choice((4096, 4096, 65536, 1 << 20, 1 << 21))
+        page_size = random.choice((4096, 4096, 4096, 8192, 65536))
         pages = random.choice((1, 1, 2, 3, 5, 12))
         members = tuple(range(nodes))
         if random.random() < 0.15:
@@ -104,6 +102,7 @@ class ReleaseShape(Shape):
         options = RegionOptions(
             nbytes=pages * page_size, page_size=page_size, home=home, fill=fill, consistency="release"
         )
+        options = replace(options, keeps_homes=random.random() < 0.1)
         return RegionInfo(number, options, ADDRESS_LOW + (number << 36), members)
 
 
@@ -160,120 +159,70 @@ class ReleaseParts(Parts):
     timing: type[Timing] = ReleaseTiming
 
 
-class EagerWriter(Writer):
-    """A writer that requests the home of a page after one release without other writers, instead of many."""
-
-    __slots__ = ()
-
-    def wanted_homes(self, page: int) -> list[list[int]]:
-        """Return the homes to request before a page is written."""
-        self.streaks[self.streaks > 0] = 255
-        return super().wanted_homes(page)
+_WANTED = {State.INVALID: 0, State.SHARED: 1, State.EXCLUSIVE: 3, State.DORMANT: 0}
 
 
-_WANTED = {State.INVALID: 0, State.SHARED: 1, State.EXCLUSIVE: 3}
-
-
-def unfinished(region: ReleaseRegion) -> str:
+def unfinished(region: UpdateRegion) -> str:
     """Describe what is still in progress in a region; empty if nothing is."""
-    requester, home, acquirer = region.requester, region.home, region.acquirer
-    found = {
-        "requests": requester.requests,
-        "pulls": requester.pulls,
-        "waiting": requester.waiting,
-        "prefetch and pin": requester.bulks.active,
-        "Lower of a round": region.writer.lowering,
-        "diffs": region.writer.flushes,
-        "Lower of an acquire": acquirer.lowering,
-        "diffs of an acquire": acquirer.flushing,
-        "acquire that waits for pins": () if acquirer._pinned is None else acquirer._pinned,
-        "requests at the home": home.queue,
-        "Lower of the home": home.lowering,
-        "rehomings": requester.rehomings.active,
-        "pins": region.pins,
-    }
-    return name_filled(found)
+    in_flight = set(region.table.states.tolist()) - _WANTED.keys()
+    return name_filled(
+        {
+            "waits": region.requester.active,
+            "evictions": region._evictions,
+            "pins": region.pins,
+            "states": in_flight,
+        }
+    )
 
 
-def check_fence(node: SimulatedNode, bounds: tuple[int, int]) -> None:
-    """Check that no release or acquire is in progress, and that the log is within its bounds."""
-    fence = node.engine.fence
-    if not fence.is_idle:
+def check_idle(node: SimulatedNode) -> None:
+    """Check that no release, acquire or recovery is in progress."""
+    updates, status = node.updates, node.updates.status
+    if not node.engine.fence.is_idle or updates._callbacks or status.is_saving:
         raise Violation(f"node {node.number} has not finished a release or acquire")
-    kept = fence.log._kept
-    longest = max((len(intervals) for intervals in kept.values()), default=0)
-    runs = sum(interval.size for intervals in kept.values() for interval in intervals)
-    if longest > bounds[0] or (runs > bounds[1] and longest > 1):
-        raise Violation(f"node {node.number}: its log has {longest} intervals of a node, {runs} runs")
+    if status.is_paused or not updates.may_acquire:
+        raise Violation(f"node {node.number} is still recovering")
 
 
 def check_region(cluster: ReleaseCluster, region: RegionInfo, *, clean: bool) -> None:
-    """Check that homes, copies, copysets and twins agree.
+    """Check that states, wanted tables and backups agree.
 
-    `clean` means that no thread has written since a barrier of all threads: then no page is dirty, every copy
-    equals the home's frame, and both hold the last writes.
+    `clean` means that no thread has written since a barrier of all threads: then every copy holds the last
+    writes, and so does the newest backup.
     """
-    for page in range(region.pages):
-        _check_page(cluster, region.region, page, clean)
-    if region.options.replicas:
-        check_backups(cluster, region.region)
-        check_copies(cluster, region.region)
-
-
-def _check_page(cluster: ReleaseCluster, number: int, page: int, clean: bool) -> None:
+    number, has_backups = region.region, region.options.replicas and not cluster.membership.lost_companies
     truth = cluster.truths[number]
-    nodes = cluster.membership.survivors()
-    where = f"r{number} p{page}"
-    homes = [node for node in nodes if node.engine.fence.regions[number].placement.is_mine(page)]
-    if len(homes) > 1:
-        raise Violation(f"{where}: its home is on nodes {[node.number for node in homes]}")
-    home = homes[0] if homes else None
-    for node in nodes:
-        _check_copy(node, home, number, page, where)
-    if not clean or home is None:
-        return
-    frame = home.regions[number].frames[page]
-    if home.engine.regions[number].table.state[page] == State.INVALID:
-        shelves = home.page_memory(number).shelves
-        led = [shelf for company, shelf in shelves.items() if home.engine.leader(company) == home.number]
-        frame = next((shelf[page] for shelf in led if page in shelf), [truth.fill] * truth.words)
-    _check_bytes(cluster, truth, page, frame, f"{where}: its home, node {home.number}, has")
-    for node in nodes:
-        state = node.engine.regions[number].table.state[page]
-        if node is home or state == State.INVALID or not node.workers:
-            continue
-        here = node.regions[number]
-        if state == State.EXCLUSIVE and here.twins[page] != here.frames[page]:
-            raise Violation(f"{where}: node {node.number} has not sent what it wrote before a barrier")
-        # After a death, a home may have writes that were never released.
-        if here.frames[page] != frame and truth.orderly:
-            raise Violation(f"{where}: node {node.number} has an old copy after a barrier")
-        _check_bytes(cluster, truth, page, here.frames[page], f"{where}: node {node.number} has")
+    for page in range(region.pages):
+        where = f"r{number} p{page}"
+        holders = [node for node in cluster.membership.survivors() if _has_copy(node, number, page, where)]
+        copies = {node.number: list(node.regions[number].frames[page]) for node in holders}
+        saved = newest_backup(cluster, number, page) if has_backups else None
+        for node, copy in copies.items() if clean else ():
+            _check_bytes(cluster, truth, page, copy, f"{where}: node {node} has")
+        if clean and saved:
+            _check_bytes(cluster, truth, page, saved, f"{where}: its newest backup has")
+        writers = [node.number for node in holders if node.may_write(number, page) or truth.orderly]
+        if cluster.has_released and writers and any(it != copies[writers[0]] for it in copies.values()):
+            raise Violation(f"{where}: the copies differ: {copies}")
+        if cluster.has_released and writers and saved not in (None, copies[writers[0]]):
+            raise Violation(f"{where}: its newest backup is {saved}, but its copies are {copies}")
+    if region.options.replicas:
+        check_backups(cluster, number)
 
 
 def _check_bytes(cluster: ReleaseCluster, truth: ReleaseTruth, page: int, frame: list[int], who: str) -> None:
     thread = cluster.threads[0].number
     for offset, byte in enumerate(frame):
-        if page not in truth.tainted and not truth.is_latest(page, offset, byte, thread):
+        if not truth.is_latest(page, offset, byte, thread):
             raise Violation(f"{who} {byte} at byte {offset} after a barrier, which was overwritten before")
 
 
-def _check_copy(node: SimulatedNode, home: SimulatedNode | None, number: int, page: int, where: str) -> None:
-    state = State(node.engine.regions[number].table.state[page])
-    frames = node.regions[number]
-    wanted = frames.wanted[page] & 3
-    if wanted != _WANTED.get(state, -1):
+def _has_copy(node: SimulatedNode, number: int, page: int, where: str) -> bool:
+    table = node.engine.regions[number].table
+    state, wanted = State(table.state[page]), node.regions[number].wanted[page] & 3
+    if wanted != _WANTED[state]:
         raise Violation(f"{where}: node {node.number} is {state.name}, wanted {wanted}")
-    if (page in frames.twins) != (state == State.EXCLUSIVE):
-        raise Violation(f"{where}: node {node.number} is {state.name}, twin: {page in frames.twins}")
-    if state == State.INVALID or node is home or home is None or node.engine.regions[number].replica:
-        return
-    copyset = home.engine.regions[number].table.copysets.of(page)
-    if not copyset >> node.number & 1:
-        raise Violation(
-            f"{where}: node {node.number} is {state.name}, but not in the copyset {copyset:#x} of its home, "
-            f"node {home.number}"
-        )
+    return state != State.INVALID and table.owner[page] < LOST
 
 
 #: First numbers of the locks, flags and barriers.  Each round has its own barrier.
@@ -284,8 +233,17 @@ RELEASE_PARTS = ReleaseParts()
 class ReleaseCluster(SimulatedCluster):
     """A simulated cluster with release consistency.  Some of its regions may be sequential."""
 
+    #: True if each round ends with a release on every node, so that copies and backups must agree.
+    has_released = False
+
     def __init__(
-        self, seed: int, shape: Shape | None = None, parts: Parts | None = None, *, keep: int = 400
+        self,
+        seed: int,
+        shape: Shape | None = None,
+        parts: Parts | None = None,
+        *,
+        keep: int = 400,
+        chunk_pages: int = 0,
     ) -> None:
         parts = parts or RELEASE_PARTS
         random = Random(f"release {seed}")
@@ -293,9 +251,7 @@ class ReleaseCluster(SimulatedCluster):
         self.sync_truth = LivingTruth(64)
         self.objects: list[SyncObject] = []
         self._barriers = _BARRIERS
-        #: Whether homes move as often as possible.
-        self.homes_move = random.random() < 0.3
-        self.log_bounds = random.choice(((2, 10), (5, 1000), (1000, 40), (1000, 100_000)))
+        self._chunk_pages = chunk_pages or random.choice((1, 1, 2, 16))
         super().__init__(seed, shape or parts.shape.draw(random), parts, keep=keep)
         self.losses.membership = self.membership
         self.plans = random
@@ -309,7 +265,7 @@ class ReleaseCluster(SimulatedCluster):
         node = self.nodes[position]
         node.clocks = self.clocks
         node.sync_truth = self.sync_truth
-        node.engine.fence.log = Log(*self.log_bounds)
+        node.chunk_pages = self._chunk_pages
         for worker in node.workers:
             for thread in worker.threads:
                 thread.clocks = self.clocks
@@ -341,14 +297,6 @@ class ReleaseCluster(SimulatedCluster):
         truth.clocks = self.clocks
         return truth
 
-    def _map(self, region: RegionInfo, node: SimulatedNode) -> None:
-        super()._map(region, node)
-        joined = node.engine.fence.regions.get(region.region)
-        if joined is not None and joined.replica and node.number % 2:
-            joined.writer.batch_pages = 1
-        if self.homes_move and joined is not None:
-            joined.writer.__class__ = EagerWriter
-
     # -- objects ----------------------------------------------------------------------------------
 
     def _make_objects(self, random: Random) -> None:
@@ -374,6 +322,7 @@ class ReleaseCluster(SimulatedCluster):
 
     def run_random(self, min_events: int, max_events: int) -> None:
         """Run rounds of random programs until `min_events` have happened."""
+        self.has_released = True
         while self.world.events < min_events:
             self.world.note(What.ROUND, -1, self._barriers)
             self._round(max_events)
@@ -419,6 +368,11 @@ class ReleaseCluster(SimulatedCluster):
             self.world.after(random.randrange(2 * self.faults.span), self.nodes[0].post, (self._join, None))
         deaths = len(self.sync_truth.dead), self.losses.gone
         self.world.run(max_events)
+        released = []
+        while released != (survivors := self.membership.survivors()):  # a node can die in this release too
+            for node in (released := survivors):
+                node.post((node.updates.release, lambda: None))
+            self.world.run(max_events)
         self.check_rest()
         self.losses.rests()
         if check_all and (len(self.sync_truth.dead), self.losses.gone) == deaths:
@@ -464,12 +418,12 @@ class ReleaseCluster(SimulatedCluster):
                     f"node {node.number} has not finished: releases {node.releasing}, "
                     f"acquires {node.acquiring}, calls {node.queues}"
                 )
-            check_fence(node, self.log_bounds)
+            check_idle(node)
 
     def unfinished(self, node: SimulatedNode) -> Iterator[tuple[int, str]]:
         """Yield each region of a node with something in progress, and its description."""
         yield from super().unfinished(node)
-        for number, region in node.engine.fence.regions.items():
+        for number, region in node.updates.regions.items():
             left = unfinished(region)
             if left:
                 yield number, left
@@ -479,7 +433,7 @@ class ReleaseCluster(SimulatedCluster):
         check_region(self, region, clean=True)
 
     def check_agreement(self, region: RegionInfo) -> None:
-        """Check that homes, states, wanted tables, twins and frames agree."""
+        """Check that states, wanted tables and backups agree."""
         if region.options.consistency == "sequential":
             super().check_agreement(region)
         else:

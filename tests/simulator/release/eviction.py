@@ -1,4 +1,4 @@
-"""Nodes that evict `release` pages and hand their homes to other nodes at random moments."""
+"""Nodes that evict `release` pages and offer their last copies to other nodes at random moments."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from dsm.protocol.coherence.messages import Evicted, Wake
 from dsm.protocol.coherence.page_table.states import State
 from simulator.release.cluster import RELEASE_PARTS
 from simulator.release.lending import LendingNode
-from simulator.world import Violation
 
 #: Region, page, count.
 PageRange = tuple[int, int, int]
@@ -26,7 +25,6 @@ class CrampedNode(LendingNode):
         random = self.world.random
         self._chance = random.choice((0.05, 0.2, 0.5))
         self._offer_chance = random.choice((0.0, 0.2, 0.6))
-        self.engine.fence.limit_diffs(random.choice((1, 8192, 1 << 30)))
         #: Tickets and waiters that no thread uses.
         self._numbers = count(1 << 40)
         self._evicting: dict[int, PageRange] = {}
@@ -44,7 +42,7 @@ class CrampedNode(LendingNode):
     def do_wake(self, effect: Wake) -> None:
         if effect.waiter in self._taking:
             node, pages = self._taking.pop(effect.waiter)
-            self.losses.tally["homes taken over"] += effect.peer + 1
+            self.losses.tally["offers taken"] += 1
             node.post((node._evict_range, pages))
         else:
             super().do_wake(effect)
@@ -52,7 +50,7 @@ class CrampedNode(LendingNode):
 
     def evictable(self) -> list[Any]:
         """Return the regions from which to evict pages."""
-        return list(self.engine.fence.regions.values())
+        return list(self.updates.regions.values())
 
     def _maybe_evict(self) -> None:
         random = self.world.random
@@ -64,30 +62,24 @@ class CrampedNode(LendingNode):
             self.world.after(delay, self.post, (self._evict_range, pages))
 
     def _evict_range(self, pages: PageRange) -> None:
-        engine, ticket = self.engine, next(self._numbers)
+        ticket, (region, page, count) = next(self._numbers), pages
+        states = self.engine.regions[region].table.states[page : page + count]
+        for state in states[~self.engine.regions[region].private(slice(page, page + count))].tolist():
+            self.losses.tally[f"{State(state).name} copies evicted"] += 1
         if ticket % 4 == 3:
-            engine.fence.pause_rounds(True)
-            self.world.after(100_000, self.post, (self.run, partial(engine.fence.pause_rounds, False)))
-        region = engine.regions[pages[0]]
-        before = region.table.states.copy()
+            self.service.updates.hold(True)
+            self.world.after(100_000, self.post, (self.run, partial(self.service.updates.hold, False)))
         self._evicting[ticket] = pages
-        engine.evict(*pages, self.world.random.random() < 0.8, ticket, self.world.now)
-        for page in (before != region.table.states).nonzero()[0].tolist():
-            if region.placement.directory(page) in engine.dead:
-                raise Violation(f"node {self.number} evicts p{page}, which it cannot fetch again")
-            if any(page in flush.pages for flush in region.writer.flushes.values()):
-                raise Violation(f"node {self.number} evicts p{page}, whose diff is in flight")
-            kind = "twins" if region.placement.is_mine(page) else f"{State(before[page]).name} copies"
-            self.losses.tally[f"{kind} evicted"] += 1
+        self.engine.evict(*pages, ticket, self.world.now)
 
     def _eviction_ended(self, effect: Evicted) -> None:
         pages, random = self._evicting.pop(effect.ticket), self.world.random
         target = self.network.nodes[random.randrange(len(self.network.nodes))]
         if target is not self and random.random() < self._offer_chance:
             for run in self.engine.sole_runs(*pages, self.world.now):
-                target.post((target._take_homes, (self, (pages[0], *run))))
+                target.post((target._take_offer, (self, (pages[0], *run))))
 
-    def _take_homes(self, offer: tuple[CrampedNode, PageRange]) -> None:
+    def _take_offer(self, offer: tuple[CrampedNode, PageRange]) -> None:
         if self.engine.nodes or not self.options[offer[1][0]].replicas:  # it has finished joining
             waiter = next(self._numbers)
             self._taking[waiter] = offer

@@ -1,17 +1,15 @@
 """What dead nodes and workers change under release consistency.
 
-Without replicas, a page is lost if a dead node was its home.  Such a page is *tainted*: a remaining copy may
-be old.  On every other page, survivors see all released writes.  A fault may also fail if a survivor believed
-that the dead node was the home.
+Survivors always see all released writes.  Without replicas, a fault may fail if the directory node has died,
+or if no survivor has had access to the page at some time since a death.
 
-With replicas, no page is tainted, and a fault may fail only if a company is lost.
+With replicas, a fault may fail only if a company is lost.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from dsm.protocol.coherence.messages import Flag, Kind, Send, SendPages
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.wire.calls import Op
 from simulator.failures import Losses, SimulatedMembership
@@ -53,9 +51,6 @@ class LivingTruth(SyncTruth):
             super().at_home(ask, replies)
 
 
-_GIVING = (Kind.DATA, Kind.GRANT)
-
-
 class ReleaseLosses(Losses):
     """The dead nodes, and the pages that may be lost with them."""
 
@@ -66,46 +61,14 @@ class ReleaseLosses(Losses):
         super().__init__()
         #: Called with the number of each node that dies.
         self.watchers: list[Callable[[int], None]] = []
-        #: (region, page) -> nodes, as bits, that some node believed to be the home when a node died.
-        self._homes: dict[tuple[int, int], int] = {}
 
     def node_gone(self, node: int) -> None:
-        """Taint the pages whose home dies with a node."""
+        """Tell the watchers of a death."""
         if self.is_gone(node):
             return
         super().node_gone(node)
         for watcher in self.watchers:
             watcher(node)
-        if self.membership.group_config.replicas:
-            return
-        for engine in self.engines.values():
-            for number, region in engine.fence.regions.items():
-                for page in range(region.table.pages):
-                    key = number, page
-                    taken = 1 << region.placement.directory(page)
-                    self._homes[key] = self._homes.get(key, 0) | taken
-        for number, region in self.engines[node].fence.regions.items():
-            truth = self.truths[number]
-            mine = [page for page in range(region.table.pages) if self._is_homeless(number, page)]
-            truth.tainted.update(mine)
-            self.tally["homes lost"] += len(mine)
-
-    def sends(self, sender: int, effect: Send | SendPages) -> None:
-        """Note a message that is sent while some node is dead."""
-        super().sends(sender, effect)
-        if self.membership.group_config.replicas:
-            return
-        message = effect.message
-        truth = self.truths[message.region]
-        if message.flags & Flag.HOME and message.kind in _GIVING and self.is_gone(effect.node):
-            for page in range(message.page, message.page + message.count):
-                truth.tainted.add(page)
-                self.tally["homes given to the dead"] += 1
-
-    def _is_homeless(self, number: int, page: int) -> bool:
-        """Whether no survivor is the home of a page."""
-        regions = [e.fence.regions.get(number) for name, e in self.engines.items() if not self.is_gone(name)]
-        return not any(region.placement.is_mine(page) for region in regions if region is not None)
 
     def may_be_lost(self, node: int, number: int, page: int) -> bool:
         """Whether a page may be reported as lost."""
@@ -114,4 +77,4 @@ class ReleaseLosses(Losses):
             return super().may_be_lost(node, number, page)
         if self.membership.group_config.replicas:
             return bool(self.membership.lost_companies)
-        return page in truth.tainted or bool(self._homes.get((number, page), 0) & self.gone)
+        return page in truth.bare or self.has_dead_directory(node, number, page)

@@ -1,318 +1,312 @@
-"""Frames under release consistency: their twins, and the diffs between nodes.
+"""A node that runs the real update protocol on real frames, between simulated workers and links.
 
-A frame may be written while it is copied for a diff, and while bytes of a diff are stored
-in it. So each of these takes two steps here, and workers and other nodes run in between.  The payload of a
-diff is a list of (page, offset, byte).
+Each simulated byte is one real byte of its page.  The real byte is a code for the unique number of a write,
+so that a diff never splits such a number.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import weakref
+from collections import deque
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from unittest import mock
 
 import numpy as np
 
+from dsm._native import ffi, lib
 from dsm.base.types import RegionInfo
-from dsm.protocol.coherence.messages import (
-    Apply,
-    DiffPart,
-    Discard,
-    Fill,
-    Kind,
-    LowerRuns,
-    Message,
-    Runs,
-    SendDiff,
-    SendPayload,
-    Twin,
-)
-from simulator.network import Transfer
+from dsm.protocol.coherence.messages import Discard, Level
+from dsm.protocol.coherence.page_table import placement
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.updates.node import Updates
+from dsm.protocol.sync.state import Reply
+from dsm.protocol.wire.header import HEADER_BYTES, unpack
+from dsm.protocol.wire.updates import UpdateKind
 from simulator.node import NodeRegion
-from simulator.release.truth import ReleaseTruth
+from simulator.release.truth import PAGE_BYTES, ReleaseTruth
 from simulator.sync import SyncNode
-from simulator.trace import What, message_text
-from simulator.truth import Truth
-from simulator.worker import LEVEL
-from simulator.world import Violation
+from simulator.trace import What
+from simulator.truth import UNFILLED, Truth
+from simulator.worker import LEVEL, LOCKED
 
-#: page, offset, byte.
-Byte = tuple[int, int, int]
+#: Code 0 stands for the region's initial value, and this one for a frame that still has to be filled.
+_UNFILLED = 255
+_CODES = 254
+#: A worker that has only locked a page reports no end of that, so the manager looks again after this time.
+_RECHECK_NS = 300_000
 
 
-class SettledTransfer(Transfer):
-    """Pages that were copied before they were sent."""
+class Frame(Sequence):
+    """The simulated bytes of one page, in real `memory`."""
 
-    __slots__ = ()
+    def __init__(self, region: LiveRegion, page: int, memory: Any) -> None:
+        self._region, self._page, self._memory = region, page, memory
 
-    def leave(self) -> None:
-        """Release no frames."""
+    def __len__(self) -> int:
+        return PAGE_BYTES
+
+    def __getitem__(self, offset: int) -> int:
+        offset = range(PAGE_BYTES)[offset]
+        code = self._memory[offset * self._region.stride]
+        if code in (0, _UNFILLED):
+            return UNFILLED if code else self._region.fill
+        values = self._region.truth.coded[self._page, offset]
+        return values[len(values) - 1 - (len(values) - code) % _CODES]
+
+    def __setitem__(self, offset: int, value: int) -> None:
+        self._memory[offset * self._region.stride] = self._region.encode(self._page, offset, value)
+
+    def __repr__(self) -> str:
+        return repr(list(self))
 
 
 class LiveRegion(NodeRegion):
-    """The frames and twins of a region on one node."""
+    """The frames of a `release` region on one node."""
 
-    __slots__ = ("twins",)
+    def __init__(self, node: UpdatingNode, info: RegionInfo, truth: ReleaseTruth, fill: int) -> None:
+        super().__init__(info.region, truth, fill)
+        self.node, self.page_size = node, info.options.page_size
+        #: The distance between two simulated bytes.
+        self.stride = self.page_size // PAGE_BYTES - 1
+        unaligned = np.zeros(info.size + 64, np.uint8)
+        self.memory = unaligned[-unaligned.ctypes.data % 64 :][: info.size]
+        if fill:
+            self.memory[:] = _UNFILLED
+        self.frames = _Frames(self)
+        self.handle = ffi.new_handle(self)
 
-    def __init__(self, number: int, truth: object, fill: int) -> None:
-        super().__init__(number, truth, fill)
-        #: Page -> the copy of its frame from before any worker could write it.
-        self.twins: dict[int, list[int]] = {}
+    def start_as_zeros(self) -> None:
+        """Leave the memory as it is."""
 
-    def send(self, sender, receiver, message: Message) -> Transfer:
-        """Send a copy of pages, without their unflushed writes."""
-        transfer = SettledTransfer(sender, receiver, message, self)
-        for page in self.twins.keys() & range(message.page, message.page + message.count):
-            transfer.payload[page - message.page] = self.settled(page)
-        return transfer
+    def real(self, page: int, count: int = 1) -> Any:
+        """Return the real bytes of pages."""
+        return self.memory[page * self.page_size : (page + count) * self.page_size]
 
-    def settled(self, page: int) -> list[int]:
-        return list(self.twins[page])
+    def encode(self, page: int, offset: int, value: int) -> int:
+        """Return the code for a new value of a byte."""
+        values = self.truth.coded.setdefault((page, offset), [])
+        values.append(value)
+        return (len(values) - 1) % _CODES + 1
 
+    def destroy(self, page: int) -> None:
+        self.real(page)[:] = _UNFILLED if self.fill else 0
 
-class DiffTransfer(Transfer):
-    """A message with changed bytes in flight.  They were copied, so no frame is frozen."""
+    # -- what C does to it ---------------------------------------------------------------------------------
 
-    __slots__ = ("changes",)
+    def grant(self, page: int, count: int, level: int) -> None:
+        for each in range(page, page + count):
+            self.truth.raised(self.node.number, each, level, self.frames[each])
+            self.wanted[each] |= level
 
-    def __init__(
-        self,
-        sender,
-        receiver,
-        message: Message,
-        region: LiveRegion,
-        changes: list[Byte],
-    ) -> None:
-        self.sender = sender
-        self.receiver = receiver
-        self.message = message
-        self.region = region
-        self.payload = []
-        self.accepted = False
-        self.changes = changes
+    def revoke(self, page: int, count: int, level: int) -> None:
+        for each in range(page, page + count):
+            self.wanted[each] &= level
+            self.truth.lowered(self.node.number, each, level)
+        self.node.command_workers(SimpleNamespace(region=self.number, level=level, token=0), page, count)
 
-    def leave(self) -> None:
-        """Release no frames."""
+    def is_revoked(self, page: int, count: int, level: int) -> bool:
+        applied = (byte for worker in self.workers for byte in worker.applied[page : page + count])
+        return not any(byte & LOCKED or byte & LEVEL > level for byte in applied)
 
+    def load(self, offset: int, to: Any, count: int) -> None:
+        ffi.memmove(to, self.memory[offset : offset + count], count)
 
-def runs_of(pages: list[int]) -> Runs:
-    """Return ascending pages as runs."""
-    rows: list[list[int]] = []
-    for page in pages:
-        if rows and rows[-1][0] + rows[-1][1] == page:
-            rows[-1][1] += 1
-        else:
-            rows.append([page, 1])
-    return np.array(rows, np.int64).reshape(-1, 2)
+    def store(self, offset: int, source: Any, count: int) -> None:
+        self.truth.overwritten(self.node.number, offset // self.page_size, "receives into")
+        self.memory[offset : offset + count] = np.frombuffer(ffi.buffer(source, count), "u1") if source else 0
 
-
-def pages_of(runs: Runs) -> list[int]:
-    """Return the pages of runs."""
-    return [page for first, count in runs.tolist() for page in range(first, first + count)]
-
-
-def touched_pages(changes: list[Byte]) -> list[int]:
-    """Return the pages with changes, in ascending order."""
-    return sorted({page for page, _, _ in changes})
+    def prepare(self, page: int, count: int, is_untouched: bool) -> bool:
+        for each in range(page, page + count):
+            self.truth.overwritten(self.node.number, each, "fills")
+        if self.fill:
+            self.real(page, count)[:] = 0
+        self.node.restore(self, page, count)
+        return True
 
 
-def changes_of(changes: list[Byte], runs: Runs) -> list[Byte]:
-    """Return the changes to some runs of pages."""
-    pages = set(pages_of(runs))
-    return [change for change in changes if change[0] in pages]
+class _Frames:
+    def __init__(self, region: LiveRegion) -> None:
+        self._region = region
+
+    def __getitem__(self, page: int) -> Frame:
+        return Frame(self._region, page, self._region.real(page).data)
 
 
-def header(region: int, request: int, node: int, changes: list[Byte]) -> Message:
-    """Return the header of a message with at least one change."""
-    low, high = changes[0][0], changes[-1][0]
-    return Message(int(Kind.DIFF), region, low, high - low + 1, request, node)
+class UpdateMessage(NamedTuple):
+    """A message of the family UPDATES, and the number of deaths that its sender knows of."""
+
+    header: bytes
+    payload: bytes
+    deaths: int
+
+    def __str__(self) -> str:
+        _, _, _, kind, flags, node, _, _, region, count, _, page, time = unpack(self.header)
+        return f"{UpdateKind(kind).name} r{region} p{page}+{count} {flags=} {node=} {time=}"
 
 
-class TwinningNode(SyncNode):
-    """A node whose frames have twins."""
+#: The nodes by their ``struct dsm_updates``, and the exceptions of callbacks, which C cannot pass on.
+_nodes: weakref.WeakValueDictionary[Any, UpdatingNode] = weakref.WeakValueDictionary()
+_errors: list[BaseException] = []
+
+
+def _host() -> tuple[Any, dict[str, Any]]:
+    def of_region(name: str) -> Any:
+        return lambda region, *arguments: getattr(ffi.from_handle(region.context), name)(*arguments)
+
+    functions = {
+        "send": lambda updates, *arguments: _nodes[updates].send_update(*arguments),
+        "is_congested": lambda updates, node: False,
+        "is_uninformed": lambda updates: _nodes[updates].is_uninformed,
+        **{name: of_region(name) for name in ("grant", "revoke", "is_revoked", "load", "store", "prepare")},
+    }
+    types = dict(ffi.typeof("struct dsm_update_host").fields)
+    callbacks = {
+        name: ffi.callback(types[name].type, function, onerror=lambda _, error, __: _errors.append(error))
+        for name, function in functions.items()
+    }
+    return ffi.new("struct dsm_update_host *", callbacks), callbacks
+
+
+_HOST, _CALLBACKS = _host()
+
+
+class UpdatingNode(SyncNode):
+    """A node that runs a pass of the update protocol after each event, like the wait of a manager."""
+
+    #: The pages that have one directory node.  The cluster sets this before it adds regions.
+    chunk_pages = 1
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.actions[Twin] = self.do_twin
-        self.actions[SendPayload] = self.do_send_payload
-        self.halves[LowerRuns] = self.begin_lower_runs, self.finish_lower_runs
-        self.halves[SendDiff] = self.begin_diff, self.finish_diff
-        self.halves[Apply] = self.begin_apply, self.finish_apply
-        #: Page -> the first half of its frame, for the diff in progress.
-        self._copies: dict[int, list[int]] = {}
+        self._round = ffi.new("uint32_t *")
+        native = lib.dsm_updates_new(self.number, _HOST, self._round)
+        _nodes[native] = self
+        self.updates = Updates(ffi.gc(native, lib.dsm_updates_free), self._round, self._bind)
+        self.engine.updates, self.updates.status.tolerated_waste = self.updates, 0
+        self.receivers[UpdateMessage] = self._update_arrived
+        self._heard_deaths = 0
+        self._has_more = self._is_rechecking = False
+        #: The answers to threads that wait until the node has recovered from a death.
+        self._withheld: deque[Reply] = deque()
 
     def make_region(self, region: RegionInfo, truth: Truth, fill: int) -> NodeRegion:
         """Return the frames of a region."""
         if isinstance(truth, ReleaseTruth):
-            return LiveRegion(region.region, truth, fill)
+            return LiveRegion(self, region, truth, fill)
         return super().make_region(region, truth, fill)
 
-    def frames_of(self, number: int, effect: object) -> LiveRegion:
-        """Return a region of release consistency, which must not have been dropped."""
-        home = self.live(number, effect)
-        return home
+    def add_region(self, region: RegionInfo, truth: Truth, fill: int) -> None:
+        """Add a region.  Its directory has far shorter chunks than usual."""
+        with mock.patch.object(
+            placement, "DIRECTORY_BLOCK_BYTES", self.chunk_pages * region.options.page_size
+        ):
+            super().add_region(region, truth, fill)
 
-    # -- access -----------------------------------------------------------------------------------
+    def _bind(self, info: RegionInfo, native: Any) -> None:
+        region = self.regions[info.region]
+        native.context, native.frames = region.handle, ffi.cast("uint8_t *", region.memory.ctypes.data)
 
-    def begin_lower_runs(self, effect: LowerRuns) -> None:
-        """Write the wanted table."""
-        home = self.live(effect.region, effect)
-        level = int(effect.level)
-        for page in pages_of(effect.runs):
-            home.wanted[page] = min(home.wanted[page] & LEVEL, level)
-            home.truth.lowered(self.number, page, level)
-
-    def finish_lower_runs(self, effect: LowerRuns) -> None:
-        """Read the applied tables, and wait for the workers that still have access."""
-        commanded: set[tuple[int, int]] = set()
-        for page, count in effect.runs.tolist():
-            commanded |= self.command_workers(effect, page, count)
-        self.await_workers(effect.token, commanded)
-
-    # -- twins and diffs --------------------------------------------------------------------------
-
-    def do_twin(self, effect: Twin) -> None:
-        """Make the twins of frames that no worker can write yet."""
-        home = self.frames_of(effect.region, effect)
-        for page in range(effect.page, effect.page + effect.count):
-            self._at_rest(home, page, "makes the twin of")
-            if page in home.twins:
-                raise Violation(f"node {self.number}: r{effect.region} p{page} gets a second twin")
-            home.twins[page] = list(home.frames[page])
-
-    def begin_diff(self, effect: SendDiff) -> None:
-        """Copy the first half of each frame."""
-        home = self.frames_of(effect.region, effect)
-        for page in pages_of(effect.runs):
-            if page not in home.twins:
-                raise Violation(f"node {self.number}: {effect}, but page {page} has no twin")
-            if not effect.keep:
-                self._at_rest(home, page, "compares")
-            self._copies[page] = home.frames[page][: home.words // 2]
-
-    def finish_diff(self, effect: SendDiff) -> None:
-        """Copy the second half of each frame, and send the differences between copy and twin."""
-        home = self.frames_of(effect.region, effect)
-        changes: list[Byte] = []
-        for page in pages_of(effect.runs):
-            if not effect.keep:
-                self._at_rest(home, page, "compares")
-            copy = self._copies.pop(page) + home.frames[page][home.words // 2 :]
-            twin = home.twins.pop(page)
-            changes += self.changed_bytes(home, page, copy, twin)
-            if effect.keep:
-                home.twins[page] = self.new_twin(home, page, copy)
-        parts = self._send_changes(effect, home, changes)
-        self.engine.diffed(
-            effect.region, effect.request, runs_of(touched_pages(changes)), parts, self.world.now
-        )
-        self.collect()
-
-    def changed_bytes(self, home: LiveRegion, page: int, copy: list[int], twin: list[int]) -> list[Byte]:
-        """Return the bytes in which the copy of a frame differs from its twin."""
-        return [(page, offset, byte) for offset, byte in enumerate(copy) if byte != twin[offset]]
-
-    def new_twin(self, home: LiveRegion, page: int, copy: list[int]) -> list[int]:
-        """Return the new twin of a page that stays writable: the copy that was compared."""
-        return copy
-
-    def _send_changes(self, effect: SendDiff, home: LiveRegion, changes: list[Byte]) -> list[DiffPart]:
-        """Split changes into one or more payloads, and send them unless they are for this node."""
-        random = self.world.random
-        parts = []
-        while changes:
-            part = len(changes) if random.random() < 0.7 else random.randint(1, len(changes))
-            sent, changes = changes[:part], changes[part:]
-            if effect.node != self.number:
-                self.send_diff(
-                    effect.node, header(effect.region, effect.request, self.number, sent), home, sent
-                )
-            parts.append((runs_of(touched_pages(sent)), sent))
-        return parts
-
-    def send_diff(self, node: int, message: Message, home: LiveRegion, changes: list[Byte]) -> None:
-        """Send a message with changed bytes."""
-        if node == self.number:
-            raise Violation(f"node {self.number} sends a diff to itself: {message_text(message)}")
-        if node not in self.closed and self.network.reaches(node):
-            link = self.network.link(self.number, node)
-            link.send_transfer(DiffTransfer(link.sender, link.receiver, message, home, changes))
-
-    def do_send_payload(self, effect: SendPayload) -> None:
-        """Send a part of a payload again."""
-        home = self.frames_of(effect.message.region, effect)
-        if self.losses.gone:
-            self.losses.tally["diffs repeated after a death"] += 1
-        changes = changes_of(effect.payload, effect.runs)
-        self.send_diff(effect.node, effect.message, home, changes)
-
-    def begin_apply(self, effect: Apply) -> None:
-        """Store the first half of the changed bytes."""
-        changes = changes_of(effect.payload, effect.runs)
-        self.store_bytes(effect, changes[: len(changes) // 2])
-
-    def finish_apply(self, effect: Apply) -> None:
-        """Store the second half of the changed bytes."""
-        changes = changes_of(effect.payload, effect.runs)
-        self.store_bytes(effect, changes[len(changes) // 2 :])
-
-    def store_bytes(self, effect: Apply, changes: list[Byte]) -> None:
-        """Store exactly these bytes."""
-        home = self.frames_of(effect.region, effect)
-        for page, offset, byte in changes:
-            if home.frames[page][offset] < 0:
-                raise Violation(f"node {self.number}: {effect} into p{page}, which was never filled")
-            home.frames[page][offset] = byte
-            if page in home.twins:
-                home.twins[page][offset] = byte
-
-    def _at_rest(self, home: LiveRegion, page: int, why: str) -> None:
-        truth = home.truth
-        truth.at_rest(self.number, page, why)
-
-    # -- frames with a twin are never overwritten ----------------------------------------------------------
-
-    def do_fill(self, effect: Fill) -> None:
-        """Fill frames with the initial value of the region."""
-        self._without_twins(effect.region, effect.page, effect.count, effect)
-        home = self.regions[effect.region]
-        for page in range(effect.page, effect.page + effect.count):
-            # Filling a page again that was never written changes nothing for its readers.
-            if not (isinstance(home, LiveRegion) and home.frames[page] == [home.fill] * home.words):
-                super().do_fill(Fill(effect.region, page, 1))
+    def restore(self, region: LiveRegion, page: int, count: int) -> None:
+        """Let a subclass write backups into frames that have just been filled."""
 
     def do_discard(self, effect: Discard) -> None:
-        """Return the memory of frames."""
-        self._without_twins(effect.region, effect.page, effect.count, effect)
-        super().do_discard(effect)
-
-    def store(self, transfer: Transfer, words: int) -> None:
-        """Store a part of each page that is still wanted."""
-        message = transfer.message
-        for first, count in self.engine.wanted_runs(message):
-            self._without_twins(message.region, first, count, message)
-        super().store(transfer, words)
-
-    def _without_twins(self, number: int, page: int, count: int, why: object) -> None:
-        home = self.regions[number]
-        if isinstance(home, LiveRegion) and any(p in home.twins for p in range(page, page + count)):
-            raise Violation(f"node {self.number}: {why} into a frame that has a twin (r{number})")
-
-    # -- diffs from other nodes ---------------------------------------------------------------------------
-
-    def header(self, transfer: Transfer) -> None:
-        """Handle the header of a message with pages; a diff is handled as a whole."""
-        if transfer.message.kind != Kind.DIFF:
-            super().header(transfer)
-
-    def end(self, transfer: Transfer) -> None:
-        """Handle a complete message with pages or changed bytes."""
-        if not isinstance(transfer, DiffTransfer):
-            super().end(transfer)
+        """Free the frames that the node has left."""
+        region = self.regions[effect.region]
+        if not isinstance(region, LiveRegion):
+            super().do_discard(effect)
             return
-        sender = transfer.sender.number
-        if sender in self.closed:
-            return
-        message = transfer.message
-        self.world.note(What.DIFF, self.number, sender, message.page, message.count, message)
-        if not self.regions[message.region].dropped:
-            runs = runs_of(touched_pages(transfer.changes))
-            self.engine.diff_arrived(message, runs, transfer.changes, self.world.now)
+        for page in np.flatnonzero(self.engine.regions[effect.region].table.states == State.INVALID).tolist():
+            region.truth.overwritten(self.number, page, "discards")
+            region.destroy(page)
+
+    # -- messages ------------------------------------------------------------------------------------------
+
+    @property
+    def is_uninformed(self) -> bool:
+        """True if a message has shown a death that this node has not heard of."""
+        return self._heard_deaths > len(self.engine.dead)
+
+    def send_update(self, node: int, header: Any, payload: Any) -> None:
+        """Send a message for C."""
+        head = bytes(ffi.buffer(header, HEADER_BYTES))
+        body = bytes(ffi.buffer(payload, length)) if (length := unpack(head)[7]) else b""
+        self.tell(node, UpdateMessage(head, body, len(self.engine.dead)))
+
+    def _update_arrived(self, sender: int, message: UpdateMessage) -> None:
+        self.world.note(What.MESSAGE, self.number, sender, message.header[4], len(message.payload), message)
+        self._heard_deaths = max(self._heard_deaths, message.deaths)
+        self.updates.receive(sender, message.header, memoryview(message.payload))
+
+    # -- passes --------------------------------------------------------------------------------------------
+
+    def _step(self, _: Any) -> None:
+        handler, what = self.inbox.popleft()
+        handler(what)
+        if not (self.effects or self.engine.effects):
+            self.run_pass()
+        self.collect()
+        self._continue(None)
+
+    def run_pass(self) -> None:
+        """Let C and the waits in Python continue."""
+        progress = lib.dsm_updates_advance(self.updates.native)
+        self._has_more = progress == lib.DSM_HAS_MORE
+        if progress == lib.DSM_AWAITS_WORKERS and not self._is_rechecking:
+            self._is_rechecking = True
+            self.world.after(_RECHECK_NS, self.post, (self._recheck, None))
+        if self._needs_poll:
+            due: list[Any] = []
+            self._has_more = True
+            self.run(lambda: due.extend(self.updates.poll()))
+            for then in due:
+                then()
+        while self._withheld and self.updates.may_acquire:
+            reply = self._withheld.popleft()
+            if reply.ticket in self.slots and self.slots[reply.ticket].waiting:
+                super().complete(reply)
+
+    @property
+    def _needs_poll(self) -> bool:
+        status = self.updates.status
+        return bool(status.has_dropped or (status.has_news and status.is_watched))
+
+    def _recheck(self, _: Any) -> None:
+        self._is_rechecking = False
+
+    def _idle(self, _: Any) -> None:
+        """Only cause a pass."""
+
+    def collect(self) -> None:
+        """Take the effects of the engine, and raise the error of a callback."""
+        super().collect()
+        if _errors:
+            error = _errors[0]
+            _errors.clear()
+            raise error
+
+    def _continue(self, _: Any) -> None:
+        needs_pass = bool(self.effects or self._has_more or (self._withheld and self.updates.may_acquire))
+        super()._continue(None)
+        if (needs_pass or self._needs_poll) and not self.inbox:
+            self.post((self._idle, None))
+
+    def complete(self, reply: Reply) -> None:
+        """Wake the thread that waits for a reply, unless the node is recovering from a death."""
+        if self.updates.may_acquire:
+            super().complete(reply)
+        else:
+            self._withheld.append(reply)
+
+    def release_memory(self, ticket: int) -> None:
+        """Send and save the node's changes, as `ReleaseDriver` does; ends with `Released`."""
+        self.updates.release(lambda: self.close_interval(ticket))
+
+    def close_interval(self, ticket: int) -> None:
+        """Continue a release whose changes have arrived."""
+        self.engine.fence.release(ticket, self.world.now)
+
+    def may_write(self, region: int, page: int) -> bool:
+        """Return whether workers may write to a page."""
+        return self.regions[region].wanted[page] & LEVEL == Level.WRITE

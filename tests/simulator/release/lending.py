@@ -180,7 +180,7 @@ class LendingNode(TimedNode):
         """Make up for the deferred release of a lock, and then return it."""
         self._tickets += 1
         self._returning[self._tickets] = number
-        self.engine.fence.release(self._tickets, self.world.now)
+        self.release_memory(self._tickets)
 
     def do_released(self, effect: Released) -> None:
         """Return the lock whose deferred release is complete."""
@@ -215,7 +215,7 @@ class LendingNode(TimedNode):
         home = self.objects[number].home
         if home not in self.closed:
             call = RemoteCall(_RETURN, number, self.number, 0, owner, owner[1], returned.word)
-            self.send_timestamped(home, TimestampedCall(call, self.timestamp(home, time, clock), False))
+            self.send_timestamped(home, TimestampedCall(call, Timestamp(time, clock), False))
 
     # -- deaths ------------------------------------------------------------------------------------------
 

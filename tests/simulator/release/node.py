@@ -1,7 +1,7 @@
 """A node whose synchronization carries consistency, driven as by the real manager.
 
 * A call that releases first waits for the engine's `Released`.  Then it is sent with a *timestamp*: the
-  node's vector time, and the write notices that the home may lack.  Later calls of the same worker wait
+  node's vector time, which only the race check uses.  Later calls of the same worker wait
   behind it, but the thread that releases a lock continues immediately.
 * The home joins the time of the call into the time of the object, and then handles the call.  Its reply has a
   timestamp too.
@@ -17,9 +17,8 @@ from typing import Any, NamedTuple
 
 from dsm.errors import Status
 from dsm.protocol.coherence.messages import Acquired, Released
-from dsm.protocol.coherence.release.intervals import decode, encode
 from dsm.protocol.sync.state import Reply
-from dsm.protocol.vector_time import ObjectTimes, Time, join
+from dsm.protocol.vector_time import ObjectTimes, Time
 from dsm.protocol.wire.calls import Op
 from simulator.program import REHOME, UNIQUE, Operation, ProgramCall, Touch
 from simulator.release.backups import BackingNode
@@ -106,8 +105,6 @@ class Timestamp(NamedTuple):
     """What a message carries for consistency."""
 
     time: Time
-    #: Encoded intervals that the receiver may lack.
-    notices: bytes
     #: The real happens-before, for the checks.
     clock: Clock
 
@@ -128,7 +125,7 @@ class TimestampedReply(NamedTuple):
 
 
 class TimestampedDeath(NamedTuple):
-    """A message to every home: a worker is dead, and its writes have reached their homes."""
+    """A message to every home: a worker is dead, and its writes have reached their subscribers."""
 
     worker: int
     timestamp: Timestamp
@@ -157,8 +154,6 @@ class TimedNode(BackingNode):
         self.actions[Released] = self.do_released
         self.actions[Acquired] = self.do_acquired
         self.times = ObjectTimes()
-        #: Node -> the time up to which it has, or will have, this node's notices.
-        self.informed: dict[int, Time] = {}
         #: Worker -> its calls that were not sent yet.  The first one waits for `Released`.
         self.queues: dict[int, deque[Pending]] = {}
         self._tickets = 0
@@ -166,7 +161,7 @@ class TimedNode(BackingNode):
         self.releasing: dict[int, int] = {}
         #: Ticket -> the reply that waits for it.
         self.acquiring: dict[int, Reply] = {}
-        #: Ticket -> the dead worker whose writes are on their way to their homes.
+        #: Ticket -> the dead worker whose writes are on their way.
         self.burying: dict[int, SimulatedWorker] = {}
         #: Ranks without a process, and where they were.
         self.missing: dict[int, int] = {}
@@ -212,12 +207,12 @@ class TimedNode(BackingNode):
                 self._tickets += 1
                 self.releasing[self._tickets] = pending.thread.worker.number
                 self.world.note(What.FENCE, self.number, self._tickets, 0, 0, f"releases as {self._tickets}")
-                self.engine.fence.release(self._tickets, self.world.now)
+                self.release_memory(self._tickets)
                 return
             self._send(queue.popleft(), None)
 
     def do_released(self, effect: Released) -> None:
-        """Send the call that has waited until the writes of its worker were at their homes."""
+        """Send the call that has waited until the writes of its worker had arrived."""
         buried = self.burying.pop(effect.ticket, None)
         if buried is not None:
             self._report_death(buried, effect.time)
@@ -235,7 +230,7 @@ class TimedNode(BackingNode):
         of_ranks = int(call.kind == Op.BARRIER_WAIT)
         remote = RemoteCall(call.kind, call.object, self.number, pending.waiter, owner, call.a, of_ranks)
         home = self.objects[call.object].home
-        timestamp = None if time is None else self.timestamp(home, time, pending.clock)
+        timestamp = None if time is None else Timestamp(time, pending.clock)
         self.send_timestamped(home, TimestampedCall(remote, timestamp, call.relaxed))
 
     def send_timestamped(self, home: int, call: TimestampedCall) -> None:
@@ -264,23 +259,6 @@ class TimedNode(BackingNode):
         home = self.objects[call.object].home
         self.send_timestamped(home, TimestampedCall(self.cancelling(call, waiter), None, True))
 
-    # -- timestamps ------------------------------------------------------------------------------------------
-
-    def timestamp(self, node: int, time: Time, clock: Clock) -> Timestamp:
-        """Return the timestamp of a message to `node`, from which it can acquire everything up to `time`."""
-        if node == self.number:
-            return Timestamp(time, b"", clock)
-        known = self.informed.get(node, ())
-        notices = encode(self.engine.fence.log.since(known, time))
-        self.informed[node] = join(known, time)
-        return Timestamp(time, notices, clock)
-
-    def learn(self, node: int, timestamp: Timestamp) -> None:
-        """Add the write notices of a message from `node` to the log."""
-        if node != self.number:
-            self.informed[node] = join(self.informed.get(node, ()), timestamp.time)
-            self.engine.fence.log.learn(decode(memoryview(timestamp.notices)))
-
     # -- at the home of an object ------------------------------------------------------------------------
 
     def deliver(self, what: tuple[int, Any]) -> None:
@@ -303,7 +281,6 @@ class TimedNode(BackingNode):
         """Handle a call at the home of its object."""
         call, timestamp, relaxed = what
         if timestamp is not None:
-            self.learn(call.node, timestamp)
             self.join_time(call.object, timestamp)
             self.clocks.arrives(call.object, timestamp.clock)
         if relaxed:
@@ -321,9 +298,7 @@ class TimedNode(BackingNode):
             if (reply.node, reply.ticket) in self._relaxed:
                 self._relaxed.discard((reply.node, reply.ticket))
             else:
-                timestamp = self.timestamp(
-                    reply.node, self.times.of(reply.object), self.clocks.of(reply.object)
-                )
+                timestamp = Timestamp(self.times.of(reply.object), self.clocks.of(reply.object))
             answer = TimestampedReply(reply, timestamp)
             if reply.node == self.number:
                 self.handle_reply(self.number, answer)
@@ -337,10 +312,8 @@ class TimedNode(BackingNode):
             self.handle_reply(*what)
 
     def handle_reply(self, sender: int, answer: TimestampedReply) -> None:
-        """Wake the thread that waits for a reply; if it acquires, let the engine invalidate copies first."""
+        """Wake the thread that waits for a reply; if it acquires, advance the time first."""
         reply, timestamp = answer
-        if timestamp is not None:
-            self.learn(sender, timestamp)
         thread = self.slots.get(reply.ticket)
         call: Operation | None = None
         if thread is not None and not thread.finished:
@@ -355,11 +328,11 @@ class TimedNode(BackingNode):
         self.acquiring[self._tickets] = reply
         text = f"acquires {time_text(timestamp.time)} as {self._tickets}"
         self.world.note(What.FENCE, self.number, self._tickets, 0, 0, text)
-        self.before_acquire(call)
-        self.engine.fence.acquire(self._tickets, timestamp.time, self.world.now)
+        self.acquire_memory(self._tickets, timestamp.time, releases(call))
 
-    def before_acquire(self, call: TimedCall) -> None:
-        """Let a subclass act before the node's vector time advances."""
+    def acquire_memory(self, ticket: int, time: Time, has_released: bool) -> None:
+        """Advance the node's vector time; ends with `Acquired`."""
+        self.engine.fence.acquire(ticket, time, self.world.now)
 
     def do_acquired(self, effect: Acquired) -> None:
         """Wake the thread whose acquire is complete."""
@@ -379,7 +352,7 @@ class TimedNode(BackingNode):
         self.queues.pop(worker.number, None)
         self._tickets += 1
         self.burying[self._tickets] = worker
-        self.engine.fence.release(self._tickets, self.world.now)
+        self.release_memory(self._tickets)
 
     def _report_death(self, worker: SimulatedWorker, time: Time) -> None:
         """Tell every home that a worker is dead."""
@@ -387,7 +360,7 @@ class TimedNode(BackingNode):
         for thread in worker.threads:
             clock = joined(clock, self.clocks.release(thread.number))
         for node in sorted({each.home for each in self.objects.values()}):
-            death = TimestampedDeath(worker.number, self.timestamp(node, time, clock))
+            death = TimestampedDeath(worker.number, Timestamp(time, clock))
             if node == self.number:
                 self.handle_worker_death((self.number, death))
             elif node not in self.closed:
@@ -398,7 +371,6 @@ class TimedNode(BackingNode):
         node, death = what
         if node in self.closed:
             return
-        self.learn(node, death.timestamp)
         for described in self.objects.values():
             if described.home == self.number:
                 self.join_time(described.object, death.timestamp)

@@ -13,10 +13,10 @@ from typing import Any
 
 import numpy as np
 
+from dsm._native import ffi, lib
 from dsm.errors import Status
 from dsm.manager.races.history import WriteHistory
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
-from dsm.protocol.coherence.release.fence import _INTERNAL
 from dsm.protocol.coherence.rows.base import LOAD, PIECE, SERVED, STORE, Batch, RowError
 from dsm.protocol.races.checker import Checker
 from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, ChangeRecorder
@@ -25,15 +25,12 @@ from dsm.protocol.wire.calls import Op
 from dsm.protocol.wire.races import ChangeBatch
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster, ReleaseShape
 from simulator.release.eviction import CrampedNode
-from simulator.release.frames import Byte, touched_pages
 from simulator.release.node import Pending, ReleaseThread
-from simulator.release.program import ReleaseStyle, releases
-from simulator.release.truth import PAGE_BYTES, ReleaseTruth, Write
+from simulator.release.program import ReleaseStyle
+from simulator.release.truth import ReleaseTruth, Write
 from simulator.rows import RowNode, SimulatedHost
 from simulator.world import Violation
 
-#: The distance between the simulated bytes in a real block.  Some of them share a 64-bit mask.
-_SPREAD = 27
 #: A checker waits for this many batches of a region, or for the end of a round.
 _BACKLOG = 3
 
@@ -70,8 +67,9 @@ class _WatchedHistory(WriteHistory):
         conflicts, info = super().add(*arguments), self._info
         for block, mask in zip(conflicts["block"].tolist(), conflicts["mask"], strict=True):
             for bit in np.flatnonzero(np.unpackbits(mask.view(np.uint8), bitorder="little")).tolist():
-                page = block * BLOCK_BYTES // info.options.page_size
-                self._node.regions[info.region].truth.report(page, bit // _SPREAD)
+                region = self._node.regions[info.region]
+                page, at = divmod(block * BLOCK_BYTES + bit, region.page_size)
+                region.truth.report(page, at // region.stride)
         return conflicts
 
 
@@ -84,7 +82,7 @@ class CheckedNode(CrampedNode):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._infos = {}
+        self._infos, self._after_release = {}, {}
         self.engine.enable_race_check()
         self.recorder = ChangeRecorder(self.engine, self._send_batch, [()])
         self.checker = Checker(partial(_WatchedHistory, self), self.engine.dead)
@@ -100,8 +98,8 @@ class CheckedNode(CrampedNode):
         self.run(partial(self.recorder.node_lost, number))
 
     def have_plenty_of_memory(self) -> None:
-        """Neither evict pages nor flush in batches."""
-        self._chance, self.engine.fence._batch_bytes = 0, None
+        """Evict no pages."""
+        self._chance = 0
 
     def _send_batch(self, node: int, batch: ChangeBatch) -> None:
         if node == self.number:
@@ -124,39 +122,44 @@ class CheckedNode(CrampedNode):
 
     # -- changes -----------------------------------------------------------------------------------------
 
-    def _record(self, region: int, changed: list[Byte]) -> None:
-        if pages := touched_pages(changed):
-            info, bits = self._infos[region], np.zeros((len(pages), BLOCK_BYTES), np.bool_)
-            for page, offset, _ in changed:
-                bits[pages.index(page), offset * _SPREAD] = True
-            changes = np.zeros(len(pages), CHANGE)
-            changes["block"] = np.array(pages) * info.options.page_size // BLOCK_BYTES
-            changes["mask"] = np.packbits(bits, axis=1, bitorder="little").view(np.uint64)
-            self.recorder.record(info, memoryview(changes.tobytes()))
+    def record_store(self, region: int, page: int, offsets: range) -> None:
+        """Record a remote store."""
+        live = self.regions[region]
+        for offset in offsets:
+            block, at = divmod(page * live.page_size + offset * live.stride, BLOCK_BYTES)
+            change = np.zeros(1, CHANGE)
+            change["block"], change["mask"][0, at // 64] = block, 1 << at % 64
+            self.recorder.record(self._infos[region], memoryview(change.tobytes()))
 
-    def _record_unflushed(self, region: int, candidates: list[Byte]) -> None:
-        frames, twins = self.regions[region].frames, self.regions[region].twins
-        changed = [(p, at, 0) for p, at, _ in candidates if p in twins and frames[p][at] != twins[p][at]]
-        self._record(region, changed)
+    def take_changes(self) -> None:
+        number, first = ffi.new("uint32_t *"), ffi.new("struct dsm_change **")
+        while count := lib.dsm_take_changes(self.updates.native, number, first):
+            changes = np.frombuffer(ffi.buffer(first[0], count * CHANGE.itemsize), CHANGE).copy()
+            changes["places"] = 0
+            self.recorder.record(self._infos[number[0]], memoryview(changes.tobytes()))
 
-    def record_all(self, _: object = None) -> None:
-        for region in self.engine.fence.active():
-            pages = self.regions[region.number].twins
-            self._record_unflushed(
-                region.number, [(page, at, 0) for page in pages for at in range(PAGE_BYTES)]
-            )
+    def run_pass(self) -> None:
+        super().run_pass()
+        self.take_changes()
 
-    def _send_changes(self, effect, home, changes):
-        self._record(effect.region, changes)
-        return super()._send_changes(effect, home, changes)
+    def close_interval(self, ticket: int) -> None:
+        self.take_changes()
+        super().close_interval(ticket)
 
-    def store_bytes(self, effect, changes: list[Byte]) -> None:
-        self._record_unflushed(effect.region, changes)
-        super().store_bytes(effect, changes)
+    def acquire_memory(self, ticket: int, time, has_released: bool) -> None:
+        acquire = partial(super().acquire_memory, ticket, time, True)
+        if has_released:
+            acquire()
+        else:
+            self._tickets += 1
+            self._after_release[self._tickets] = acquire
+            self.release_memory(self._tickets)
 
-    def before_acquire(self, call) -> None:
-        if not releases(call):
-            self.engine.fence.release(_INTERNAL, self.world.now)
+    def do_released(self, effect) -> None:
+        if effect.ticket in self._after_release:
+            self.run(self._after_release.pop(effect.ticket))
+        else:
+            super().do_released(effect)
 
     # -- an unlock waits for its release -----------------------------------------------------------------
 
@@ -211,12 +214,14 @@ class _ThreadHost(SimulatedHost):
                 home.truth.found(thread, page, offset, home.frames[page][offset])
                 continue
             home.truth.wrote(thread, page, offset, number)
-            home.frames[page][offset] = number
+            piece = np.array([(page * home.page_size + offset * home.stride, 0, 1, 0)], PIECE)
+            code = ffi.new("char[]", bytes([home.encode(page, offset, number)]))
+            region, pieces = node.engine.regions[batch.region], ffi.from_buffer("struct dsm_piece[]", piece)
+            lib.dsm_store_pieces(node.updates.native, region.native, pieces, 1, code)
             node.losses.tally["bytes stored remotely"] += 1
 
     def _stored(self, batch: Batch, pieces: Any) -> None:
-        page, offsets = self._cell(batch)
-        self._node._record(batch.region, [(page, offset, 0) for offset in offsets])
+        self._node.record_store(batch.region, *self._cell(batch))
 
     def wake(self, batch: Batch, error: RowError | None) -> None:
         node, thread, what = self._node, self.threads.pop(batch), self._faults.pop(batch)
@@ -297,10 +302,6 @@ class CheckedCluster(ReleaseCluster):
 
     def _round(self, max_events: int) -> None:
         super()._round(max_events)
-        if self._is_exact:
-            for node in self.nodes:
-                node.post((node.record_all, None))
-            self.world.run(max_events)
         for node in self.nodes:
             node.check_backlog()
         if not self._is_exact:

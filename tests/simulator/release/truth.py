@@ -10,8 +10,7 @@ looking at the protocol.  A thread's clock counts its *epochs*, which end with e
 * In a program without data races, every access comes after the last write to the byte.  A race means that a
   lock or barrier has let two threads in.
 * No byte of a frame that is raised or mapped was never filled.
-* The manager fills, receives into and discards only frames that no worker can access or, in some cases,
-  write.
+* The manager fills, receives into and discards only frames that no worker can access.
 
 Sources: Lamport, "Time, clocks, and the ordering of events", 1978; the epochs follow Flanagan and Freund,
 "FastTrack", 2009.
@@ -132,8 +131,8 @@ class ReleaseTruth(Truth):
         self.racy: set[tuple[int, int]] = set()
         #: False after a death, when locks and barriers no longer order all accesses.
         self.orderly = True
-        #: Pages that have lost their home; remaining copies may be old.
-        self.tainted: set[int] = set()
+        #: (page, offset) -> the values that `frames.Frame` has given codes, in order.
+        self.coded: dict[tuple[int, int], list[int]] = {}
 
     # -- access of nodes -----------------------------------------------------------------------------------
 
@@ -160,22 +159,6 @@ class ReleaseTruth(Truth):
     def _complete(self, node: int, page: int, frame: list[int], does: str) -> None:
         if min(frame) < 0:
             raise self._broken(page, f"node {node} {does} a frame that holds {frame}")
-
-    def overwritten(self, node: int, page: int, why: str) -> None:
-        """Check that the manager of `node` changes no frame that its workers can access.
-
-        Received data is never older than the frame, so workers may read the frame meanwhile, but not write
-        it.
-        """
-        if why == "receives into":
-            self.at_rest(node, page, why)
-        else:
-            super().overwritten(node, page, why)
-
-    def at_rest(self, node: int, page: int, why: str) -> None:
-        """Check that no worker of `node` may write a page."""
-        if (self.mapped_write[page] | self.wanted_write[page]) >> node & 1:
-            raise self._broken(page, f"node {node} {why} a frame that its workers may write")
 
     # -- reads and writes of threads ----------------------------------------------------------------------
 
@@ -214,8 +197,6 @@ class ReleaseTruth(Truth):
         source = next((write for write in reversed(writes) if write.number == value), None)
         if source is None and value != self.fill:
             raise self._wrong(thread, page, offset, value, "holds no such write:")
-        if page in self.tainted:
-            return
         write = self._overwriter(writes, source, epoch)
         if write is not None:
             raise self._wrong(thread, page, offset, value, f"{write.describe()} happened before; stale:")

@@ -156,7 +156,7 @@ class Node:
 
     def _add_region(self, number, program):
         size, fill = program.pages * program.page_size, bytes([FILL] * program.is_filled)
-        options = RegionOptions(size, None, program.page_size, "release", fill=fill, has_subscribers=True)
+        options = RegionOptions(size, None, program.page_size, "release", fill=fill)
         options = replace(options, home=program.home)
         self.engine.add_region(
             RegionInfo(number, options, ADDRESS_LOW, program.members or tuple(program.threads))
@@ -351,7 +351,7 @@ class Node:
             return
         thread.awaits = "memory"
         if step.kind == "evict":
-            engine.evict(step.region, step.offset, step.count, True, index, 0)
+            engine.evict(step.region, step.offset, step.count, index, 0)
         elif step.kind == "rehome":
             engine.rehome(step.region, step.offset, step.count, index, 0)
         elif step.kind in ("pin", "prefetch"):

@@ -24,7 +24,7 @@ CONSISTENCIES = ["sequential", "release"]
 @pytest.fixture
 def frames(small_disk):
     region = RegionInfo(1, RegionOptions(nbytes=4 * SLAB_BYTES + PAGE), 1 << 40, (0,))
-    frames = Frames(region, SpillDisk(small_disk.path), may_use_memory=True)
+    frames = Frames(region, SpillDisk(small_disk.path))
     yield frames
     while not frames.close():
         assert frames.freeing

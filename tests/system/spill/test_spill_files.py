@@ -13,7 +13,6 @@ from dsm.errors import LimitError, UsageError
 from dsm.manager.storage.backup_pages import BackupPages
 from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.spill_maps import SpillDisk
-from dsm.manager.storage.twins import Twins
 from dsm.system.files import spill
 
 PAGE = 4096
@@ -27,29 +26,17 @@ def close(frames):
         assert frames.freeing
 
 
-def diff_of(page):
-    frames = Frames(RegionInfo(1, RegionOptions(nbytes=(page + 1) * PAGE), 1 << 40, (0,)))
-    twins = Twins(frames)
-    twins.make(page, 1)
-    frames.write(page, DATA)
-    [payload], _ = twins.diff(np.array([[page, 1]]))
-    twins.close()
-    close(frames)
-    return payload
-
-
 @pytest.fixture
 def frames(small_disk):
     frames = Frames(REGION, SpillDisk(small_disk.path))
+    frames.start_spilling(())
     yield frames
     close(frames)
 
 
 @pytest.fixture
 def backups(small_disk):
-    backups = BackupPages(
-        {1: SimpleNamespace(region=REGION, overflow_bytes=0, source=None)}, SpillDisk(small_disk.path)
-    )
+    backups = BackupPages({1: SimpleNamespace(region=REGION, overflow_bytes=0)}, SpillDisk(small_disk.path))
     yield backups
     backups.drop_region(1)
     while backups.deleted:
@@ -74,7 +61,7 @@ def test_the_managers_writes_wait_in_memory_until_the_disk_has_room(small_disk, 
     frames.write(pages[0], DATA)
     frames.store(pages[1], DATA)
     frames.fill(pages[2], 1)
-    frames.apply(diff_of(pages[3]))
+    frames.write(pages[3], DATA)
     frames.view(pages[4], 1)[:] = DATA
     frames.page_out(0, REGION.pages)
     assert frames.resident(0, 4 * SLAB) == 4 * SLAB_BYTES
@@ -107,9 +94,9 @@ def test_backups_survive_a_full_disk(small_disk, backups):
     shelf.write(0, DATA)
     assert backups.resident_bytes == 0
     small_disk.fill()
-    shelf.fill(SLAB - 1, 3)
+    shelf.write(SLAB - 1, bytes(DATA) * 3)
     shelf.free(SLAB + 1, 1)
-    backups.shelf(1, 1).patch(diff_of(3))
+    backups.shelf(1, 1).write(3, DATA)
     assert backups.resident_bytes == 2 * SLAB_BYTES
     assert shelf.read(SLAB - 1, 3) == b"x" * 2 * PAGE + bytes(PAGE)
     assert shelf.read(0, 1) == backups.shelf(1, 1).read(3, 1) == DATA
@@ -122,3 +109,21 @@ def test_a_backup_store_frees_a_slab_with_its_last_page(backups):
     assert contents == {2: b"b" * PAGE}
     del contents[2]
     assert len(contents) == backups.nbytes == 0
+
+
+def test_companies_keep_their_own_versions_of_a_page(backups):
+    backups.shelf(0, 1).write(5, DATA)
+    backups.shelf(2, 1).write(5, b"y" * PAGE)
+    assert backups.shelf(0, 1).read(4, 2) == bytes(PAGE) + DATA
+
+
+def test_a_new_shelf_reuses_the_range_of_a_deleted_one_and_is_empty(backups):
+    backups.shelf(0, 1).write(5, DATA)
+    for company in range(1, 20):
+        assert backups.shelf(company, 1).read(5, 1) == bytes(PAGE)
+        backups.shelf(company, 1).write(5, DATA)
+        backups.forget(company - 1, 1)
+        while backups.free_part():
+            pass
+        assert backups.shelf(company, 1).read(5, 1) == DATA
+    assert os.fstat(backups._fd).st_size < 3 * REGION.size

@@ -4,7 +4,7 @@
  * give memory files no huge pages by themselves, so a scan that fills new frames asks for them with MADV_COLLAPSE. That
  * changes no contents, so it needs no access to the pages, and a failure does no harm.
  *
- * The manager never frees only a part of a huge page (ordering rule 11).
+ * The manager never frees only a part of a huge page (ordering rule 6).
  */
 #include "common/signal_safe/huge.h"
 #include "common/shared.h"

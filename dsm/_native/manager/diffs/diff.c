@@ -1,6 +1,6 @@
 /* Diffs: the bytes that changed in some pages, encoded for another node, which stores them in its frames.
  *
- * A payload is a sequence of entries, one for each block of 4096 bytes that changed, in ascending order:
+ * Each block of 4096 bytes that has changed gets an entry:
  *
  *   u32 block       number of the block in its region
  *   u16 encoding    enum encoding
@@ -23,9 +23,6 @@
  */
 #include "manager/diffs/diff.h"
 #include "manager/diffs/lines.h"
-#include "manager/diffs/runs.h"
-
-#include <fcntl.h>
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "payloads are sent as they are in memory");
 
@@ -101,10 +98,9 @@ static uint8_t *write_block(const struct dsm_changes *changes, const uint8_t *tw
   return out + DSM_BLOCK;
 }
 
-/* Write the entry of a block and return its size, 0 if nothing changed. */
-static uint64_t encode(struct dsm_block at, struct dsm_block next, int keep, uint64_t block, uint8_t *out) {
+uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, uint64_t block, uint8_t *out) {
   struct dsm_changes changes;
-  dsm_take_lines(at, next, keep, &changes);
+  dsm_take_lines(at, next, &changes);
   if (!changes.bytes) return 0;
   bool is_dense = changes.bytes >= DENSE_BYTES;
   uint32_t most_runs = is_dense ? FEW_RUNS : MOST_RUNS, count;
@@ -129,33 +125,7 @@ static uint64_t encode(struct dsm_block at, struct dsm_block next, int keep, uin
   return padded(length);
 }
 
-uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, uint64_t block, uint8_t *out) {
-  return encode(at, next, true, block, out);
-}
-
 uint64_t dsm_entry_max(void) { return MOST_ENTRY_BYTES + DSM_GATHER_EXTRA; }
-
-int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
-                 uint64_t count, int keep, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed) {
-  uint32_t shift = page_shift - DSM_BLOCK_SHIFT; /* from pages to blocks */
-  uint64_t used = 0;
-  for (; cursor[0] < count; cursor[0]++, cursor[1] = 0) {
-    uint64_t page = runs[2 * cursor[0]], length = runs[2 * cursor[0] + 1];
-    if (page >= pages || length > pages - page) return -EINVAL;
-    uint64_t blocks = length << shift, first = page << shift;
-    for (; cursor[1] < blocks; cursor[1]++) {
-      if (room - used < MOST_ENTRY_BYTES + DSM_GATHER_EXTRA) return (int64_t)used;
-      uint64_t block = first + cursor[1];
-      bool ends_run = cursor[1] + 1 == blocks && cursor[0] + 1 < count;
-      uint64_t next = ends_run ? runs[2 * cursor[0] + 2] << shift : block + 1;
-      uint64_t bytes =
-          encode(dsm_block_at(frames, twins, block), dsm_block_at(frames, twins, next), keep, block, out + used);
-      if (bytes) dsm_note_page(block >> shift, changed, &cursor[2]);
-      used += bytes;
-    }
-  }
-  return (int64_t)used;
-}
 
 /* ---- checking a diff ---- */
 
@@ -218,22 +188,6 @@ uint64_t dsm_check_entry(const uint8_t *entry, uint64_t room) {
   return dsm_entry_bytes(entry);
 }
 
-/* Check a whole payload, which comes from another node, before any of it is used.  Returns 0, or -EBADMSG if it is
- * malformed or has a block at or above `blocks`. */
-static int check(const uint8_t *at, uint64_t length, uint64_t blocks) {
-  const uint8_t *end = at + length;
-  if (!length || length % 8) return -EBADMSG;
-  uint64_t lowest = 0;
-  while (at < end) {
-    struct part part = part_at(at); /* 8 bytes or more are left */
-    if (part.entry.block < lowest || part.entry.block >= blocks) return -EBADMSG;
-    if (!dsm_check_entry(at, (uint64_t)(end - at))) return -EBADMSG;
-    lowest = (uint64_t)part.entry.block + 1;
-    at = part.next;
-  }
-  return 0;
-}
-
 /* ---- storing a diff ---- */
 
 static void store_runs(uint8_t *frame, const uint8_t *body) {
@@ -259,109 +213,6 @@ static void store(uint8_t *to, const struct part *part, bool is_writable) {
   }
 }
 
-#define FAULT_AROUND_BYTES 65536 /* by default, the kernel maps this much of a file at a read fault */
-
-/* Allocate frames [page, end) and map them in this process.  That takes 2 us a page, while a store into a hole takes 6
- * us.  A failure does no harm. */
-static void prepare(uint64_t frames, int frames_fd, uint32_t page_shift, uint64_t page, uint64_t end) {
-  uint64_t at = page << page_shift, bytes = (end - page) << page_shift;
-  if (bytes <= DSM_FEW_BYTES) return;
-  off_t hole = lseek(frames_fd, (off_t)at, SEEK_HOLE);
-  if (hole < 0) return;
-  if ((uint64_t)hole >= at + bytes) {
-    /* Most such frames are mapped already, and madvise would still visit each of them. */
-    for (uint64_t offset = 0; offset < bytes; offset += FAULT_AROUND_BYTES)
-      (void)*(volatile char *)(frames + at + offset);
-  } else if (fallocate(frames_fd, FALLOC_FL_KEEP_SIZE, (off_t)at, (off_t)bytes) == 0) {
-    dsm_populate((void *)(frames + at), bytes, true);
-  }
-}
-
-/* Prepare the frames to which this process has not stored before. */
-static void prepare_new(uint64_t frames, int frames_fd, uint32_t page_shift, uint8_t *prepared, const uint8_t *payload,
-                        uint64_t length, struct dsm_selection selection) {
-  uint32_t shift = page_shift - DSM_BLOCK_SHIFT;
-  uint64_t low = 0, end = 0;
-  for (const uint8_t *at = payload; at < payload + length;) {
-    struct part part = part_at(at);
-    uint64_t page = part.entry.block >> shift;
-    at = part.next;
-    if (prepared[page] || !dsm_is_selected(&selection, page)) continue;
-    prepared[page] = 1;
-    if (page != end) {
-      prepare(frames, frames_fd, page_shift, low, end);
-      low = page;
-    }
-    end = page + 1;
-  }
-  prepare(frames, frames_fd, page_shift, low, end);
-}
-
-int dsm_patch(uint64_t frames, int frames_fd, uint64_t pages, uint32_t page_shift, uint8_t *prepared,
-              const uint8_t *payload, uint64_t length, const uint64_t *runs, uint64_t count) {
-  uint32_t shift = page_shift - DSM_BLOCK_SHIFT;
-  int result = check(payload, length, pages << shift);
-  if (result < 0) return result;
-  struct dsm_selection selection = {runs, runs + 2 * count};
-  prepare_new(frames, frames_fd, page_shift, prepared, payload, length, selection);
-  for (const uint8_t *at = payload; at < payload + length;) {
-    struct part part = part_at(at);
-    if (dsm_is_selected(&selection, part.entry.block >> shift)) {
-      store((uint8_t *)(frames + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT)), &part, true);
-    }
-    at = part.next;
-  }
-  return 0;
-}
-
-void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
-                     uint64_t length, const uint64_t *runs, uint64_t count) {
-  struct dsm_selection selection = {runs, runs + 2 * count};
-  for (const uint8_t *at = payload; at < payload + length;) {
-    struct part part = part_at(at);
-    uint64_t page = part.entry.block >> (page_shift - DSM_BLOCK_SHIFT);
-    uint8_t *twin = (uint8_t *)(twins + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT));
-    at = part.next;
-    if (states[page] != DSM_TWIN_LIVE || !dsm_is_selected(&selection, page)) continue;
-    store(twin, &part, false);
-  }
-}
-
-/* ---- selecting and listing pages ---- */
-
-int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length,
-                         const uint64_t *runs, uint64_t count, uint8_t *out) {
-  uint32_t shift = page_shift - DSM_BLOCK_SHIFT;
-  int result = check(payload, length, pages << shift);
-  if (result < 0) return result;
-  struct dsm_selection selection = {runs, runs + 2 * count};
-  uint64_t used = 0;
-  for (const uint8_t *at = payload; at < payload + length;) {
-    struct part part = part_at(at);
-    if (dsm_is_selected(&selection, part.entry.block >> shift)) {
-      memcpy(out + used, at, (size_t)(part.next - at));
-      used += (uint64_t)(part.next - at);
-    }
-    at = part.next;
-  }
-  return (int64_t)used;
-}
-
-int64_t dsm_patch_runs(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length, uint64_t *runs) {
-  uint32_t shift = page_shift - DSM_BLOCK_SHIFT;
-  int result = check(payload, length, pages << shift);
-  if (result < 0) return result;
-  uint64_t count = 0;
-  for (const uint8_t *at = payload; at < payload + length;) {
-    struct part part = part_at(at);
-    dsm_note_page(part.entry.block >> shift, runs, &count);
-    at = part.next;
-  }
-  return (int64_t)count;
-}
-
-/* ---- single entries ---- */
-
 static void set_bits(uint64_t *mask, struct run run) {
   for (uint32_t at = run.offset, end = at + run.length; at < end; at = (at | 63) + 1) {
     uint64_t ones = end - at < 64 ? (UINT64_C(1) << (end - at)) - 1 : UINT64_MAX;
@@ -384,12 +235,11 @@ static void changed_bytes(const struct part *part, uint64_t *mask) {
   }
 }
 
-const uint8_t *dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *mask, uint8_t *values) {
+void dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *mask, uint8_t *values) {
   struct part part = part_at(entry);
   *block = part.entry.block;
   changed_bytes(&part, mask);
   if (values) store(values, &part, false);
-  return part.next;
 }
 
 void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame, uint8_t *twin, bool is_writable) {

@@ -50,9 +50,9 @@ static inline void dsm_prefetch_next_block(const uint8_t *at) {
 }
 
 /* Compare 64 bytes of a frame with its twin and return the mask of those that differ.  If any does, the loaded bytes
- * are stored in `snapshot`, and with `keep` in the twin.  Each byte of the frame is loaded once, hence `volatile`. */
+ * are stored in `snapshot`, and in the twin.  Each byte of the frame is loaded once, hence `volatile`. */
 #ifdef DSM_X86
-static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot, bool keep) {
+static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot) {
   __m128i now[4];
   uint64_t same = 0;
 #pragma GCC unroll 4
@@ -63,11 +63,7 @@ static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *sn
   }
   if (~same == 0) return 0;
 #pragma GCC unroll 4
-  for (int i = 0; i < 4; i++) ((__m128i *)(void *)snapshot)[i] = now[i];
-  if (keep) {
-#pragma GCC unroll 4
-    for (int i = 0; i < 4; i++) ((__m128i *)(void *)twin)[i] = now[i];
-  }
+  for (int i = 0; i < 4; i++) ((__m128i *)(void *)snapshot)[i] = ((__m128i *)(void *)twin)[i] = now[i];
   return ~same;
 }
 #else
@@ -79,7 +75,7 @@ static inline uint64_t dsm_nonzero(uint64_t word) {
   return word * UINT64_C(0x0102040810204080) >> 56;
 }
 
-static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot, bool keep) {
+static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot) {
   uint64_t now[8], old[8], different = 0;
   memcpy(old, twin, sizeof old);
   for (int i = 0; i < 8; i++) {
@@ -90,7 +86,7 @@ static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *sn
   uint64_t changed = 0;
   for (int i = 0; i < 8; i++) changed |= dsm_nonzero(now[i] ^ old[i]) << 8 * i;
   memcpy(snapshot, now, sizeof now);
-  if (keep) memcpy(twin, now, sizeof now);
+  memcpy(twin, now, sizeof now);
   return changed;
 }
 #endif

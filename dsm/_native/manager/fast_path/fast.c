@@ -5,7 +5,7 @@
  * simulator.
  *
  * C has no code for anything unusual, such as a pin, an eviction, a timeout or a death.  Instead, the engine can adopt
- * all unfinished work between any two events (ordering rule 49).  So a function that cannot handle its event changes
+ * all unfinished work between any two events (ordering rule 40).  So a function that cannot handle its event changes
  * nothing and returns false, and a message that cannot be handled stays in the inbox.
  *
  * This file and the roles make no guesses.  The predictor does, through struct dsm_fast_hooks and dsm_ask_ahead.
@@ -123,7 +123,7 @@ bool dsm_fast_fault(struct dsm_fast *path, const struct dsm_fault *fault) {
   set_time(path, fault->since);
   region_t *region = available(path, fault->region, fault->page, 1);
   if (!region || region->is_paused) return false;
-  /* Only the engine lets an instruction keep some pages while it waits for another (ordering rule 52). */
+  /* Only the engine lets an instruction keep some pages while it waits for another (ordering rule 43). */
   if (is_cycling(path, fault) || path->wait_count == LENGTH(path->waits)) return false;
   if (region->reserved[fault->page] & DSM_RESERVED_BUSY || !is_usable(path, directory_of(region, fault->page)))
     return false;

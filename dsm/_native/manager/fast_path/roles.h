@@ -55,7 +55,7 @@ static inline uint64_t request_end(const region_t *region, uint64_t page) {
   return dsm_min(dsm_min(chunk, run), region->pages);
 }
 
-/* Ordering rule 53. */
+/* Ordering rule 44. */
 static inline bool is_usable(const struct dsm_fast *path, uint64_t node) {
   return node < NODES && !(path->dead & BIT(node));
 }

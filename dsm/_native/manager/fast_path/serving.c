@@ -149,7 +149,7 @@ static void answer(struct dsm_fast *path, region_t *region, const message_t *ask
     tell(path, region, asked->node, DATA, asked->flags | MUST_CONFIRM, asked);
   } else {
     tell(path, region, asked->node, DATA, asked->flags, asked);
-    complete(path, region, find_transaction(path, asked)); /* the link keeps the order (ordering rule 10) */
+    complete(path, region, find_transaction(path, asked)); /* the link keeps the order (ordering rule 5) */
   }
 }
 
@@ -178,7 +178,7 @@ static bool begin_revocation(struct dsm_fast *path, region_t *region, const mess
   return true;
 }
 
-/* Revocations of a page start in order of arrival, and one at a time (ordering rule 76). */
+/* Revocations of a page start in order of arrival, and one at a time (ordering rule 64). */
 static bool follows_revocation(const struct dsm_fast *path, const message_t *request) {
   for (uint32_t i = 0; i < path->revocation_count; i++) {
     if (overlap(&path->revocations[i].asked, request)) return true;
@@ -189,7 +189,7 @@ static bool follows_revocation(const struct dsm_fast *path, const message_t *req
   return false;
 }
 
-/* True if the predictor wants the pages to stay for now.  Sets the deadline for the next attempt (ordering rule 78). */
+/* True if the predictor wants the pages to stay for now.  Sets the deadline for the next attempt (ordering rule 66). */
 static bool is_deferred(struct dsm_fast *path, const region_t *region, const message_t *request) {
   uint64_t until = path->hooks->deferred_until(path, region, request);
   if (until > path->now) path->deadline = dsm_earlier(path->deadline, until);
@@ -209,7 +209,7 @@ static bool is_held(struct dsm_fast *path, const message_t *pages) {
 
 static bool is_for_engine(const region_t *region, const message_t *request) {
   if (is_reserved(region, request, DSM_RESERVED_BUSY | DSM_RESERVED_PINNED | DSM_RESERVED_HELD)) return true;
-  /* Only the engine can void a read-ahead (ordering rule 5). */
+  /* Only the engine can void a read-ahead (ordering rule 1). */
   return memchr(region->states + request->page, READING_AHEAD, request->count);
 }
 

@@ -1,7 +1,7 @@
 /* Fetches the pages that a thread has announced (docs/internals/announcements.md).
  *
  * The thread sleeps until its pages have arrived, until they stop arriving, or until the engine takes the pages back
- * (ordering rule 80).  The answer tells it how many of its runs were requested.
+ * (ordering rule 68).  The answer tells it how many of its runs were requested.
  */
 #include "manager/predictor/parts.h"
 

@@ -6,7 +6,7 @@
  *   1  After the rest of its plan, each node requests the lead page for writing.
  *   2  The node that gets it fetches all its relayed runs.
  *   3  It defers other nodes' requests for its spans until a worker synchronizes, or until a deadline (ordering
- *      rule 78).
+ *      rule 66).
  *   4  If a thread misses a page of a span all the same, its node starts again.
  *
  * Each node derives the lead page from its own spans.  Nodes that choose different ones wait until the deadline.

@@ -2,22 +2,7 @@
 #include "common/races.h"
 #include "common/rows.h"
 #include "manager/diffs/diff.h"
-#include "manager/diffs/runs.h"
 #include "manager/diffs/simd.h"
-
-static uint64_t page_of(const struct dsm_checked_region *region, uint64_t block) {
-  return block >> (region->page_shift - DSM_BLOCK_SHIFT);
-}
-
-uint64_t dsm_changes_in_diff(const struct dsm_checked_region *region, const uint8_t *payload, uint64_t length,
-                             struct dsm_change *out) {
-  uint64_t found = 0;
-  for (const uint8_t *at = payload; at < payload + length; found++) {
-    at = dsm_read_entry(at, &out[found].block, out[found].mask, NULL);
-    out[found].places = region->places[page_of(region, out[found].block)];
-  }
-  return found;
-}
 
 uint64_t dsm_changes_in_rows(const struct dsm_piece *pieces, uint64_t count, uint32_t places, struct dsm_change *out) {
   uint64_t found = 0;
@@ -75,21 +60,4 @@ bool dsm_replace_block(uint64_t *frame, uint64_t *twin, const uint64_t *values, 
   }
   dsm_select((const uint8_t *)stored, (uint8_t *)twin, (const uint8_t *)values, false);
   return any;
-}
-
-uint64_t dsm_changes_overwritten(const struct dsm_checked_region *region, const uint64_t *runs, uint64_t count,
-                                 const uint8_t *payload, uint64_t length, struct dsm_change *out) {
-  _Alignas(64) uint64_t values[DSM_BLOCK / 8] = {0};
-  struct dsm_selection selection = {runs, runs + 2 * count};
-  uint64_t found = 0;
-  for (const uint8_t *entry = payload, *next; entry < payload + length; entry = next) {
-    struct dsm_change change;
-    next = dsm_read_entry(entry, &change.block, change.mask, (uint8_t *)values);
-    uint64_t page = page_of(region, change.block), at = (uint64_t)change.block << DSM_BLOCK_SHIFT;
-    if (region->twin_states[page] != DSM_TWIN_LIVE || !dsm_is_selected(&selection, page)) continue;
-    uint64_t *twin = (uint64_t *)(region->twins + at);
-    change.places = region->places[page];
-    if (dsm_replace_block((uint64_t *)(region->frames + at), twin, values, change.mask)) out[found++] = change;
-  }
-  return found;
 }

@@ -1,7 +1,7 @@
 /* The fast path for locks, semaphores and atomics, and the manager's side of cells (cell.h).
  *
  * Python delegates an object by filling in its record, and reads the record back before it uses the object again
- * (ordering rule 55).  In between, the hooks handle the calls that succeed.  At the object's home, they decide as
+ * (ordering rule 46).  In between, the hooks handle the calls that succeed.  At the object's home, they decide as
  * dsm/protocol/sync/ does.  On other nodes, they forward calls and remember which thread waits for each reply.
  */
 #include "common/cell.h"

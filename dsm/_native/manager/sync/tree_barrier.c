@@ -9,7 +9,7 @@
  * subtree contains its receiver, and then down with PROCEED.
  *
  * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them unless the rounds need vector
- * times or backups.  Python calls them on the same state, so there is nothing to log.
+ * times.  Python calls them on the same state, so there is nothing to log.  A cluster with replicas has no trees.
  */
 #include "common/signal_safe/local_barrier.h"
 #include "manager/paths.h"

@@ -2,7 +2,7 @@
  *
  * Changes of one byte arrive in order if the program has no race.  Otherwise, nodes could get them in different orders,
  * and disagree about the byte from then on.  So each node logs which bytes the latest changes have covered, and a
- * change never replaces one with a higher timestamp (ordering rule 83).
+ * change never replaces one with a higher timestamp (ordering rule 71).
  */
 #include "manager/updates/state.h"
 

@@ -1,7 +1,7 @@
 /* Lists the bytes that this node's workers change in a region that is checked for races (docs/internals/races.md).
  *
  * In such a region, a private page is writable only while it has a twin.  So a change shows either in a release's
- * comparison, or when another node's bytes overwrite it (ordering rule 87).
+ * comparison, or when another node's bytes overwrite it (ordering rule 75).
  */
 #include "common/races.h"
 #include "common/rows.h"

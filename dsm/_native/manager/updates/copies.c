@@ -44,8 +44,17 @@ void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum st
   region->copies[page].updates = 0;
 }
 
+/* Ordering rule 26.  A dead writer's last changes may have reached only the copy, or only a backup.  A store of the
+ * value that the copy has would cause no diff, so the next release saves the page anyway. */
+static void count_as_changed(struct run run) {
+  for (uint64_t page = run.page; page < run.end; page++) {
+    if (run.region->states[page] == EXCLUSIVE) run.region->copies[page].twin->idle = 0;
+  }
+}
+
 void dsm_grant(updates_t *updates, struct run run) {
   dsm_flush_revocation(updates);
+  if (run.region->has_recovered) count_as_changed(run);
   const uint8_t *states = run.region->states;
   for (uint64_t page = run.page, end; page < run.end; page = end) {
     for (end = page + 1; end < run.end && states[end] == states[page];) end++;
@@ -90,6 +99,22 @@ void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
   region->twin_count--;
 }
 
+void dsm_load_settled(updates_t *updates, region_t *region, uint64_t offset, uint64_t end, uint8_t *to) {
+  while (offset < end) {
+    uint64_t page = offset >> region->page_shift, stop = (page + 1) << region->page_shift;
+    struct dsm_twin *twin = region->copies[page].twin;
+    while (!twin && stop < end && !region->copies[stop >> region->page_shift].twin) stop += page_bytes(region);
+    uint64_t bytes = (stop < end ? stop : end) - offset;
+    if (twin) {
+      memcpy(to, twin->bytes + offset % page_bytes(region), bytes);
+    } else {
+      updates->host.load(region, offset, to, bytes);
+    }
+    to += bytes;
+    offset += bytes;
+  }
+}
+
 /* ---- unused copies ---- */
 
 void dsm_note_use(copy_t *copy) {
@@ -104,6 +129,7 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint3
   copy->round = (uint8_t)round;
   copy->updates += copy->updates < UINT16_MAX;
   if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE) || region->states[page] == LEAVING) return;
+  if (region->keeps_homes && copy->flags & DSM_IS_OWNER) return;
   if (region->states[page] != DORMANT) {
     /* A node that writes in every step can get one more update before its own release resets the count. */
     uint32_t patience = PATIENCE[copy->uses] + (copy->uses && copy->twin);

@@ -1,10 +1,10 @@
 /* The directory: the one node that decides who subscribes to a page, who may write to it, and who owns it.
  *
  * It reports each change to the page's writers, in MEMBERS.  Readers need not know each other.  The owner is always a
- * writer, and always has the page's contents.
+ * writer, and always has the page's contents.  An owner that is not a subscriber has them in a backup (backups.c).
  *
  * Joins do not wait for each other, so many readers get a page as quickly as one does.  Upgrades and departures wait
- * for the joins of their pages (ordering rule 73).
+ * for the joins of their pages (ordering rule 61).
  */
 #include "manager/updates/state.h"
 
@@ -32,7 +32,10 @@ static void store_entry(struct run run, const struct entry *entry) {
   region_t *region = run.region;
   dsm_sets_assign(&region->subscribers, region->pages, run.page, run.end, &entry->subscribers);
   dsm_sets_assign(&region->writers, region->pages, run.page, run.end, &entry->writers);
-  for (uint64_t page = run.page; page < run.end; page++) region->owners[page] = (uint16_t)(entry->owner + 1);
+  for (uint64_t page = run.page; page < run.end; page++) {
+    region->owners[page] = (uint16_t)(entry->owner + 1);
+    if (region->savers) region->savers[page] |= entry->writers.words[0];
+  }
 }
 
 static bool has_several(const nodes_t *nodes) { return next_node(nodes, next_node(nodes, 0) + 1) < DSM_NODES; }
@@ -99,22 +102,29 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
     return;
   }
   struct entry entry = entry_of(run.region, run.page);
-  bool is_untouched = !run.region->owners[run.page];
-  if (is_untouched && run.region->has_homes && node != updates->node) {
-    entry.owner = updates->node;
+  bool is_untouched = is_empty(&entry.subscribers);
+  if (!run.region->owners[run.page]) entry.owner = run.region->has_homes ? updates->node : node;
+  if (is_untouched && entry.owner != node) {
     add_node(&entry.subscribers, entry.owner);
     add_node(&entry.writers, entry.owner);
     publish(updates, run, dsm_about(MEMBERS, IS_UNTOUCHED | IS_KEPT, run, entry.owner), &entry);
     is_untouched = false;
   }
   add_node(&entry.subscribers, node);
-  if (is_untouched) entry.owner = node;
   if (is_untouched || flags & FOR_WRITING) add_node(&entry.writers, node);
   flags &= FOR_WRITING | MOVES;
   header_t header = dsm_about(MEMBERS, flags | (is_untouched ? IS_UNTOUCHED : IS_JOIN), run, node);
   header.request = ++updates->serial;
   if (!is_untouched) *ADD(updates->joins, struct join) = (struct join){run, node, entry.owner, flags};
   publish(updates, run, header, &entry);
+}
+
+/* Ordering rule 29. */
+static void mark_losses(struct run run) {
+  uint16_t loss = run.region->losses ? run.region->losses[member_of(run.region, run.page)] : 0;
+  for (uint64_t page = run.page; loss && page < run.end; page++) {
+    if (!run.region->owners[page]) run.region->owners[page] = loss;
+  }
 }
 
 void dsm_on_join(updates_t *updates, struct input in) {
@@ -125,6 +135,7 @@ void dsm_on_join(updates_t *updates, struct input in) {
     postpone(updates, in);
     return;
   }
+  mark_losses(run);
   while (run.page < run.end) {
     struct run part = leading_part(run);
     if (in.header->flags & IF_UNTOUCHED && run.region->owners[run.page]) {
@@ -278,6 +289,25 @@ void dsm_restart_joins(updates_t *updates) {
       part = leading_part(join.run);
       admit(updates, part, join.node, join.flags);
     }
+  }
+}
+
+void dsm_clear_entries(struct run run) {
+  dsm_sets_assign(&run.region->subscribers, run.region->pages, run.page, run.end, &(nodes_t){0});
+  dsm_sets_assign(&run.region->writers, run.region->pages, run.page, run.end, &(nodes_t){0});
+}
+
+/* The holders began to leave their shared pages when they paused, so the directory sends no RESET. */
+void dsm_rebuild_entries(updates_t *updates, region_t *region, uint64_t page, uint64_t end, const uint64_t *holders) {
+  for (struct run run; page < end; page = run.end) {
+    run = (struct run){region, page, page + 1};
+    if (!holders[page]) continue;
+    uint64_t limit = chunk_end(region, page, end);
+    while (run.end < limit && holders[run.end] == holders[page]) run.end++;
+    struct entry entry = {.subscribers.words = {holders[page]}, .writers.words = {holders[page]}};
+    entry.owner = next_node(&entry.subscribers, 0);
+    publish(updates, run, dsm_about(MEMBERS, 0, run, updates->node), &entry);
+    for (uint64_t it = page; it < run.end; it++) region->copies[it].is_resetting = has_several(&entry.subscribers);
   }
 }
 

@@ -133,7 +133,7 @@ static bool on_park(struct dsm_path *path, struct dsm_event *event, bool is_new)
   if (!region) return dsm_is_call(event) && awaits_release(driver->updates, event, is_new);
   bool waits = event->op == DSM_OP_ANNOUNCE ? awaits_runs(driver, region, event, is_new)
                                             : awaits_page(driver->updates, region, event, is_new);
-  if (driver->updates->inbox.count && !dsm_is_behind(driver->updates)) dsm_path_ask_pass(path);
+  if (dsm_has_mail(driver->updates)) dsm_path_ask_pass(path);
   return waits;
 }
 

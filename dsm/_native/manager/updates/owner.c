@@ -2,7 +2,7 @@
  *
  * A new subscriber must get each change, either in the page or directly from its writer.  So each writer sends the
  * owner a MARKER when it learns of the subscriber.  The marker follows the writer's earlier changes on the same link,
- * and the owner sends the page only when it has all markers (ordering rule 71).
+ * and the owner sends the page only when it has all markers (ordering rule 59).
  */
 #include "manager/updates/state.h"
 
@@ -34,7 +34,7 @@ static void share(updates_t *updates, region_t *region, uint64_t page, bool is_l
   bool may_rest = !(copy->flags & DSM_IS_PINNED);
   bool is_guess = for_writing && copy->flags & DSM_IS_CLAIMED && !copy->uses;
   copy->flags &= ~(DSM_IS_PRIVATE | DSM_IS_CLAIMED);
-  if (region->is_checked) { /* it has a twin or is read-only already */
+  if (tracks_changes(region)) { /* it has a twin or is read-only already */
     bool is_unused = is_guess && is_zero(region->frames + (page << region->page_shift), page_bytes(region));
     if (!may_rest || !for_writing || !(is_long || is_unused)) return;
   } else if (!is_long || !may_rest) {
@@ -49,7 +49,7 @@ static void share(updates_t *updates, region_t *region, uint64_t page, bool is_l
  * node that scans them, until the owner finds that it still needs such pages. */
 static bool should_move(struct run run) {
   const region_t *region = run.region;
-  bool should = !region->has_homes && !region->has_moved_in_vain;
+  bool should = !region->has_homes && !region->keeps_homes && !region->has_moved_in_vain;
   for (uint64_t page = run.page; should && page < run.end; page++)
     should = (region->copies[page].flags & (DSM_IS_CLAIMED | DSM_IS_PINNED)) == DSM_IS_CLAIMED;
   return should;
@@ -86,7 +86,7 @@ static nodes_t missing_markers(const updates_t *updates, const struct transfer *
   return missing;
 }
 
-/* True if workers can change only those pages of a run that have twins, or are private again (ordering rule 72). */
+/* True if workers can change only those pages of a run that have twins, or are private again (ordering rule 60). */
 static bool is_settled(updates_t *updates, struct run run) {
   region_t *region = run.region;
   if (region->states[run.page] == READING) return false; /* it could not be filled */
@@ -97,23 +97,6 @@ static bool is_settled(updates_t *updates, struct run run) {
   return true;
 }
 
-/* Copy some bytes of a region without this node's unreleased changes. */
-static void load_settled(updates_t *updates, region_t *region, uint64_t offset, uint64_t end, uint8_t *to) {
-  while (offset < end) {
-    uint64_t page = offset >> region->page_shift, stop = (page + 1) << region->page_shift;
-    struct dsm_twin *twin = region->copies[page].twin;
-    while (!twin && stop < end && !region->copies[stop >> region->page_shift].twin) stop += page_bytes(region);
-    uint64_t bytes = (stop < end ? stop : end) - offset;
-    if (twin) {
-      memcpy(to, twin->bytes + offset % page_bytes(region), bytes);
-    } else {
-      updates->host.load(region, offset, to, bytes);
-    }
-    to += bytes;
-    offset += bytes;
-  }
-}
-
 static uint64_t send_pages(updates_t *updates, const struct transfer *transfer) {
   struct run run = transfer->run;
   if (!dsm_prepare(updates, run)) return 0;
@@ -121,7 +104,7 @@ static uint64_t send_pages(updates_t *updates, const struct transfer *transfer) 
   uint64_t start = run.page << run.region->page_shift, total = (run.end - run.page) << run.region->page_shift;
   for (uint64_t at = 0; at < total; at += PAYLOAD_BYTES) {
     uint32_t length = total - at < PAYLOAD_BYTES ? (uint32_t)(total - at) : PAYLOAD_BYTES;
-    load_settled(updates, run.region, start + at, start + at + length, updates->buffer);
+    dsm_load_settled(updates, run.region, start + at, start + at + length, updates->buffer);
     while (length && is_zero(updates->buffer + length - 256, 256)) length -= 256;
     header_t header = dsm_about(DATA, transfer->flags, run, (uint32_t)(at / PAYLOAD_BYTES));
     header.request = *updates->round.latest;

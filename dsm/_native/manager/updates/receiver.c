@@ -9,7 +9,7 @@ static void store_entry(updates_t *updates, region_t *region, const uint8_t *ent
   dsm_log_entry(updates, region, entry, stamp);
   dsm_prepare(updates, (struct run){region, page, page + 1});
   const struct dsm_twin *twin = region->copies[page].twin;
-  bool is_writable = twin || region->states[page] == EXCLUSIVE; /* a twin outlives the revocation (rule 72) */
+  bool is_writable = twin || region->states[page] == EXCLUSIVE; /* a twin outlives the revocation (rule 60) */
   if (twin && region->is_checked) {
     dsm_store_checked(updates, region, entry, kept);
   } else {
@@ -17,9 +17,10 @@ static void store_entry(updates_t *updates, region_t *region, const uint8_t *ent
                     twin ? twin->bytes + block * DSM_BLOCK % page_bytes(region) : NULL, is_writable);
   }
   region->copies[page].version++;
+  region->copies[page].flags |= DSM_HAS_RECEIVED;
 }
 
-/* Ordering rule 75. */
+/* Ordering rule 63. */
 static void acknowledge(updates_t *updates, uint32_t node) {
   struct peer *peer = &updates->peers[node];
   if (!peer->is_owed_ack || peer->early) return;
@@ -83,7 +84,7 @@ void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner
       *ITEM(updates->early_changes, struct early_change, kept++) = *it;
       continue;
     }
-    /* Ordering rule 75: the pages have their owner's earlier changes, those of the rounds that it has passed, and
+    /* Ordering rule 63: the pages have their owner's earlier changes, those of the rounds that it has passed, and
      * perhaps later ones.  A later change of the owner can overtake them while this node is behind. */
     bool is_owners = data && it->sender == owner && it->stamp <= stamp_of(data->value, owner);
     bool is_included = is_owners || (data && precedes(it->round, data->request));

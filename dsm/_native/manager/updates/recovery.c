@@ -1,4 +1,4 @@
-/* Makes the copies of a page agree again after one of its writers has died (ordering rule 73).
+/* Makes the copies of a page agree again after one of its writers has died (ordering rule 61).
  *
  * The writer's last changes may have reached only some subscribers.  A survivor that stored the value which its copy
  * already has would then send no diff, and the others would keep theirs.  So the directory *resets* the page: all
@@ -15,7 +15,7 @@
  */
 #include "manager/updates/state.h"
 
-static void restrict_page(updates_t *updates, region_t *region, uint64_t page, enum dsm_copy_flag flag) {
+void dsm_restrict_page(updates_t *updates, region_t *region, uint64_t page, enum dsm_copy_flag flag) {
   region->copies[page].flags |= flag;
   dsm_extend_runs(&updates->recovery.runs, region, page);
   updates->recovery.is_revoking = true;
@@ -28,7 +28,7 @@ void dsm_on_reset(updates_t *updates, struct input in) {
   for (uint64_t page = in.run.page; page < in.run.end; page++) {
     enum state state = region->states[page];
     if (state == INVALID || is_lost(region, page) || region->copies[page].flags & DSM_IS_PRIVATE) continue;
-    restrict_page(updates, region, page, DSM_MUST_LEAVE);
+    dsm_restrict_page(updates, region, page, DSM_MUST_LEAVE);
   }
 }
 
@@ -78,7 +78,7 @@ void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *livin
     nodes_t receivers = set_at(&region->receivers, page), survivors = receivers;
     remove_nodes(&survivors, &updates->dead);
     if (is_empty(&survivors) || (!may_differ && same_nodes(&receivers, &survivors))) continue;
-    restrict_page(updates, region, page, DSM_IS_FROZEN);
+    dsm_restrict_page(updates, region, page, DSM_IS_FROZEN);
   }
   dsm_settle_early_changes(updates, run, 0, NULL);
   dsm_flush_revocation(updates);

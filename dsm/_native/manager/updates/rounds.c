@@ -12,7 +12,7 @@
  * Other nodes may pass the round earlier, and then send newer changes, ask for pages, or pass on a lock.  Every message
  * between nodes therefore carries the highest round that its sender has heard of.  A node that hears of the end of its
  * own round is *behind* until it has all updates.  Meanwhile, it holds back the protocol's other messages and the
- * answers to its threads (ordering rule 81).  Only one barrier in a cluster counts its rounds like this.
+ * answers to its threads (ordering rule 69).  Only one barrier in a cluster counts its rounds like this.
  */
 #include "manager/updates/state.h"
 
@@ -64,7 +64,7 @@ void dsm_on_pong(updates_t *updates, struct input in) {
   dsm_check_round(updates);
 }
 
-/* Ordering rule 82.  A round that the root has not completed needs no updates of a dead node. */
+/* Ordering rule 70.  A round that the root has not completed needs no updates of a dead node. */
 static bool needs_dead_node(const updates_t *updates, uint32_t node) {
   bool is_complete = updates->round.stage == AWAITS_UPDATES || *updates->round.latest != updates->round.number;
   return is_complete && has_node(&updates->round.parties, node);

@@ -79,7 +79,7 @@ void dsm_enqueue(updates_t *updates, uint32_t sender, const header_t *header, co
 void dsm_send(updates_t *updates, uint32_t node, header_t header, const void *payload, uint32_t length) {
   header.family = DSM_FAMILY_UPDATES;
   header.length = length;
-  /* Ordering rule 83: a node that joins again may still get a change that was meant for its earlier copy. */
+  /* Ordering rule 71: a node that joins again may still get a change that was meant for its earlier copy. */
   header.value = header.kind == MARKER ? settled_time(updates) : updates->time;
   if (node == updates->node) {
     dsm_enqueue(updates, node, &header, payload);

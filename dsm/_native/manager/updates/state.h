@@ -8,7 +8,7 @@
  *   writer.c       compares twins, and releases       UPDATE to the other subscribers
  *   receiver.c     stores other nodes' changes        ACK, unless the barrier's round replaces it (rounds.c)
  *
- * recovery.c adds the steps after a death, and checked.c those for the race check.
+ * recovery.c adds the steps after a death, backups.c those for replicas, and checked.c those for the race check.
  *
  * A copy passes through these states.  Only DORMANT hides a valid copy from workers, mainly to find out if they use it.
  *
@@ -189,8 +189,9 @@ struct dsm_updates {
   uint32_t logged;
 
   struct {
-    struct list twins; /* pointers */
-    struct list pool;  /* twin_pool.c */
+    struct list twins;   /* pointers */
+    struct list pool;    /* twin_pool.c */
+    struct list unsaved; /* with replicas: the runs that the started release has changed */
     bool is_unsorted;
     uint64_t requested, started; /* tickets */
     bool needs_acks, is_counted; /* of the requested release, and of the started one */
@@ -239,10 +240,17 @@ static inline bool has_access(const region_t *region, uint64_t page, bool write)
   return region->states[page] == EXCLUSIVE || (region->states[page] == SHARED && !write);
 }
 
-/* Placement.directory. */
-static inline uint32_t directory_of(const region_t *region, uint64_t page) {
+static inline bool has_replicas(const region_t *region) { return region->savers; }
+/* True if even a private page is writable only while it has a twin. */
+static inline bool tracks_changes(const region_t *region) { return region->is_checked || has_replicas(region); }
+
+/* Placement.directory, as an index into `members`. */
+static inline uint64_t member_of(const region_t *region, uint64_t page) {
   uint64_t run = page / region->run_pages;
-  return region->members[(region->has_homes ? run : run * 0x9E3779B1 >> 7) % region->member_count];
+  return (region->has_homes ? run : run * 0x9E3779B1 >> 7) % region->member_count;
+}
+static inline uint32_t directory_of(const region_t *region, uint64_t page) {
+  return region->members[member_of(region, page)];
 }
 
 static inline uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
@@ -295,6 +303,13 @@ struct input {
 };
 typedef void handler_t(updates_t *updates, struct input in);
 
+/* ---- updates.c ---- */
+
+/* Drop the joins, transfers and waiting messages of a region. */
+void dsm_forget_requests(updates_t *updates, region_t *region);
+/* True if the next dsm_updates_advance will handle a message. */
+bool dsm_has_mail(const updates_t *updates);
+
 /* ---- twin_pool.c ---- */
 
 /* Returns DSM_BLOCK bytes, or NULL. */
@@ -311,6 +326,8 @@ void dsm_grant(updates_t *updates, struct run run);
 void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum state state);
 void dsm_flush_revocation(updates_t *updates);
 void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page);
+/* Copy some bytes of a region without this node's unreleased changes. */
+void dsm_load_settled(updates_t *updates, region_t *region, uint64_t offset, uint64_t end, uint8_t *to);
 void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page);
 /* Revoke access to a page, and unsubscribe from it as soon as possible. */
 void dsm_begin_leaving(updates_t *updates, region_t *region, uint64_t page);
@@ -338,6 +355,7 @@ handler_t dsm_on_members, dsm_on_decline, dsm_on_retry, dsm_on_lost, dsm_on_data
 /* Request the missing access, with these flags of JOIN.  New copies start with at least these `uses`. */
 void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses uses);
 enum dsm_progress dsm_advance_leaving(updates_t *updates);
+void dsm_drop_copy(updates_t *updates, region_t *region, uint64_t page);
 void dsm_lose(updates_t *updates, region_t *region, uint64_t page, uint32_t node);
 
 /* ---- directory.c ---- */
@@ -347,10 +365,13 @@ handler_t dsm_on_request; /* UPGRADE, LEAVE or RECOVER, which may be postponed *
 void dsm_resume_postponed(updates_t *updates);
 void dsm_remove_dead(updates_t *updates, struct run run);
 void dsm_restart_joins(updates_t *updates);
+void dsm_clear_entries(struct run run);
 
 /* ---- recovery.c ---- */
 
 handler_t dsm_on_reset, dsm_on_recovered;
+/* Give a copy DSM_MUST_LEAVE or DSM_IS_FROZEN.  No acquire ends until the workers have lost that access. */
+void dsm_restrict_page(updates_t *updates, region_t *region, uint64_t page, enum dsm_copy_flag flag);
 /* After a death: the next dsm_ask_directories must include the run's directory if this node shares a page of it. */
 void dsm_note_directory(updates_t *updates, struct run run);
 void dsm_ask_directories(updates_t *updates);

@@ -50,6 +50,7 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses us
   region_t *region = run.region;
   struct batch joins = {JOIN, flags, {region, 0, 0}}, upgrades = {UPGRADE, 0, {region, 0, 0}};
   struct run granted = {region, run.end, run.page};
+  if (updates->status.is_paused && has_replicas(region)) return;
   for (uint64_t page = run.page; page < run.end; page++) {
     copy_t *copy = &region->copies[page];
     enum state state = region->states[page];
@@ -119,6 +120,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
     region->states[page] = SHARED;
     region->copies[page].updates = 0;
     region->copies[page].version++;
+    region->copies[page].flags |= DSM_HAS_RECEIVED;
   }
   dsm_settle_early_changes(updates, run, in.sender, in.header);
   for (uint64_t page = run.page; page < run.end; page++) {
@@ -141,6 +143,13 @@ static void forget_copy(updates_t *updates, region_t *region, uint64_t page) {
   region->copies[page].flags &= DSM_IS_PINNED | DSM_HAS_MOVED;
   region->states[page] = INVALID;
   updates->status.has_news = true;
+}
+
+void dsm_drop_copy(updates_t *updates, region_t *region, uint64_t page) {
+  forget_copy(updates, region, page);
+  if (!region->copies[page].uses) region->copies[page].uses = NEEDED;
+  region->dropped++;
+  updates->status.has_dropped = true;
 }
 
 void dsm_on_decline(updates_t *updates, struct input in) {
@@ -179,8 +188,8 @@ static void make_private(updates_t *updates, region_t *region, uint64_t page) {
   copy_t *copy = &region->copies[page];
   copy->flags = (copy->flags & ~(DSM_IS_LEAVING | DSM_MUST_LEAVE)) | DSM_IS_PRIVATE;
   if (copy->twin) copy->twin->is_final = false;
-  if (copy->twin && !region->is_checked) dsm_end_twin(updates, region, page);
-  region->states[page] = region->is_checked && !copy->twin ? SHARED : EXCLUSIVE;
+  if (copy->twin && !tracks_changes(region)) dsm_end_twin(updates, region, page);
+  region->states[page] = tracks_changes(region) && !copy->twin ? SHARED : EXCLUSIVE;
 }
 
 static bool fill(updates_t *updates, struct run run) {
@@ -193,9 +202,9 @@ static void claim(updates_t *updates, struct run run, bool for_writing) {
   if (!fill(updates, run)) return;
   for (uint64_t page = run.page; page < run.end; page++) {
     copy_t *copy = &region->copies[page];
-    if (region->is_checked && for_writing) dsm_make_twin(updates, region, page);
+    if (tracks_changes(region) && for_writing) dsm_make_twin(updates, region, page);
     make_private(updates, region, page);
-    copy->flags |= DSM_IS_CLAIMED;
+    copy->flags |= DSM_IS_CLAIMED | (region->has_recovered ? DSM_HAS_RECEIVED : 0);
     if (for_writing && copy->uses == NEEDED) copy->uses = GUESSED;
     if (region->has_homes) copy->uses = HOME_USES;
     copy->version++;
@@ -203,7 +212,8 @@ static void claim(updates_t *updates, struct run run, bool for_writing) {
   dsm_grant(updates, run);
 }
 
-/* Another node is the first to touch these pages.  The home needs no twins, because its workers get no access. */
+/* Another node asks for pages that no node has.  This one is their home, or has their backup.  It needs no twins,
+ * because its workers get no access. */
 static void keep_at_home(updates_t *updates, struct run run) {
   bool is_filled = fill(updates, run);
   for (uint64_t page = run.page; page < run.end; page++) {
@@ -214,11 +224,7 @@ static void keep_at_home(updates_t *updates, struct run run) {
 
 static void complete_leaving(updates_t *updates, struct run run) {
   for (uint64_t page = run.page; page < run.end; page++) {
-    if (run.region->states[page] != LEAVING) continue;
-    forget_copy(updates, run.region, page);
-    if (!run.region->copies[page].uses) run.region->copies[page].uses = NEEDED;
-    run.region->dropped++;
-    updates->status.has_dropped = true;
+    if (run.region->states[page] == LEAVING) dsm_drop_copy(updates, run.region, page);
   }
 }
 
@@ -233,7 +239,7 @@ static void keep_alone(updates_t *updates, struct run run, bool is_answer) {
 
 /* Another node begins to write.  Leave the pages that this node has not used since it began to share them. */
 static void give_way(updates_t *updates, struct run run) {
-  for (uint64_t page = run.page; page < run.end; page++) {
+  for (uint64_t page = run.page; page < run.end && !run.region->keeps_homes; page++) {
     if (run.region->states[page] == DORMANT && !run.region->copies[page].uses)
       dsm_unsubscribe(updates, run.region, page, page + 1);
   }
@@ -277,7 +283,7 @@ void dsm_on_members(updates_t *updates, struct input in) {
 
 /* ---- leaving ---- */
 
-/* Ordering rule 74.  Returns true if the run has no further page to leave. */
+/* Ordering rule 62.  Returns true if the run has no further page to leave. */
 static bool leave(updates_t *updates, struct run run, enum dsm_progress *progress) {
   struct batch batch = {LEAVE, 0, {run.region, 0, 0}};
   bool is_done = true;
@@ -307,6 +313,7 @@ static bool leave(updates_t *updates, struct run run, enum dsm_progress *progres
 
 enum dsm_progress dsm_advance_leaving(updates_t *updates) {
   enum dsm_progress progress = DSM_IDLE;
+  if (updates->status.is_paused) return progress;
   uint32_t kept = 0;
   EACH(struct run, run, updates->leaving) {
     if (!leave(updates, *run, &progress)) *ITEM(updates->leaving, struct run, kept++) = *run;

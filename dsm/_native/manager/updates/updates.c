@@ -30,9 +30,10 @@ void dsm_updates_free(updates_t *updates) {
   EACH(struct early_change, it, updates->early_changes) free(it->entry);
   free_messages(&updates->inbox);
   free_messages(&updates->postponed);
-  struct list *lists[] = {&updates->regions,       &updates->leaving,       &updates->joins,
-                          &updates->transfers,     &updates->early_changes, &updates->release.twins,
-                          &updates->recovery.runs, &updates->found.changes, &updates->found.regions};
+  struct list *lists[] = {&updates->regions,        &updates->leaving,       &updates->joins,
+                          &updates->transfers,      &updates->early_changes, &updates->release.twins,
+                          &updates->recovery.runs,  &updates->found.changes, &updates->found.regions,
+                          &updates->release.unsaved};
   for (size_t i = 0; i < sizeof lists / sizeof *lists; i++) free(lists[i]->items);
   free(updates->log);
   free(updates);
@@ -68,21 +69,32 @@ static void remove_runs(struct list *list, size_t size, const region_t *region) 
   }
 }
 
+static void remove_messages(struct list *messages, const region_t *region) {
+  for (uint32_t i = messages->count; i--;) {
+    struct message *message = ITEM(*messages, struct message, i);
+    if (!message->header.count || message->header.region != region->number) continue;
+    free(message->payload);
+    REMOVE_ITEM(*messages, message);
+  }
+}
+
+void dsm_forget_requests(updates_t *updates, region_t *region) {
+  dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0, NULL);
+  remove_runs(&updates->joins, sizeof(struct join), region);
+  remove_runs(&updates->transfers, sizeof(struct transfer), region);
+  remove_messages(&updates->postponed, region);
+  remove_messages(&updates->inbox, region);
+}
+
 void dsm_updates_drop(updates_t *updates, region_t *region) {
   EACH(struct dsm_twin *, twin, updates->release.twins) {
     if ((*twin)->region == region && (*twin)->bytes) dsm_end_twin(updates, region, (*twin)->page);
   }
   dsm_flush_revocation(updates);
-  dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0, NULL);
+  dsm_forget_requests(updates, region);
   remove_runs(&updates->leaving, sizeof(struct run), region);
   remove_runs(&updates->recovery.runs, sizeof(struct run), region);
-  remove_runs(&updates->joins, sizeof(struct join), region);
-  remove_runs(&updates->transfers, sizeof(struct transfer), region);
-  for (uint32_t i = updates->postponed.count; i--;) {
-    struct message *message = ITEM(updates->postponed, struct message, i);
-    if (message->header.kind != RECOVER && message->header.region == region->number)
-      REMOVE_ITEM(updates->postponed, message);
-  }
+  remove_runs(&updates->release.unsaved, sizeof(struct run), region);
   REMOVE_ITEM(updates->regions, dsm_region_position(updates, region->number));
   free_sets(region);
 }
@@ -156,11 +168,23 @@ static void dispatch(updates_t *updates, uint32_t sender, const header_t *header
   dsm_flush_revocation(updates);
 }
 
-/* Ordering rule 81. */
+/* Ordering rule 30. */
+static bool is_abandoned(const updates_t *updates, uint32_t sender, const header_t *header) {
+  if (!has_node(&updates->status.unreported, sender) || KINDS[header->kind].direction == NO_PAGES) return false;
+  const region_t *region = dsm_update_region(updates, header->region);
+  return region && has_replicas(region);
+}
+
+/* Ordering rules 30 and 69. */
 static bool must_wait(const updates_t *updates, const header_t *header) {
+  if (updates->status.is_paused) return true;
   if (!dsm_is_behind(updates)) return false;
   bool ends_round = header->kind == UPDATE && header->request == updates->round.number;
   return !ends_round && header->kind != PING && header->kind != PONG;
+}
+
+bool dsm_has_mail(const updates_t *updates) {
+  return updates->inbox.count && !must_wait(updates, &ITEM(updates->inbox, struct message, 0)->header);
 }
 
 static void drain_inbox(updates_t *updates) {
@@ -182,6 +206,7 @@ int dsm_updates_receive(updates_t *updates, uint32_t sender, const void *bytes, 
   header_t header;
   memcpy(&header, bytes, sizeof header);
   if (!is_valid(updates, sender, &header, payload)) return -EBADMSG;
+  if (is_abandoned(updates, sender, &header)) return 0;
   drain_inbox(updates);
   if (must_wait(updates, &header)) {
     dsm_enqueue(updates, sender, &header, payload);
@@ -202,8 +227,7 @@ enum dsm_progress dsm_updates_advance(updates_t *updates) {
   progress = most(progress, dsm_advance_leaving(updates));
   progress = most(progress, dsm_advance_release(updates));
   dsm_flush_revocation(updates);
-  bool has_mail = updates->inbox.count && !must_wait(updates, &ITEM(updates->inbox, struct message, 0)->header);
-  return has_mail ? DSM_HAS_MORE : progress;
+  return dsm_has_mail(updates) ? DSM_HAS_MORE : progress;
 }
 
 /* ---- deaths ---- */
@@ -219,10 +243,10 @@ void dsm_updates_recover(updates_t *updates, region_t *region, uint64_t page, ui
   while (page < end) {
     struct run run = {region, page, chunk_end(region, page, end)};
     uint32_t directory = directory_of(region, page);
-    if (directory == updates->node) dsm_remove_dead(updates, run);
     if (has_node(&updates->dead, directory)) {
       dsm_lose_directory(updates, run, living);
-    } else {
+    } else if (!has_replicas(region)) { /* with replicas, the directory is rebuilt instead */
+      if (directory == updates->node) dsm_remove_dead(updates, run);
       dsm_note_directory(updates, run);
     }
     page = run.end;

@@ -27,14 +27,15 @@ enum dsm_copy_flag {
   DSM_IS_WRITER = 1,          /* this node knows the subscribers, and may send them changes */
   DSM_WILL_WRITE = 2,         /* it has asked the directory for that */
   DSM_IS_OWNER = 4,           /* it serves new subscribers, and adds to the page */
-  DSM_IS_PRIVATE = 8,         /* it is the only subscriber, so it needs no twin unless it is checked */
+  DSM_IS_PRIVATE = 8,         /* it is the only subscriber, so it needs no twin unless the region tracks changes */
   DSM_IS_PINNED = 16,         /* its workers must keep their access */
   DSM_IS_LEAVING = 32,        /* it will unsubscribe, unless a worker touches the page first */
   DSM_IS_CLAIMED = 64,        /* it got the page untouched, and has not shared it since */
   DSM_HAS_MOVED = 128,        /* the page has moved from here to its first reader */
   DSM_AWAITS_DIRECTORY = 256, /* requests wait for RETRY or MEMBERS */
   DSM_MUST_LEAVE = 512,       /* the page is being reset, so a fault does not keep it here (recovery.c) */
-  DSM_IS_FROZEN = 1024 /* copies may differ and no directory can reset them, so workers may only read (recovery.c) */
+  DSM_IS_FROZEN = 1024,   /* copies may differ and no directory can reset them, so workers may only read (recovery.c) */
+  DSM_HAS_RECEIVED = 2048 /* another company may have an older backup; cleared when this node saves the page */
 };
 
 /* A node's record of its own copy of a page.  All zeros for a page that it has never used. */
@@ -62,8 +63,9 @@ struct dsm_update_region {
   uint64_t run_pages;   /* consecutive ones with the same directory node */
   uint32_t chunk_pages; /* a message crosses no multiple of this, or of `run_pages` */
   _Bool has_homes;      /* the members take turns as the directory, which also gets the first copy of each page */
+  _Bool keeps_homes;    /* an owner keeps a page that it does not use */
   uint32_t member_count;
-  const uint16_t *members;
+  uint16_t *members; /* with replicas, the leaders of their companies */
   uint8_t *frames;
   uint8_t *states;  /* State in states.py */
   uint16_t *owners; /* as in table.py; every node that knows of a loss records it */
@@ -76,7 +78,11 @@ struct dsm_update_region {
   uint16_t paths_off;  /* enum dsm_fast_path */
   struct dsm_tables *tables;
   int frames_fd;
-  void *context; /* for `prepare` */
+  /* With replicas (backups.c); otherwise NULL. */
+  uint64_t *savers;    /* for each page in this directory, the nodes that may have saved it */
+  uint16_t *losses;    /* for each member, the `owners` entry for untouched pages if its directory was lost; else 0 */
+  _Bool has_recovered; /* the region has replicas, and has outlived a node */
+  void *context;       /* for `prepare` */
 
   struct dsm_page_sets receivers;            /* a writer's knowledge of the other subscribers */
   struct dsm_page_sets subscribers, writers; /* the directory */
@@ -102,7 +108,8 @@ struct dsm_update_host {
   void (*store)(struct dsm_update_region *region, uint64_t offset, const uint8_t *from, uint64_t bytes);
   /* For a gated region: return whether the node has charged memory for these pages, and for twins if asked to. */
   _Bool (*admit)(struct dsm_update_region *region, uint64_t page, uint64_t count, _Bool with_twins);
-  /* Fill untouched frames, or get others ready for use.  Returns false if that fails; the region is then destroyed. */
+  /* Fill frames that no node has, also from backups, or get others ready for use.  Returns false if that fails; the
+   * region is then destroyed. */
   _Bool (*prepare)(struct dsm_update_region *region, uint64_t page, uint64_t count, _Bool is_untouched);
   void *context;
 };
@@ -121,7 +128,10 @@ struct dsm_update_status {
   _Bool is_watched;         /* Python has waiting calls */
   _Bool has_dropped;        /* some region's `dropped` has grown */
   _Bool is_in_round;
-  _Bool is_stale; /* a node has died before its updates for a completed round arrived, so this node must end */
+  _Bool is_stale;  /* a node has died before its updates for a completed round arrived, so this node must end */
+  _Bool is_saving; /* the current release waits until Python has saved its pages, and has cleared this */
+  _Bool is_paused; /* messages and releases wait until Python has rebuilt the directories, and has cleared this */
+  struct dsm_nodes unreported; /* the nodes whose messages about regions with replicas are from before the pause */
 };
 
 /* `round` is the highest round that this node has heard of.  The caller must pass it on with every message. */
@@ -197,6 +207,25 @@ void dsm_updates_resume(struct dsm_updates *updates);
 _Bool dsm_may_acquire(struct dsm_updates *updates);
 /* The dead node that keeps this one from ever getting this access to a page; otherwise -1. */
 int dsm_lost_with(const struct dsm_update_region *region, uint64_t page, _Bool write);
+
+/* ---- replicas (backups.c, directory.c) ---- */
+
+/* Remove some pages of one region from those that the current release must save.  Returns their number, or 0. */
+uint32_t dsm_take_unsaved(struct dsm_updates *updates, uint32_t *region, int64_t *pages, uint32_t room);
+/* Copy these pages without their unreleased changes.  Returns the timestamp of the copies; 0 if the region failed. */
+uint64_t dsm_copy_for_backup(struct dsm_updates *updates, struct dsm_update_region *region, const int64_t *pages,
+                             uint32_t count, uint8_t *to);
+
+/* At the start of a pause, call dsm_pause_region, then dsm_abandon_pages for each touched range. */
+void dsm_pause_region(struct dsm_updates *updates, struct dsm_update_region *region);
+void dsm_abandon_pages(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end,
+                       const struct dsm_nodes *living);
+/* A node's report is complete: accept its messages again, and advance the Lamport time to at least `time`. */
+void dsm_note_report(struct dsm_updates *updates, uint32_t node, uint64_t time);
+uint64_t dsm_updates_time(const struct dsm_updates *updates);
+/* Tell the nodes that have reported a copy about each other.  `holders` has a word for each page of the region. */
+void dsm_rebuild_entries(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end,
+                         const uint64_t *holders);
 
 /* ---- in a manager (driver.c) ---- */
 

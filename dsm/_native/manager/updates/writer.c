@@ -5,7 +5,7 @@
  * expensive, so it waits until enough twins are idle, or a few have been for long.
  *
  * Releases cover the whole node, and never overlap.  One is complete when each receiver has acknowledged its last
- * UPDATE, or is left to the barrier's round (rounds.c).
+ * UPDATE, or is left to the barrier's round (rounds.c), and when the backups have its pages (backups.c).
  */
 #include "manager/updates/state.h"
 
@@ -62,6 +62,7 @@ static void review_twin(updates_t *updates, struct dsm_twin *twin) {
   if (twin->idle++ == 0) {
     copy->version++;
     copy->updates = 0;
+    if (has_replicas(region)) dsm_extend_runs(&updates->release.unsaved, region, twin->page);
   }
   if (region->states[twin->page] != EXCLUSIVE) {
     if (twin->is_final) dsm_end_twin(updates, region, twin->page);
@@ -73,7 +74,7 @@ static void review_twin(updates_t *updates, struct dsm_twin *twin) {
   }
 }
 
-/* Ordering rule 72: only a comparison that begins after the revocation can be the last one. */
+/* Ordering rule 60: only a comparison that begins after the revocation can be the last one. */
 static bool is_final(updates_t *updates, const struct dsm_twin *twin) {
   if (twin->region->states[twin->page] == EXCLUSIVE) return false;
   dsm_flush_revocation(updates);
@@ -208,19 +209,27 @@ static void begin_release(updates_t *updates) {
   release->end = release->twins.count;
   release->receivers = (nodes_t){0};
   if (release->is_counted) return;
-  /* Ordering rule 82.  An acknowledgement also covers the earlier updates on its link. */
+  /* Ordering rule 70.  An acknowledgement also covers the earlier updates on its link. */
   release->receivers = release->unconfirmed;
   release->unconfirmed = (nodes_t){0};
 }
 
+/* Ordering rule 25.  Call this only once the started release has all its acknowledgements. */
+static bool awaits_backups(updates_t *updates) {
+  struct dsm_update_status *status = &updates->status;
+  if (updates->release.unsaved.count && !status->is_saving)
+    status->is_saving = status->is_watched = status->has_news = true;
+  return status->is_saving;
+}
+
 enum dsm_progress dsm_advance_release(updates_t *updates) {
   __auto_type release = &updates->release;
-  for (uint32_t slices = 0; updates->status.released != release->requested;) {
+  for (uint32_t slices = 0; updates->status.released != release->requested && !updates->status.is_paused;) {
     if (updates->status.released == release->started) begin_release(updates);
     if (release->is_comparing) {
       if (slices++ == SLICES_AT_ONCE) return DSM_HAS_MORE;
       if (!release_slice(updates)) break;
-    } else if (is_empty(&updates->status.awaited)) {
+    } else if (is_empty(&updates->status.awaited) && !awaits_backups(updates)) {
       updates->status.released = release->started;
       updates->status.has_news = true;
       if (updates->leaving.count) return DSM_HAS_MORE;

@@ -17,9 +17,6 @@ from dsm.protocol.coherence.page_table import sparse
 
 #: Nodes below this number have their own bit in a word (NODES in fast.c).
 INLINE_NODES: Final = 63
-#: Number of nodes whose bits fit into the `value` of a message.
-NODES_PER_MESSAGE: Final = 64
-MESSAGE_MASK: Final = (1 << NODES_PER_MESSAGE) - 1
 
 _INTERNED: Final = 1 << INLINE_NODES
 #: Limits the unused sets of a large region.

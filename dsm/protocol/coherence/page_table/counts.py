@@ -17,8 +17,6 @@ from dsm.protocol.coherence.page_table import sparse
 _FULL: Final = 255
 #: A `bytes.translate` table that adds 1 to each byte.
 _NEXT: Final = bytes((byte + 1) % 256 for byte in range(256))
-#: Maps a byte to the next one, but 255 to itself.
-INCREMENTED: Final = np.array([*range(1, 256), 255], np.uint8)
 #: Number of pages of a region whose counters can go beyond 255.
 MAX_HOT: Final = 1 << 13
 #: Counts are capped at this value so that they fit in 32 bits.
@@ -61,18 +59,6 @@ class PageCounts:
         while full >= 0:
             self._overflow(page + full)
             full = before.find(_FULL, full + 1)
-
-    def each(self, pages: npt.NDArray[np.int64]) -> None:
-        """Increment the counter of each of `pages`, which must be distinct."""
-        if len(pages) == 1:
-            self.one(pages.item(0))
-            return
-        lows = self._lows[pages]
-        lows += 1
-        self._lows[pages] = lows
-        if 0 in lows.tobytes():
-            for full in pages[lows == 0].tolist():
-                self._overflow(full)
 
     def carry(self, page: int, count: int) -> None:
         """Count the overflows of bytes in `low_bytes`, which may have been incremented again since."""

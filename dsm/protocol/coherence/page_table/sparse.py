@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm.protocol.coherence.messages import Runs
-from dsm.protocol.coherence.release.runs import NO_PAGES, Pages, union
+from dsm.protocol.coherence.runs import NO_PAGES, Pages, union
 
 #: Parts consist of whole *zones* of this many pages, so they never split a request, a stripe or a slab.
 ZONE_PAGES: Final = 4096

@@ -52,8 +52,7 @@ TRANSITIONS: Final[dict[str, dict[State, State]]] = {
         S.AHEAD: S.EXCLUSIVE,
     },
     "declined": {S.AHEAD: S.INVALID},
-    # A request ended without its pages, because their source or directory node died or a write notice voided
-    # them.
+    # A request ended without its pages, because their source or directory node died.
     "abandon": {S.READING: S.INVALID, S.WRITING: S.INVALID, S.UPGRADING: S.SHARED, S.AHEAD: S.INVALID},
     # Holder
     # Some pages of the range may already be shared here, because their readers died.
@@ -76,13 +75,6 @@ TRANSITIONS: Final[dict[str, dict[State, State]]] = {
     # Eviction.  Under `bounded`, a slow worker may still have an expired, INVALID copy mapped.
     "evict": {S.SHARED: S.INVALIDATING, S.INVALID: S.INVALIDATING},
     "retain": {S.INVALIDATING: S.SHARED},
-    # `release` only: transitions that need no message
-    # A copy becomes writable and gets a twin, or the home writes to its own page.
-    "upgrade": {S.SHARED: S.EXCLUSIVE},
-    # The home touches a page that no other node has (`claim`), or reads one that other nodes also have
-    # (`receive`).
-    "claim": {S.INVALID: S.EXCLUSIVE},
-    "receive": {S.INVALID: S.SHARED},
     # `bounded` only: a copy has expired
     "expire": {S.SHARED: S.INVALID, S.UPGRADING: S.WRITING},
 }

@@ -20,12 +20,10 @@ from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import Copysets
 from dsm.protocol.coherence.page_table.counts import PageCounts
 from dsm.protocol.coherence.page_table.states import ILLEGAL, MISSING_RUN, PRESENT_RUN, TABLES, State
-from dsm.protocol.coherence.release.runs import runs_of
+from dsm.protocol.coherence.runs import runs_of
 
 #: The owner of a page that was lost with node n is recorded as LOST + n.
 LOST: Final = 1 << 14
-#: Event -> array that maps each old state to the new state.
-_ARRAYS: Final = {event: np.frombuffer(table, np.uint8) for event, table in TABLES.items()}
 
 
 def split_runs(page: int, count: int, key: Callable[[int], object]) -> list[tuple[int, int]]:
@@ -65,8 +63,7 @@ class PageTable:
         #: Faults of this node's workers that reached the engine.
         self.faults_read = PageCounts(pages)
         self.faults_write = PageCounts(pages)
-        #: Number of times that this node received the page's contents or write access, or sent or stored a
-        #: diff of it.
+        #: Number of times that this node received the page's contents or write access.
         self.versions = PageCounts(pages)
         self.state = memoryview(self.states.data)
         self.owner = memoryview(self.owners.data)
@@ -83,17 +80,6 @@ class PageTable:
         self.state[page : page + count] = new
         if self.taken is not None:
             self.taken.update((event, before) for before in old)
-
-    def transition_pages(self, event: str, pages: npt.NDArray[np.int64]) -> None:
-        """Apply an event to all of `pages`, or change none of them and raise an error."""
-        old = self.states[pages]
-        new = _ARRAYS[event].take(old)
-        bad = new.tobytes().find(ILLEGAL)
-        if bad >= 0:
-            raise self._illegal(event, int(pages[bad]))
-        self.states[pages] = new
-        if self.taken is not None:
-            self.taken.update((event, before) for before in old.tolist())
 
     def _illegal(self, event: str, page: int) -> InternalError:
         return self.error(page, f"page {page} is {State(self.state[page]).name}: no transition for {event!r}")

@@ -89,7 +89,7 @@ class Batch(msgspec.Struct, eq=False):
     age: int = 0
     #: The number of unfinished releases that the batch has started.
     releases: int = 0
-    #: The vector time that covers the additions of other homes.
+    #: For the race check: the vector time that covers the additions of other owners.
     time: Time = ()
     #: True once `data` must no longer be used.
     is_over: bool = False

@@ -20,7 +20,6 @@ from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import State
-from dsm.protocol.coherence.release import intervals
 from dsm.protocol.coherence.rows.base import (
     DECLINED,
     FINAL,
@@ -83,7 +82,7 @@ class RowRequester:
         self.pieces_served = 0
 
     def call(self, batch: Batch) -> Steps:
-        """Serve or decline all pieces, in the thread's program order (ordering rule 86)."""
+        """Serve or decline all pieces, in the thread's program order (ordering rule 74)."""
         if batch.operation.adds and self._server.region_of(batch).needs_releases:
             yield from wait_for(self._backend.release)
         batch.routes, is_guessed = self._first_routes(self._server.region_of(batch), batch)
@@ -164,7 +163,7 @@ class RowRequester:
         this.unanswered += 1
 
     def _deadline(self, batch: Batch, node: int) -> int:
-        """Return a time that the node's clock will reach before the batch expires (ordering rule 85)."""
+        """Return a time that the node's clock will reach before the batch expires (ordering rule 73)."""
         now = self._backend.clock()
         if self._backend.is_cancelled(batch):  # otherwise, the thread starts to await the expiry after `now`
             return 0
@@ -197,9 +196,7 @@ class RowRequester:
                 raise WireError(f"node {asked.node} sent invalid routes for rows")
         if answer.data.nbytes != (0 if batch.operation.writes else nbytes):
             raise WireError(f"node {asked.node} sent {answer.data.nbytes} bytes for {len(served)} rows")
-        if answer.time:
-            self._engine.fence.log.learn(intervals.decode(memoryview(answer.notices)))
-            batch.time = join(batch.time, answer.time)
+        batch.time = join(batch.time, answer.time)
         if not batch.operation.writes:
             self._backend.unpack(batch, batch.pieces.take(served), answer.data)
         batch.routes[asked.chosen] = routes if len(routes) else SERVED

@@ -6,11 +6,9 @@ from collections.abc import Callable
 
 import numpy as np
 
-from dsm.base.limits import MAX_NOTICE_BYTES
 from dsm.errors import Status
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import RowAnswer
-from dsm.protocol.coherence.release import intervals
 from dsm.protocol.coherence.rows.base import (
     DECLINED,
     SERVED,
@@ -48,7 +46,7 @@ class RowService:
         """Start to serve the request of another node, whose vector time is `time`."""
         if self._engine.checks_races and batch.operation.adds:
             self._engine.fence.note_adder(time)
-        self._start(batch, self._answer(node, number, time, batch))
+        self._start(batch, self._answer(node, number, batch))
         if not batch.is_over:  # the link reuses its buffer
             batch.data = memoryview(bytearray(batch.data))
 
@@ -60,17 +58,17 @@ class RowService:
                 yield from self.requester.call(batch)
         except RowError as error:
             failure = error
-        if batch.operation is STORE and self._engine.fence.orders(batch.region):
+        if batch.operation is STORE and batch.region in self._engine.fence.checked:
             self._record(batch)
         self._backend.wake(batch, failure)
 
     def _record(self, batch: Batch) -> None:
-        """Show a store to the race check, which has no twins of its pages (ordering rule 87)."""
+        """Show a store to the race check, which has no twins of its pages (ordering rule 75)."""
         if len(stored := batch.pieces.compress(batch.routes == SERVED)):
             for record in self.recorders:
                 record(batch, stored)
 
-    def _answer(self, node: int, number: int, time: Time, batch: Batch) -> Steps:
+    def _answer(self, node: int, number: int, batch: Batch) -> Steps:
         routes = batch.routes = np.full(len(batch.pieces), DECLINED)
         answer, fence = RowAnswer(number), self._engine.fence
         try:
@@ -87,10 +85,8 @@ class RowService:
             if not batch.operation.writes:
                 served = batch.pieces.compress(routes == SERVED) if answer.routes else None
                 answer.data = batch.data if served is None else self._backend.pack(batch, served)
-            elif batch.operation.adds and fence.orders(batch.region):
-                notices = intervals.encode(fence.log.since(time, fence.time))
-                # A receiver without the notices invalidates all its copies.
-                answer.time, answer.notices = fence.time, notices if len(notices) <= MAX_NOTICE_BYTES else b""
+            elif batch.operation.adds and batch.region in fence.checked:
+                answer.time = fence.time
         answer.clock = self._backend.clock()
         self._backend.send(node, answer)
 
@@ -137,5 +133,5 @@ class RowService:
             self._resume(batch, self.waiting[batch][0], RowError(Status.CANCELLED, self._engine.node))
 
     def _has_expired(self, batch: Batch) -> bool:
-        """A store must not take effect after its thread has moved on (ordering rule 85)."""
+        """A store must not take effect after its thread has moved on (ordering rule 73)."""
         return self._backend.clock() >= batch.expires

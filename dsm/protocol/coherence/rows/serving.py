@@ -1,10 +1,10 @@
 """Serves the pieces whose pages this node owns, and finds the routes of the others.
 
-Only the manager of a page's owner or home adds to it, so additions need no lock.  It acts like one of its own
-workers: it gets access from the engine, and releases its writes if the region needs that.  So twins, write
-notices, backups and invalidations need no special cases (ordering rule 61).
+Only the manager of a page's owner adds to it, so additions need no lock.  It acts like one of its own
+workers: it gets access from the engine, and releases its writes if the region needs that.  So twins,
+backups and invalidations need no special cases (ordering rule 52).
 
-For remote access, the manager declines a piece instead of asking the engine for anything (ordering rule 84).
+For remote access, the manager declines a piece instead of asking the engine for anything (ordering rule 72).
 """
 
 from __future__ import annotations
@@ -18,8 +18,6 @@ from dsm.base.limits import MAX_NODES
 from dsm.errors import Status
 from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.page_table.states import READABLE, State
-from dsm.protocol.coherence.release.region import ReleaseRegion
-from dsm.protocol.coherence.release.runs import runs_of
 from dsm.protocol.coherence.rows.base import (
     DECLINED,
     FINAL,
@@ -33,6 +31,7 @@ from dsm.protocol.coherence.rows.base import (
     Steps,
     wait_for,
 )
+from dsm.protocol.coherence.runs import runs_of
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.updates.region import UpdateRegion
 
@@ -59,20 +58,11 @@ def _stays(region: AnyRegion, batch: Batch, pieces: Pieces, pages: Numbers) -> F
     if batch.operation.may_decline:  # no other node has a better copy than a valid one
         return np.asarray((states != _INVALID) | is_final)
     if isinstance(region, UpdateRegion):  # any subscriber serves loads, but only the owner adds
-        return region.owned(pages) if batch.operation.adds else np.not_equal(states, _INVALID)
+        is_absent = states == _INVALID  # an owner without a copy has the page in a backup
+        can_serve = region.owned(pages) if batch.operation.adds else ~is_absent
+        return np.asarray(can_serve | (is_absent & is_final))
     has_access = states == _EXCLUSIVE if _needs_write(region, batch) else _IS_READABLE.take(states)
     return np.asarray(has_access | is_final)
-
-
-def _has_only_copy(region: AnyRegion, batch: Batch, pages: Numbers) -> Flags:
-    """Return the pages of a `release` region that no other node has.  A copy would miss a remote store."""
-    if isinstance(region, UpdateRegion):
-        return region.private(pages)
-    assert isinstance(region, ReleaseRegion)
-    states = region.table.states.take(pages)
-    # A writable page has a twin, which would show a store as the home's own.
-    has_frame = states == _SHARED if batch.operation.writes else _IS_READABLE.take(states)
-    return np.asarray(has_frame & region.placement.mine(pages) & (region.table.copysets.words[pages] == 0))
 
 
 class RowServer:
@@ -90,13 +80,10 @@ class RowServer:
         return region
 
     def accepts(self, batch: Batch) -> bool:
-        """Return False for remote access to a region that needs backups, write notices or expiry."""
+        """Return False for remote access to a region that needs backups or expiry."""
         if not batch.operation.may_decline:
             return True
-        region = self._engine.regions.get(batch.region)
-        if isinstance(region, ReleaseRegion):
-            return self._engine.checks_races and not (region.replica or region.is_frugal)
-        return type(region) in (SequentialRegion, UpdateRegion)
+        return type(self._engine.regions.get(batch.region)) in (SequentialRegion, UpdateRegion)
 
     # -- routes --------------------------------------------------------------------------------------------
 
@@ -107,12 +94,6 @@ class RowServer:
         if region.withholds_requests:
             return np.full(len(pages), here)
         nodes = region.placement.directories(pages)
-        if isinstance(region, ReleaseRegion):
-            if is_own and not batch.operation.adds:  # a copy may have writes that the home lacks
-                nodes[region.table.states.take(pages) != _INVALID] = here
-            if dead and (is_lost := np.isin(nodes, list(dead))).any():
-                raise RowError(Status.PAGE_LOST, int(nodes[is_lost][0]))
-            return nodes
         stays = _stays(region, batch, pieces, pages)
         if is_own and region.pins and region.has_one_writer:  # the owner would wait for this node's pin
             stays |= region.pinned(pages)
@@ -207,24 +188,22 @@ class RowServer:
             return True
         if region.pins and batch.operation.may_decline:
             return region.pinned(pages)
-        if isinstance(region, ReleaseRegion | UpdateRegion):
-            return False
+        if isinstance(region, UpdateRegion):  # after a death, the former owner may still have unreleased sums
+            return bool(batch.operation.adds and self._engine.dead) and region.is_being_reset(pages)
         if region.pins and batch.waiter is None and (batch.operation.adds or not region.pins_for_writing):
             return region.pinned(pages, write=not batch.operation.adds)
         return False
 
     def _permitted(self, region: AnyRegion, batch: Batch, pages: Numbers) -> Flags:
-        """Return which pages this node may serve in their current states (ordering rules 61 and 84)."""
-        if batch.operation.may_decline and not region.has_one_writer:
-            return _has_only_copy(region, batch, pages)
+        """Return which pages this node may serve in their current states (ordering rules 52 and 72)."""
+        if batch.operation.may_decline and isinstance(region, UpdateRegion):
+            return region.private(pages)  # a copy would miss a remote store
         if batch.operation.writes:
             permitted = region.writable(pages)
         elif region.pins_for_writing:
             permitted = region.table.states.take(pages) == _EXCLUSIVE
         else:
             permitted = _IS_READABLE.take(region.table.states.take(pages))
-        if isinstance(region, ReleaseRegion) and (batch.operation.adds or batch.waiter is None):
-            permitted &= region.placement.mine(pages)
         if isinstance(region, UpdateRegion) and batch.operation.adds:
             permitted &= region.owned(pages)
         return permitted
@@ -250,17 +229,15 @@ class RowServer:
         self._backend.access(batch, pieces)
         batch.age = self._engine.ages
         fence = self._engine.fence
-        if batch.operation.adds and fence.orders(region.number):
+        if batch.operation.adds and region.number in fence.checked:
             self._release(batch, fence.note_additions(region.number, pages_of(region, pieces)))
         elif isinstance(region, UpdateRegion):
-            if batch.operation.adds and not region.private(pages_of(region, pieces)).all():
+            if batch.operation.adds and (
+                region.tracks_changes or not region.private(pages_of(region, pieces)).all()
+            ):
                 self._release(batch, lambda: None)
-        elif not isinstance(region, ReleaseRegion):
-            if region.needs_releases and batch.waiter is None:  # ordering rule 36
-                self._release(batch, lambda: None)
-        elif batch.operation.writes:  # no state shows that these pages change
-            pages = np.sort(pages_of(region, pieces))
-            region.table.versions.each(pages[np.diff(pages, prepend=-1) > 0])
+        elif region.needs_releases and batch.waiter is None:  # ordering rule 27
+            self._release(batch, lambda: None)
 
     def _release(self, batch: Batch, then: Callable[[], None]) -> None:
         def released() -> None:

@@ -1,1 +1,1 @@
-"""The single-writer protocol.  The other consistency models reuse its roles."""
+"""The single-writer protocol.  `bounded` reuses its roles."""

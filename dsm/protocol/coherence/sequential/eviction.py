@@ -98,7 +98,7 @@ class CopyEvictor:
     # -- choosing pages ----------------------------------------------------------------------------------
 
     def idle(self, page: int, count: int) -> npt.NDArray[np.bool_]:
-        """Return which pages no pin, prefetch, hold time or revocation needs (ordering rule 64)."""
+        """Return which pages no pin, prefetch, hold time or revocation needs (ordering rule 55)."""
         region, now = self.region, self.region.engine.now
         needed = [pin[:2] for pin in region.pins]
         needed += [(each.page, each.page + each.count) for each in self.holder.pending]
@@ -200,7 +200,7 @@ class CopyEvictor:
         self._finish_step(ticket)
 
     def _is_irreplaceable(self, keeper: Message) -> bool:
-        """Return whether the keeper or the directory has died (ordering rule 62)."""
+        """Return whether the keeper or the directory has died (ordering rule 53)."""
         return keeper.node in self.region.engine.dead or not self._has_directory(keeper.page)
 
     def _retain(self, page: int, count: int) -> None:
@@ -264,7 +264,7 @@ class CopyRemovals:
                 self._start(replace(message, kind=_PROBE, page=page, count=count, value=mask), witnesses)
 
     def _witnesses(self, node: int, owner: int, copyset: int) -> list[int]:
-        """Return the nodes that must confirm their copies (ordering rule 63).  The first is the keeper."""
+        """Return the nodes that must confirm their copies (ordering rule 54).  The first is the keeper."""
         if node != owner:
             return [owner]
         return [other for other in nodes_in(copyset) if other != node]

@@ -91,7 +91,7 @@ class SequentialRegion(RegionBase):
         else:
             self.holder.lowered(token)
 
-    def evict(self, page: int, count: int, flush: bool, ticket: int) -> None:
+    def evict(self, page: int, count: int, ticket: int) -> None:
         """Drop the copies in a range that other nodes also have; see `Engine.evict`."""
         self.evictor.evict(page, count, ticket)
 

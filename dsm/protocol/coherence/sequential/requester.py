@@ -7,7 +7,7 @@ whenever the page's state has changed.
 
 Pages that are read ahead are not part of a transaction, so an invalidation may overtake their data.  The
 invalidation marks these pages as void in their request, and data for void pages is never installed (ordering
-rule 5).
+rule 1).
 """
 
 from __future__ import annotations

@@ -4,14 +4,14 @@ For a read fault, the directory node of the page receives the `GET` (`Directory.
 send the page (`FETCH`).  On the owner, `Holder.revoke` revokes the workers' write access and sends the page
 to the requester as `DATA`.  For a write fault, the directory first invalidates all other copies.
 
-* A page is in one transaction at a time (ordering rule 10); requests for it queue in order of arrival.  The
+* A page is in one transaction at a time (ordering rule 5); requests for it queue in order of arrival.  The
   transaction ends once any later message from the directory to the requester is sure to arrive after the
   pages.  If the directory node sent the pages itself, the transaction ends immediately, because a connection
   preserves order.  Otherwise, it ends when the requester confirms that the pages have arrived.
 * Read-ahead requests are not part of transactions.  They are served immediately or declined, so they never
   make a writer wait.
 * A revocation waits for hold times and pins.  Then the workers lose access, and once all of them have
-  acknowledged this, the node reads or discards the frame (ordering rule 12).
+  acknowledged this, the node reads or discards the frame (ordering rule 7).
 """
 
 from __future__ import annotations
@@ -443,7 +443,7 @@ class Holder:
             self._start(message)
 
     def _follows_another(self, message: Message) -> bool:
-        """Return whether an earlier revocation of some of these pages is still open (ordering rule 76)."""
+        """Return whether an earlier revocation of some of these pages is still open (ordering rule 64)."""
         if not self._lowered_pages.isdisjoint(_pages(message)):
             return True
         return any(_overlaps(each, message.page, message.count) for each in self.postponed)

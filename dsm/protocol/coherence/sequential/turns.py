@@ -5,7 +5,7 @@ A thrashing node *pauses* the affected regions, so their faults wait without req
 A turn lasts several times as long as its transfers, which therefore take a bounded share of the time.
 
 Turns only delay a node's own requests.  A paused node still answers all other nodes, so a lost or duplicate
-turn costs time but cannot change a result.  Every pause ends by a deadline (ordering rule 79).
+turn costs time but cannot change a result.  Every pause ends by a deadline (ordering rule 67).
 """
 
 from __future__ import annotations

@@ -63,6 +63,8 @@ class Updates:
         #: Numbers of the regions that may have waits.
         self._watched: set[int] = set()
         self._callbacks: list[tuple[Condition, Callable[[], None]]] = []
+        #: With replicas: starts to save the pages of the current release, unless that has begun.
+        self.save: Callable[[], None] = lambda: None
 
     @property
     def is_behind(self) -> bool:
@@ -102,6 +104,8 @@ class Updates:
             status.has_dropped = False
             for region in self.regions.values():
                 region.discard_dropped()
+        if status.is_saving:
+            self.save()
         due = [entry for entry in self._callbacks if entry[0]()]
         self._callbacks = [entry for entry in self._callbacks if entry not in due]
         status.is_watched = bool(self._watched or self._callbacks)
@@ -118,7 +122,7 @@ class Updates:
     # -- releases and rounds -----------------------------------------------------------------------------
 
     def release(self, then: Callable[[], None]) -> None:
-        """Call `then` once all subscribers have this node's changes so far."""
+        """Call `then` once all subscribers and backups have this node's changes so far."""
         ticket = lib.dsm_release(self.native)
         self._when(lambda: self.status.released >= ticket, then)
 
@@ -132,7 +136,7 @@ class Updates:
         lib.dsm_round_count(self.latest_round)
 
     def end_counting(self, then: Callable[[], None]) -> None:
-        """Call `then` once no update from or to this node relies on a round (ordering rule 82)."""
+        """Call `then` once no update from or to this node relies on a round (ordering rule 70)."""
         lib.dsm_round_cancel(self.native)
         self._when(lambda: not self.status.is_in_round, lambda: self.release(then))
 

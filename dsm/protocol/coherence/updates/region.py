@@ -18,7 +18,7 @@ from dsm.protocol.coherence.page_table.placement import Placement
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, UNKNOWN, Rows
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
-from dsm.protocol.coherence.release.runs import Pages, runs_of
+from dsm.protocol.coherence.runs import Pages, runs_of
 from dsm.protocol.coherence.updates.node import Updates, node_set, nodes_of
 from dsm.protocol.coherence.updates.table import UpdateTable
 from dsm.protocol.coherence.updates.waits import UpdateWaits
@@ -31,7 +31,7 @@ _KINDS = frozenset(map(int, (Kind.EVICT, Kind.PROBE, Kind.ABSENT)))
 class UpdateRegion(RegionBase):
     """A `release` region whose writers send their changes to its subscribers."""
 
-    __slots__ = ("_asked", "_evictions", "_updates", "native", "requester")
+    __slots__ = ("_asked", "_evictions", "_updates", "members", "native", "requester")
 
     has_one_writer = False
     needs_releases = True
@@ -41,7 +41,8 @@ class UpdateRegion(RegionBase):
         super().__init__(engine, info, Placement(info), UpdateTable(info.pages))
         self._updates = updates
         table, home = self.table, info.options.home
-        members = (self.placement.directory(0),) if isinstance(home, int) else info.members
+        #: The nodes that have taken turns as the directory since the region was created.
+        self.members = members = (self.placement.directory(0),) if isinstance(home, int) else info.members
         fields = {
             "number": info.region,
             "page_shift": self.page_size.bit_length() - 1,
@@ -49,6 +50,7 @@ class UpdateRegion(RegionBase):
             "chunk_pages": self.placement.chunk_pages,
             "run_pages": self.placement.run_pages,
             "has_homes": home != "first-touch",
+            "keeps_homes": info.options.keeps_homes,
             "member_count": len(members),
             "members": ffi.new("uint16_t[]", members),
             "states": ffi.from_buffer("uint8_t[]", table.states),
@@ -71,7 +73,7 @@ class UpdateRegion(RegionBase):
         self._asked: dict[int, set[int]] = {}
         self.handlers = {Kind.EVICT: self._unsubscribe, Kind.PROBE: self._answer, Kind.ABSENT: self._answered}
         is_alone = info.members == (self.node,) and len(engine.nodes) <= 1
-        if is_alone and info.options.starts_as_zeros and not engine.checks_races:
+        if is_alone and info.options.starts_as_zeros and not (engine.checks_races or info.options.replicas):
             pages = min(info.pages, _CLAIMED_BYTES // self.page_size)
             lib.dsm_obtain(updates.native, self.native, 0, pages, True)
             lib.dsm_updates_advance(updates.native)
@@ -83,8 +85,13 @@ class UpdateRegion(RegionBase):
 
     @property
     def withholds_requests(self) -> bool:
-        """True while this node's copies must not be used for other nodes (ordering rule 81)."""
+        """True while this node's copies must not be used for other nodes (ordering rule 69)."""
         return self._updates.is_behind
+
+    @property
+    def tracks_changes(self) -> bool:
+        """True if even a private page is writable only while it has a twin."""
+        return bool(self.native.is_checked or self.native.savers)
 
     @property
     def dropped_copies(self) -> int:
@@ -115,6 +122,10 @@ class UpdateRegion(RegionBase):
         """Return which pages have no other subscriber."""
         return self.has_flag(pages, lib.DSM_IS_PRIVATE)
 
+    def is_being_reset(self, pages: Pages) -> npt.NDArray[np.bool_]:
+        """Return which pages must lose all copies but one."""
+        return self.has_flag(pages, lib.DSM_MUST_LEAVE)
+
     def receivers(self, page: int) -> list[int]:
         """Return the nodes to which this one sends its changes of a page, as far as it knows."""
         if self.native.has_homes and not self.table.flags[page] & lib.DSM_IS_WRITER:
@@ -137,7 +148,7 @@ class UpdateRegion(RegionBase):
 
     # -- eviction ----------------------------------------------------------------------------------------
 
-    def evict(self, page: int, count: int, flush: bool, ticket: int) -> None:
+    def evict(self, page: int, count: int, ticket: int) -> None:
         """Unsubscribe from the pages of a range that other nodes also have."""
         self._leave(page, page + count, partial(self.effects.append, Evicted(ticket)))
 
@@ -215,7 +226,7 @@ class UpdateRegion(RegionBase):
     def check(self, message: Message) -> str | None:
         """Return why a message of the family COHERENCE is invalid; None if it is valid."""
         if message.kind not in _KINDS:
-            return "the region uses the update protocol"
+            return "the region has release consistency"
         if message.count < 1 or message.page + message.count > self.table.pages:
             return f"invalid range of pages {message.page}+{message.count} of {self.table.pages}"
         return None

@@ -1,7 +1,7 @@
-"""Lets pages with `sequential` or `bounded` consistency survive the loss of nodes.
+"""Lets pages survive the loss of nodes.  Nothing here does I/O.
 
-Before a written page leaves a node, and at every memory release, the node saves all its dirty pages in one
-backup batch (`batches`).  Each member of the node's company keeps the result (`backup_store`).  After a
-death, the survivors rebuild the directories from their copies and backup stores (`recovery`).  `region` and
-`roles` adapt the coherence protocol, and `service` connects the parts.  Nothing here does I/O.
+A node saves the pages that it has written in the backup stores of its company (`backup_store`).  For
+`sequential` and `bounded` regions, it does so in backup batches (`batches`), and `region` and `roles` adapt
+the coherence protocol.  `updates` does both jobs for `release` regions.  After a death, the survivors rebuild
+the directories from their copies and backup stores (`directories`).  `service` connects the parts.
 """

@@ -15,7 +15,7 @@ import numpy as np
 
 from dsm.errors import InternalError, WireError
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.release.runs import Pages
+from dsm.protocol.coherence.runs import Pages, runs_of
 from dsm.protocol.replication.pages.timestamps import Timestamps
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire import page_backups as wire
@@ -60,6 +60,8 @@ class BackupStores:
         self.staged: dict[int, dict[int, dict[int, bytes]]] = {}
         #: The size of all stored pages.
         self.nbytes = 0
+        #: The highest timestamp that a `StorePages` has had.
+        self.latest = 0
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             wire.StagePages: self._stage,
             wire.EndBackupBatch: self._end,
@@ -78,7 +80,7 @@ class BackupStores:
         """Change a company's backup stores here and on its backups."""
         self._handlers[type(change)](company, change)
         if self.replicator.has_backups(company):
-            self.replicator.record(company, Topic.SEQUENTIAL_PAGES, wire.encode(change))
+            self.replicator.record(company, Topic.PAGES, wire.encode(change))
 
     def led(self, region: int) -> dict[int, BackupStore]:
         """Return a region's backup stores for the companies that this node leads."""
@@ -97,6 +99,13 @@ class BackupStores:
             raise InternalError(f"cannot restore pages {page}+{count} of region {region}: no backup")
         best = enumerate(timestamps.argmax(axis=0).tolist(), page)
         return b"".join(backup_stores[index].contents[each] for each, index in best), int(timestamps.max())
+
+    def stored(self, region: int, page: int, count: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the runs of a range that this node can restore, as their first page and newest contents."""
+        if region in self.regions and (backup_stores := self.led(region).values()):
+            has_backup = np.any([each.timestamps[page : page + count] for each in backup_stores], axis=0)
+            for first, pages in runs_of(page + np.flatnonzero(has_backup)).tolist():
+                yield first, self.newest(region, first, pages)[0]
 
     def free_older(self, region: int, pages: Pages, timestamps: Timestamps) -> None:
         """Delete the contents that are older than these timestamps."""
@@ -127,7 +136,7 @@ class BackupStores:
                 yield pages
 
     def take_over(self, company: int) -> None:
-        """Discard the backup batch that the dead leader did not finish (ordering rule 37)."""
+        """Discard the backup batch that the dead leader did not finish (ordering rule 28)."""
         if company in self.staged:
             self.change(company, wire.EndBackupBatch(0))
 
@@ -168,6 +177,7 @@ class BackupStores:
 
     def _store(self, company: int, change: wire.StorePages) -> None:
         contents = dict(zip(change.pages, change.contents, strict=True))
+        self.latest = max(self.latest, *change.timestamps)
         self._put(self.regions[change.region], company, contents).timestamps[change.pages] = change.timestamps
 
     def _put(self, region: StoredRegion, company: int, contents: dict[int, bytes]) -> BackupStore:

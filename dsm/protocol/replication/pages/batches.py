@@ -2,7 +2,7 @@
 
 An EXCLUSIVE page is mapped read-only until a worker writes to it.  For each batch, the node revokes write
 access to all dirty pages, copies them to its company's backup stores, and commits them together.  No page
-becomes writable in between, so the batch shows the node's memory at one instant (ordering rule 37).  Only
+becomes writable in between, so the batch shows the node's memory at one instant (ordering rule 28).  Only
 pages that are pinned for writing stay writable; they are part of every batch.
 
 Batches run one at a time.  Requests that arrive during one share the next.
@@ -16,11 +16,10 @@ from functools import partial
 
 import numpy as np
 
-from dsm.base.limits import SUPERSEDED_BYTES
 from dsm.protocol.coherence.base import EngineBase, RegionBase
 from dsm.protocol.coherence.messages import Level, LowerRuns, Raise, ReadFrames, WhenSafe
 from dsm.protocol.coherence.page_table.states import PRESENT_RUN
-from dsm.protocol.coherence.release.runs import Pages, runs_of
+from dsm.protocol.coherence.runs import Pages, runs_of
 from dsm.protocol.replication.pages.backup_store import BackupStores
 from dsm.protocol.wire.page_backups import EndBackupBatch, StagePages
 
@@ -37,17 +36,15 @@ class Batcher:
     backup_stores
         Stores and replicates the batches.
     supersede
-        ``supersede(region, pages)`` tells all leaders that this node's backups of these pages are
-        safe.
+        ``supersede(region, pages)`` is called once this node's backups of these pages are safe.
     """
 
     def __init__(
-        self, engine: EngineBase, backup_stores: BackupStores, supersede: Callable[[int, Pages], None]
+        self, engine: EngineBase, backup_stores: BackupStores, supersede: Callable[[int, list[int]], None]
     ) -> None:
         self._engine = engine
         self._backup_stores = backup_stores
         self._supersede = supersede
-        self.batch_bytes = SUPERSEDED_BYTES
         #: At least the timestamp of every page that this node holds.
         self.clock = 0
         #: Pages that have been writable since the last batch began.  No set is empty.
@@ -66,8 +63,6 @@ class Batcher:
         #: Callbacks that wait for the current batch (empty between batches), and for the next.
         self._current: list[Callable[[], None]] = []
         self._next: list[Callable[[], None]] = []
-        #: Saved pages of which other companies may still keep older contents.
-        self._superseding: dict[RegionBase, set[int]] = {}
 
     # -- dirty pages -------------------------------------------------------------------------------------
 
@@ -100,7 +95,7 @@ class Batcher:
 
     def drop_region(self, region: RegionBase) -> None:
         """Forget a destroyed region."""
-        for each in (self.dirty, self.arrived, self._saving, self._superseding, self._after_thaw):
+        for each in (self.dirty, self.arrived, self._saving, self._after_thaw):
             each.pop(region, None)
         self._parts = deque(part for part in self._parts if part[0] is not region)
         if region in self._lowering:
@@ -182,25 +177,12 @@ class Batcher:
 
     def _finish(self) -> None:
         saved, self._saving = self._saving, {}
-        if saved:
-            self._announce(saved)
+        for region, pages in saved.items():
+            if moved := pages & self.arrived.get(region, set()):
+                self.arrived[region] -= moved
+                self._supersede(region.number, list(moved))
         waiting, self._current = self._current, []
         for then in waiting:
             then()
         if self._next and not self._current:
             self._begin()
-
-    def _announce(self, saved: dict[RegionBase, set[int]]) -> None:
-        """Let other companies free their older contents, once that is worth a message to every node."""
-        pending, sizes = self._superseding, self._backup_stores.regions
-        for region, pages in saved.items():
-            if moved := pages & self.arrived.get(region, set()):
-                self.arrived[region] -= moved
-                pending.setdefault(region, set()).update(moved)
-        if (
-            sum(len(pages) * sizes[region.number].page_bytes for region, pages in pending.items())
-            >= self.batch_bytes
-        ):
-            self._superseding = {}
-            for region, pages in pending.items():
-                self._supersede(region.number, np.array(sorted(pages), np.int64))

@@ -46,7 +46,7 @@ class BackedUpBoundedDirectory(BackedUpDirectory, BoundedDirectory):
 
 
 class BackedUpBoundedHolder(BackedUpHolder, BoundedHolder):
-    """A holder that delays copies of dirty pages (ordering rule 36)."""
+    """A holder that delays copies of dirty pages (ordering rule 27)."""
 
     def _send_copy(self, data: Message) -> None:
         region = self.region

@@ -1,13 +1,12 @@
 """How the requester, the directory and the holder behave in a region with replicas.
 
 The requester reports writes to the batcher.  The holder lets no page leave before its contents are safe
-(ordering rule 36).  The directory knows one more kind of entry: an owner with an empty copyset has the page
+(ordering rule 27).  The directory knows one more kind of entry: an owner with an empty copyset has the page
 only in a backup store.  A FETCH with the flag FRESH makes it hand that page to the requester.
 """
 
 from __future__ import annotations
 
-import abc
 from functools import partial
 
 import numpy as np
@@ -16,7 +15,6 @@ from msgspec.structs import replace
 
 from dsm.protocol.coherence.base import RegionBase
 from dsm.protocol.coherence.messages import Flag, Kind, Level, Message, Runs, SendContents, WriteFrames
-from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.sequential.bulk import BulkRequest, BulkRequests
@@ -25,8 +23,8 @@ from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.requester import FaultWait, Requester
 from dsm.protocol.coherence.sequential.serving import Directory, Holder
 from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction
-from dsm.protocol.replication.pages.backup_store import BackupStores
 from dsm.protocol.replication.pages.batches import Batcher
+from dsm.protocol.replication.pages.directories import RecoverableRegion
 
 _WRITE, _FRESH, _CONFIRM = int(Flag.WRITE), int(Flag.FRESH), int(Flag.CONFIRM)
 _FETCH, _DATA = int(Kind.FETCH), int(Kind.DATA)
@@ -34,24 +32,15 @@ _EXCLUSIVE = int(State.EXCLUSIVE)
 _FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
 
 
-class BackedUpBase(SequentialRegion):
+class BackedUpBase(RecoverableRegion, SequentialRegion):
     """The parts of a region with replicas that its roles use."""
 
     batcher: Batcher
-    backup_stores: BackupStores
-    #: True from a death until the directory is rebuilt.  The roles send nothing in that time.
-    is_paused = False
-    is_dropped = False
-    needs_releases = True
 
     @property
     def withholds_requests(self) -> bool:
         """True while the region is paused."""
         return self.is_paused
-
-    @abc.abstractmethod
-    def mark_lost(self, page: int, count: int) -> None:
-        """Bring the directory entries of a range up to date, before they are used."""
 
     def writable(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
         """Return whether workers may write to each of `pages`, which must be dirty for that."""
@@ -143,7 +132,7 @@ class BackedUpRequester(Requester):
 
     def _advance_clock(self, message: Message) -> None:
         batcher = self.region.batcher
-        batcher.clock = max(batcher.clock, message.value)  # ordering rule 38
+        batcher.clock = max(batcher.clock, message.value)  # ordering rule 29
 
     def abandon_requests(self) -> None:
         """Forget all requests, so that late answers are ignored.  The threads keep waiting."""
@@ -157,11 +146,6 @@ class BackedUpDirectory(Directory):
     """A directory that restores pages from backup stores."""
 
     region: BackedUpBase
-
-    def __init__(self, region: RegionBase) -> None:
-        super().__init__(region)
-        #: For each page, a bit mask of the companies that may have a backup of it.
-        self.writers = sparse.zeros(region.table.pages, np.uint64)
 
     def serve(self, message: Message, page: int, count: int) -> None:
         """Serve a GET."""
@@ -189,7 +173,7 @@ class BackedUpDirectory(Directory):
     def _start(self, message: Message, page: int, count: int) -> None:
         is_stored = self._is_stored(page)
         if is_stored or message.flags & _WRITE:
-            self.writers[page : page + count] |= np.uint64(1 << message.node)
+            self.region.savers[page : page + count] |= np.uint64(1 << message.node)
         if not is_stored:
             super()._start(message, page, count)
             return
@@ -202,7 +186,7 @@ class BackedUpDirectory(Directory):
 
     def _record(self, node: int, page: int, count: int, exclusive: bool) -> None:
         if not self.region.table.owner[page]:
-            self.writers[page : page + count] |= np.uint64(1 << node)
+            self.region.savers[page : page + count] |= np.uint64(1 << node)
         super()._record(node, page, count, exclusive)
 
 
@@ -233,7 +217,7 @@ class BackedUpHolder(Holder):
         return (has_writer and self.region.postpones_writes()) or super()._must_wait(message)
 
     def lowered(self, token: int) -> None:
-        """Answer a revocation once its pages are safe (ordering rule 36)."""
+        """Answer a revocation once its pages are safe (ordering rule 27)."""
         region, revocation = self.region, self.lowering[token]
         if region.batcher.is_safe(region, revocation.page, revocation.count):
             super().lowered(token)

@@ -1,7 +1,7 @@
 """Encodes pages with their timestamps as runs.
 
 A timestamp is a Lamport time.  A node's clock advances with each backup batch and travels with the pages that
-the node sends, so newer contents of a page always have a higher timestamp (ordering rule 38).
+the node sends, so newer contents of a page always have a higher timestamp (ordering rule 29).
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from dsm.base.limits import MAX_NOTICE_BYTES
+from dsm.base.limits import MAX_REPORT_BYTES
 from dsm.errors import WireError
-from dsm.protocol.coherence.release.runs import Pages, pages_of
+from dsm.protocol.coherence.runs import Pages, pages_of
 
 Timestamps: TypeAlias = npt.NDArray[np.int64]
 
 _ROW_BYTES = 24
 #: This many pages fit into one message, even if no two of them are adjacent.
-_PART_PAGES = MAX_NOTICE_BYTES // 32
+_PART_PAGES = MAX_REPORT_BYTES // 32
 
 
 def pack_runs(pages: Pages, timestamps: Timestamps) -> Iterator[bytes]:

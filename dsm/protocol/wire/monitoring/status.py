@@ -140,10 +140,6 @@ class Fencing(msgspec.Struct, frozen=True):
 
     #: Nodes that have not acknowledged the diffs.
     nodes: tuple[int, ...] = ()
-    #: Workers of this node that have not acknowledged a revocation.
-    workers: tuple[int, ...] = ()
-    #: Whether the fence is waiting for a worker of this node to unpin pages.
-    pinned: bool = False
     #: Objects whose release is waiting for the fence.
     released: tuple[int, ...] = ()
 
@@ -306,7 +302,7 @@ class NodeStatus(msgspec.Struct, frozen=True, rename={"store": "depot", "group_c
     etcd_trouble: str = ""
     #: Whether the node's links use TLS.
     tls: bool = False
-    #: Memory of the shelves and backup stores on this node.
+    #: Memory of the backup stores on this node.
     backup_bytes: int = 0
     memory: MemoryStatus = MemoryStatus()
 

@@ -1,4 +1,4 @@
-"""Functions for sets of pages, given as runs, ascending page numbers, or unordered (page, count) pairs.
+"""Functions for sets of pages, given as runs or as ascending page numbers.
 
 All functions work on whole arrays, never page by page.  `dsm.protocol.coherence.messages.Runs` describes
 runs.
@@ -7,7 +7,6 @@ runs.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -54,20 +53,6 @@ def runs_of(pages: Pages) -> Runs:
     return runs
 
 
-def merged(pages: Pages, others: Pages) -> Pages:
-    """Merge two disjoint sets of pages."""
-    return np.sort(np.concatenate((pages, others)), kind="stable")
-
-
-def equal_runs(pages: Pages, values: npt.NDArray[Any]) -> list[tuple[int, int, int]]:
-    """Split ascending pages into runs with equal `values`, as (value, page, count)."""
-    if not len(pages):
-        return []
-    starts = np.flatnonzero(np.concatenate(([True], (np.diff(pages) != 1) | (values[1:] != values[:-1]))))
-    counts = np.diff(starts, append=len(pages))
-    return list(zip(values[starts].tolist(), pages[starts].tolist(), counts.tolist(), strict=True))
-
-
 def distinct(numbers: npt.NDArray[np.int64]) -> list[int]:
     """Return the numbers in ascending order, without repeats.
 
@@ -76,19 +61,6 @@ def distinct(numbers: npt.NDArray[np.int64]) -> list[int]:
     """
     found: list[int] = np.bincount(numbers).nonzero()[0].tolist()
     return found
-
-
-def common(runs: Runs, pages: Pages) -> Runs:
-    """Return the part of `runs` that is also in `pages`."""
-    return runs_of(np.intersect1d(pages_of(runs), pages, assume_unique=True))
-
-
-def run_around(holds: npt.NDArray[np.bool_], at: int) -> tuple[int, int]:
-    """Return the run [first, end) of true elements around index `at`, which counts as true."""
-    before, behind = np.flatnonzero(~holds[:at]), np.flatnonzero(~holds[at + 1 :])
-    first = int(before[-1]) + 1 if len(before) else 0
-    end = at + 1 + int(behind[0]) if len(behind) else len(holds)
-    return first, end
 
 
 def union(parts: Iterable[Runs]) -> Runs:
@@ -119,18 +91,3 @@ def _union_of_few(rows: list[list[int]]) -> Runs:
         else:
             last[1] = max(last[1], page + count - last[0])
     return np.array(runs, np.int64)
-
-
-def count_of(runs: Runs) -> int:
-    """Return the number of pages."""
-    return runs.item(1) if len(runs) == 1 else int(runs[:, 1].sum())
-
-
-def below(runs: Runs, pages: int) -> Runs:
-    """Return the part of `runs` before page number `pages`."""
-    if not len(runs) or runs.item(-2) + runs.item(-1) <= pages:
-        return runs
-    kept = runs[runs[:, 0] < pages].copy()
-    if len(kept):
-        kept[-1, 1] = min(kept[-1, 1], pages - kept[-1, 0])
-    return kept

@@ -1,1 +1,0 @@
-"""Lets pages with `release` consistency survive the loss of nodes."""
