@@ -226,7 +226,7 @@ def test_a_worker_can_be_killed_while_a_plan_fetches_its_pages():
         for rank in 4, 5, 6:
             with planning([survivor]):
                 cluster.workers[rank].start(_consume)
-                values = writer.call(_produce, rank, 10)
+                values = writer.call(_produce, rank, 40)
                 cluster.workers[rank].kill()
             assert survivor.call(_use_block, False, False) == values
 
