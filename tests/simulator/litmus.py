@@ -180,9 +180,8 @@ def _program(steps: tuple[Step, ...], random: Random, same_page: bool) -> list[O
 
 
 #: Tests whose relaxed outcome this implementation never shows, although release consistency allows it: no
-#: thread reads ahead of its program (LB), a node's copy of a page never gets older (CoRR), and a node sends
-#: no write that was not released (MP).
-NEVER_RELAXED = frozenset({"LB", "CoRR", "MP"})
+#: thread reads ahead of its program (LB), and a node's copy of a page never gets older (CoRR).
+NEVER_RELAXED = frozenset({"LB", "CoRR"})
 _LOCK, _CELL, _BARRIER = 50, 51, 52
 _WIDTH = 4
 _PAGE = 4096
