@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from dsm.base import arguments
 from dsm.errors import ClosedError, UsageError
-from dsm.worker.runtime.deferred import DeferredModule
-
-if TYPE_CHECKING:
-    from dsm.worker.loops import runners
-else:
-    runners = DeferredModule("dsm.worker.loops.runners")
+from dsm.worker.loops import runners
 
 T = TypeVar("T")
 

@@ -46,6 +46,55 @@ def test_each_call_sees_the_current_values(run):
     """)
 
 
+def test_a_repeated_call_tells_equal_values_of_different_types_apart(run):
+    run(r"""
+        def describe(argument):
+            return ascii((variable, argument))
+
+        numbers = [1, 1.0, True, np.float64(1), np.int64(1), 1 + 0j, 0.0, -0.0, float("nan"), None]
+        large = [2**63 - 1, 2**63, -(2**63), -(2**63) - 1, 10**100]
+        others = ["1", "é", "\udc80", b"1", (1, (1.0, 1j)), ()]
+        for variable in 2 * [*numbers, *large, *others] + list(range(100)):
+            assert node.parallel(describe, variable) == [ascii((variable, variable))] * 3
+    """)
+
+
+def test_a_rank_builds_a_function_again_only_for_new_values(run):
+    run("""
+        def built():
+            sys.__dict__.setdefault("seen", []).append(built)
+            return len(set(sys.seen)) + int(old[0])
+
+        old, new = node.array("old", 1), node.array("new", 1, fill=10)
+        for _ in range(10):
+            node.parallel(built)
+            old, new = new, old
+        assert node.parallel(built) == [1, 3, 3], "the second call has also sent an array"
+    """)
+
+
+def test_a_repeated_call_assigns_the_variables_of_modules_again(run):
+    run("""
+        open("config.py", "w").write("size = 1")
+        import config
+        for config.size in 5, 6, 5, 6:
+            assert node.parallel(lambda: config.size) == [config.size] * 3
+    """)
+
+
+def test_each_array_is_divided_by_its_own_current_shape(run):
+    run("""
+        a, b = node.array("a", 6), node.array("b", 12)
+        for _ in range(2):
+            assert node.parallel_for(a, lambda rows: rows.stop) == [2, 4, 6]
+            assert node.parallel_for(b, lambda rows: rows.stop) == [4, 8, 12]
+        b.resize((3, 4))
+        assert node.parallel_for(b, lambda rows: rows.stop) == [1, 2, 3]
+        for length in 3, 6, 9, 12:  # the views reuse an address
+            assert node.parallel_for(b.ravel()[:length], lambda rows: rows.stop)[0] == length // 3
+    """)
+
+
 def test_results_keep_their_types_and_order(run):
     run("""
         for value in None, 0, -(2**63), 2**70, 0.5, True, np.float64(2), np.int64(3), np.float32(1), "report":

@@ -103,11 +103,13 @@ class Rounds:
         barriers.serial = (serial if serial and regular == len(ranks) else self._check(found, ranks)) + 1
         return found
 
-    def swap(self, item: Any, timeout: float | None = None) -> list[Any]:
-        """Pass a round that compares no calls, and return the small items of the survivors in any order."""
+    def swap(self, data: bytes, timeout: float | None = None) -> list[Any]:
+        """Pass a round that compares no calls, and return the items of the survivors in any order.
+
+        `data` is the MessagePack of this rank's item, which must be small.
+        """
         if len(self._all_ranks) == 1:
-            return [item]
-        data = _encode(item)
+            return [_decode_any(data)]
         _write_value(data, len(data))
         barriers = self._barriers
         barriers.wait(COLLECTIVE, None, timeout)

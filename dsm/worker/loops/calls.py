@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import pickle
 import signal
 import sys
 import threading
@@ -20,6 +19,7 @@ from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any, TypeAlias
 
+import msgspec
 import numpy as np
 
 from dsm.base.types import JOB_BARRIER
@@ -27,7 +27,7 @@ from dsm.errors import BrokenBarrierError, DSMError, UsageError
 from dsm.worker.collectives.operations import Collectives
 from dsm.worker.loops import reports
 from dsm.worker.loops.cancellation import Cancelled, Watch
-from dsm.worker.loops.captures import Receiver, Sender
+from dsm.worker.loops.captures import Message, Receiver, Sender
 from dsm.worker.loops.reports import HeldOutput, Report
 from dsm.worker.loops.runners import RUNNERS
 from dsm.worker.synchronization.contributions import show_ranks
@@ -36,7 +36,9 @@ from dsm.worker.synchronization.contributions import show_ranks
 _set_handler: Callable[[int, Any], Any] = sys.modules["_signal"].signal
 _get_handler: Callable[[int], Any] = sys.modules["_signal"].getsignal
 
-#: In the first round, instead of the pickle of a call.
+_encode = msgspec.msgpack.Encoder().encode
+_NOTHING = _encode(None)
+#: In the first round, rank 0 brings the call's number, its runner and its `Message`, or else one of these.
 _LARGE_CALL, _END_OF_JOB = 1, 2
 #: In the second round, a rank brings None if that is its result.  Otherwise, it brings its number, the kind
 #: of its outcome, and any number that it has returned.
@@ -84,23 +86,30 @@ class _Rank:
             self._first_in = number
             self._job.barriers.open(None, None).reset()
 
-    def _swap(self, item: Any, timeout: float | None = None) -> list[Any]:
-        """Pass a round, and return the items that are not None."""
-        items = self._rounds.swap(item, timeout)
+    def _swap(self, data: bytes, timeout: float | None = None) -> list[Any]:
+        """Pass a round with an encoded item, and return the items that are not None."""
+        items, found = self._rounds.swap(data, timeout), []
         if len(items) < self._size:
             lost = sorted(set(range(self._size)) - set(self._rounds.ranks))
             raise BrokenBarrierError(f"the job has lost {show_ranks(lost)}" if lost else "the node is closed")
-        return list(filter(None, items))
+        for item in items:
+            if item is not None:
+                found.append(item)
+        return found
 
     def _end(self, outcome: _Outcome | None, report: Report | None) -> tuple[list[_Outcome], list[Any]]:
         """Return the outcomes of all ranks and, on rank 0, any reports."""
-        outcomes = self._swap(outcome)
+        outcomes = self._swap(_NOTHING if outcome is None else _encode(outcome))
         self._watch.end()
-        if not outcomes or max([kind for _, kind, _ in outcomes]) < _REPORT:
-            return outcomes, []
+        for _, kind, _ in outcomes:
+            if kind >= _REPORT:
+                return outcomes, self._gather_reports(outcomes, report)
+        return outcomes, []
+
+    def _gather_reports(self, outcomes: list[_Outcome], report: Report | None) -> list[Any]:
         if any(kind == _FAILURE for _, kind, _ in outcomes):  # no rank is in this function or the next one
             self._job.barriers.repair(resets_job=self._group.rank == 0)
-        return outcomes, self._group.gather(report and tuple(report), 0, None) or []
+        return self._group.gather(report and tuple(report), 0, None) or []
 
 
 class Dispatcher(_Rank):
@@ -138,12 +147,12 @@ class Dispatcher(_Rank):
             raise BrokenBarrierError(f"cannot make a parallel call: {self.damage}. {_START_AGAIN}")
         is_default = _get_handler(signal.SIGINT) is signal.default_int_handler
         try:
-            message = self._sender.pack(runner, given, names)
+            message = self._sender.pack(given, names)
             self._watch.begin(self._watch.number + 1)
             self._interrupts = 0
             if is_default:
                 _set_handler(signal.SIGINT, self._on_interrupt)
-            return self._results(*self._run(message, given))
+            return self._run(runner, message, given)
         except BaseException:
             self._sender.clear()
             raise
@@ -151,20 +160,18 @@ class Dispatcher(_Rank):
             if is_default:
                 _set_handler(signal.SIGINT, signal.default_int_handler)
 
-    def _run(
-        self, message: Any, given: Sequence[Any]
-    ) -> tuple[Any, BaseException | None, list[Any], list[Any]]:
+    def _run(self, runner: int, message: Message, given: Sequence[Any]) -> list[Any]:
         result = failure = None
         try:
-            numbered = self._watch.number, message
-            data = None if message[-1] else pickle.dumps(numbered)  # changes may need dsm's reducers
+            call = self._watch.number, runner, message
+            data = None if message[-1] else _encode(call)  # changes need dsm's pickler
             if data and len(data) < self._rounds.root_room:
                 self._swap(data)
             else:
-                self._swap(_LARGE_CALL)
-                self._group.broadcast(numbered, 0, None)
+                self._swap(_encode(_LARGE_CALL))
+                self._group.broadcast(call, 0, None)
             try:
-                result = self._execute(message[0], given)
+                result = self._execute(runner, given)
                 self._sender.check()
             except BaseException as error:
                 failure = error
@@ -180,16 +187,11 @@ class Dispatcher(_Rank):
             if self._node.lost:
                 raise
             raise BrokenBarrierError(f"the parallel call failed: {self.damage}. {_START_AGAIN}") from error
-        return result, failure, outcomes, received
-
-    def _results(
-        self, own: Any, failure: BaseException | None, outcomes: list[Any], received: list[Any]
-    ) -> list[Any]:
         results: list[Any] = [None] * self._size
         for rank, kind, number in outcomes:
             if kind < _REPORT:
                 results[rank] = _NUMBER_TYPES[kind](number)
-        results[0] = own
+        results[0] = result
         if received or self._interrupts:
             self._read_reports(received, failure, results)
         return results
@@ -234,7 +236,7 @@ class Dispatcher(_Rank):
             if is_idle and not self.damage:
                 self.damage = "the job has ended"
                 with contextlib.suppress(DSMError):
-                    self._swap(_END_OF_JOB, _DISMISS_S)
+                    self._swap(_encode(_END_OF_JOB), _DISMISS_S)
         finally:
             self._watch.close()
 
@@ -257,20 +259,20 @@ class _Server(_Rank):
 
     def serve(self) -> None:
         try:
-            while (data := self._swap(None)[0]) != _END_OF_JOB:
-                is_large = data == _LARGE_CALL
-                number, message = self._group.broadcast(None, 0, None) if is_large else pickle.loads(data)
+            while (call := self._swap(_NOTHING)[0]) != _END_OF_JOB:
+                number, runner, message = self._group.broadcast(None, 0, None) if call == _LARGE_CALL else call
                 self._watch.begin(number)
-                self._end(*self._run(message))
+                outcome, report = self._run(runner, message)
+                self._end(outcome, report)
         except DSMError:
             self._watch.cancel()
             raise
         finally:
             self._watch.close()
 
-    def _run(self, message: Any) -> tuple[_Outcome | None, Report | None]:
+    def _run(self, runner: int, message: Message) -> tuple[_Outcome | None, Report | None]:
         try:
-            result = self._execute(message[0], self._receiver.unpack(message))
+            result = self._execute(runner, self._receiver.unpack(message))
             self._receiver.check()
             if not self._output.pieces:
                 kind = type(result)

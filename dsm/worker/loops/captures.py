@@ -1,13 +1,14 @@
 """Sends a function with the current values of its variables, without sending any unchanged value twice.
 
-A call's message describes each value by a *token*:
+A call's message is MessagePack, and describes each value by a *token*:
 
 =================  =========================================================================
 token              value
 =================  =========================================================================
 a number, None     itself; so is a short string
+bytes              the number or short string with this pickle, if MessagePack cannot hold it
 ``{0: x}``         the `numpy.float64` x, whose own pickle is slow
-a tuple            a tuple with the values of these tokens
+``{1: tokens}``    a tuple with the values of these tokens
 ``[n]``, n >= 0    the object with that number, which this or an earlier message has defined
 ``[~n]``           the message's function number n
 ``[]``             none, because the variable is unbound
@@ -17,7 +18,8 @@ Objects are either constant, like shared arrays and modules, or *copies*.  Rank 
 snapshot before each call, to send it again if the program has changed it.  All ranks compare it afterwards,
 because a change by the function would be lost.
 
-This code runs between two barriers, so the common case uses plain loops and no pickling of its own.
+This code runs between two barriers, when the function has just flushed the processor's caches.  So a
+repeated call uses plain loops, pickles nothing and creates no function.
 """
 
 from __future__ import annotations
@@ -26,12 +28,14 @@ import contextlib
 import dataclasses
 import importlib
 import os
+import pickle
 import sys
 import types
 import weakref
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias
 
+import msgspec
 import numpy as np
 
 from dsm.errors import DSMError, UsageError
@@ -39,12 +43,18 @@ from dsm.worker.loops import functions, values
 from dsm.worker.loops.functions import UNBOUND, Template
 from dsm.worker.loops.values import Parts, Snapshot
 
-#: The runner, the tokens of the function and its arguments, the template and tokens of each function, and any
+#: The tokens of the function and its arguments, the encoded template and tokens of each function, and any
 #: `_Changes`.
-Message: TypeAlias = tuple[int, list[Any], list[Any], Any]
+Message: TypeAlias = tuple[list[Any], bytes, Any]
 
-_ATOMS = frozenset({int, float, bool, complex, type(None), np.int64})
+_NUMBERS = frozenset({int, complex, np.int64})
+_float64 = np.float64
 _SHORT = 64
+_FLOAT64, _TUPLE = 0, 1
+_encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder().decode
+#: A rank keeps the functions of this many different calls.  That covers a step with many loops, whose arrays
+#: also take turns.
+_KEPT_CALLS = 64
 #: The ranks forget an object that so many calls have not used.
 _UNUSED_CALLS = 100
 
@@ -109,7 +119,7 @@ class Sender:
             except TypeError:
                 self._changeable[key] = value
 
-    def pack(self, runner: int, given: Sequence[Any], names: Sequence[str]) -> Message:
+    def pack(self, given: Sequence[Any], names: Sequence[str]) -> Message:
         """Describe a call of ``given[0]`` with the rest.  Errors use `names` for the first of these."""
         function = given[0]
         self._calls += 1
@@ -127,7 +137,7 @@ class Sender:
             template: Any = entry.template
             described.append((entry.token[0], self._tokens(functions.values_of(each, template), template)))
         self._functions, self._module = [], None
-        return runner, roots, described, self._take_changes()
+        return roots, _encode(described), self._take_changes()
 
     def check(self) -> None:
         """Raise `UsageError` if the function has changed a private value."""
@@ -142,35 +152,40 @@ class Sender:
         tokens: list[Any] = []
         for value in given:
             kind = type(value)
-            if kind in _ATOMS or (kind is str and len(value) <= _SHORT):
-                tokens.append(value)
-                continue
-            entry = self._entries.get(id(value))
-            if entry and entry.shape is not None and entry.shape == value.shape:
+            if value is None or kind is float or kind is bool or (kind is int and -(2**63) <= value < 2**63):
+                token: Any = value
+            elif kind is _float64:
+                token = {_FLOAT64: float(value)}
+            elif kind is types.FunctionType and self._is_sent_by_value(value):
+                if value not in self._functions:
+                    self._functions.append(value)
+                token = [~self._functions.index(value)]
+            elif (entry := self._entries.get(id(value))) and not (
+                entry.snapshot or (entry.shape is not None and entry.shape != value.shape)
+            ):
                 entry.last_call = self._calls
-                tokens.append(entry.token)
+                token = entry.token
             else:
-                tokens.append(self._token(value, entry, names, len(tokens)))
+                token = self._token(value, entry, names, len(tokens))
+            tokens.append(token)
         return tokens
+
+    def _is_sent_by_value(self, function: Any) -> bool:
+        return function.__globals__ is self._module or not (
+            id(function) in self._entries or values.is_importable(function)
+        )
 
     def _token(self, value: Any, entry: _Entry | None, names: Template | Sequence[str], position: int) -> Any:
         if value is UNBOUND:
             return []
-        if type(value) is np.float64:
-            return {0: float(value)}
-        if type(value) is types.FunctionType and (
-            value.__globals__ is self._module or not (entry or values.is_importable(value))
-        ):
-            if value not in self._functions:
-                self._functions.append(value)
-            return [~self._functions.index(value)]
-        if entry and entry.snapshot is None and entry.shape is None:
-            entry.last_call = self._calls
-            return entry.token
+        if type(value) is str and len(value) <= _SHORT:
+            return value if value.isascii() else pickle.dumps(value)  # it may have surrogates
+        if type(value) in _NUMBERS:
+            return pickle.dumps(value)
         labels = names.labels() if isinstance(names, Template) else names
         name = labels[position] if position < len(labels) else f"argument {position - len(labels) + 1}"
         if type(value) is tuple and len(value) <= _SHORT:
-            return tuple(self._tokens(value, [f"an item of {name}"] * len(value)))
+            return {_TUPLE: self._tokens(value, [f"an item of {name}"] * len(value))}
         if entry and entry.last_call == self._calls:
             return entry.token
         if not (entry and entry.snapshot and entry.snapshot.is_current()):
@@ -252,20 +267,17 @@ class Receiver:
         self._snapshots: dict[int, tuple[str, Any, Snapshot]] = {}
         #: For the current call: its functions, and the numbers of the copies that it uses.
         self._functions: list[Any] = []
-        self._copies: set[int] = set()
+        self._copies: list[int] = []
+        #: The same for recent calls, without their arguments, by the description of their functions.
+        self._kept: dict[bytes, tuple[list[Any], list[int]]] = {}
 
     def unpack(self, message: Message) -> list[Any]:
         """Return the function and its arguments."""
-        _, roots, described, changes = message
+        roots, described, changes = message
         if changes:
             self._apply(_Changes(*changes))
-        objects, created = self._objects, []
-        for number, _ in described:
-            created.append(functions.create(objects[number]))
-        self._functions = created
-        self._copies.clear()
-        for function, (number, tokens) in zip(created, described, strict=True):
-            functions.bind(function, objects[number], self._values(tokens))
+        self._functions, copies = self._kept.get(described) or self._create_functions(described)
+        self._copies = copies[:]
         return self._values(roots)
 
     def check(self) -> None:
@@ -273,27 +285,40 @@ class Receiver:
         for number in self._copies:
             _check(*self._snapshots[number])
 
+    def _create_functions(self, described: bytes) -> tuple[list[Any], list[int]]:
+        listed = [(self._objects[number], tokens) for number, tokens in _decode(described)]
+        self._functions, self._copies = [functions.create(template) for template, _ in listed], []
+        for function, (template, tokens) in zip(self._functions, listed, strict=True):
+            functions.bind(function, template, self._values(tokens))
+        if not any(template.settings for template, _ in listed):  # another call may assign those
+            if len(self._kept) == _KEPT_CALLS:
+                self._kept.clear()
+            self._kept[described] = self._functions, self._copies
+        return self._functions, self._copies
+
     def _values(self, tokens: Sequence[Any]) -> list[Any]:
         found = []
         for token in tokens:
-            if type(token) is tuple:
-                token = tuple(self._values(token))
-            elif type(token) is dict:
-                token = np.float64(token[0])
-            elif type(token) is not list:
+            kind = type(token)
+            if kind is dict:
+                token = _float64(token[_FLOAT64]) if _FLOAT64 in token else tuple(self._values(token[_TUPLE]))
+            elif kind is bytes:
+                token = pickle.loads(token)
+            elif kind is not list:
                 pass
             elif not token:
                 token = UNBOUND
             elif token[0] < 0:
                 token = self._functions[~token[0]]
             else:
-                if token[0] in self._snapshots:
-                    self._copies.add(token[0])
+                if token[0] in self._snapshots and token[0] not in self._copies:
+                    self._copies.append(token[0])
                 token = self._objects[token[0]]
             found.append(token)
         return found
 
     def _apply(self, changes: _Changes) -> None:
+        self._kept.clear()  # they refer to dropped objects
         directory, path, sys.argv = changes.place
         with contextlib.suppress(OSError):  # another host may have other directories
             os.chdir(directory)

@@ -4,23 +4,30 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from dsm.base import arguments
 from dsm.errors import UsageError
-from dsm.worker.collectives import parts
-from dsm.worker.collectives.encoding import is_shared
+from dsm.worker.runtime.deferred import DeferredModule
 
-_last_part: tuple[Callable[[], Any], object, slice] = lambda: None, (), slice(0)
+if TYPE_CHECKING:
+    from dsm.worker.collectives import encoding, parts
+else:
+    encoding = DeferredModule("dsm.worker.collectives.encoding")
+    parts = DeferredModule("dsm.worker.collectives.parts")
+
+#: `node.part` takes longer than a barrier.  So this has, by the id of each living array that a loop has
+#: divided, its shape at that time and this rank's slice.
+_parts: dict[int, tuple[tuple[int, ...], slice]] = {}
 
 
 def extent(what: Any) -> Any:
     """Return what the ranks need to divide a loop: a shared array, or else only a length."""
-    if (type(what) is int and what >= 0) or (what is _last_part[0]() and what is not None):
+    if (type(what) is int and what >= 0) or id(what) in _parts:
         return what
-    if type(what) is np.ndarray and what.ndim and is_shared(what):
+    if type(what) is np.ndarray and what.ndim and encoding.is_shared(what):
         return what
     if callable(what):
         raise UsageError("cannot divide a function. Pass the length or the array first, and then the body")
@@ -53,11 +60,13 @@ def _part(node: Any, body: Callable[..., Any], what: Any, *args: Any) -> Any:
 
 
 def _array_part(node: Any, array: Any) -> slice:
-    """`node.part` takes longer than a barrier, so remember its last result."""
-    global _last_part
-    if _last_part[0]() is not array or _last_part[1] != array.shape:
-        _last_part = weakref.ref(array), array.shape, node.part(array)
-    return _last_part[2]
+    shape, rows = _parts.get(id(array), (None, slice(0)))
+    if shape != array.shape:
+        if shape is None:
+            weakref.finalize(array, _parts.pop, id(array), None)
+        rows = node.part(array)
+        _parts[id(array)] = array.shape, rows
+    return rows
 
 
 def _tasks(node: Any, function: Callable[[Any], Any], items: Sequence[Any]) -> dict[int, Any]:
