@@ -60,6 +60,21 @@ def test_an_exception_reaches_the_caller_and_frees_the_other_ranks(run):
     """)
 
 
+def test_the_start_of_a_call_waits_for_no_message_from_other_nodes(run):
+    run("""
+        def continue_rank(pid):
+            if node.rank == 0:
+                os.kill(pid, signal.SIGCONT)
+            return a[0]
+
+        a, pid = node.array("a", 1), node.parallel(os.getpid)[2]
+        node.parallel(continue_rank, pid)
+        for a[0] in range(10):
+            os.kill(pid, signal.SIGSTOP)
+            assert node.parallel(continue_rank, pid) == [a[0]] * 3
+    """)
+
+
 def test_a_misplaced_call_is_refused(run):
     run("""
         from concurrent.futures import ThreadPoolExecutor
@@ -142,6 +157,20 @@ def test_arrays_outlive_a_worker_and_a_new_job_can_start(run, options):
                 node.parallel(function)
         assert a.all()
         assert dsm.start({options}).parallel(int) == [0] * 3 and node.closed
+        """,
+        options,
+    )
+
+
+@pytest.mark.parametrize("options", ["workers=3, nodes=2", "workers=3, nodes=3, replicas=1"])
+def test_a_death_between_two_calls_fails_the_second(run, options):
+    run(
+        """
+        for _ in range(10):
+            pids = node.parallel(os.getpid)
+        os.kill(pids[2], signal.SIGKILL)
+        with pytest.raises(dsm.BrokenBarrierError, match="rank 2 .*remain readable"):
+            node.parallel(os.getpid)
         """,
         options,
     )

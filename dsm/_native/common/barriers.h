@@ -59,15 +59,22 @@ int dsm_local_barrier_arrive(struct dsm_local_barriers *all, uint16_t waiter, ui
 /* The result of a thread whose local round is complete; otherwise -EAGAIN. */
 int64_t dsm_seat_result(struct dsm_local_barriers *all, uint16_t waiter);
 
+/* What a party does with the values of a round (values.h).  One that brings a value also reads them. */
+enum dsm_value_use { DSM_NO_VALUES, DSM_BRINGS_VALUE, DSM_READS_VALUES };
+
 /* The operands with which one thread keeps calling BARRIER_WAIT (slots.c). */
 struct dsm_party {
   uint64_t token;
   uint32_t object, kind, generation;
+  int early;      /* the call of dsm_party_arrive_early, until dsm_party_meet continues it; otherwise negative */
   int unfinished; /* a call that Python has yet to take; otherwise -1 */
-  _Bool has_value;
+  enum dsm_value_use use;
 };
 
-void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind, _Bool has_value);
+void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind, enum dsm_value_use use);
+/* Try to arrive now for the next dsm_party_meet.  The manager learns of that together with the thread's next call, so
+ * it releases memory once for both, and sends their messages in one packet. */
+void dsm_party_arrive_early(struct dsm_party *party);
 /* Arrive and wait briefly.  Returns the arrival index, -EAGAIN if the call has not begun, or -EINPROGRESS. */
 int dsm_party_meet(struct dsm_party *party);
 /* Return and forget the unfinished call. */

@@ -515,6 +515,7 @@ int dsm_worker_waits(struct dsm_control_block *control_block, uint32_t worker, u
     struct dsm_slot *slot = &from->slots[i];
     if (load_acquire(&slot->state) != DSM_SLOT_POSTED || slot->op & DSM_OP_NO_REPLY) continue;
     if (slot->op == DSM_OP_GATHERED) continue;
+    if (slot->op == DSM_OP_BARRIER_WAIT && !load_relaxed(&slot->since)) continue; /* see dsm_party_arrive_early */
     const uint64_t values[8] = {i,       slot->op, slot->object, slot->a,
                                 slot->b, slot->c,  slot->thread, load_relaxed(&slot->since)};
     memcpy(out + 8 * (size_t)found++, values, sizeof values);

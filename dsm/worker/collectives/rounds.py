@@ -25,7 +25,7 @@ from dsm.worker.compat import numpy_allocator
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.calls import PeriodicCheck
 from dsm.worker.runtime.timer import Timed
-from dsm.worker.synchronization.barriers import COLLECTIVE, Barriers
+from dsm.worker.synchronization.barriers import COLLECTIVE, LISTENING, Barriers
 from dsm.worker.synchronization.contributions import (
     Contribution,
     Failure,
@@ -103,18 +103,28 @@ class Rounds:
         barriers.serial = (serial if serial and regular == len(ranks) else self._check(found, ranks)) + 1
         return found
 
-    def swap(self, data: bytes, timeout: float | None = None) -> list[Any]:
+    def swap(self, data: bytes) -> list[Any]:
         """Pass a round that compares no calls, and return the items of the survivors in any order.
 
         `data` is the MessagePack of this rank's item, which must be small.
         """
         if len(self._all_ranks) == 1:
             return [_decode_any(data)]
-        _write_value(data, len(data))
-        barriers = self._barriers
-        barriers.wait(COLLECTIVE, None, timeout)
-        ranks = self.ranks = barriers.last_survivors or self._all_ranks
-        return self._round_buffer.read(len(ranks), _decode_any)
+        self.announce(data, None)
+        return self._round_buffer.read(len(self.ranks), _decode_any)
+
+    def announce(self, data: bytes, timeout: float | None) -> None:
+        """Like `swap`, but read nothing.  The other ranks may `listen` instead."""
+        if len(self._all_ranks) > 1:
+            _write_value(data, len(data))
+            self._barriers.wait(COLLECTIVE, None, timeout)
+            self.ranks = self._barriers.last_survivors or self._all_ranks
+
+    def listen(self) -> list[Any]:
+        """Pass a round in which one other rank calls `announce`.  Return its item, if no rank was absent."""
+        self._barriers.wait(LISTENING, None, None)
+        self.ranks = self._barriers.last_survivors or self._all_ranks
+        return self._round_buffer.read(1, _decode_any) if self.ranks is self._all_ranks else []
 
     def _check(self, found: list[Contribution], ranks: tuple[int, ...]) -> int:
         """Return the serial number of a round, or raise its error."""

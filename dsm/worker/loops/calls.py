@@ -1,11 +1,12 @@
 """The sequence of a parallel call: `Dispatcher` on rank 0, and `serve` on the others.
 
-1. Rank 0 broadcasts the call.  This round orders memory at its start.
+1. Rank 0 announces the call.  This round orders memory at its start.
 2. Every rank runs the function.  One that fails cancels it on the others.
 3. All ranks exchange how it has ended, which orders memory again.  A number or None travels in this round.
 4. Only if a rank has a larger result, output or an error, rank 0 gathers the reports.
 
-The rounds belong to a separate group of all ranks, so the function cannot break them.
+Each of the two rounds belongs to its own group of all ranks, so the function cannot break them.  In step 3,
+the other ranks also arrive for step 1 of the next call, which then waits for no message from them.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import numpy as np
 from dsm.base.types import JOB_BARRIER
 from dsm.errors import BrokenBarrierError, DSMError, UsageError
 from dsm.worker.collectives.operations import Collectives
+from dsm.worker.collectives.rounds import Rounds
 from dsm.worker.loops import reports
 from dsm.worker.loops.cancellation import Cancelled, Watch
 from dsm.worker.loops.captures import Message, Receiver, Sender
@@ -42,7 +44,7 @@ _NOTHING = _encode(None)
 _LARGE_CALL, _END_OF_JOB = 1, 2
 #: In the second round, a rank brings None if that is its result.  Otherwise, it brings its number, the kind
 #: of its outcome, and any number that it has returned.
-_Outcome: TypeAlias = tuple[int, int, float | None]
+_Outcome: TypeAlias = tuple[int, int, Any]
 _NUMBER_TYPES = (float, int, np.float64, np.int64)
 _REPORT, _FAILURE = len(_NUMBER_TYPES), len(_NUMBER_TYPES) + 1
 _ATOMICS = "cancelled", "returned"
@@ -57,10 +59,12 @@ class _Rank:
     def __init__(self, node: Any, tick: Callable[[], None]) -> None:
         groups = node._groups()
         self._node, self._job = node, groups.job
-        group = groups.split(self._job, 0, None, None)
-        assert group is not None
+        start, group = (groups.split(self._job, 0, None, None) for _ in range(2))
+        assert start is not None and group is not None
+        #: The group for the start of each call, and the one for everything else.
+        self._start: Collectives = start
         self._group: Collectives = group
-        self._rounds, self._size = group.rounds, group.size
+        self._size = self._group.size
         cancelled, returned = (node.atomic(f"{JOB_BARRIER}.{it} call", relaxed=True) for it in _ATOMICS)
         self._watch = Watch(cancelled, tick, self._free_waiting_ranks)
         #: The latest call in which a rank has waited long for the others, and in which that was this one.
@@ -86,30 +90,27 @@ class _Rank:
             self._first_in = number
             self._job.barriers.open(None, None).reset()
 
-    def _swap(self, data: bytes, timeout: float | None = None) -> list[Any]:
-        """Pass a round with an encoded item, and return the items that are not None."""
-        items, found = self._rounds.swap(data, timeout), []
-        if len(items) < self._size:
-            lost = sorted(set(range(self._size)) - set(self._rounds.ranks))
-            raise BrokenBarrierError(f"the job has lost {show_ranks(lost)}" if lost else "the node is closed")
-        for item in items:
-            if item is not None:
-                found.append(item)
-        return found
+    def _loss(self, rounds: Rounds) -> BrokenBarrierError:
+        """Return the error for a round that lacks items."""
+        lost = sorted(set(range(self._size)) - set(rounds.ranks))
+        return BrokenBarrierError(f"the job has lost {show_ranks(lost)}" if lost else "the node is closed")
 
     def _end(self, outcome: _Outcome | None, report: Report | None) -> tuple[list[_Outcome], list[Any]]:
-        """Return the outcomes of all ranks and, on rank 0, any reports."""
-        outcomes = self._swap(_NOTHING if outcome is None else _encode(outcome))
+        """Return the outcomes that are not None and, on rank 0, any reports."""
+        items = self._group.rounds.swap(_NOTHING if outcome is None else _encode(outcome))
+        if len(items) < self._size:
+            raise self._loss(self._group.rounds)
         self._watch.end()
-        for _, kind, _ in outcomes:
-            if kind >= _REPORT:
-                return outcomes, self._gather_reports(outcomes, report)
-        return outcomes, []
-
-    def _gather_reports(self, outcomes: list[_Outcome], report: Report | None) -> list[Any]:
+        outcomes, has_reports = [], False
+        for item in items:
+            if item is not None:
+                outcomes.append(item)
+                has_reports |= item[1] >= _REPORT
+        if not has_reports:
+            return outcomes, []
         if any(kind == _FAILURE for _, kind, _ in outcomes):  # no rank is in this function or the next one
             self._job.barriers.repair(resets_job=self._group.rank == 0)
-        return self._group.gather(report and tuple(report), 0, None) or []
+        return outcomes, self._group.gather(report and tuple(report), 0, None) or []
 
 
 class Dispatcher(_Rank):
@@ -165,10 +166,10 @@ class Dispatcher(_Rank):
         try:
             call = self._watch.number, runner, message
             data = None if message[-1] else _encode(call)  # changes need dsm's pickler
-            if data and len(data) < self._rounds.root_room:
-                self._swap(data)
+            if data and len(data) < self._start.rounds.root_room:
+                self._announce(data)
             else:
-                self._swap(_encode(_LARGE_CALL))
+                self._announce(_encode(_LARGE_CALL))
                 self._group.broadcast(call, 0, None)
             try:
                 result = self._execute(runner, given)
@@ -195,6 +196,12 @@ class Dispatcher(_Rank):
         if received or self._interrupts:
             self._read_reports(received, failure, results)
         return results
+
+    def _announce(self, data: bytes, timeout: float | None = None) -> None:
+        rounds = self._start.rounds
+        rounds.announce(data, timeout)
+        if len(rounds.ranks) < self._size:
+            raise self._loss(rounds)
 
     def _read_reports(self, received: list[Any], failure: BaseException | None, results: list[Any]) -> None:
         failures = [] if failure is None else [failure]
@@ -236,7 +243,7 @@ class Dispatcher(_Rank):
             if is_idle and not self.damage:
                 self.damage = "the job has ended"
                 with contextlib.suppress(DSMError):
-                    self._swap(_encode(_END_OF_JOB), _DISMISS_S)
+                    self._announce(_encode(_END_OF_JOB), _DISMISS_S)
         finally:
             self._watch.close()
 
@@ -259,16 +266,23 @@ class _Server(_Rank):
 
     def serve(self) -> None:
         try:
-            while (call := self._swap(_NOTHING)[0]) != _END_OF_JOB:
-                number, runner, message = self._group.broadcast(None, 0, None) if call == _LARGE_CALL else call
+            while (call := self._next_call()) != _END_OF_JOB:
+                number, runner, message = call
                 self._watch.begin(number)
                 outcome, report = self._run(runner, message)
+                self._start.barriers.arrive_early()
                 self._end(outcome, report)
         except DSMError:
             self._watch.cancel()
             raise
         finally:
             self._watch.close()
+
+    def _next_call(self) -> Any:
+        items = self._start.rounds.listen()
+        if not items:
+            raise self._loss(self._start.rounds)
+        return self._group.broadcast(None, 0, None) if items[0] == _LARGE_CALL else items[0]
 
     def _run(self, runner: int, message: Message) -> tuple[_Outcome | None, Report | None]:
         try:

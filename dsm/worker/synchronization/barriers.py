@@ -30,9 +30,13 @@ else:
 
 #: As a barrier's name: the barrier of all ranks, to which this thread brings a value (values.h).
 COLLECTIVE: Any = object()
+#: The same barrier, if this thread brings none and only reads those of other ranks.
+LISTENING: Any = object()
+_NO_VALUES, _BRINGS_VALUE = _native.lib.DSM_NO_VALUES, _native.lib.DSM_BRINGS_VALUE
+_READS_VALUES = _native.lib.DSM_READS_VALUES
 
 # Looked up once, because the lookup takes about as long as the call.
-_party_meet = _native.lib.dsm_party_meet
+_party_meet, _arrive_early = _native.lib.dsm_party_meet, _native.lib.dsm_party_arrive_early
 #: A thread keeps the C state of this many barriers, which is as many as its node can borrow.
 _THREAD_BARRIERS = 256
 
@@ -84,8 +88,8 @@ class Barriers:
         if parties is None:
             parties = _lone_worker(attachment) if size is None else size
         count = arguments.check_count(parties, "parties", 1, MAX_PARTIES)
-        has_value = name is COLLECTIVE
-        if name is None or has_value:
+        use = _value_use(name)
+        if name is None or use != _NO_VALUES:
             # A manually started node may serve jobs of different sizes, so each size gets its own barrier.
             name = JOB_BARRIER if launched else f"{JOB_BARRIER}.{count}"
         opened = self._objects.get("barrier", name, count)
@@ -103,7 +107,7 @@ class Barriers:
                 kind = Parties.RANKS
             elif is_default or _stands_for_rank(attachment):
                 kind = Parties.PRESUMED_RANKS
-        return Barrier(attachment.cluster, opened, kind, self, has_value)
+        return Barrier(attachment.cluster, opened, kind, self, use)
 
     def wait(self, name: str | None, parties: Any, timeout: float | None) -> int:
         """Open a barrier and wait at it.
@@ -137,6 +141,13 @@ class Barriers:
             self.of_thread.barriers[name] = parties, opened, party, calls.pins.held
         return index
 
+    def arrive_early(self) -> None:
+        """Try to let this thread's next call carry the arrival for its next `wait` as `LISTENING`."""
+        if known := self.of_thread.barriers.get(LISTENING):
+            _, _, party, pins = known
+            if not pins:  # `wait` would not continue the call
+                _arrive_early(party)
+
 
 class GroupBarriers(Barriers):
     """This process's part in a group, whose only barrier is `opened`."""
@@ -157,7 +168,7 @@ class GroupBarriers(Barriers):
                 "cannot use the group: its node is closed, or it belongs to another process, such as this "
                 "one's parent. Use a group only in the process that has called split()"
             )
-        return Barrier(self._attachment.cluster, self._opened, Parties.RANKS, self, name is COLLECTIVE)
+        return Barrier(self._attachment.cluster, self._opened, Parties.RANKS, self, _value_use(name))
 
 
 class Barrier(SyncHandle):
@@ -171,17 +182,17 @@ class Barrier(SyncHandle):
         What the calling thread stands for.
     barriers
         Records which ranks took part in the last round.
-    has_value
-        Whether the calling thread brings a value.
+    use
+        What the calling thread does with the values of a round: an `enum dsm_value_use`.
     """
 
     def __init__(
-        self, cluster: str, opened: OpenObject, parties: Parties, barriers: Barriers, has_value: bool
+        self, cluster: str, opened: OpenObject, parties: Parties, barriers: Barriers, use: int
     ) -> None:
         super().__init__(cluster, opened)
         self._parties = parties
         self._barriers = barriers
-        self._has_value = has_value
+        self._use = use
 
     @property
     def info(self) -> SyncObject:
@@ -214,7 +225,7 @@ class Barrier(SyncHandle):
     def new_party(self) -> Any:
         """Return a `struct dsm_party` for the calling thread."""
         party = _native.ffi.new("struct dsm_party *")
-        _native.lib.dsm_party_init(party, self._number, thread_token(), self._parties, self._has_value)
+        _native.lib.dsm_party_init(party, self._number, thread_token(), self._parties, self._use)
         return party
 
     @staticmethod
@@ -237,9 +248,10 @@ class Barrier(SyncHandle):
         what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
         if self.name.startswith(GROUP_PREFIX):
             what = f"waiting for a group of {self._info.value} ranks"
+        flags = WITH_VALUE if self._use == _BRINGS_VALUE else 0
         try:
             result = calls.ask(
-                Op.BARRIER_WAIT, self._number, token, self._parties, WITH_VALUE * self._has_value, what=what,
+                Op.BARRIER_WAIT, self._number, token, self._parties, flags, what=what,
                 timeout=timeout, meaning=self._explain, stop=stop, begun=begun, periodic=periodic,
             )  # fmt: skip
         except BaseException:
@@ -252,9 +264,10 @@ class Barrier(SyncHandle):
             if absences and absences not in survivors:
                 survivors[absences] = self._fetch_survivors(absences, what)
             self._barriers.last_survivors = survivors[absences] if absences else None
-        if not self._has_value and (self._barriers.failures or index & HAS_VALUES):
+        is_plain = self._use == _NO_VALUES
+        if is_plain and (self._barriers.failures or index & HAS_VALUES):
             self._forget_collectives()
-        if index & HAS_VALUES and not self._has_value:
+        if is_plain and index & HAS_VALUES:
             ranks = self._barriers.last_survivors or range(self._info.value)
             raise contributions.mismatch(self.round_buffer().read(len(ranks)), ranks)
         return index & ~HAS_VALUES
@@ -277,6 +290,11 @@ class Barrier(SyncHandle):
         calls.ask(
             Op.BARRIER_RESET, self._number, thread_token(), what=what, brief=True, meaning=self._explain
         )
+
+
+def _value_use(name: object) -> int:
+    use: int = _BRINGS_VALUE if name is COLLECTIVE else _READS_VALUES if name is LISTENING else _NO_VALUES
+    return use
 
 
 def _stands_for_rank(attachment: Attachment) -> bool:

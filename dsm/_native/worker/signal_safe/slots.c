@@ -83,9 +83,14 @@ SIGNAL_SAFE static void fill_slot(uint32_t number, uint32_t op, uint32_t object,
   store_release(&slot->state, DSM_SLOT_POSTED);
 }
 
-SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
+/* The manager collects the slot after the next dsm_ring. */
+SIGNAL_SAFE static void submit(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
   fill_slot(number, op, object, abc, ip);
   atomic_fetch_or(&dsm_worker.control_block->pending[number / 64], UINT64_C(1) << number % 64);
+}
+
+SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
+  submit(number, op, object, abc, ip);
   dsm_ring();
 }
 
@@ -98,19 +103,19 @@ SIGNAL_SAFE static bool find_seat(const struct dsm_slot *slot, uint16_t *waiter)
   return identity && slot->op == DSM_OP_BARRIER_WAIT;
 }
 
-/* Returns false if the call must be posted instead. */
-static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3]) {
+/* Returns 1 if it has submitted a report for the manager, and -ENOENT if the call must be submitted instead. */
+static int take_seat(uint32_t number, uint32_t object, const uint64_t abc[3]) {
   fill_slot(number, DSM_OP_BARRIER_WAIT, object, abc, 0);
   uint16_t waiter;
-  if (!find_seat(&dsm_worker.control_block->slots[number], &waiter)) return false;
+  if (!find_seat(&dsm_worker.control_block->slots[number], &waiter)) return -ENOENT;
   int arrival = dsm_local_barrier_arrive(&dsm_worker.node->local_barriers, waiter, object, abc[0], abc[1], dsm_now(),
                                          abc[2] == DSM_WITH_VALUE);
-  if (arrival <= 0) return arrival == 0;
+  if (arrival <= 0) return arrival;
   /* The report needs its own slot, because the manager may answer the call before it collects the report. */
   uint32_t status = 0;
   int report = dsm_slot_take(&status);
-  if (report >= 0) dsm_slot_post((uint32_t)report, DSM_OP_GATHERED, object, abc, 0);
-  return true;
+  if (report >= 0) submit((uint32_t)report, DSM_OP_GATHERED, object, abc, 0);
+  return 1;
 }
 
 /* The result, if this is a call whose local round is complete; otherwise negative. */
@@ -230,30 +235,35 @@ static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
   return stamp == 0 || stamp == stamp_of(generation);
 }
 
-static int post_call(uint32_t op, uint32_t object, const uint64_t abc[3]) {
+static int post_call(uint32_t op, uint32_t object, const uint64_t abc[3], bool is_early) {
   uint32_t generation = load_ordered(&dsm_worker.generation);
   int slot = take_free_slot();
   if (slot < 0) return slot;
   if (op == DSM_OP_BARRIER_WAIT) add_relaxed(&dsm_worker.control_block->arrivals[object % DSM_LOCAL_BARRIERS], 1);
-  bool is_seated = op == DSM_OP_BARRIER_WAIT && take_seat((uint32_t)slot, object, abc);
-  if (!is_seated) dsm_slot_post((uint32_t)slot, op, object, abc, 0);
+  int seated = op == DSM_OP_BARRIER_WAIT ? take_seat((uint32_t)slot, object, abc) : -ENOENT;
+  if (seated < 0) submit((uint32_t)slot, op, object, abc, 0);
+  if (seated && !is_early) dsm_ring();
   return (int)(stamp_of(generation) << STAMP_SHIFT | (uint32_t)slot);
 }
 
-int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
-  const uint64_t abc[3] = {a, b, c};
+/* An early call does not wake the manager, and the wait log counts it only from dsm_call_wait on. */
+static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], bool is_early) {
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
-  bool is_timed = dsm_is_timing() && dsm_time_call(op, object, abc);
-  if (dsm_is_sampling) dsm_sampler_before_call(op & ~DSM_OP_NO_REPLY, object, c);
+  bool is_timed = !is_early && dsm_is_timing() && dsm_time_call(op, object, abc);
+  if (dsm_is_sampling) dsm_sampler_before_call(op & ~DSM_OP_NO_REPLY, object, abc[2]);
   if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) {
     dsm_self_invalidate();
     dsm_protect_logged();
   }
   if (is_timed) dsm_timer_unmapped();
-  int call = post_call(op, object, abc);
+  int call = post_call(op, object, abc, is_early);
   if (is_timed) dsm_timer_stop();
   return call;
+}
+
+int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
+  return begin_call(op, object, (const uint64_t[]){a, b, c}, false);
 }
 
 int dsm_call_post(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
@@ -290,41 +300,56 @@ void dsm_call_end(uint32_t call) {
 
 #define BRIEF_NS 10000000 /* dsm/worker/synchronization/objects.py */
 
-/* Begin a call and wait briefly.  Returns the call, and sets `result` only if it has succeeded. */
-static int call_briefly(uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t *result) {
+/* Sets `result` only if the call succeeds soon. */
+static void wait_briefly(int call, uint64_t *result) {
   uint32_t status;
   uint64_t answer;
-  int call = dsm_call_begin(op, object, abc[0], abc[1], abc[2]);
-  if (call >= 0 && dsm_call_wait((uint32_t)call, BRIEF_NS, &status, &answer) == 1 && !status) *result = answer;
-  return call;
+  if (dsm_call_wait((uint32_t)call, BRIEF_NS, &status, &answer) == 1 && !status) *result = answer;
 }
 
 uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64_t c) {
   /* Python limits the number of waiting threads. */
   if (!dsm_worker_runs() || load_relaxed(&dsm_worker.control_block->used[1])) return 0;
   uint64_t result = UINT64_C(1) << 63; /* becomes 0 below, so a call without a result goes to Python */
-  int call = call_briefly(op, object, (const uint64_t[]){(uint64_t)a, (uint64_t)b, c}, &result);
+  int call = dsm_call_begin(op, object, (uint64_t)a, (uint64_t)b, c);
   if (call < 0) return 0;
+  wait_briefly(call, &result);
   result += UINT64_C(1) << 63;
   if (result <= UINT32_MAX) return (uint64_t)call;
   dsm_call_end((uint32_t)call);
   return result;
 }
 
-void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind, bool has_value) {
-  *party = (struct dsm_party){token, object, kind, load_ordered(&dsm_worker.generation), -1, has_value};
+void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind, enum dsm_value_use use) {
+  *party = (struct dsm_party){token, object, kind, load_ordered(&dsm_worker.generation), -1, -1, use};
 }
 
-int dsm_party_meet(struct dsm_party *party) {
+/* Returns the call, or a negative number if Python must make it. */
+static int arrive(const struct dsm_party *party, bool is_early) {
   if (!dsm_worker_runs() || party->generation != load_ordered(&dsm_worker.generation)) return -EAGAIN;
   /* Python keeps track of absent ranks, and limits the number of waiting threads. */
   if (load_relaxed(&dsm_worker.node->replicated) || load_relaxed(&dsm_worker.control_block->used[1])) return -EAGAIN;
   if (party->unfinished >= 0) return -EAGAIN; /* this is a signal handler */
-  uint64_t result = UINT64_MAX;
-  const uint64_t abc[3] = {party->token, party->kind, party->has_value ? DSM_WITH_VALUE : 0};
-  int call = call_briefly(DSM_OP_BARRIER_WAIT, party->object, abc, &result);
+  const uint64_t abc[3] = {party->token, party->kind, party->use == DSM_BRINGS_VALUE ? DSM_WITH_VALUE : 0};
+  return begin_call(DSM_OP_BARRIER_WAIT, party->object, abc, is_early);
+}
+
+void dsm_party_arrive_early(struct dsm_party *party) {
+  if (dsm_worker_runs() && load_relaxed(&dsm_worker.node->has_peers)) party->early = arrive(party, true);
+}
+
+int dsm_party_meet(struct dsm_party *party) {
+  int call = party->early;
+  party->early = -1;
+  if (call < 0) {
+    call = arrive(party, false);
+  } else if (dsm_worker_runs()) {
+    dsm_ring(); /* even if the manager has the call, because it then polls for the end of the round */
+  }
   if (call < 0) return -EAGAIN;
-  if (party->has_value) result ^= DSM_HAS_VALUES; /* Python reports unexpected values */
+  uint64_t result = UINT64_MAX;
+  wait_briefly(call, &result);
+  if (party->use != DSM_NO_VALUES) result ^= DSM_HAS_VALUES; /* Python reports unexpected values */
   if (result > INT32_MAX) {
     party->unfinished = call;
     return -EINPROGRESS;
