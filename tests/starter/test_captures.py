@@ -59,7 +59,7 @@ def test_a_repeated_call_tells_equal_values_of_different_types_apart(run):
     """)
 
 
-def test_a_rank_builds_a_function_again_only_for_new_values(run):
+def test_a_loop_that_swaps_two_arrays_reuses_its_functions(run):
     run("""
         def built():
             sys.__dict__.setdefault("seen", []).append(built)

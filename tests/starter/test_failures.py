@@ -60,7 +60,34 @@ def test_an_exception_reaches_the_caller_and_frees_the_other_ranks(run):
     """)
 
 
-def test_the_start_of_a_call_waits_for_no_message_from_other_nodes(run):
+@pytest.mark.parametrize("late_rank", [0, 2])
+def test_a_slow_reset_after_an_uneven_call_does_not_break_the_next_one(run, late_rank):
+    run(f"""
+        def delay_resets():
+            from dsm.worker.synchronization.barriers import Barrier
+
+            def reset_slowly(barrier, reset=Barrier.reset):
+                open("resetting", "w").close()
+                time.sleep(0.5)
+                reset(barrier)
+
+            Barrier.reset = reset_slowly
+
+        def uneven():
+            if node.rank == {late_rank}:
+                wait_until(lambda: os.path.exists("resetting"))
+
+        def meet():
+            time.sleep(node.rank == 1)
+            return node.allreduce(1)
+
+        node.parallel(delay_resets), node.parallel(meet)  # sending a new function would wait for all ranks
+        node.parallel(uneven)
+        assert node.parallel(meet) == [3] * 3
+    """)
+
+
+def test_a_call_starts_while_another_rank_is_stopped(run):
     run("""
         def continue_rank(pid):
             if node.rank == 0:

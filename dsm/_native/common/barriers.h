@@ -72,8 +72,8 @@ struct dsm_party {
 };
 
 void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind, enum dsm_value_use use);
-/* Try to arrive now for the next dsm_party_meet.  The manager learns of that together with the thread's next call, so
- * it releases memory once for both, and sends their messages in one packet. */
+/* Arrive now for the next dsm_party_meet, if that can save a message; call this at most once before it.  The manager
+ * wakes up only at the thread's next call, so both can share a release of memory and a packet. */
 void dsm_party_arrive_early(struct dsm_party *party);
 /* Arrive and wait briefly.  Returns the arrival index, -EAGAIN if the call has not begun, or -EINPROGRESS. */
 int dsm_party_meet(struct dsm_party *party);

@@ -189,7 +189,8 @@ struct dsm_slot {
   uint32_t is_withheld;       /* the manager has stored the answer, but the thread must keep waiting */
   _Atomic uint64_t since;     /* when the thread began to wait, for `dsm status`; 0: not yet */
   _Atomic uint64_t mapped_at; /* when the latest fault in this slot ended */
-  uint32_t unused[10];
+  _Atomic uint32_t is_early;  /* the thread is not waiting for this call yet (dsm_party_arrive_early) */
+  uint32_t unused[9];
 };
 _Static_assert(sizeof(struct dsm_slot) == 128, "no two slots share a cache line");
 

@@ -305,14 +305,15 @@ static bool polling_pays(struct dsm_control_block *control_block) {
 /* True if this worker has no commands to run, and its first slots all have threads that have recently begun to wait.
  * Its other threads may still compute. */
 static bool is_waiting(const struct dsm_worker_control_block *worker, uint64_t now) {
-  uint64_t used = load_relaxed(&worker->used[0]);
-  if (!used || load_relaxed(&worker->commands_posted) != load_relaxed(&worker->commands_done)) return false;
-  for (; used; used &= used - 1) {
+  if (load_relaxed(&worker->commands_posted) != load_relaxed(&worker->commands_done)) return false;
+  bool has_waiter = false;
+  for (uint64_t used = load_relaxed(&worker->used[0]); used; used &= used - 1) {
     const struct dsm_slot *slot = &worker->slots[__builtin_ctzll(used)];
     uint64_t since = load_relaxed(&slot->since);
     if (load_relaxed(&slot->state) != DSM_SLOT_POSTED || (since && since + WAITING_SPIN_NS < now)) return false;
+    has_waiter |= !load_relaxed(&slot->is_early);
   }
-  return true;
+  return has_waiter;
 }
 
 /* While all workers wait for other nodes, the manager may keep the processor.  A message then needs no wake-up. */
@@ -514,8 +515,7 @@ int dsm_worker_waits(struct dsm_control_block *control_block, uint32_t worker, u
   for (uint32_t i = 0; i < DSM_SLOTS && found < max_slots; i++) {
     struct dsm_slot *slot = &from->slots[i];
     if (load_acquire(&slot->state) != DSM_SLOT_POSTED || slot->op & DSM_OP_NO_REPLY) continue;
-    if (slot->op == DSM_OP_GATHERED) continue;
-    if (slot->op == DSM_OP_BARRIER_WAIT && !load_relaxed(&slot->since)) continue; /* see dsm_party_arrive_early */
+    if (slot->op == DSM_OP_GATHERED || load_relaxed(&slot->is_early)) continue;
     const uint64_t values[8] = {i,       slot->op, slot->object, slot->a,
                                 slot->b, slot->c,  slot->thread, load_relaxed(&slot->since)};
     memcpy(out + 8 * (size_t)found++, values, sizeof values);

@@ -39,10 +39,9 @@ _set_handler: Callable[[int, Any], Any] = sys.modules["_signal"].signal
 _get_handler: Callable[[int], Any] = sys.modules["_signal"].getsignal
 
 _encode = msgspec.msgpack.Encoder().encode
-_NOTHING = _encode(None)
 #: In the first round, rank 0 brings the call's number, its runner and its `Message`, or else one of these.
 _LARGE_CALL, _END_OF_JOB = 1, 2
-#: In the second round, a rank brings None if that is its result.  Otherwise, it brings its number, the kind
+#: In the second round, a rank brings None if that is its result.  Otherwise, it brings its rank, the kind
 #: of its outcome, and any number that it has returned.
 _Outcome: TypeAlias = tuple[int, int, Any]
 _NUMBER_TYPES = (float, int, np.float64, np.int64)
@@ -56,7 +55,7 @@ _START_AGAIN = "Arrays on living nodes remain readable. Save them, and call dsm.
 class _Rank:
     """What both sides have.  All ranks of the job must create one."""
 
-    def __init__(self, node: Any, tick: Callable[[], None]) -> None:
+    def __init__(self, node: Any, tick: Callable[[], None], free: Callable[[], None] | None) -> None:
         groups = node._groups()
         self._node, self._job = node, groups.job
         start, group = (groups.split(self._job, 0, None, None) for _ in range(2))
@@ -66,9 +65,7 @@ class _Rank:
         self._group: Collectives = group
         self._size = self._group.size
         cancelled, returned = (node.atomic(f"{JOB_BARRIER}.{it} call", relaxed=True) for it in _ATOMICS)
-        self._watch = Watch(cancelled, tick, self._free_waiting_ranks)
-        #: The latest call in which a rank has waited long for the others, and in which that was this one.
-        self._returned, self._first_in = returned, 0
+        self._watch = Watch(cancelled, returned, tick, free)
 
     def _execute(self, runner: int, given: Sequence[Any]) -> Any:
         """Run the function.  An interrupt can arrive between acquiring a lock and entering its block."""
@@ -83,13 +80,6 @@ class _Rank:
                 self._node._release_locks(kept)
             raise
 
-    def _free_waiting_ranks(self) -> None:
-        """This rank has returned, so any rank that is at the job's barrier would wait forever."""
-        number = self._watch.number
-        if self._first_in == number or self._returned.exchange(number) != number:
-            self._first_in = number
-            self._job.barriers.open(None, None).reset()
-
     def _loss(self, rounds: Rounds) -> BrokenBarrierError:
         """Return the error for a round that lacks items."""
         lost = sorted(set(range(self._size)) - set(rounds.ranks))
@@ -97,7 +87,7 @@ class _Rank:
 
     def _end(self, outcome: _Outcome | None, report: Report | None) -> tuple[list[_Outcome], list[Any]]:
         """Return the outcomes that are not None and, on rank 0, any reports."""
-        items = self._group.rounds.swap(_NOTHING if outcome is None else _encode(outcome))
+        items = self._group.rounds.swap(_encode(outcome))
         if len(items) < self._size:
             raise self._loss(self._group.rounds)
         self._watch.end()
@@ -117,7 +107,7 @@ class Dispatcher(_Rank):
     """Rank 0.  `after_close` runs once its node has been closed."""
 
     def __init__(self, node: Any) -> None:
-        super().__init__(node, self._cancel_after_death)
+        super().__init__(node, self._cancel_after_death, self._free_waiting_ranks)
         self.after_close = contextlib.ExitStack()
         self._sender = Sender()
         self._thread = os.getpid(), threading.get_ident()
@@ -153,7 +143,7 @@ class Dispatcher(_Rank):
             self._interrupts = 0
             if is_default:
                 _set_handler(signal.SIGINT, self._on_interrupt)
-            return self._run(runner, message, given)
+            return self._results(*self._run(runner, message, given))
         except BaseException:
             self._sender.clear()
             raise
@@ -161,7 +151,9 @@ class Dispatcher(_Rank):
             if is_default:
                 _set_handler(signal.SIGINT, signal.default_int_handler)
 
-    def _run(self, runner: int, message: Message, given: Sequence[Any]) -> list[Any]:
+    def _run(
+        self, runner: int, message: Message, given: Sequence[Any]
+    ) -> tuple[Any, BaseException | None, list[_Outcome], list[Any]]:
         result = failure = None
         try:
             call = self._watch.number, runner, message
@@ -188,11 +180,16 @@ class Dispatcher(_Rank):
             if self._node.lost:
                 raise
             raise BrokenBarrierError(f"the parallel call failed: {self.damage}. {_START_AGAIN}") from error
+        return result, failure, outcomes, received
+
+    def _results(
+        self, own: Any, failure: BaseException | None, outcomes: list[_Outcome], received: list[Any]
+    ) -> list[Any]:
         results: list[Any] = [None] * self._size
         for rank, kind, number in outcomes:
             if kind < _REPORT:
                 results[rank] = _NUMBER_TYPES[kind](number)
-        results[0] = result
+        results[0] = own
         if received or self._interrupts:
             self._read_reports(received, failure, results)
         return results
@@ -216,7 +213,7 @@ class Dispatcher(_Rank):
             raise failure if type(failure) is KeyboardInterrupt else KeyboardInterrupt
         if failures:
             first = min(failures, key=_is_consequence)
-            if isinstance(first, BrokenBarrierError) and self._returned.load() == self._watch.number:
+            if isinstance(first, BrokenBarrierError) and self._watch.freed_number == self._watch.number:
                 raise UsageError(
                     "the ranks disagree: one has returned from the function, and another one has waited for "
                     "it at a barrier or collective operation. All ranks must make these calls, even with an "
@@ -228,6 +225,10 @@ class Dispatcher(_Rank):
         """A rank that is in the function would not notice."""
         if self._group.process.attachment.dead_ranks():
             self._watch.cancel()
+
+    def _free_waiting_ranks(self) -> None:
+        """A rank has returned, so any rank that is at the job's barrier would wait forever."""
+        self._job.barriers.open(None, None).reset()
 
     def _on_interrupt(self, _: int, frame: FrameType | None) -> None:
         """Keep the rounds intact, unless the user insists."""
@@ -260,7 +261,7 @@ def _reason(error: DSMError) -> str:
 
 class _Server(_Rank):
     def __init__(self, node: Any, output: HeldOutput) -> None:
-        super().__init__(node, output.release)
+        super().__init__(node, output.release, None)
         self._output = output
         self._receiver = Receiver()
 

@@ -2,6 +2,9 @@
 
 That rank stores the call's number in an atomic.  During a long call, a thread of every rank reads it, and
 interrupts the main thread with a signal.  This ends any wait, whether in dsm or elsewhere.
+
+A rank that has returned from the function stores the number in a second atomic.  It will not reach the job's
+barrier any more, so rank 0 frees any rank that waits there.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ from dsm.worker.synchronization import Atomic
 _SIGNAL = signal.SIGRTMAX - 2
 #: A call counts as long after one or two of these intervals.
 _INTERVAL_S = 0.1
-_TICKS_PER_IDLE_TICK = 10
+#: Freeing the ranks recalls the barrier's tree, so rank 0 does that less often.
+_TICKS_PER_FREE = 10
 #: A function that is still running after so many seconds has probably swallowed its interrupt.
 _CLEANUP_S = 3.0
 _IDLE, _RUNNING, _RETURNED = range(3)
@@ -36,16 +40,20 @@ class Watch:
 
     Parameters
     ----------
-    cancelled
-        The atomic.
+    cancelled, returned
+        The atomics.
     tick
         The thread calls this regularly while the function runs.
-    idle_tick
-        The main thread calls this regularly from then on, until `end`.
+    free
+        On rank 0, the thread calls this regularly once any rank has returned.  The next call waits for it.
     """
 
-    def __init__(self, cancelled: Atomic, tick: Callable[[], None], idle_tick: Callable[[], None]) -> None:
-        self._cancelled, self._tick, self._idle_tick = cancelled, tick, idle_tick
+    def __init__(
+        self, cancelled: Atomic, returned: Atomic, tick: Callable[[], None], free: Callable[[], None] | None
+    ) -> None:
+        self._cancelled, self._returned, self._tick, self._free = cancelled, returned, tick, free
+        #: The latest call in which `free` has run, and a lock that is held meanwhile.
+        self.freed_number, self._freeing = 0, threading.Lock()
         self.number = self._cancelled_number = 0
         self._state = _IDLE
         #: The latest exception for the function, and its time.
@@ -58,7 +66,8 @@ class Watch:
 
     def begin(self, number: int) -> None:
         """Take the number of a call, before this rank runs it."""
-        self.number, self._pending = number, None
+        with self._freeing:
+            self.number, self._pending = number, None
 
     def run(self, function: Callable[..., Any], node: Any, arguments: Sequence[Any]) -> Any:
         """Call a function that `interrupt` can end."""
@@ -87,11 +96,10 @@ class Watch:
             self._cancelled.store(self.number)
 
     def _on_signal(self, _: int, frame: FrameType | None) -> None:
-        if self._state == _RETURNED:
-            with contextlib.suppress(DSMError):
-                self._idle_tick()
-        elif self._cancelled_number == self.number and (
-            not self._pending or time.monotonic() > self._pending[1] + _CLEANUP_S
+        if (
+            self._state != _RETURNED
+            and self._cancelled_number == self.number
+            and (not self._pending or time.monotonic() > self._pending[1] + _CLEANUP_S)
         ):
             self.interrupt(Cancelled(), frame)
 
@@ -107,8 +115,10 @@ class Watch:
             self._is_asleep = self._state == _IDLE
             if self._state == _IDLE and self._is_asleep:
                 self._wake.wait()
-            elif self._is_cancelled(number) if self._state == _RUNNING else not ticks % _TICKS_PER_IDLE_TICK:
+            elif self._state == _RUNNING and self._is_cancelled(number):
                 signal.pthread_kill(threading.main_thread().ident or 0, _SIGNAL)
+            else:
+                self._watch_returns(number, may_free=not ticks % _TICKS_PER_FREE)
             self._is_asleep = False
             self._wake.clear()
 
@@ -119,6 +129,16 @@ class Watch:
                 return False
         self._cancelled_number = number
         return True
+
+    def _watch_returns(self, number: int, may_free: bool) -> None:
+        with contextlib.suppress(DSMError):
+            if self._state == _RETURNED:
+                self._returned.store(number)  # in each tick, because a late store may have an older number
+            if self._free and may_free and self._returned.load() == number:
+                with self._freeing:
+                    if self.number == number:
+                        self.freed_number = number
+                        self._free()
 
     def close(self) -> None:
         """Stop the thread."""

@@ -19,7 +19,7 @@ snapshot before each call, to send it again if the program has changed it.  All 
 because a change by the function would be lost.
 
 This code runs between two barriers, when the function has just flushed the processor's caches.  So a
-repeated call uses plain loops, pickles nothing and creates no function.
+repeated call with plain numbers and shared arrays needs only simple loops, and no pickle.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ _float64 = np.float64
 _SHORT = 64
 _FLOAT64, _TUPLE = 0, 1
 _encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder().decode
-#: A rank keeps the functions of this many different calls.  That covers a step with many loops, whose arrays
-#: also take turns.
+#: A rank keeps the functions of this many different calls.  That covers a step with many loops, even if
+#: it swaps its arrays.
 _KEPT_CALLS = 64
 #: The ranks forget an object that so many calls have not used.
 _UNUSED_CALLS = 100
@@ -82,6 +82,9 @@ class _Entry:
     template: Template | None = None
     #: For a shared array, which the program can reshape in place.
     shape: tuple[int, ...] | None = None
+
+    def is_still_constant(self) -> bool:
+        return self.snapshot is None and (self.shape is None or self.shape == self.value.shape)
 
 
 def _check(name: str, value: Any, snapshot: Snapshot) -> None:
@@ -149,6 +152,7 @@ class Sender:
                 self._entries[id(value)].snapshot = Snapshot(value)
 
     def _tokens(self, given: Sequence[Any], names: Template | Sequence[str]) -> list[Any]:
+        """Describe the most common values here, and the rest in `_token`."""
         tokens: list[Any] = []
         for value in given:
             kind = type(value)
@@ -160,9 +164,7 @@ class Sender:
                 if value not in self._functions:
                     self._functions.append(value)
                 token = [~self._functions.index(value)]
-            elif (entry := self._entries.get(id(value))) and not (
-                entry.snapshot or (entry.shape is not None and entry.shape != value.shape)
-            ):
+            elif (entry := self._entries.get(id(value))) and entry.is_still_constant():
                 entry.last_call = self._calls
                 token = entry.token
             else:
@@ -268,7 +270,7 @@ class Receiver:
         #: For the current call: its functions, and the numbers of the copies that it uses.
         self._functions: list[Any] = []
         self._copies: list[int] = []
-        #: The same for recent calls, without their arguments, by the description of their functions.
+        #: By their encoded description: the functions of a recent call, and the copies that they use.
         self._kept: dict[bytes, tuple[list[Any], list[int]]] = {}
 
     def unpack(self, message: Message) -> list[Any]:
@@ -290,7 +292,7 @@ class Receiver:
         self._functions, self._copies = [functions.create(template) for template, _ in listed], []
         for function, (template, tokens) in zip(self._functions, listed, strict=True):
             functions.bind(function, template, self._values(tokens))
-        if not any(template.settings for template, _ in listed):  # another call may assign those
+        if not any(template.settings for template, _ in listed):  # `bind` must assign those in every call
             if len(self._kept) == _KEPT_CALLS:
                 self._kept.clear()
             self._kept[described] = self._functions, self._copies

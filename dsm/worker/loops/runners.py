@@ -18,8 +18,8 @@ else:
     encoding = DeferredModule("dsm.worker.collectives.encoding")
     parts = DeferredModule("dsm.worker.collectives.parts")
 
-#: `node.part` takes longer than a barrier.  So this has, by the id of each living array that a loop has
-#: divided, its shape at that time and this rank's slice.
+#: Caches `node.part`, which takes longer than a barrier.  By the id of a live array: its shape, and this
+#: rank's slice.
 _parts: dict[int, tuple[tuple[int, ...], slice]] = {}
 
 

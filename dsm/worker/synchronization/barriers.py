@@ -7,6 +7,7 @@ import errno
 import functools
 import threading
 from collections.abc import Callable
+from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
 from dsm import _native
@@ -32,13 +33,19 @@ else:
 COLLECTIVE: Any = object()
 #: The same barrier, if this thread brings none and only reads those of other ranks.
 LISTENING: Any = object()
-_NO_VALUES, _BRINGS_VALUE = _native.lib.DSM_NO_VALUES, _native.lib.DSM_BRINGS_VALUE
-_READS_VALUES = _native.lib.DSM_READS_VALUES
 
 # Looked up once, because the lookup takes about as long as the call.
 _party_meet, _arrive_early = _native.lib.dsm_party_meet, _native.lib.dsm_party_arrive_early
 #: A thread keeps the C state of this many barriers, which is as many as its node can borrow.
 _THREAD_BARRIERS = 256
+
+
+class ValueUse(IntEnum):
+    """What a party does with the values of a round."""
+
+    NONE = _native.lib.DSM_NO_VALUES
+    BRINGS = _native.lib.DSM_BRINGS_VALUE
+    READS = _native.lib.DSM_READS_VALUES
 
 
 class _ThreadHandles(threading.local):
@@ -89,7 +96,7 @@ class Barriers:
             parties = _lone_worker(attachment) if size is None else size
         count = arguments.check_count(parties, "parties", 1, MAX_PARTIES)
         use = _value_use(name)
-        if name is None or use != _NO_VALUES:
+        if name is None or use is not ValueUse.NONE:
             # A manually started node may serve jobs of different sizes, so each size gets its own barrier.
             name = JOB_BARRIER if launched else f"{JOB_BARRIER}.{count}"
         opened = self._objects.get("barrier", name, count)
@@ -142,11 +149,9 @@ class Barriers:
         return index
 
     def arrive_early(self) -> None:
-        """Try to let this thread's next call carry the arrival for its next `wait` as `LISTENING`."""
+        """Arrive now for this thread's next `wait` as `LISTENING`, if possible.  Call this once before it."""
         if known := self.of_thread.barriers.get(LISTENING):
-            _, _, party, pins = known
-            if not pins:  # `wait` would not continue the call
-                _arrive_early(party)
+            _arrive_early(known[2])
 
 
 class GroupBarriers(Barriers):
@@ -183,11 +188,11 @@ class Barrier(SyncHandle):
     barriers
         Records which ranks took part in the last round.
     use
-        What the calling thread does with the values of a round: an `enum dsm_value_use`.
+        What the calling thread does with the values of a round.
     """
 
     def __init__(
-        self, cluster: str, opened: OpenObject, parties: Parties, barriers: Barriers, use: int
+        self, cluster: str, opened: OpenObject, parties: Parties, barriers: Barriers, use: ValueUse
     ) -> None:
         super().__init__(cluster, opened)
         self._parties = parties
@@ -248,7 +253,7 @@ class Barrier(SyncHandle):
         what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
         if self.name.startswith(GROUP_PREFIX):
             what = f"waiting for a group of {self._info.value} ranks"
-        flags = WITH_VALUE if self._use == _BRINGS_VALUE else 0
+        flags = WITH_VALUE if self._use is ValueUse.BRINGS else 0
         try:
             result = calls.ask(
                 Op.BARRIER_WAIT, self._number, token, self._parties, flags, what=what,
@@ -264,7 +269,7 @@ class Barrier(SyncHandle):
             if absences and absences not in survivors:
                 survivors[absences] = self._fetch_survivors(absences, what)
             self._barriers.last_survivors = survivors[absences] if absences else None
-        is_plain = self._use == _NO_VALUES
+        is_plain = self._use is ValueUse.NONE
         if is_plain and (self._barriers.failures or index & HAS_VALUES):
             self._forget_collectives()
         if is_plain and index & HAS_VALUES:
@@ -292,9 +297,8 @@ class Barrier(SyncHandle):
         )
 
 
-def _value_use(name: object) -> int:
-    use: int = _BRINGS_VALUE if name is COLLECTIVE else _READS_VALUES if name is LISTENING else _NO_VALUES
-    return use
+def _value_use(name: object) -> ValueUse:
+    return ValueUse.BRINGS if name is COLLECTIVE else ValueUse.READS if name is LISTENING else ValueUse.NONE
 
 
 def _stands_for_rank(attachment: Attachment) -> bool:

@@ -103,19 +103,20 @@ SIGNAL_SAFE static bool find_seat(const struct dsm_slot *slot, uint16_t *waiter)
   return identity && slot->op == DSM_OP_BARRIER_WAIT;
 }
 
-/* Returns 1 if it has submitted a report for the manager, and -ENOENT if the call must be submitted instead. */
-static int take_seat(uint32_t number, uint32_t object, const uint64_t abc[3]) {
+enum seating { NO_SEAT, SEATED, SEATED_AND_REPORTED };
+
+static enum seating take_seat(uint32_t number, uint32_t object, const uint64_t abc[3]) {
   fill_slot(number, DSM_OP_BARRIER_WAIT, object, abc, 0);
   uint16_t waiter;
-  if (!find_seat(&dsm_worker.control_block->slots[number], &waiter)) return -ENOENT;
+  if (!find_seat(&dsm_worker.control_block->slots[number], &waiter)) return NO_SEAT;
   int arrival = dsm_local_barrier_arrive(&dsm_worker.node->local_barriers, waiter, object, abc[0], abc[1], dsm_now(),
                                          abc[2] == DSM_WITH_VALUE);
-  if (arrival <= 0) return arrival;
+  if (arrival <= 0) return arrival ? NO_SEAT : SEATED;
   /* The report needs its own slot, because the manager may answer the call before it collects the report. */
   uint32_t status = 0;
   int report = dsm_slot_take(&status);
   if (report >= 0) submit((uint32_t)report, DSM_OP_GATHERED, object, abc, 0);
-  return 1;
+  return SEATED_AND_REPORTED;
 }
 
 /* The result, if this is a call whose local round is complete; otherwise negative. */
@@ -240,13 +241,14 @@ static int post_call(uint32_t op, uint32_t object, const uint64_t abc[3], bool i
   int slot = take_free_slot();
   if (slot < 0) return slot;
   if (op == DSM_OP_BARRIER_WAIT) add_relaxed(&dsm_worker.control_block->arrivals[object % DSM_LOCAL_BARRIERS], 1);
-  int seated = op == DSM_OP_BARRIER_WAIT ? take_seat((uint32_t)slot, object, abc) : -ENOENT;
-  if (seated < 0) submit((uint32_t)slot, op, object, abc, 0);
-  if (seated && !is_early) dsm_ring();
+  if (is_early) store_relaxed(&dsm_worker.control_block->slots[slot].is_early, true);
+  enum seating seating = op == DSM_OP_BARRIER_WAIT ? take_seat((uint32_t)slot, object, abc) : NO_SEAT;
+  if (seating == NO_SEAT) submit((uint32_t)slot, op, object, abc, 0);
+  if (seating != SEATED && !is_early) dsm_ring();
   return (int)(stamp_of(generation) << STAMP_SHIFT | (uint32_t)slot);
 }
 
-/* An early call does not wake the manager, and the wait log counts it only from dsm_call_wait on. */
+/* An early call does not wake the manager, and enters the wait log only in continue_early_call. */
 static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], bool is_early) {
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
@@ -338,14 +340,20 @@ void dsm_party_arrive_early(struct dsm_party *party) {
   if (dsm_worker_runs() && load_relaxed(&dsm_worker.node->has_peers)) party->early = arrive(party, true);
 }
 
-int dsm_party_meet(struct dsm_party *party) {
+static int continue_early_call(struct dsm_party *party) {
   int call = party->early;
   party->early = -1;
-  if (call < 0) {
-    call = arrive(party, false);
-  } else if (dsm_worker_runs()) {
-    dsm_ring(); /* even if the manager has the call, because it then polls for the end of the round */
-  }
+  uint32_t slot;
+  if (!dsm_worker_runs() || !find_slot((uint32_t)call, load_ordered(&dsm_worker.generation), &slot)) return call;
+  store_relaxed(&dsm_worker.control_block->slots[slot].is_early, false);
+  bool is_timed = dsm_is_timing() && dsm_timer_start(DSM_WAIT_BARRIER, party->object);
+  dsm_ring(); /* the manager usually has the call already, but must poll for the end of the round */
+  if (is_timed) dsm_timer_stop();
+  return call;
+}
+
+int dsm_party_meet(struct dsm_party *party) {
+  int call = party->early < 0 ? arrive(party, false) : continue_early_call(party);
   if (call < 0) return -EAGAIN;
   uint64_t result = UINT64_MAX;
   wait_briefly(call, &result);
