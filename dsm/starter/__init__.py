@@ -20,7 +20,7 @@ from dsm.base.settings import VARIABLES, settings
 from dsm.errors import UsageError
 from dsm.starter import engines, launcher, serving
 from dsm.system.processes.manager_process import is_of_outer_job
-from dsm.worker.attach import attach
+from dsm.worker.attach import attach, end_checkpoints
 from dsm.worker.discovery import launchers, process_tree
 from dsm.worker.loops.calls import Dispatcher
 from dsm.worker.node import Node
@@ -100,6 +100,7 @@ def start(
         launcher.set_variables(variables, undo)
         consistency = settings.consistency if os.environ.get("DSM_CONSISTENCY", "").strip() else "release"
         launcher.set_variables({"DSM_CONSISTENCY": consistency}, undo)
+        undo.callback(end_checkpoints)
         if is_launched:
             if attach().rank:
                 serving.serve(holds_output=False)

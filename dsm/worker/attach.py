@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dsm.base.public import public
@@ -25,6 +24,7 @@ from dsm.worker.runtime.threads import RequestLock
 
 if TYPE_CHECKING:
     from dsm.worker.arrays import reference
+    from dsm.worker.checkpoints.schedule import CheckpointSchedule
 else:
     reference = deferred.DeferredModule("dsm.worker.arrays.reference")
 
@@ -33,8 +33,8 @@ _lock = RequestLock()
 _attaching = False
 _raiser: Raiser | None = None
 _prepared = False
-#: With checkpoints: called when the program assigns `Node.step`.
-_on_step: Callable[[int], None] | None = None
+#: Exists if this process is a rank of a job with checkpoints.  It outlives the node, to explain its end.
+_schedule: CheckpointSchedule | None = None
 
 
 @public
@@ -149,7 +149,7 @@ def _open_node() -> Node:
 
 def _start_checkpoints(node: Node) -> None:
     """If this process is a rank of a job with checkpoints, take part in them."""
-    global _on_step
+    global _schedule
     checkpoints = settings.checkpoints
     if checkpoints and not process_tree.is_multiprocessing_child() and not node._attachment.place.guest:
         from dsm.worker.checkpoints.schedule import CheckpointSchedule  # other jobs start faster without it
@@ -159,10 +159,18 @@ def _start_checkpoints(node: Node) -> None:
         collectives = None if is_alone else node._collectives()
         heaps = node._features.heaps
         schedule = CheckpointSchedule(checkpoints, Team(heaps._context, node._objects, heaps, collectives))
-        node._step, _on_step = schedule.start(), schedule.reach
+        node._step, _schedule = schedule.start(), schedule
         for name in CHECKPOINT_VARIABLES:  # child processes are not ranks
             os.environ.pop(name, None)
-    node._on_step = _on_step
+    node._on_step = _schedule.reach if _schedule else None
+
+
+def end_checkpoints() -> None:
+    """Let this process take part in another job, which may resume from the same directory."""
+    global _schedule
+    if _schedule:
+        _schedule.end()
+    _schedule = None
 
 
 def _reserve_standard_streams() -> None:

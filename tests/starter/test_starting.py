@@ -24,6 +24,22 @@ def test_a_repeated_start_keeps_the_job_unless_its_options_differ(run):
     )
 
 
+def test_a_process_can_resume_the_checkpoint_of_its_earlier_job(run):
+    run(
+        """
+        for first in 0, 3:
+            with dsm.start(workers=2, nodes=2, checkpoint="saved", every=0, resume=True) as node:
+                a = node.array("a", 2)
+                assert node.step == first == a[1]
+                for node.step in range(first, first + 3):
+                    node.parallel_for(a, lambda rows: a[rows].fill(node.step + 1))
+                node.step += 1
+        dsm.start(workers=2).step = 1
+        """,
+        None,
+    )
+
+
 def test_a_bad_option_is_named_and_leaves_nothing_behind(run):
     run(
         """

@@ -75,6 +75,11 @@ class CheckpointSchedule:
             self._remind(delay_s, "a checkpoint is due, but rank 0 has not assigned node.step yet")
         return step
 
+    def end(self) -> None:
+        """Unlock the directory, because the job has ended."""
+        self._cancel_reminder()
+        self._directory.unlock()
+
     def _open(self) -> str | None:
         newest = self._directory.open(self._settings.resume)
         if not self._directory.supports_locks:
