@@ -54,31 +54,33 @@ def test_a_repeated_call_tells_equal_values_of_different_types_apart(run):
         numbers = [1, 1.0, True, np.float64(1), np.int64(1), 1 + 0j, 0.0, -0.0, float("nan"), None]
         large = [2**63 - 1, 2**63, -(2**63), -(2**63) - 1, 10**100]
         others = ["1", "é", "\udc80", b"1", (1, (1.0, 1j)), ()]
-        for variable in 2 * [*numbers, *large, *others] + list(range(100)):
+        for variable in 2 * [*numbers, *large, *others]:
             assert node.parallel(describe, variable) == [ascii((variable, variable))] * 3
     """)
 
 
-def test_a_loop_that_swaps_two_arrays_reuses_its_functions(run):
+def test_a_repeated_call_does_not_see_what_the_last_one_did_to_its_function(run):
     run("""
-        def built():
-            sys.__dict__.setdefault("seen", []).append(built)
-            return len(set(sys.seen)) + int(old[0])
+        def make():
+            def count(step=1):
+                count.calls = getattr(count, "calls", 0) + step
+                count.__defaults__, globals()["total"] = (5,), total + 1
+                return count.calls, total
+            return count
 
-        old, new = node.array("old", 1), node.array("new", 1, fill=10)
-        for _ in range(10):
-            node.parallel(built)
-            old, new = new, old
-        assert node.parallel(built) == [1, 3, 3], "the second call has also sent an array"
+        for total in [0] * 4:
+            assert node.parallel(make()) == [(1, 1)] * 3
     """)
 
 
-def test_a_repeated_call_assigns_the_variables_of_modules_again(run):
+def test_an_array_whose_dtype_has_changed_is_sent_again(run):
     run("""
-        open("config.py", "w").write("size = 1")
-        import config
-        for config.size in 5, 6, 5, 6:
-            assert node.parallel(lambda: config.size) == [config.size] * 3
+        import warnings
+
+        warnings.simplefilter("ignore", DeprecationWarning)
+        a = node.array("a", 4)
+        for a.dtype in "f8", "i8":
+            assert node.parallel(lambda: a.dtype) == [a.dtype] * 3
     """)
 
 

@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import importlib
 import os
 import pickle
@@ -43,18 +44,15 @@ from dsm.worker.loops import functions, values
 from dsm.worker.loops.functions import UNBOUND, Template
 from dsm.worker.loops.values import Parts, Snapshot
 
-#: The tokens of the function and its arguments, the encoded template and tokens of each function, and any
-#: `_Changes`.
-Message: TypeAlias = tuple[list[Any], bytes, Any]
+#: The MessagePack of a call, and any `_Changes`.  The first has the tokens of the function and its arguments,
+#: and the template and tokens of each function.
+Message: TypeAlias = tuple[bytes, Any]
 
 _NUMBERS = frozenset({int, complex, np.int64})
 _float64 = np.float64
 _SHORT = 64
 _FLOAT64, _TUPLE = 0, 1
 _encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder().decode
-#: A rank keeps the functions of this many different calls.  That covers a step with many loops, even if
-#: it swaps its arrays.
-_KEPT_CALLS = 64
 #: The ranks forget an object that so many calls have not used.
 _UNUSED_CALLS = 100
 
@@ -80,11 +78,11 @@ class _Entry:
     snapshot: Snapshot | None = None
     #: For a code object.
     template: Template | None = None
-    #: For a shared array, which the program can reshape in place.
-    shape: tuple[int, ...] | None = None
+    #: The shape and dtype of a shared array, which the program can change in place.
+    layout: tuple[Any, ...] | None = None
 
     def is_still_constant(self) -> bool:
-        return self.snapshot is None and (self.shape is None or self.shape == self.value.shape)
+        return self.layout == (self.value.shape, self.value.dtype) if self.layout else not self.snapshot
 
 
 def _check(name: str, value: Any, snapshot: Snapshot) -> None:
@@ -118,7 +116,7 @@ class Sender:
         if key not in self._changeable:
             self._drop(key)
             try:
-                self._changeable[key] = weakref.ref(value, lambda _: self._changeable.pop(key, None))
+                self._changeable[key] = weakref.ref(value, functools.partial(self._changeable.pop, key))
             except TypeError:
                 self._changeable[key] = value
 
@@ -140,7 +138,7 @@ class Sender:
             template: Any = entry.template
             described.append((entry.token[0], self._tokens(functions.values_of(each, template), template)))
         self._functions, self._module = [], None
-        return roots, _encode(described), self._take_changes()
+        return _encode((roots, described)), self._take_changes()
 
     def check(self) -> None:
         """Raise `UsageError` if the function has changed a private value."""
@@ -211,7 +209,7 @@ class Sender:
             ) from error
         entry = self._define(value, parts, name if snapshot and id(value) not in self._changeable else "")
         entry.snapshot = snapshot
-        entry.shape = value.shape if type(value) is np.ndarray and not snapshot else None
+        entry.layout = (value.shape, value.dtype) if type(value) is np.ndarray and not snapshot else None
         return entry
 
     def _add_template(self, function: Any) -> _Entry:
@@ -269,34 +267,27 @@ class Receiver:
         self._snapshots: dict[int, tuple[str, Any, Snapshot]] = {}
         #: For the current call: its functions, and the numbers of the copies that it uses.
         self._functions: list[Any] = []
-        self._copies: list[int] = []
-        #: By their encoded description: the functions of a recent call, and the copies that they use.
-        self._kept: dict[bytes, tuple[list[Any], list[int]]] = {}
+        self._copies: set[int] = set()
 
     def unpack(self, message: Message) -> list[Any]:
         """Return the function and its arguments."""
-        roots, described, changes = message
+        data, changes = message
         if changes:
             self._apply(_Changes(*changes))
-        self._functions, copies = self._kept.get(described) or self._create_functions(described)
-        self._copies = copies[:]
+        roots, described = _decode(data)
+        objects, created = self._objects, []
+        for number, _ in described:
+            created.append(functions.create(objects[number]))
+        self._functions = created
+        self._copies.clear()
+        for function, (number, tokens) in zip(created, described, strict=True):
+            functions.bind(function, objects[number], self._values(tokens))
         return self._values(roots)
 
     def check(self) -> None:
         """Raise `UsageError` if the function has changed a private value."""
         for number in self._copies:
             _check(*self._snapshots[number])
-
-    def _create_functions(self, described: bytes) -> tuple[list[Any], list[int]]:
-        listed = [(self._objects[number], tokens) for number, tokens in _decode(described)]
-        self._functions, self._copies = [functions.create(template) for template, _ in listed], []
-        for function, (template, tokens) in zip(self._functions, listed, strict=True):
-            functions.bind(function, template, self._values(tokens))
-        if not any(template.settings for template, _ in listed):  # `bind` must assign those in every call
-            if len(self._kept) == _KEPT_CALLS:
-                self._kept.clear()
-            self._kept[described] = self._functions, self._copies
-        return self._functions, self._copies
 
     def _values(self, tokens: Sequence[Any]) -> list[Any]:
         found = []
@@ -313,14 +304,13 @@ class Receiver:
             elif token[0] < 0:
                 token = self._functions[~token[0]]
             else:
-                if token[0] in self._snapshots and token[0] not in self._copies:
-                    self._copies.append(token[0])
+                if token[0] in self._snapshots:
+                    self._copies.add(token[0])
                 token = self._objects[token[0]]
             found.append(token)
         return found
 
     def _apply(self, changes: _Changes) -> None:
-        self._kept.clear()  # they refer to dropped objects
         directory, path, sys.argv = changes.place
         with contextlib.suppress(OSError):  # another host may have other directories
             os.chdir(directory)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -18,9 +19,9 @@ else:
     encoding = DeferredModule("dsm.worker.collectives.encoding")
     parts = DeferredModule("dsm.worker.collectives.parts")
 
-#: Caches `node.part`, which takes longer than a barrier.  By the id of a live array: its shape, and this
-#: rank's slice.
-_parts: dict[int, tuple[tuple[int, ...], slice]] = {}
+#: Caches `node.part`, which takes longer than a barrier.  By the id of a live array: its shape, this rank's
+#: slice, and a reference that removes the entry.  A callback in Python would swallow Ctrl-C.
+_parts: dict[int, tuple[tuple[int, ...], slice, object]] = {}
 
 
 def extent(what: Any) -> Any:
@@ -60,13 +61,10 @@ def _part(node: Any, body: Callable[..., Any], what: Any, *args: Any) -> Any:
 
 
 def _array_part(node: Any, array: Any) -> slice:
-    shape, rows = _parts.get(id(array), (None, slice(0)))
-    if shape != array.shape:
-        if shape is None:
-            weakref.finalize(array, _parts.pop, id(array), None)
-        rows = node.part(array)
-        _parts[id(array)] = array.shape, rows
-    return rows
+    key = id(array)
+    if key not in _parts or _parts[key][0] != array.shape:
+        _parts[key] = array.shape, node.part(array), weakref.ref(array, functools.partial(_parts.pop, key))
+    return _parts[key][1]
 
 
 def _tasks(node: Any, function: Callable[[Any], Any], items: Sequence[Any]) -> dict[int, Any]:
