@@ -121,6 +121,13 @@ def test_a_misplaced_call_is_refused(run):
         ]:
             with pytest.raises(dsm.UsageError, match=message):
                 call()
+        with node.pin(node.array("a", 1)), pytest.raises(dsm.UsageError, match="has pinned pages"):
+            node.parallel(int)
+        nested = ()
+        for _ in range(100_000):
+            nested = (nested,)
+        with pytest.raises(RecursionError):
+            node.parallel(len, nested)
         assert node.parallel(int) == [0] * 3
         node.close()
         with pytest.raises(dsm.ClosedError):
@@ -149,6 +156,31 @@ def test_an_interrupt_ends_only_the_call(run):
             assert caught.type is KeyboardInterrupt
         assert node.parallel(lambda: a.sum()) == [6] * 3
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    """)
+
+
+def test_an_interrupt_at_any_point_of_a_call_reaches_the_caller(run):
+    run("""
+        import itertools
+
+        def profile(frame, event, _):
+            is_point = "/loops/" in frame.f_code.co_filename and event in ("call", "c_return")
+            if is_point and next(seen) == chosen:
+                signal.raise_signal(signal.SIGINT)
+
+        a, body = node.array("a", 3), lambda rows: 1
+        for chosen in itertools.count():
+            assert node.parallel_for(a, body) == [1] * 3
+            seen = itertools.count()
+            try:
+                sys.setprofile(profile)
+                node.parallel_for(a, body)
+            except KeyboardInterrupt:
+                continue
+            finally:
+                sys.setprofile(None)
+            assert next(seen) == chosen > 30, "the call has no further points"
+            break
     """)
 
 
@@ -189,17 +221,21 @@ def test_arrays_outlive_a_worker_and_a_new_job_can_start(run, options):
     )
 
 
-@pytest.mark.parametrize("options", ["workers=3, nodes=2", "workers=3, nodes=3, replicas=1"])
-def test_a_death_between_two_calls_fails_the_second(run, options):
+@pytest.mark.parametrize(("options", "last_to_exit"), [("nodes=2", 1), ("nodes=3, replicas=1", 2)])
+def test_a_death_between_two_calls_fails_the_second_and_names_its_rank(run, options, last_to_exit):
     run(
-        """
+        f"""
+        from helpers.processes import started_processes
+
         for _ in range(10):
             pids = node.parallel(os.getpid)
+        assert pids[{last_to_exit}] in started_processes()
         os.kill(pids[2], signal.SIGKILL)
+        wait_until(lambda: pids[{last_to_exit}] not in started_processes())
         with pytest.raises(dsm.BrokenBarrierError, match="rank 2 .*remain readable"):
             node.parallel(os.getpid)
         """,
-        options,
+        f"workers=3, {options}",
     )
 
 

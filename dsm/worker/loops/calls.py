@@ -32,6 +32,7 @@ from dsm.worker.loops.cancellation import Cancelled, Watch
 from dsm.worker.loops.captures import Message, Receiver, Sender
 from dsm.worker.loops.reports import HeldOutput, Report
 from dsm.worker.loops.runners import RUNNERS
+from dsm.worker.runtime import calls
 from dsm.worker.synchronization.contributions import show_ranks
 
 #: `signal.signal` converts its arguments to enums, which takes as long as a fifth of a barrier.
@@ -44,6 +45,8 @@ _LARGE_CALL, _END_OF_JOB = 1, 2
 #: In the second round, a rank brings None if that is its result.  Otherwise, it brings its rank, the kind
 #: of its outcome, and any number that it has returned.
 _Outcome: TypeAlias = tuple[int, int, Any]
+#: Rank 0's result and exception, the outcomes of all ranks, and any reports.
+_Ending: TypeAlias = tuple[Any, BaseException | None, list[_Outcome], list[Any]]
 _NUMBER_TYPES = (float, int, np.float64, np.int64)
 _REPORT, _FAILURE = len(_NUMBER_TYPES), len(_NUMBER_TYPES) + 1
 _ATOMICS = "cancelled", "returned"
@@ -136,24 +139,26 @@ class Dispatcher(_Rank):
         """Run a function on all ranks, and return its results.  See `Sender.pack` for the arguments."""
         if self.damage:
             raise BrokenBarrierError(f"cannot make a parallel call: {self.damage}. {_START_AGAIN}")
-        is_default = _get_handler(signal.SIGINT) is signal.default_int_handler
+        calls.check_unpinned("cannot make a parallel call")
         try:
-            message = self._sender.pack(given, names)
-            self._watch.begin(self._watch.number + 1)
-            self._interrupts = 0
-            if is_default:
-                _set_handler(signal.SIGINT, self._on_interrupt)
-            return self._results(*self._run(runner, message, given))
+            return self._results(*self._run_uninterrupted(runner, self._sender.pack(given, names), given))
         except BaseException:
             self._sender.clear()
             raise
-        finally:
-            if is_default:
-                _set_handler(signal.SIGINT, signal.default_int_handler)
 
-    def _run(
-        self, runner: int, message: Message, given: Sequence[Any]
-    ) -> tuple[Any, BaseException | None, list[_Outcome], list[Any]]:
+    def _run_uninterrupted(self, runner: int, message: Message, given: Sequence[Any]) -> _Ending:
+        """Count interrupts instead of raising them."""
+        self._watch.begin(self._watch.number + 1)
+        self._interrupts = 0
+        if _get_handler(signal.SIGINT) is not signal.default_int_handler:
+            return self._run(runner, message, given)
+        try:
+            _set_handler(signal.SIGINT, self._on_interrupt)
+            return self._run(runner, message, given)
+        finally:
+            _set_handler(signal.SIGINT, signal.default_int_handler)
+
+    def _run(self, runner: int, message: Message, given: Sequence[Any]) -> _Ending:
         result = failure = None
         try:
             call = self._watch.number, runner, message
@@ -176,7 +181,7 @@ class Dispatcher(_Rank):
             if not isinstance(error, DSMError):
                 self.damage = "an earlier one was abandoned while other ranks were still in it"
                 raise
-            self.damage = _reason(error)
+            self.damage = self._deaths() or _reason(error)
             if self._node.lost:
                 raise
             raise BrokenBarrierError(f"the parallel call failed: {self.damage}. {_START_AGAIN}") from error
@@ -193,6 +198,13 @@ class Dispatcher(_Rank):
         if received or self._interrupts:
             self._read_reports(received, failure, results)
         return results
+
+    def _deaths(self) -> str:
+        """The other ranks exit after a death, and a barrier's error may name one of them."""
+        with contextlib.suppress(DSMError):
+            if dead := self._group.process.attachment.dead_ranks():
+                return f"{show_ranks(sorted(dead))} {'has' if len(dead) == 1 else 'have'} died"
+        return ""
 
     def _announce(self, data: bytes, timeout: float | None = None) -> None:
         rounds = self._start.rounds
