@@ -54,7 +54,7 @@ def test_a_repeated_call_tells_equal_values_of_different_types_apart(run):
         numbers = [1, 1.0, True, np.float64(1), np.int64(1), 1 + 0j, 0.0, -0.0, float("nan"), None]
         large = [2**63 - 1, 2**63, -(2**63), -(2**63) - 1, 10**100]
         others = ["1", "é", "\udc80", b"1", (1, (1.0, 1j)), ()]
-        for variable in 2 * [*numbers, *large, *others]:
+        for variable in 2 * [*numbers, *large, *others] + list(range(100)):
             assert node.parallel(describe, variable) == [ascii((variable, variable))] * 3
     """)
 
@@ -70,6 +70,15 @@ def test_a_repeated_call_does_not_see_what_the_last_one_did_to_its_function(run)
 
         for total in [0] * 4:
             assert node.parallel(make()) == [(1, 1)] * 3
+    """)
+
+
+def test_a_repeated_call_assigns_the_variables_of_modules_again(run):
+    run("""
+        open("config.py", "w").write("size = 1")
+        import config
+        for config.size in 5, 6, 5, 6:
+            assert node.parallel(lambda: config.size) == [config.size] * 3
     """)
 
 

@@ -285,6 +285,7 @@ class _Server(_Rank):
                 outcome, report = self._run(runner, message)
                 self._start.barriers.arrive_early()
                 self._end(outcome, report)
+                self._receiver.build_spare()
         except DSMError:
             self._watch.cancel()
             raise

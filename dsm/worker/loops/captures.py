@@ -44,15 +44,18 @@ from dsm.worker.loops import functions, values
 from dsm.worker.loops.functions import UNBOUND, Template
 from dsm.worker.loops.values import Parts, Snapshot
 
-#: The MessagePack of a call, and any `_Changes`.  The first has the tokens of the function and its arguments,
-#: and the template and tokens of each function.
-Message: TypeAlias = tuple[bytes, Any]
+#: The encoded tokens of the function and its arguments, the encoded template and tokens of each function, and
+#: any `_Changes`.
+Message: TypeAlias = tuple[bytes, bytes, Any]
 
 _NUMBERS = frozenset({int, complex, np.int64})
 _float64 = np.float64
 _SHORT = 64
 _FLOAT64, _TUPLE = 0, 1
 _encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder().decode
+#: A rank keeps spare functions for this many different calls.  That covers a step with many loops, even if it
+#: swaps its arrays.
+_SPARE_CALLS = 64
 #: The ranks forget an object that so many calls have not used.
 _UNUSED_CALLS = 100
 
@@ -78,11 +81,14 @@ class _Entry:
     snapshot: Snapshot | None = None
     #: For a code object.
     template: Template | None = None
-    #: The shape and dtype of a shared array, which the program can change in place.
-    layout: tuple[Any, ...] | None = None
+    #: For a shared array, which the program can change in place.
+    shape: tuple[int, ...] | None = None
+    dtype: object = None
 
     def is_still_constant(self) -> bool:
-        return self.layout == (self.value.shape, self.value.dtype) if self.layout else not self.snapshot
+        if self.dtype is None:
+            return self.snapshot is None
+        return self.value.dtype is self.dtype and self.shape == self.value.shape
 
 
 def _check(name: str, value: Any, snapshot: Snapshot) -> None:
@@ -138,7 +144,7 @@ class Sender:
             template: Any = entry.template
             described.append((entry.token[0], self._tokens(functions.values_of(each, template), template)))
         self._functions, self._module = [], None
-        return _encode((roots, described)), self._take_changes()
+        return _encode(roots), _encode(described), self._take_changes()
 
     def check(self) -> None:
         """Raise `UsageError` if the function has changed a private value."""
@@ -209,7 +215,8 @@ class Sender:
             ) from error
         entry = self._define(value, parts, name if snapshot and id(value) not in self._changeable else "")
         entry.snapshot = snapshot
-        entry.layout = (value.shape, value.dtype) if type(value) is np.ndarray and not snapshot else None
+        if type(value) is np.ndarray and not snapshot:
+            entry.shape, entry.dtype = value.shape, value.dtype
         return entry
 
     def _add_template(self, function: Any) -> _Entry:
@@ -268,26 +275,46 @@ class Receiver:
         #: For the current call: its functions, and the numbers of the copies that it uses.
         self._functions: list[Any] = []
         self._copies: set[int] = set()
+        #: The encoded description of these functions, if they can be built in advance.
+        self._described: bytes | None = None
+        #: By such a description: functions that no call has used yet, and the numbers of their copies.
+        self._spares: dict[bytes, tuple[list[Any], set[int]]] = {}
 
     def unpack(self, message: Message) -> list[Any]:
         """Return the function and its arguments."""
-        data, changes = message
+        roots, described, changes = message
+        self._described = None
         if changes:
             self._apply(_Changes(*changes))
-        roots, described = _decode(data)
-        objects, created = self._objects, []
-        for number, _ in described:
-            created.append(functions.create(objects[number]))
-        self._functions = created
-        self._copies.clear()
-        for function, (number, tokens) in zip(created, described, strict=True):
-            functions.bind(function, objects[number], self._values(tokens))
-        return self._values(roots)
+        if spare := self._spares.pop(described, None):
+            (self._functions, self._copies), self._described = spare, described
+        else:
+            self._build(described)
+        return self._values(_decode(roots))
+
+    def build_spare(self) -> None:
+        """Prepare for a repeat of the last call, while rank 0 is busy.  A call may change its functions."""
+        if described := self._described:
+            if len(self._spares) == _SPARE_CALLS:
+                self._spares.clear()
+            self._build(described)
+            self._spares[described] = self._functions, self._copies
 
     def check(self) -> None:
         """Raise `UsageError` if the function has changed a private value."""
         for number in self._copies:
             _check(*self._snapshots[number])
+
+    def _build(self, described: bytes) -> None:
+        listed, self._functions, self._copies = _decode(described), [], set()
+        for number, _ in listed:
+            self._functions.append(functions.create(self._objects[number]))
+        has_settings = False
+        for position, (number, tokens) in enumerate(listed):
+            template = self._objects[number]
+            functions.bind(self._functions[position], template, self._values(tokens))
+            has_settings |= bool(template.settings)
+        self._described = None if has_settings else described  # `bind` must assign those just before the call
 
     def _values(self, tokens: Sequence[Any]) -> list[Any]:
         found = []
@@ -311,6 +338,7 @@ class Receiver:
         return found
 
     def _apply(self, changes: _Changes) -> None:
+        self._spares.clear()  # they may refer to dropped objects
         directory, path, sys.argv = changes.place
         with contextlib.suppress(OSError):  # another host may have other directories
             os.chdir(directory)
