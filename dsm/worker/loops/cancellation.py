@@ -52,8 +52,10 @@ class Watch:
         self, cancelled: Atomic, returned: Atomic, tick: Callable[[], None], free: Callable[[], None] | None
     ) -> None:
         self._cancelled, self._returned, self._tick, self._free = cancelled, returned, tick, free
-        #: The latest call in which `free` has run, and a lock that is held meanwhile.
-        self.freed_number, self._freeing = 0, threading.Lock()
+        #: The latest call in which `free` has run.
+        self.freed_number = 0
+        #: Held while it runs.  Each run has its own lock, so an interrupted `begin` need not release it.
+        self._freeing: threading.Lock | None = None
         self.number = self._cancelled_number = 0
         self._state = _IDLE
         #: The latest exception for the function, and its time.
@@ -66,8 +68,9 @@ class Watch:
 
     def begin(self, number: int) -> None:
         """Take the number of a call, before this rank runs it."""
-        with self._freeing:
-            self.number, self._pending = number, None
+        self.number, self._pending = number, None
+        if freeing := self._freeing:
+            freeing.acquire()
 
     def run(self, function: Callable[..., Any], node: Any, arguments: Sequence[Any]) -> Any:
         """Call a function that `interrupt` can end."""
@@ -135,10 +138,18 @@ class Watch:
             if self._state == _RETURNED:
                 self._returned.store(number)  # in each tick, because a late store may have an older number
             if self._free and may_free and self._returned.load() == number:
-                with self._freeing:
-                    if self.number == number:
-                        self.freed_number = number
-                        self._free()
+                self._free_in_call(number, self._free)
+
+    def _free_in_call(self, number: int, free: Callable[[], None]) -> None:
+        """Either `begin` sees the lock, or this method sees the next call's number."""
+        with (lock := threading.Lock()):
+            try:
+                self._freeing = lock
+                if self.number == number:
+                    self.freed_number = number
+                    free()
+            finally:
+                self._freeing = None
 
     def close(self) -> None:
         """Stop the thread."""
