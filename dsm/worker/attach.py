@@ -33,7 +33,7 @@ _lock = RequestLock()
 _attaching = False
 _raiser: Raiser | None = None
 _prepared = False
-#: Exists if this process is a rank of a job with checkpoints.  It outlives the node, to explain its end.
+#: Set in a rank of a job with checkpoints.  It outlives the node, so a later `Node.step` gets a clear error.
 _schedule: CheckpointSchedule | None = None
 
 

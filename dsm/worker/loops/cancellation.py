@@ -54,7 +54,7 @@ class Watch:
         self._cancelled, self._returned, self._tick, self._free = cancelled, returned, tick, free
         #: The latest call in which `free` has run.
         self.freed_number = 0
-        #: Held while it runs.  Each run has its own lock, so an interrupted `begin` need not release it.
+        #: Held while `free` runs.  Each run has a new lock, so `begin` never has to release one.
         self._freeing: threading.Lock | None = None
         self.number = self._cancelled_number = 0
         self._state = _IDLE

@@ -44,8 +44,8 @@ from dsm.worker.loops import functions, values
 from dsm.worker.loops.functions import UNBOUND, Template
 from dsm.worker.loops.values import Parts, Snapshot
 
-#: The encoded tokens of the function and its arguments, the encoded template and tokens of each function, and
-#: any `_Changes`.
+#: Three parts: the tokens of the function and its arguments; the template and tokens of each function; and
+#: any `_Changes`.  The first two are encoded.
 Message: TypeAlias = tuple[bytes, bytes, Any]
 
 _NUMBERS = frozenset({int, complex, np.int64})
@@ -293,7 +293,7 @@ class Receiver:
         return self._values(_decode(roots))
 
     def build_spare(self) -> None:
-        """Prepare for a repeat of the last call, while rank 0 is busy.  A call may change its functions."""
+        """Prepare for a repeat of the last call, while rank 0 is busy.  Used functions may have changed."""
         if described := self._described:
             if len(self._spares) == _SPARE_CALLS:
                 self._spares.clear()

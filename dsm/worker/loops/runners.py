@@ -20,7 +20,7 @@ else:
     parts = DeferredModule("dsm.worker.collectives.parts")
 
 #: Caches `node.part`, which takes longer than a barrier.  By the id of a live array: its shape, this rank's
-#: slice, and a reference that removes the entry.  A callback in Python would swallow Ctrl-C.
+#: slice, and a weak reference that removes the entry.  `weakref.finalize` could swallow Ctrl-C.
 _parts: dict[int, tuple[tuple[int, ...], slice, object]] = {}
 
 
