@@ -16,7 +16,7 @@ import msgspec
 
 from dsm.base.limits import OS_PAGE_BYTES
 from dsm.base.settings import settings
-from dsm.base.types import HeapOptions, RegionOptions
+from dsm.base.types import JOB_BARRIER, HeapOptions, RegionOptions
 from dsm.errors import UsageError
 from dsm.protocol.wire.memory import heaps
 from dsm.system.files.checkpoint_directory import data_path
@@ -111,7 +111,8 @@ class _Resumption:
     def _create(self) -> list[int]:
         self._open_heaps()
         for name, value in self._manifest.atomics.items():
-            Atomic(self._context.attachment.cluster, self._team.objects.get("atomic", name)).store(value)
+            if not name.startswith(JOB_BARRIER):  # those refer to the old job's calls by their numbers
+                Atomic(self._context.attachment.cluster, self._team.objects.get("atomic", name)).store(value)
         regions, live = self._manifest.regions, self._context.attachment.nodes()
         numbers = [0] * len(regions)
         # The used addresses grow outwards from the first region.  Regions that can be anywhere go last.
