@@ -388,8 +388,12 @@ void dsm_raise_after_call(void *code, long offset); /* the callback of sys.monit
 void dsm_check_in_main_thread(void);
 /* Call this before the worker starts. */
 void dsm_error_hook(const struct dsm_error_objects *objects);
-/* Let Ctrl-C cancel a wait for memory (interrupt.c).  Call this only while SIGINT raises KeyboardInterrupt. */
+/* Let Ctrl-C cancel a stuck fault (interrupt.c).  Call this only while SIGINT raises KeyboardInterrupt. */
 void dsm_watch_interrupts(void);
+/* Restore that after setting a Python handler that also lets Ctrl-C raise KeyboardInterrupt. */
+void dsm_wrap_interrupts(void);
+/* Return whether the wrapper has received SIGINT since the last call. */
+int dsm_take_interrupt(void);
 /* Call the function that a capsule owns with the exception in flight or None, and keep that exception.  If the function
  * returns a class, make it pending (capsule.c). */
 void dsm_capsule_freed(void *capsule);

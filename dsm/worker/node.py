@@ -40,8 +40,8 @@ from dsm.worker.runtime.timer import Timed
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
 from dsm.worker.synchronization.barriers import Barrier, Barriers
 from dsm.worker.synchronization.locks import HeldLocks
-from dsm.worker.synchronization.objects import acquire_memory, release_memory
-from dsm.worker.synchronization.owners import thread_token
+from dsm.worker.synchronization.objects import acquire_memory, release_memory, return_units
+from dsm.worker.synchronization.owners import has_finished, thread_token
 from dsm.worker.synchronization.table import ObjectTable
 
 _T = TypeVar("_T")
@@ -945,13 +945,22 @@ class Node(StoreCalls, ParallelCalls, Group):
         timeout = arguments.check_timeout(timeout)
         return Lock(self.cluster, self._objects.get("lock", name), self._held, timeout)
 
-    def _release_locks(self, kept: Container[tuple[int, int]]) -> None:
-        """Release this thread's locks, except those whose keys in `HeldLocks.holds` are `kept`."""
+    def _release_acquired(self, kept: Container[tuple[int, int]]) -> list[str]:
+        """Release `units_taken` and the caller's locks, and return their descriptions.
+
+        `kept` has the keys in `HeldLocks.holds` of the locks that stay held.
+        """
+        released = return_units()
         for number, token in list(self._held.holds):
-            opened = self._objects.by_number(number)
-            if opened and token == thread_token() and (number, token) not in kept:
+            if (number, token) in kept or not (token == thread_token() or has_finished(token)):
+                continue
+            if opened := self._objects.by_number(number):
                 kind = RWLock if opened.info.kind == "rwlock" else Lock
-                kind(self.cluster, opened, self._held, None)._release(token)
+                lock = kind(self.cluster, opened, self._held, None)
+                released.append(lock._what)
+                with suppress(DSMError):  # its home may have died
+                    lock._release(token)
+        return released
 
     def barrier(
         self,

@@ -60,31 +60,205 @@ def test_an_exception_reaches_the_caller_and_frees_the_other_ranks(run):
     """)
 
 
-@pytest.mark.parametrize("late_rank", [0, 2])
-def test_a_slow_reset_after_an_uneven_call_does_not_break_the_next_one(run, late_rank):
-    run(f"""
-        def delay_resets():
-            from dsm.worker.synchronization.barriers import Barrier
+def test_an_error_in_cleanup_code_does_not_hide_the_first_one(run):
+    run("""
+        def body():
+            try:
+                node.barrier(), 1 / (node.rank - 2), time.sleep(1000)
+            finally:
+                node.rank == 2 or node.lock("never acquired").release()
 
-            def reset_slowly(barrier, reset=Barrier.reset):
-                open("resetting", "w").close()
-                time.sleep(0.5)
-                reset(barrier)
-
-            Barrier.reset = reset_slowly
-
-        def uneven():
-            if node.rank == {late_rank}:
-                wait_until(lambda: os.path.exists("resetting"))
-
-        def meet():
-            time.sleep(node.rank == 1)
-            return node.allreduce(1)
-
-        node.parallel(delay_resets), node.parallel(meet)  # sending a new function would wait for all ranks
-        node.parallel(uneven)
-        assert node.parallel(meet) == [3] * 3
+        with pytest.raises(ZeroDivisionError):
+            node.parallel(body)
     """)
+
+
+KEPT_GROUP = """
+        import functools
+
+        def kept_group():
+            if not hasattr(functools, "row"):
+                functools.row = node.split(node.rank // 2)
+            return functools.row
+
+        def use_everything():
+            node.barrier("named"), node.barrier(f"pair {node.rank // 2}", 2), kept_group().barrier()
+            row = kept_group()
+            return row.allreduce(np.ones(10**5))[0] + row.allreduce(sum(row.tasks(5)))
+
+        waits = [
+            lambda: kept_group().allreduce(1), lambda: kept_group().barrier(),
+            lambda: list(kept_group().tasks(3)), lambda: node.barrier("named"),
+            lambda: node.barrier(f"pair {node.rank // 2}", 2),
+        ]
+        assert node.parallel(use_everything) == [12] * 4
+"""
+
+
+@pytest.mark.parametrize(("wait", "rank"), [(0, 3), (1, 0), (2, 2), (3, 1), (4, 3)])
+def test_a_wait_for_a_rank_that_has_returned_is_an_error(run, wait, rank):
+    source = f"""
+        with pytest.raises(dsm.UsageError, match="one has returned.*{rank} did not"):
+            node.parallel(lambda wait: node.rank == {rank} or wait(), waits[{wait}])
+        assert node.parallel(use_everything) == [12] * 4
+    """
+    run(KEPT_GROUP + source, "workers=4, nodes=2")
+
+
+def test_groups_and_named_barriers_work_after_a_failed_call(run):
+    source = """
+        for number, wait in enumerate(waits):
+            with pytest.raises(ZeroDivisionError):
+                node.parallel(lambda: (1 / (node.rank - number % 4), wait()))
+            assert node.parallel(use_everything) == [12] * 4
+    """
+    run(KEPT_GROUP + source, "workers=4, nodes=2")
+
+
+def test_a_long_wait_for_a_rank_that_still_runs_is_no_error(run):
+    source = """
+        def meet_late():
+            if node.rank == 0:
+                for _ in range(3):
+                    threading.Timer(1.5, node.barrier, ["with threads", 4]).start()
+                node.barrier("with threads", 4)
+            time.sleep(1.5 * (node.rank == 3))
+            return node.rank > 1 and kept_group().allreduce(1)
+
+        assert node.parallel(meet_late) == [False, False, 2, 2]
+    """
+    run(KEPT_GROUP + source, "workers=4, nodes=2")
+
+
+def test_a_function_must_release_what_it_has_acquired(run):
+    run("""
+        lock, rwlock, slots = node.lock("a"), node.rwlock("b"), node.semaphore("c", 1, bounded=True)
+        for acquire in lock.acquire, rwlock.acquire_write, slots.acquire:
+            with pytest.raises(dsm.UsageError, match=f"without releasing .* '{acquire.__self__.name}'"):
+                node.parallel(acquire)
+            assert acquire(timeout=10)
+        with pytest.raises(ZeroDivisionError):
+            node.parallel(lambda: 1 / 0)
+        node.parallel(int)
+        lock.release(), rwlock.release(), slots.release()  # those of the serial part have stayed
+    """)
+
+
+def test_an_interrupt_at_any_point_leaves_semaphores_and_locks_free(run):
+    run(
+        """
+        import itertools
+
+        plain, bounded = node.semaphore("plain", 1), node.semaphore("bounded", 1, bounded=True)
+        rwlock, condition = node.rwlock("rwlock"), node.condition("condition")
+
+        def use():
+            with plain, bounded, rwlock.read(), condition:
+                condition.notify()
+            plain.acquire()
+            try:
+                bounded.acquire(), bounded.release()
+            finally:
+                plain.release()
+
+        def interrupt_at(chosen):
+            def profile(frame, event, _):
+                if event in ("call", "c_return") and next(seen) == chosen:
+                    signal.raise_signal(signal.SIGINT)
+
+            seen = itertools.count()
+            try:
+                sys.setprofile(profile)
+                use()
+            finally:
+                sys.setprofile(None)
+
+        for chosen in itertools.count():
+            try:
+                node.parallel(interrupt_at, chosen)
+                break
+            except KeyboardInterrupt:
+                pass
+            for each in plain, bounded:
+                assert each.acquire(timeout=5) and not each.acquire(timeout=0), (chosen, each)
+                each.release()
+            with rwlock.write(timeout=5), condition:
+                pass
+        assert chosen > 50
+        """,
+        "workers=1",
+    )
+
+
+def test_a_failed_call_keeps_the_signals_of_a_semaphore(run):
+    run("""
+        work = node.semaphore("work", 0)
+
+        def body():
+            work.acquire(2) if node.rank else work.release(5)
+            node.barrier()
+            1 / node.rank, work.acquire(2)
+
+        with pytest.raises(ZeroDivisionError):
+            node.parallel(body)
+        assert work.acquire(timeout=5) and not work.acquire(timeout=0)
+    """)
+
+
+@pytest.mark.parametrize("options", ["workers=3", "workers=3, nodes=3", "workers=3, nodes=3, replicas=1"])
+def test_no_rank_runs_once_a_death_is_reported(run, options):
+    run(
+        """
+        has_left = node.array("has left", 1)
+
+        def body():
+            try:
+                node.barrier()
+                node.rank == 1 and os._exit(1)
+                time.sleep(1000 * node.rank)
+            finally:
+                if node.rank == 2:
+                    time.sleep(0.3)
+                    has_left[0] = 1
+
+        with pytest.raises(dsm.BrokenBarrierError, match="rank 1"):
+            node.parallel(body)
+        assert has_left[0]
+        """,
+        options,
+    )
+
+
+@pytest.mark.parametrize("consistency", ["release", "sequential"])
+@pytest.mark.parametrize("action", ["a.sum()", "node.parallel(lambda: node.rank or stop() or a.sum())"])
+def test_an_interrupt_ends_the_wait_for_a_page_of_a_stopped_node(run, action, consistency):
+    run(
+        f"""
+        import subprocess
+        from helpers.processes import started_processes
+
+        a = node.array("a", 2**16, consistency="{consistency}")
+        node.parallel_for(a, lambda rows: a[rows].fill(1))
+        commands = {{pid: open(f"/proc/{{pid}}/cmdline").read() for pid in started_processes()}}
+        [manager] = [pid for pid in commands if "--join-later" in commands[pid]]
+        press = f"kill -INT {{os.getpid()}}"  # from another process, because a fault can hold the GIL
+        script = f"read _; sleep 1.2; {{press}}; sleep 0.4; {{press}}"
+        user = subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE)
+        pipe = user.stdin.fileno()
+
+        def stop():
+            os.kill(manager, signal.SIGSTOP), os.write(pipe, b"\\n")
+
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                {"stop(), " * action.startswith("a.")}{action}
+            user.kill()
+        finally:
+            os.kill(manager, signal.SIGCONT)
+        assert a.sum() == 2**16
+        """,
+        "workers=2, nodes=2",
+    )
 
 
 def test_a_call_starts_while_another_rank_is_stopped(run):
@@ -156,6 +330,18 @@ def test_an_interrupt_ends_only_the_call(run):
             assert caught.type is KeyboardInterrupt
         assert node.parallel(lambda: a.sum()) == [6] * 3
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    """)
+
+
+def test_an_interrupt_that_does_not_wake_the_main_thread_ends_the_call(run):
+    run("""
+        def sleep():
+            if node.rank == 0:
+                threading.Timer(0.05, signal.raise_signal, [signal.SIGINT]).start()
+            time.sleep(1000)
+
+        with pytest.raises(KeyboardInterrupt):
+            node.parallel(sleep)
     """)
 
 

@@ -57,11 +57,11 @@ def install_sync(
     role.on_forget.subscribe(sync.forget)
 
     def cancel(op: int, number: int, slot: int, b: int, c: int, waiter: int, worker: int) -> None:
-        """Cancel another call of the same worker; with `b`, only if it is waiting for memory."""
+        """Cancel another call of the same worker, or its page fault."""
         target = worker << SLOT_BITS | slot
         if residency.withdraw(lambda other: other == target):
             wake(target, Status.CANCELLED)
-        elif not b and not sync.cancel(target, number):
+        elif not sync.cancel(target, number):
             pages.cancel(target)
         wake(waiter, Status.OK)
 

@@ -30,8 +30,7 @@ ATOMIC_STORE                  atomic                  a = new; c = 1: relaxed   
 ATOMIC_ADD, ATOMIC_EXCHANGE   atomic                  a = addend, new; c = 1: relaxed  the old value
 ATOMIC_COMPARE_EXCHANGE       atomic                  a = expected, b = new;           the old value
                                                       c = 1: relaxed
-CANCEL                        object of the call      a = slot (ticket) of the call;   0
-                                                      b = 1: only a wait for memory
+CANCEL                        object of the call      a = slot (ticket) of the call    0
 ============================  ======================  ===============================  ==================
 
 After a lock is released as inconsistent, its next owner gets OWNER_DIED again.  A job-wide barrier stays

@@ -7,6 +7,7 @@ import functools
 import numbers
 import os
 import weakref
+from collections.abc import Container
 from typing import Any
 
 import numpy as np
@@ -85,7 +86,8 @@ class Groups:
 
     def _join(self, name: str, rank: int, job_ranks: tuple[int, ...]) -> Collectives:
         opened = self._objects.request(control.OpenSync("barrier", name, len(job_ranks)))
-        barriers = GroupBarriers(self._objects, self._process.attachment, opened)
+        barriers = GroupBarriers(self._objects, self._process.attachment, opened, job_ranks)
+        barriers.returned_ranks = self.job.barriers.returned_ranks
         group = Collectives(self._process, barriers, rank, job_ranks)
         self._split[weakref.ref(group)] = group.rounds, barriers, [] if rank else group.atomics
         barriers.open(None, None).join(rank, job_ranks[rank])
@@ -100,6 +102,12 @@ class Groups:
                 with contextlib.suppress(DSMError):  # its home may have died
                     atomic.destroy()
         self._objects.report_closed()
+
+    def repair(self, spared: Container[Collectives]) -> None:
+        """Call `Barriers.repair` for the job and its groups.  All ranks must do so."""
+        for group in [self.job, *(reference() for reference in self._split)]:
+            if group and group not in spared:
+                group.barriers.repair(is_first_rank=group.rank == 0)
 
     def close(self) -> None:
         """Close all groups.  A thread that is still using channels closes them itself when its call fails."""

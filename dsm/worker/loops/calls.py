@@ -7,6 +7,9 @@
 
 Each of the two rounds belongs to its own group of all ranks, so the function cannot break them.  In step 3,
 the other ranks also arrive for step 1 of the next call, which then waits for no message from them.
+
+A death breaks both groups.  The other ranks therefore hold a unit of a bounded semaphore while they serve, so
+that rank 0 can still wait until each has left the function or died.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from typing import Any, TypeAlias
 import msgspec
 import numpy as np
 
+from dsm._native import lib
 from dsm.base.types import JOB_BARRIER
 from dsm.errors import BrokenBarrierError, DSMError, UsageError
 from dsm.worker.collectives.operations import Collectives
@@ -33,11 +37,14 @@ from dsm.worker.loops.captures import Message, Receiver, Sender
 from dsm.worker.loops.reports import HeldOutput, Report
 from dsm.worker.loops.runners import RUNNERS
 from dsm.worker.runtime import calls
+from dsm.worker.synchronization import Atomic, objects
 from dsm.worker.synchronization.contributions import show_ranks
 
 #: `signal.signal` converts its arguments to enums, which takes as long as a fifth of a barrier.
 _set_handler: Callable[[int, Any], Any] = sys.modules["_signal"].signal
 _get_handler: Callable[[int], Any] = sys.modules["_signal"].getsignal
+#: Setting a handler removes the shim's wrapper, without which Ctrl-C cannot end a page fault.
+_wrap_handler = lib.dsm_wrap_interrupts
 
 _encode = msgspec.msgpack.Encoder().encode
 #: In the first round, rank 0 brings the call's number, its runner and its `Message`, or else one of these.
@@ -49,7 +56,6 @@ _Outcome: TypeAlias = tuple[int, int, Any]
 _Ending: TypeAlias = tuple[Any, BaseException | None, list[_Outcome], list[Any]]
 _NUMBER_TYPES = (float, int, np.float64, np.int64)
 _REPORT, _FAILURE = len(_NUMBER_TYPES), len(_NUMBER_TYPES) + 1
-_ATOMICS = "cancelled", "returned"
 #: Seconds for which the end of the job waits for the other ranks.
 _DISMISS_S = 5.0
 _START_AGAIN = "Arrays on living nodes remain readable. Save them, and call dsm.start() again"
@@ -58,30 +64,47 @@ _START_AGAIN = "Arrays on living nodes remain readable. Save them, and call dsm.
 class _Rank:
     """What both sides have.  All ranks of the job must create one."""
 
-    def __init__(self, node: Any, tick: Callable[[], None], free: Callable[[], None] | None) -> None:
+    def __init__(self, node: Any, tick: Callable[[], None]) -> None:
         groups = node._groups()
         self._node, self._job = node, groups.job
+        self._serving = node.semaphore(f"{JOB_BARRIER}.serving", self._job.size, bounded=True)
+        if self._job.rank:
+            self._serving.acquire()
         start, group = (groups.split(self._job, 0, None, None) for _ in range(2))
         assert start is not None and group is not None
         #: The group for the start of each call, and the one for everything else.
         self._start: Collectives = start
         self._group: Collectives = group
         self._size = self._group.size
-        cancelled, returned = (node.atomic(f"{JOB_BARRIER}.{it} call", relaxed=True) for it in _ATOMICS)
-        self._watch = Watch(cancelled, returned, tick, free)
+        self._watch = Watch(self._atomic, self._job.rank, tick)
+        self._job.barriers.returned_ranks = self._watch.returned_ranks  # the two groups above do without
+
+    def _atomic(self, name: str) -> Atomic:
+        opened = self._node._objects.get("atomic", f"{JOB_BARRIER}.{name} call")
+        return Atomic(self._node.cluster, opened, relaxed=True)
 
     def _execute(self, runner: int, given: Sequence[Any]) -> Any:
-        """Run the function.  An interrupt can arrive between acquiring a lock and entering its block."""
-        held = self._node._held.holds
+        """Run the function, and release what it leaves acquired."""
+        held, units = self._node._held.holds, objects.units_taken
         kept = set(held) if held else ()
+        if units:
+            units.clear()
         try:
-            return self._watch.run(RUNNERS[runner], self._node, given)
-        except BaseException:
+            result = self._watch.run(RUNNERS[runner], self._node, given)
+            if (held or units) and (left := self._node._release_acquired(kept)):
+                raise UsageError(
+                    f"the function has returned without releasing {' and '.join(left)}, so other ranks could "
+                    "wait forever. Acquire it in a with statement"
+                )
+        except BaseException as error:
             self._watch.end()
+            is_cancelled = self._watch.is_cancelled
             self._watch.cancel()
-            with contextlib.suppress(DSMError):
-                self._node._release_locks(kept)
+            self._node._release_acquired(kept)
+            if is_cancelled:  # an error in cleanup code must not hide that of the first rank
+                raise Cancelled from error
             raise
+        return result
 
     def _loss(self, rounds: Rounds) -> BrokenBarrierError:
         """Return the error for a round that lacks items."""
@@ -102,7 +125,7 @@ class _Rank:
         if not has_reports:
             return outcomes, []
         if any(kind == _FAILURE for _, kind, _ in outcomes):  # no rank is in this function or the next one
-            self._job.barriers.repair(resets_job=self._group.rank == 0)
+            self._node._groups().repair(spared=(self._start, self._group))
         return outcomes, self._group.gather(report and tuple(report), 0, None) or []
 
 
@@ -110,7 +133,7 @@ class Dispatcher(_Rank):
     """Rank 0.  `after_close` runs once its node has been closed."""
 
     def __init__(self, node: Any) -> None:
-        super().__init__(node, self._cancel_after_death, self._free_waiting_ranks)
+        super().__init__(node, self._cancel_after_death)
         self.after_close = contextlib.ExitStack()
         self._sender = Sender()
         self._thread = os.getpid(), threading.get_ident()
@@ -154,9 +177,11 @@ class Dispatcher(_Rank):
             return self._run(runner, message, given)
         try:
             _set_handler(signal.SIGINT, self._on_interrupt)
+            _wrap_handler()
             return self._run(runner, message, given)
         finally:
             _set_handler(signal.SIGINT, signal.default_int_handler)
+            _wrap_handler()
 
     def _run(self, runner: int, message: Message, given: Sequence[Any]) -> _Ending:
         result = failure = None
@@ -173,6 +198,8 @@ class Dispatcher(_Rank):
                 self._sender.check()
             except BaseException as error:
                 failure = error
+                if type(error) is KeyboardInterrupt:  # one that ends a page fault bypasses the handler
+                    self._interrupts = self._interrupts or 1
                 self._watch.cancel()
             outcomes, received = self._end(None if failure is None else (0, _FAILURE, None), None)
         except BaseException as error:
@@ -182,6 +209,9 @@ class Dispatcher(_Rank):
                 self.damage = "an earlier one was abandoned while other ranks were still in it"
                 raise
             self.damage = self._deaths() or _reason(error)
+            if isinstance(error, BrokenBarrierError):  # the other ranks get it too
+                with contextlib.suppress(DSMError):
+                    self._serving.acquire(self._size)
             if self._node.lost:
                 raise
             raise BrokenBarrierError(f"the parallel call failed: {self.damage}. {_START_AGAIN}") from error
@@ -224,23 +254,12 @@ class Dispatcher(_Rank):
         if self._interrupts:
             raise failure if type(failure) is KeyboardInterrupt else KeyboardInterrupt
         if failures:
-            first = min(failures, key=_is_consequence)
-            if isinstance(first, BrokenBarrierError) and self._watch.freed_number == self._watch.number:
-                raise UsageError(
-                    "the ranks disagree: one has returned from the function, and another one has waited for "
-                    "it at a barrier or collective operation. All ranks must make these calls, even with an "
-                    "empty slice"
-                ) from first
-            raise first
+            raise min(failures, key=_is_consequence)
 
     def _cancel_after_death(self) -> None:
         """A rank that is in the function would not notice."""
         if self._group.process.attachment.dead_ranks():
             self._watch.cancel()
-
-    def _free_waiting_ranks(self) -> None:
-        """A rank has returned, so any rank that is at the job's barrier would wait forever."""
-        self._job.barriers.open(None, None).reset()
 
     def _on_interrupt(self, _: int, frame: FrameType | None) -> None:
         """Keep the rounds intact, unless the user insists."""
@@ -273,7 +292,7 @@ def _reason(error: DSMError) -> str:
 
 class _Server(_Rank):
     def __init__(self, node: Any, output: HeldOutput) -> None:
-        super().__init__(node, output.release, None)
+        super().__init__(node, output.release)
         self._output = output
         self._receiver = Receiver()
 
@@ -288,6 +307,7 @@ class _Server(_Rank):
                 self._receiver.build_spare()
         except DSMError:
             self._watch.cancel()
+            self._serving.release()
             raise
         finally:
             self._watch.close()

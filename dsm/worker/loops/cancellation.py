@@ -3,8 +3,8 @@
 That rank stores the call's number in an atomic.  During a long call, a thread of every rank reads it, and
 interrupts the main thread with a signal.  This ends any wait, whether in dsm or elsewhere.
 
-A rank that has returned from the function stores the number in a second atomic.  It will not reach the job's
-barrier any more, so rank 0 frees any rank that waits there.
+A rank that has returned from the function of a long call stores the number in two more atomics: a common one
+and its own.  A rank that waits at a barrier reads them, to learn whether its wait can still end.
 """
 
 from __future__ import annotations
@@ -14,18 +14,17 @@ import signal
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FrameType
 from typing import Any
 
+from dsm._native import lib
 from dsm.errors import DSMError
-from dsm.worker.synchronization import Atomic
+from dsm.worker.synchronization import Atomic, objects
 
 _SIGNAL = signal.SIGRTMAX - 2
 #: A call counts as long after one or two of these intervals.
 _INTERVAL_S = 0.1
-#: Freeing the ranks recalls the barrier's tree, so rank 0 does that less often.
-_TICKS_PER_FREE = 10
 #: A function that is still running after so many seconds has probably swallowed its interrupt.
 _CLEANUP_S = 3.0
 _IDLE, _RUNNING, _RETURNED = range(3)
@@ -40,22 +39,17 @@ class Watch:
 
     Parameters
     ----------
-    cancelled, returned
-        The atomics.
+    atomic
+        Returns the job's atomic of a name.
+    rank
+        This rank.
     tick
-        The thread calls this regularly while the function runs.
-    free
-        On rank 0, the thread calls this regularly once any rank has returned.  The next call waits for it.
+        The thread calls this regularly during a long call.
     """
 
-    def __init__(
-        self, cancelled: Atomic, returned: Atomic, tick: Callable[[], None], free: Callable[[], None] | None
-    ) -> None:
-        self._cancelled, self._returned, self._tick, self._free = cancelled, returned, tick, free
-        #: The latest call in which `free` has run.
-        self.freed_number = 0
-        #: Held while `free` runs.  Each run has a new lock, so `begin` never has to release one.
-        self._freeing: threading.Lock | None = None
+    def __init__(self, atomic: Callable[[str], Atomic], rank: int, tick: Callable[[], None]) -> None:
+        self._atomic, self._rank, self._tick = atomic, rank, tick
+        self._cancelled, self._returned = atomic("cancelled"), atomic("returned")
         self.number = self._cancelled_number = 0
         self._state = _IDLE
         #: The latest exception for the function, and its time.
@@ -69,8 +63,6 @@ class Watch:
     def begin(self, number: int) -> None:
         """Take the number of a call, before this rank runs it."""
         self.number, self._pending = number, None
-        if freeing := self._freeing:
-            freeing.acquire()
 
     def run(self, function: Callable[..., Any], node: Any, arguments: Sequence[Any]) -> Any:
         """Call a function that `interrupt` can end."""
@@ -87,11 +79,23 @@ class Watch:
         """Record that all ranks have left the function, or that this one has failed."""
         self._state = _IDLE
 
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether another rank's failure has interrupted this one."""
+        return self._pending is not None and type(self._pending[0]) is Cancelled
+
     def interrupt(self, error: BaseException, frame: FrameType | None) -> None:
         """From a signal handler: end this rank's function, or keep it from starting."""
         self._pending = error, time.monotonic()
-        if any(each.f_code is Watch.run.__code__ for each, _ in traceback.walk_stack(frame)):
+        stack = [each for each, _ in traceback.walk_stack(frame)]
+        if any(each.f_code is Watch.run.__code__ for each in stack) and not objects.postpone(error, stack):
             raise error
+
+    def returned_ranks(self, ranks: Iterable[int]) -> Iterator[int]:
+        """Yield those of `ranks` that are known to have returned from the function that this rank runs."""
+        number = self.number
+        if self._state == _RUNNING and self._returned.load() == number:
+            yield from (rank for rank in ranks if self._atomic(f"rank {rank} returned").load() == number)
 
     def cancel(self) -> None:
         """End the current call on the other ranks."""
@@ -107,25 +111,23 @@ class Watch:
             self.interrupt(Cancelled(), frame)
 
     def _watch(self) -> None:
-        ticks = 0
         while not self._is_closed:
             number = self.number
             self._wake.wait(_INTERVAL_S)
             if number != self.number or self._is_closed:
-                ticks = 0
                 continue
-            ticks += 1
             self._is_asleep = self._state == _IDLE
             if self._state == _IDLE and self._is_asleep:
                 self._wake.wait()
-            elif self._state == _RUNNING and self._is_cancelled(number):
+            elif self._state == _RUNNING and (self._read_cancellation(number) or lib.dsm_take_interrupt()):
+                # Python overlooks a SIGINT that arrives just before a blocking system call, until that ends.
                 signal.pthread_kill(threading.main_thread().ident or 0, _SIGNAL)
-            else:
-                self._watch_returns(number, may_free=not ticks % _TICKS_PER_FREE)
+            elif self._state == _RETURNED:
+                self._publish_return(number)
             self._is_asleep = False
             self._wake.clear()
 
-    def _is_cancelled(self, number: int) -> bool:
+    def _read_cancellation(self, number: int) -> bool:
         with contextlib.suppress(DSMError):
             self._tick()
             if self._cancelled.load() != number:
@@ -133,23 +135,11 @@ class Watch:
         self._cancelled_number = number
         return True
 
-    def _watch_returns(self, number: int, may_free: bool) -> None:
+    def _publish_return(self, number: int) -> None:
         with contextlib.suppress(DSMError):
-            if self._state == _RETURNED:
-                self._returned.store(number)  # in each tick, because a late store may have an older number
-            if self._free and may_free and self._returned.load() == number:
-                self._free_in_call(number, self._free)
-
-    def _free_in_call(self, number: int, free: Callable[[], None]) -> None:
-        """Either `begin` sees the lock, or this method sees the next call's number."""
-        with (lock := threading.Lock()):
-            try:
-                self._freeing = lock
-                if self.number == number:
-                    self.freed_number = number
-                    free()
-            finally:
-                self._freeing = None
+            self._tick()
+            self._atomic(f"rank {self._rank} returned").store(number)
+            self._returned.store(number)  # in each tick, because a late store may have an older number
 
     def close(self) -> None:
         """Stop the thread."""

@@ -36,6 +36,7 @@ T = TypeVar("T")
 #: A waiting thread returns to Python at least this often, because the kernel may have delivered a signal to
 #: another thread.
 _SLICE_NS = 100_000_000
+_SLICES_PER_SECOND = 10**9 // _SLICE_NS
 #: How long to wait before trying again when all slots are in use.
 _RETRY_S = 0.001
 #: How long to wait for the effect of a CANCEL before sending another one.
@@ -91,6 +92,7 @@ def ask(
     brief: bool = False, granted: Callable[[int], None] | None = None,
     undo: Callable[[int], Request | None] | None = None, meaning: Meaning | None = None,
     stop: Cancellation | None = None, begun: list[int] | None = None, periodic: PeriodicCheck | None = None,
+    overdue: Callable[[], None] | None = None,
 ) -> int:  # fmt: skip
     """Send a call to the manager and wait for the answer.
 
@@ -120,6 +122,8 @@ def ask(
         leaves the slot in the list, the caller must `abandon` the call.
     periodic
         Decides when the wait ends, instead of `timeout` and `stop`.
+    overdue
+        Called in the waiting thread after about each second without an answer.
 
     Returns
     -------
@@ -138,7 +142,7 @@ def ask(
     if not brief:
         threads.check_may_wait()
     deadline = None if timeout is None else time.monotonic_ns() + int(timeout * 1e9)
-    call = _Call((op, number, a, b, c), what, brief)
+    call = _Call((op, number, a, b, c), what, brief, overdue)
     try:
         if not brief:
             _long.add(call)
@@ -228,10 +232,13 @@ def failure(status: int, what: str) -> DSMError:
 class _Call:
     """One call to the manager, and the slot that it uses."""
 
-    def __init__(self, request: Request, what: str, brief: bool) -> None:
+    def __init__(
+        self, request: Request, what: str, brief: bool, overdue: Callable[[], None] | None = None
+    ) -> None:
         self.request = request
         self.what = what
         self.brief = brief
+        self._overdue, self._slices = overdue, 0
         #: Contains the slot while this call owns one; otherwise empty.
         self.slots: list[int] = []
         #: The status and the result; None until the manager has answered.
@@ -264,6 +271,10 @@ class _Call:
         while self.answer is None:
             left = _SLICE_NS if deadline is None else min(_SLICE_NS, deadline - time.monotonic_ns())
             self.answer = _native.call_wait(self.slots[0], max(0, left))
+            if self.answer is None and self._overdue:
+                self._slices += 1
+                if not self._slices % _SLICES_PER_SECOND:
+                    self._overdue()
             if self.answer is None and deadline is not None and time.monotonic_ns() >= deadline:
                 return False
             if self.answer is None and deadline is None and self.request[0] in WAITING:
@@ -278,6 +289,7 @@ class _Call:
 
     def withdraw(self) -> None:
         """Cancel the call, or just wait for it if it is a brief call; `answer` then holds the outcome."""
+        self._overdue = None
         with self._withdrawal:
             if not self.slots or self.slots[0] < 0:
                 return

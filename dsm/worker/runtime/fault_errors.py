@@ -302,8 +302,8 @@ class Raiser:
         region = region_labels.label(error.region)
         if status == Status.CANCELLED:
             return KeyboardInterrupt(
-                f"page {error.page} of {region} was waiting for memory. The output of the interrupted "
-                "operation may contain invalid values"
+                f"page {error.page} of {region} was waiting for memory or for another node. The output "
+                "of the interrupted operation may contain invalid values"
             )
         exception = error_for(status, f"page {error.page} of {region} (at {error.address:#x}): {reason}")
         if isinstance(exception, PeerError):

@@ -5,15 +5,17 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import itertools
+import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
 from dsm import _native
 from dsm.base import arguments
 from dsm.base.types import GROUP_PREFIX, JOB_BARRIER, MAX_PARTIES, SyncObject
-from dsm.errors import ClosedError, DSMError, UsageError
+from dsm.errors import BrokenBarrierError, ClosedError, DSMError, UsageError
 from dsm.protocol.wire.calls import ABSENCES_SHIFT, HAS_VALUES, WITH_VALUE, Op, Parties
 from dsm.worker.discovery.process_tree import multiprocessing_parent
 from dsm.worker.runtime import calls
@@ -66,23 +68,32 @@ class Barriers:
         self.last_survivors: tuple[int, ...] | None = None
         #: See the fields of these names in `Contribution`.
         self.serial = self.failures = 0
-        #: The names and parties of the barriers at which a wait has failed, for `repair`.
+        #: The names and parties of the named barriers at which a wait has failed, for `repair`.
         self.failed: set[tuple[str, int]] = set()
+        #: In a job from `dsm.start`: `Watch.returned_ranks`.
+        self.returned_ranks: Callable[[Iterable[int]], Iterator[int]] | None = None
+
+    @property
+    def job_ranks(self) -> Sequence[int]:
+        """The ranks that can be parties."""
+        return range(self._attachment.job_size or 1)
 
     def clear(self) -> None:
         """Forget all barriers, because this process is a forked child or has closed its node."""
         self.of_thread = _ThreadHandles()
+        self.returned_ranks = None
 
     def forget_collectives(self) -> None:
         """Let the next collective call match those of the other ranks, whatever came before."""
         self.serial = self.failures = 0
 
-    def repair(self, resets_job: bool) -> None:
+    def repair(self, is_first_rank: bool) -> None:
         """Undo the effects of failed waits and collective calls.  No rank may be using a barrier."""
         self.forget_collectives()
         failed, self.failed = self.failed, set()
-        for name, parties in [(None, None)] * resets_job + [it for it in failed if it[0] != JOB_BARRIER]:
-            self.open(name, parties).reset()
+        for name, parties in [(None, None)] * is_first_rank + list(failed):
+            with contextlib.suppress(DSMError):  # its home may have died
+                self.open(name, parties).reset()
 
     def open(self, name: str | None, parties: Any) -> Barrier:
         """Create or open a barrier.
@@ -157,9 +168,17 @@ class Barriers:
 class GroupBarriers(Barriers):
     """This process's part in a group, whose only barrier is `opened`."""
 
-    def __init__(self, objects: ObjectTable, attachment: Attachment, opened: OpenObject) -> None:
+    def __init__(
+        self, objects: ObjectTable, attachment: Attachment, opened: OpenObject, job_ranks: Sequence[int]
+    ) -> None:
         super().__init__(objects, attachment)
         self._opened: OpenObject | None = opened
+        self._job_ranks = job_ranks
+
+    @property
+    def job_ranks(self) -> Sequence[int]:
+        """The group's ranks."""
+        return self._job_ranks
 
     def clear(self) -> None:
         """Close the barrier."""
@@ -225,6 +244,7 @@ class Barrier(SyncHandle):
             return self._wait(thread_token(), timeout, begun=begun if begun[0] >= 0 else None)
         finally:
             if begun and begun[0] >= 0:
+                self._record_failure()
                 calls.abandon((Op.BARRIER_WAIT, self._number, 0, 0, 0), begun, self._what, lambda _: None)
 
     def new_party(self) -> Any:
@@ -254,14 +274,21 @@ class Barrier(SyncHandle):
         if self.name.startswith(GROUP_PREFIX):
             what = f"waiting for a group of {self._info.value} ranks"
         flags = WITH_VALUE if self._use is ValueUse.BRINGS else 0
+        missing: list[int] = []
+        overdue = functools.partial(self._reset_if_futile, missing) if self._barriers.returned_ranks else None
         try:
             result = calls.ask(
-                Op.BARRIER_WAIT, self._number, token, self._parties, flags, what=what,
-                timeout=timeout, meaning=self._explain, stop=stop, begun=begun, periodic=periodic,
+                Op.BARRIER_WAIT, self._number, token, self._parties, flags, what=what, timeout=timeout,
+                meaning=self._explain, stop=stop, begun=begun, periodic=periodic, overdue=overdue,
             )  # fmt: skip
-        except BaseException:
-            if len(self._barriers.failed) < _THREAD_BARRIERS:
-                self._barriers.failed.add((self.name, self._info.value))
+        except BaseException as error:
+            self._record_failure()
+            if missing and isinstance(error, BrokenBarrierError):
+                raise UsageError(
+                    "the ranks disagree: one has returned from the function, and another one has waited for "
+                    f"it at a barrier or collective operation. All ranks must make these calls, even with an "
+                    f"empty slice, but {contributions.show_ranks(missing)} did not"
+                ) from None
             raise
         absences, index = divmod(result, 1 << ABSENCES_SHIFT)
         if self._parties:
@@ -276,6 +303,25 @@ class Barrier(SyncHandle):
             ranks = self._barriers.last_survivors or range(self._info.value)
             raise contributions.mismatch(self.round_buffer().read(len(ranks)), ranks)
         return index & ~HAS_VALUES
+
+    def _record_failure(self) -> None:
+        is_named = self.name != JOB_BARRIER and not self.name.startswith(GROUP_PREFIX)
+        if is_named and len(self._barriers.failed) < _THREAD_BARRIERS:
+            self._barriers.failed.add((self.name, self._info.value))
+
+    def _reset_if_futile(self, missing: list[int]) -> None:
+        """If too many ranks have returned from a parallel call's function, add them to `missing` and reset.
+
+        A reset does not affect a round that those ranks have completed before.  The waiting thread makes it,
+        so it cannot arrive during the next call.
+        """
+        ranks, returned_ranks = self._barriers.job_ranks, self._barriers.returned_ranks
+        spare = len(ranks) - self._info.value
+        if returned_ranks and spare >= 0 and (self._parties is Parties.RANKS or _has_no_helpers()):
+            with contextlib.suppress(DSMError):  # the wait gets its own error
+                if len(found := list(itertools.islice(returned_ranks(ranks), spare + 1))) > spare:
+                    missing[:] = found
+                    self.reset()
 
     def _forget_collectives(self) -> None:
         """After a plain round or a reset, the ranks' earlier collective calls need not match."""
@@ -305,6 +351,15 @@ def _stands_for_rank(attachment: Attachment) -> bool:
     """Return whether the caller is the main thread of its rank's own process."""
     is_child = attachment.place.guest or multiprocessing_parent() is not None
     return not is_child and threading.current_thread() is threading.main_thread()
+
+
+def _has_no_helpers() -> bool:
+    """Return whether the program has no other thread and no child here that could be a barrier's party."""
+    main, processes = threading.main_thread(), sys.modules.get("multiprocessing")
+    threads = (each for each in threading.enumerate() if each is not main and not each.daemon)
+    return threading.current_thread() is main and not (
+        any(threads) or (processes and processes.active_children())
+    )
 
 
 def _lone_worker(attachment: Attachment) -> int:

@@ -94,7 +94,7 @@ class HeldLocks:
             if hold is not None:
                 return token, hold
         for (held, token), hold in self.holds.copy().items():
-            if held == number and isinstance(token, owners.TaskToken) and token.finished:
+            if held == number and owners.has_finished(token):
                 return token, hold
         return None
 

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import sys
+import threading
+import traceback
 from itertools import starmap
+from types import FrameType
 from typing import Any, SupportsIndex
 
 from dsm import _native
@@ -11,7 +16,7 @@ from dsm.base import arguments
 from dsm.base.public import public
 from dsm.base.types import MAX_UNITS, SyncObject
 from dsm.base.units import Duration
-from dsm.errors import UsageError, WaitTimeoutError
+from dsm.errors import DSMError, UsageError, WaitTimeoutError
 from dsm.protocol.wire.calls import WORD_MASK, Op, to_signed
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization.handle import DestroyableHandle, explain
@@ -25,6 +30,12 @@ _ADD, _ACQUIRE_UNITS, _RELEASE_UNITS = Op.ATOMIC_ADD, Op.SEMAPHORE_ACQUIRE, Op.S
 LONG_TIMEOUT_S = 1.0
 #: `_call_try` returns an unfinished call up to `_LAST_CALL`, or a signed result plus `_RESULT_ZERO`.
 _LAST_CALL, _RESULT_ZERO = 2**32 - 1, 2**63
+
+#: By number: the bounded semaphores of which the main thread has acquired units, and how many are not
+#: released yet.  A parallel call clears this when it begins.
+units_taken: dict[int, tuple[Semaphore, int]] = {}
+#: The exceptions that `postpone` has accepted, by the frame that must release its units first.
+_postponed: dict[FrameType, BaseException] = {}
 
 
 def _call_briefly(handle: Semaphore | Atomic, op: Op, a: int, b: int, c: int) -> int:
@@ -98,7 +109,12 @@ class Semaphore(DestroyableHandle):
         PageLostError
             If the semaphore's home node has died.
         """
-        return self._request(self._wanted(n), thread_token(), arguments.check_timeout(timeout))
+        units, number = self._wanted(n), self._opened.number
+        is_counted = self._opened.info.bounded and threading.current_thread() is threading.main_thread()
+        acquired = self._request(units, thread_token(), arguments.check_timeout(timeout))
+        if acquired and is_counted:  # Python could raise an interrupt at any further call
+            units_taken[number] = self, units + (units_taken[number][1] if number in units_taken else 0)
+        return acquired
 
     async def acquire_async(self, n: SupportsIndex = 1, timeout: Duration | None = None) -> bool:
         """Like `acquire`, for coroutines.  A task that is cancelled acquires no units."""
@@ -109,7 +125,7 @@ class Semaphore(DestroyableHandle):
 
         def undo(acquired: bool) -> None:
             if acquired:
-                self.release(units)
+                self._release(units)
 
         attempt = functools.partial(self._request, units, task_token())
         return await coroutines.wait_in_line(self._number, Op.SEMAPHORE_ACQUIRE, seconds, attempt, undo)
@@ -135,7 +151,7 @@ class Semaphore(DestroyableHandle):
             return outcome[0] == _RESULT_ZERO or self._ask(units, token, seconds, None, _unfinished(outcome))
         except BaseException:
             if outcome == [_RESULT_ZERO]:
-                self.release(units)
+                self._release(units)
             elif _unfinished(outcome):
                 undo = _RELEASE_UNITS, self._number, token, units, 0
                 calls.abandon(request, outcome, f"acquiring {self._what}", lambda _: undo)
@@ -166,7 +182,7 @@ class Semaphore(DestroyableHandle):
             return False
         except BaseException:  # interrupted after the grant
             if acquired:
-                self.release(units)
+                self._release(units)
             raise
         return True
 
@@ -180,7 +196,20 @@ class Semaphore(DestroyableHandle):
         UsageError
             If `n` is not a positive integer, or an unbounded semaphore would have more than 2**63 - 1 units.
         """
-        _call_briefly(self, _RELEASE_UNITS, thread_token(), arguments.check_count(n, "n", 1, MAX_UNITS), 0)
+        try:
+            units, number = arguments.check_count(n, "n", 1, MAX_UNITS), self._opened.number
+            if number in units_taken:
+                left = units_taken[number][1] - units
+                units_taken[number] = self, left
+                if left <= 0:
+                    del units_taken[number]
+            self._release(units)
+        finally:
+            if _postponed:
+                _raise_postponed()
+
+    def _release(self, units: int) -> None:
+        _call_briefly(self, _RELEASE_UNITS, thread_token(), units, 0)
 
     async def release_async(self, n: SupportsIndex = 1) -> None:
         """Like `release`, for coroutines.  The units are released even if the task is cancelled meanwhile."""
@@ -192,7 +221,7 @@ class Semaphore(DestroyableHandle):
         return f"releasing {units} of {self._what}"
 
     def __enter__(self) -> Semaphore:
-        return self._entered(self.acquire(1, self._timeout))
+        return self if self.acquire(1, self._timeout) else self._entered(False)  # see `acquire`
 
     async def __aenter__(self) -> Semaphore:
         return self._entered(await self.acquire_async(1, self._timeout))
@@ -216,6 +245,36 @@ class Semaphore(DestroyableHandle):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return self._reference(self._timeout)
+
+
+_RELEASING = Semaphore.release.__code__, Semaphore.__exit__.__code__
+
+
+def postpone(error: BaseException, stack: list[FrameType]) -> bool:
+    """From a signal handler: if `stack` is releasing units, return True and raise `error` after the release.
+
+    An unbounded semaphore's units have no owner, so dsm could not release them later.
+    """
+    frame = next((each for each in stack if each.f_code in _RELEASING), None)
+    if frame:
+        _postponed[frame] = error
+    return frame is not None
+
+
+def _raise_postponed() -> None:
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame in _postponed:
+            raise _postponed.pop(frame)
+
+
+def return_units() -> list[str]:
+    """Release `units_taken`, and return the descriptions of their semaphores."""
+    released = []
+    for semaphore, units in list(units_taken.values()):
+        with contextlib.suppress(DSMError):  # it may have been destroyed
+            semaphore.release(units)
+            released.append(semaphore._what)
+    return released
 
 
 @public

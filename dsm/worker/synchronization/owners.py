@@ -79,6 +79,11 @@ def own_tokens() -> tuple[int, ...]:
     return (*_lineage.get(), _thread.token)
 
 
+def has_finished(token: int) -> bool:
+    """Return whether a token belongs to a task or call that has ended."""
+    return isinstance(token, TaskToken) and token.finished
+
+
 def _token_of(future: Any) -> TaskToken:
     lineage = _lineage.get()
     if lineage and lineage[0].future() is future:

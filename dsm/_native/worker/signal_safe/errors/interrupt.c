@@ -1,4 +1,4 @@
-/* Ctrl-C during a fault that is waiting for memory.
+/* Ctrl-C during a fault that is waiting for memory or for another node.
  *
  * Python cannot raise KeyboardInterrupt while its main thread is in the fault handler, so the access has to fail.  A
  * failed access can leave invalid values behind.  Ctrl-C therefore cancels only a fault of the main thread that has
@@ -16,11 +16,14 @@
 #define STUCK_NS 1000000000u
 
 static void (*python_handler)(int signal);
+static struct sigaction wrapper;
 /* While the main thread waits: the process id (so a forked child ignores it), negated after Ctrl-C.  Otherwise 0. */
 static _Atomic int waiting;
+static _Atomic bool has_arrived;
 
 SIGNAL_SAFE static void handle_interrupt(int signal) {
   int pid = getpid(), found = pid;
+  store_ordered(&has_arrived, true);
   if (!atomic_compare_exchange_strong(&waiting, &found, -pid) && found != -pid) python_handler(signal);
 }
 
@@ -29,9 +32,16 @@ void dsm_watch_interrupts(void) {
   if (python_handler || sigaction(SIGINT, NULL, &action) != 0 || action.sa_flags & SA_SIGINFO) return;
   if (action.sa_handler == SIG_DFL || action.sa_handler == SIG_IGN) return;
   python_handler = action.sa_handler;
-  action.sa_handler = handle_interrupt;
-  sigaction(SIGINT, &action, NULL);
+  wrapper = action;
+  wrapper.sa_handler = handle_interrupt;
+  dsm_wrap_interrupts();
 }
+
+void dsm_wrap_interrupts(void) {
+  if (python_handler) sigaction(SIGINT, &wrapper, NULL);
+}
+
+int dsm_take_interrupt(void) { return atomic_exchange(&has_arrived, false); }
 
 SIGNAL_SAFE static bool is_interruptible(const sigset_t *mask) {
   struct sigaction action;
@@ -46,12 +56,12 @@ SIGNAL_SAFE static bool take_pending_interrupt(void) {
 }
 
 /* Waits for the answer, so that the request cannot hit a later fault in the same slot. */
-SIGNAL_SAFE static void cancel_wait_for_memory(uint32_t slot, uint32_t generation) {
+SIGNAL_SAFE static void cancel_fault(uint32_t slot, uint32_t generation) {
   uint32_t status = 0;
   uint64_t result;
   int own = dsm_slot_take(&status);
   if (own < 0) return;
-  const uint64_t abc[3] = {slot, 1, 0};
+  const uint64_t abc[3] = {slot, 0, 0};
   dsm_slot_post((uint32_t)own, DSM_OP_CANCEL, 0, abc, 0);
   dsm_slot_wait((uint32_t)own, generation, -1, false, &status, &result);
   if (load_ordered(&dsm_worker.generation) == generation) dsm_slot_free((uint32_t)own);
@@ -68,7 +78,7 @@ SIGNAL_SAFE void dsm_fault_wait(uint32_t slot, uint32_t generation, const sigset
   store_ordered(&waiting, getpid());
   while (!dsm_slot_wait(slot, generation, SLICE_NS, false, status, result)) {
     if (take_pending_interrupt()) store_ordered(&waiting, -getpid());
-    if (load_ordered(&waiting) < 0 && dsm_now() >= stuck_at) cancel_wait_for_memory(slot, generation);
+    if (load_ordered(&waiting) < 0 && dsm_now() >= stuck_at) cancel_fault(slot, generation);
   }
   if (atomic_exchange(&waiting, 0) < 0 && *status != DSM_STATUS_CANCELLED) raise(SIGINT);
 }
