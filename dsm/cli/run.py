@@ -25,6 +25,7 @@ from dsm.launch.hosts import ssh
 from dsm.launch.hosts.host_list import parse_hosts, read_hostfile
 from dsm.profiling.directory import prepare_directory
 from dsm.system import log
+from dsm.system.processes.interpreter import job_hash_seed
 from dsm.system.secret import read_secret
 
 _EPILOG = """\
@@ -294,6 +295,7 @@ def main(arguments: Sequence[str]) -> int:
         _apply_consistency(options)
         _apply_checkpoints(options)
         _apply_profile(options)
+        os.environ["PYTHONHASHSEED"] = job_hash_seed()
         secret = _read_secret(options.secret_file) if options.secret_file else None
     except UsageError as error:
         parser.error(str(error))

@@ -17,7 +17,7 @@ from dsm.base.settings import settings
 from dsm.errors import NodeLostError, UsageError
 from dsm.starter.launcher import child_environment
 from dsm.system.capacity import processor_count
-from dsm.system.processes.interpreter import module_command
+from dsm.system.processes.interpreter import job_hash_seed, module_command
 from dsm.worker import elastic
 from dsm.worker.attach import attach
 
@@ -130,11 +130,11 @@ def start(given: Any, placement: dict[str, Any], undo: contextlib.ExitStack) -> 
         )
     places, tasks = places[: size - 1], list[Any]()
     hosts = [host for host, _ in places]
-    token = elastic.found(_ROLE, engine.is_local, size)
+    token, seed = elastic.found(_ROLE, engine.is_local, size), job_hash_seed()
     undo.callback(_end, engine, tasks)
     undo.callback(elastic.leave, _ROLE)
     for rank, (host, place) in enumerate(places, 1):
-        tasks.append(engine.submit(place, token, rank, size, hosts.count(host)))
+        tasks.append(engine.submit(place, token, rank, size, hosts.count(host), seed))
     _await_ranks(engine, tasks, size)
 
 
@@ -157,16 +157,18 @@ def _end(engine: _Engine, tasks: list[Any]) -> None:
             engine.cancel(task)
 
 
-def _run_on_dask(token: Any, rank: int, size: int, local_size: int) -> str:
+def _run_on_dask(token: Any, rank: int, size: int, local_size: int, seed: str) -> str:
     distributed = sys.modules["distributed"]
     distributed.secede()  # the worker's thread is free for other tasks
-    return _run_rank(token, rank, size, local_size, distributed.print)
+    return _run_rank(token, rank, size, local_size, seed, distributed.print)
 
 
-def _run_rank(token: Any, rank: int, size: int, local_size: int, show: Callable[..., None] = print) -> str:
+def _run_rank(
+    token: Any, rank: int, size: int, local_size: int, seed: str, show: Callable[..., None] = print
+) -> str:
     """Return the rank's last output once it has exited.  The engine forwards what `show` prints."""
     defaults = {"OMP_NUM_THREADS": str(max(1, processor_count() // local_size)), "PYTHONUNBUFFERED": "1"}
-    environment = defaults | child_environment()
+    environment = defaults | child_environment() | {"PYTHONHASHSEED": seed}
     pipe, lines = subprocess.PIPE, list[str]()
     command = module_command("dsm.starter", "--engine")
     with subprocess.Popen(

@@ -31,6 +31,7 @@ for step in range(40):
     node.parallel_for(len(old) - 2, sweep)
     old, new = new, old
 assert (old[40] == 0.5**40).all()
+assert len(set(node.parallel(hash, "text")[1:])) == 1
 try:
     node.parallel(lambda: 1 / (node.size - 1 - node.rank) + node.barrier())
 except ZeroDivisionError:

@@ -77,6 +77,18 @@ def test_workers_share_the_processors_unless_omp_num_threads_is_set(launch):
     assert run.stdout == "7\n" * 2
 
 
+def test_the_ranks_of_a_job_have_one_hash_seed(launch):
+    def seed_with(given):
+        program, environment = "print(os.environ['PYTHONHASHSEED'], hash('a'))", {"PYTHONHASHSEED": given}
+        run = launch("-n", 2, program=program, environment=environment)
+        assert run.status() == 0
+        [line] = set(run.stdout.splitlines())
+        return line.split()[0]
+
+    assert seed_with("7") == "7"
+    assert seed_with("random") != seed_with("")
+
+
 @pytest.mark.parametrize(
     ("allowed", "size", "threads"), [(8, 4, "2"), (8, 1, "8"), (2, 4, "1"), (64, 1, None)]
 )

@@ -19,6 +19,12 @@ def module_command(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
+def job_hash_seed() -> str:
+    """Return a PYTHONHASHSEED for all ranks of a new job, so that their sets of strings have one order."""
+    seed = os.environ.get("PYTHONHASHSEED", "")
+    return seed if seed.strip().isdecimal() else str(int.from_bytes(os.urandom(4)))
+
+
 def search_path() -> str:
     """Return a PYTHONPATH with which a child imports this package and inherits this process's search path."""
     return os.pathsep.join([PACKAGE_ROOT, *(each or os.getcwd() for each in sys.path)])
