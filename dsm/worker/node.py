@@ -29,6 +29,7 @@ from dsm.worker.arrays import layouts, paging
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.group import Group
+from dsm.worker.names import SerialNames, optional_name
 from dsm.worker.parallel import ParallelCalls
 from dsm.worker.runtime import current
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
@@ -42,7 +43,7 @@ from dsm.worker.synchronization.barriers import Barrier, Barriers
 from dsm.worker.synchronization.locks import HeldLocks
 from dsm.worker.synchronization.objects import acquire_memory, release_memory, return_units
 from dsm.worker.synchronization.owners import has_finished, thread_token
-from dsm.worker.synchronization.table import ObjectTable
+from dsm.worker.synchronization.table import ObjectTable, OpenObject
 
 _T = TypeVar("_T")
 
@@ -133,6 +134,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         self._objects = ObjectTable(attachment)
         self._barriers = Barriers(self._objects, attachment)
         self._held = HeldLocks()
+        self._names = SerialNames(self._regions, self._objects)
         self._step = 0
         #: `dsm.attach` sets this if the job has checkpoints.
         self._on_step: Callable[[int], None] | None = None
@@ -149,6 +151,22 @@ class Node(StoreCalls, ParallelCalls, Group):
         if self._is_serial:
             self._check_parallel("a collective operation")
         return (self._joined.get("groups") or self._groups()).job
+
+    @property
+    def _has_serial_names(self) -> bool:
+        """Whether `dsm.worker.names` applies.  A forked child opens names, like a rank."""
+        return self._is_serial and not self._attachment.is_guest
+
+    def _check_new(self, name: str | None, what: str, stacklevel: int = 3) -> None:
+        if self._has_serial_names:
+            self._names.check_region(name, what, self._on_step is not None, stacklevel + 1)
+
+    def _lock_name(self, name: str | None) -> Any:
+        return self._names.invent() if name is None and self._has_serial_names else name
+
+    def _stateful(self, kind: str, name: Any, value: int = 0, bounded: bool = False) -> OpenObject:
+        get = self._names.create_object if self._has_serial_names else self._objects.get
+        return get(kind, name, value, bounded)
 
     @property
     def _atomic(self) -> Callable[..., Atomic]:  # type: ignore[override]
@@ -289,6 +307,7 @@ class Node(StoreCalls, ParallelCalls, Group):
 
     # -- arrays and regions ------------------------------------------------------------------------------
 
+    @optional_name
     def array(
         self, name: str | None, shape: dtypes.ShapeLike, dtype: npt.DTypeLike = "f8", *,
         consistency: str | None = None, page_size: int | str = 4096, home: str | int = "first-touch",
@@ -298,6 +317,9 @@ class Node(StoreCalls, ParallelCalls, Group):
         """Create a shared array, or open it if an array with that name exists.
 
         All workers that pass the same name get the same memory.
+
+        The serial part of a job from `dsm.start` needs no name, as in ``node.array((100, 100), "f8")``.  It
+        cannot create a name that exists, except once for an array that a checkpoint has restored.
 
         Parameters
         ----------
@@ -352,7 +374,8 @@ class Node(StoreCalls, ParallelCalls, Group):
         Raises
         ------
         UsageError
-            An argument is invalid, or the existing array has a different shape, dtype or option.
+            An argument is invalid, or the existing array has a different shape, dtype or option.  In the
+            serial part: the name exists, or it is omitted in a job with checkpoints.
         LimitError, AddressRangeError
             The cluster or this process has no room for the array.
 
@@ -364,8 +387,9 @@ class Node(StoreCalls, ParallelCalls, Group):
             warnings.warn(
                 f"node.array({name!r}, {arguments.short_repr(shape)}) interprets the list as a shape, not as "
                 "values. Pass a tuple as the shape, or use node.from_array() to share values",
-                stacklevel=2,
+                stacklevel=3,
             )
+        self._check_new(name, "the array")
         options = layouts.array_options(
             name, shape, dtype, page_size=page_size, fill=fill, max_staleness=max_staleness,
             replicas=replicas, writer=writer,
@@ -382,6 +406,7 @@ class Node(StoreCalls, ParallelCalls, Group):
 
         return self._create_filled(options, repeat_first_row).whole_array()
 
+    @optional_name
     def from_array(
         self, name: str | None, array: npt.ArrayLike, *, consistency: str | None = None,
         page_size: int | str = 4096, home: str | int = "first-touch", max_staleness: Duration | None = None,
@@ -411,22 +436,27 @@ class Node(StoreCalls, ParallelCalls, Group):
         UsageError, LimitError, AddressRangeError
             For the same reasons as in `array`.  An array with masked values also raises `UsageError`.
         """
+        self._check_new(name, "the array")
+        return self._copy_array(
+            name, array, page_size=page_size, max_staleness=max_staleness, replicas=replicas, writer=writer,
+            **_choices(consistency=consistency, home=home, align=align),
+        )  # fmt: skip
+
+    def _copy_array(self, name: str | None, array: npt.ArrayLike, **given: Any) -> np.ndarray[Any, Any]:
         with numpy_allocator.private():
             source = masks.unmasked_array(array, "share the array", _USE_SHARE)
         dtypes.check_dtype(source.dtype, _USE_SHARE)
-        options = layouts.array_options(
-            name, source.shape, source.dtype, page_size=page_size, fill=0,
-            order="F" if source.flags.fnc and align is None else "C", max_staleness=max_staleness,
-            replicas=replicas, writer=writer, **_choices(consistency=consistency, home=home, align=align),
-        )  # fmt: skip
+        order = "F" if source.flags.fnc and given.get("align") is None else "C"
+        options = layouts.array_options(name, source.shape, source.dtype, fill=0, order=order, **given)
 
         def copy(region: Region) -> None:
             region.whole_array()[...] = source
 
         return self._create_filled(options, copy).whole_array()
 
+    @optional_name
     def share(
-        self, name: str, obj: _T, *, consistency: str | None = None, page_size: int | str = 4096,
+        self, name: str | None, obj: _T, *, consistency: str | None = None, page_size: int | str = 4096,
         home: str | int = "first-touch", max_staleness: Duration | None = None, replicas: int | None = None,
         writer: int | None = None,
     ) -> _T:  # fmt: skip
@@ -442,7 +472,8 @@ class Node(StoreCalls, ParallelCalls, Group):
         Parameters
         ----------
         name
-            A string of 1 to 255 bytes.  Objects, arrays and regions have one namespace.
+            A string of 1 to 255 bytes.  Objects, arrays and regions have one namespace.  The serial part
+            has the same rules as in `array`.
         obj
             Anything that `pickle` accepts.  Its arrays are copied, even if they are already shared.
         consistency, page_size, home, max_staleness, replicas, writer
@@ -464,14 +495,15 @@ class Node(StoreCalls, ParallelCalls, Group):
         >>> graph = node.share("graph", scipy.sparse.load_npz("graph.npz"))  # doctest: +SKIP
         >>> graph.data[node.part(graph.data)] *= 2  # doctest: +SKIP
         """
-        if arguments.check_name(name, "the object") is None:
+        if arguments.check_name(name, "the object") is None and not self._has_serial_names:
             raise UsageError("cannot share an object without a name: workers open it by name. Pass a name")
+        self._check_new(name, "the object")
         given: dict[str, Any] = {
             "page_size": page_size, "max_staleness": max_staleness, "replicas": replicas, "writer": writer,
             **_choices(consistency=consistency, home=home),
         }  # fmt: skip
         if pickling.is_plain_array(obj):
-            return cast(_T, self.from_array(name, np.asarray(obj), **given))
+            return cast(_T, self._copy_array(name, np.asarray(obj), **given))
         packed = sharing.PackedObject(obj, layouts.region_options(name, 0, fill=0, **given))
         return cast(_T, sharing.rebuild(self._create_filled(packed.options, packed.write)))
 
@@ -532,6 +564,7 @@ class Node(StoreCalls, ParallelCalls, Group):
                 **_choices(consistency=consistency, home=home),
             )  # fmt: skip
 
+        self._check_new(name, "the array", stacklevel=2)
         with Timed("file"):
             return loading.load_region(self._regions, path, options_for, self.release).whole_array()
 
@@ -596,6 +629,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         region = self._regions.open(name, arguments.check_timeout(timeout))
         return sharing.rebuild(region) if region.options.pickled else region.whole_array()
 
+    @optional_name
     def region(
         self, name: str | None, nbytes: SupportsIndex | str | None = None, *, consistency: str | None = None,
         page_size: int | str = 4096, home: str | int = "first-touch", fill: int | bytes = 0,
@@ -631,6 +665,7 @@ class Node(StoreCalls, ParallelCalls, Group):
             if name is None:
                 raise UsageError("cannot create an anonymous region without a size. Pass nbytes")
             return self._regions.open(name)
+        self._check_new(name, "the region")
         options = layouts.region_options(
             name, nbytes, page_size=page_size, fill=fill, max_staleness=max_staleness, replicas=replicas,
             writer=writer, **_choices(consistency=consistency, home=home),
@@ -925,13 +960,14 @@ class Node(StoreCalls, ParallelCalls, Group):
 
     # -- synchronization ---------------------------------------------------------------------------------
 
-    def lock(self, name: str, timeout: Duration | None = None) -> Lock:
+    def lock(self, name: str | None = None, timeout: Duration | None = None) -> Lock:
         """Return the lock with that name, creating it if it does not exist.
 
         Parameters
         ----------
         name
-            Name of the lock.  All workers that use the same name share the lock.
+            Name of the lock.  All workers that use the same name share the lock.  The serial part of a job
+            from `dsm.start` may omit it, to get a new lock.
         timeout
             How many seconds a ``with`` statement waits for the lock before it raises `WaitTimeoutError`;
             None: no limit.
@@ -943,7 +979,7 @@ class Node(StoreCalls, ParallelCalls, Group):
             acquires the lock must also release it.
         """
         timeout = arguments.check_timeout(timeout)
-        return Lock(self.cluster, self._objects.get("lock", name), self._held, timeout)
+        return Lock(self.cluster, self._objects.get("lock", self._lock_name(name)), self._held, timeout)
 
     def _release_acquired(self, kept: Container[tuple[int, int]]) -> list[str]:
         """Release `units_taken` and the caller's locks, and return their descriptions.
@@ -1024,13 +1060,15 @@ class Node(StoreCalls, ParallelCalls, Group):
         """
         self._barriers.open(name, parties).reset()
 
-    def atomic(self, name: str, initial: SupportsIndex = 0, relaxed: bool = False) -> Atomic:
+    @optional_name
+    def atomic(self, name: str | None, initial: SupportsIndex = 0, relaxed: bool = False) -> Atomic:
         """Return the atomic integer with that name, creating it if it does not exist.
 
         Parameters
         ----------
         name
-            Name of the atomic.  All workers that use the same name share its value.
+            Name of the atomic.  All workers that use the same name share its value.  The serial part of a job
+            from `dsm.start` may omit it, to get a new atomic.  It cannot ask for the same atomic twice.
         initial
             Initial value, a signed 64-bit integer.  It is ignored if the atomic already exists.
         relaxed
@@ -1039,11 +1077,11 @@ class Node(StoreCalls, ParallelCalls, Group):
         """
         return Atomic(
             self.cluster,
-            self._objects.get("atomic", name, arguments.check_int64(initial, "initial")),
+            self._stateful("atomic", name, arguments.check_int64(initial, "initial")),
             is_on(relaxed),
         )
 
-    def rwlock(self, name: str) -> RWLock:
+    def rwlock(self, name: str | None = None) -> RWLock:
         """Return the readers-writer lock with that name, creating it if it does not exist.
 
         At any time, either several threads can hold it for reading, or one thread can hold it for writing.
@@ -1051,17 +1089,22 @@ class Node(StoreCalls, ParallelCalls, Group):
         Parameters
         ----------
         name
-            Name of the lock.  All workers that use the same name share the lock.
+            Name of the lock.  All workers that use the same name share the lock.  Optional as in `lock`.
 
         Returns
         -------
         RWLock
             The lock.  Use it in the form ``with rw.read():`` or ``with rw.write():``.
         """
-        return RWLock(self.cluster, self._objects.get("rwlock", name), self._held, None)
+        return RWLock(self.cluster, self._objects.get("rwlock", self._lock_name(name)), self._held, None)
 
+    @optional_name
     def semaphore(
-        self, name: str, value: SupportsIndex = 1, bounded: bool = False, timeout: Duration | None = None
+        self,
+        name: str | None,
+        value: SupportsIndex = 1,
+        bounded: bool = False,
+        timeout: Duration | None = None,
     ) -> Semaphore:
         """Return the semaphore with that name, creating it if it does not exist.
 
@@ -1070,7 +1113,8 @@ class Node(StoreCalls, ParallelCalls, Group):
         Parameters
         ----------
         name
-            Name of the semaphore.  All workers that use the same name share its units.
+            Name of the semaphore.  All workers that use the same name share its units.  The serial part has
+            the same rules as in `atomic`.
         value
             Initial number of units.  All workers must pass the same number.
         bounded
@@ -1087,9 +1131,9 @@ class Node(StoreCalls, ParallelCalls, Group):
         """
         timeout = arguments.check_timeout(timeout)
         units = arguments.check_count(value, "value", int(is_on(bounded)), MAX_UNITS)
-        return Semaphore(self.cluster, self._objects.get("semaphore", name, units, is_on(bounded)), timeout)
+        return Semaphore(self.cluster, self._stateful("semaphore", name, units, is_on(bounded)), timeout)
 
-    def event(self, name: str) -> Event:
+    def event(self, name: str | None = None) -> Event:
         """Return the event with that name, creating it if it does not exist.
 
         An event is a flag that threads can wait for.
@@ -1097,11 +1141,13 @@ class Node(StoreCalls, ParallelCalls, Group):
         Parameters
         ----------
         name
-            Name of the event.  All workers that use the same name share the flag.
+            Name of the event.  All workers that use the same name share the flag.  The serial part has the
+            same rules as in `atomic`.
         """
-        return Event(self.cluster, self._objects.get("event", name))
+        return Event(self.cluster, self._stateful("event", name))
 
-    def condition(self, name: str, lock: Lock | None = None) -> Condition:
+    @optional_name
+    def condition(self, name: str | None, lock: Lock | None = None) -> Condition:
         """Return the condition variable with that name, creating it if it does not exist.
 
         The condition variable is a context manager that holds its lock.
@@ -1109,7 +1155,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         Parameters
         ----------
         name
-            Name of the condition.  All workers that use the same name share it.
+            Name of the condition.  All workers that use the same name share it.  Optional as in `lock`.
         lock
             A lock that `lock` returned.  All workers must pass the same lock, and several conditions can
             share it.  None: the condition gets its own lock.
@@ -1119,12 +1165,12 @@ class Node(StoreCalls, ParallelCalls, Group):
         UsageError
             The condition exists with a different lock.
         """
-        arguments.check_name(name, "the condition")
+        known = self._lock_name(arguments.check_name(name, "the condition"))
         if lock is not None and not isinstance(lock, Lock):
             raise UsageError(f"lock is a {type(lock).__name__}; pass a lock from node.lock(), or None")
         own = lock is None
-        lock = self.lock(f"{CONDITION_LOCK}{name}") if lock is None else self.lock(lock.name, lock._timeout)
-        return Condition(self.cluster, self._objects.condition(name, lock._opened), lock, own)
+        lock = self.lock(f"{CONDITION_LOCK}{known}") if lock is None else self.lock(lock.name, lock._timeout)
+        return Condition(self.cluster, self._objects.condition(known, lock._opened), lock, own)
 
     def acquire(self) -> None:
         """Make the writes that other nodes have released visible to this node.

@@ -14,7 +14,8 @@ manager = pytest.importorskip("jupyter_client.manager")
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::ResourceWarning")
 
-START = "import dsm, os, time\nnode = dsm.start(workers=3, nodes=2)\na = node.array('a', 3)"
+START = "import dsm, os, time\nnode = dsm.start(workers=3, nodes=2)\n"
+CREATE = "a = node.array('a', 3)\n"
 
 
 @pytest.fixture(autouse=True)
@@ -58,7 +59,7 @@ def have_ended(pids):
 
 
 def test_a_job_survives_an_interrupt_and_ends_with_its_kernel(kernel):
-    assert kernel.run(START) == ""
+    assert kernel.run(START + CREATE) == ""
     for word in "old", "new":
         kernel.run(f"def body(rows):\n    a[rows] += 1\n    print('{word}', node.rank)")
         lines = kernel.run("node.parallel_for(3, body);").splitlines()
@@ -72,14 +73,15 @@ def test_a_job_survives_an_interrupt_and_ends_with_its_kernel(kernel):
 
     cell = "node.parallel(lambda: print('sleeping', node.rank, flush=True) or time.sleep(1000))"
     assert kernel.run(cell, interrupt).endswith("KeyboardInterrupt")
-    assert kernel.run(START + "\nprint(node.parallel(lambda: int(a.sum())))") == "[6, 6, 6]\n"
+    assert kernel.run(START + "print(node.parallel(lambda: int(a.sum())))") == "[6, 6, 6]\n"
+    assert kernel.run(START + CREATE) == "UsageError"
     assert "of 12" in kernel.run("node.map(time.sleep, [0.4] * 12);")
 
     first = kernel.job_processes()
     kernel.manager.restart_kernel()
     kernel.client.wait_for_ready(60)
     wait_until(lambda: have_ended(first))
-    assert kernel.run(START + "\nprint(a.sum())") == "0.0\n"
+    assert kernel.run(START + CREATE + "print(a.sum())") == "0.0\n"
 
     second = kernel.job_processes()
     os.kill(int(kernel.run("print(os.getpid())")), signal.SIGKILL)

@@ -102,7 +102,7 @@ class PackedObject:
                 "when they are pickled or unpickled. Each worker can read its own copy; to share writes, "
                 "share those arrays separately",
                 RuntimeWarning,
-                stacklevel=4,
+                stacklevel=5,
             )
 
 

@@ -1,0 +1,116 @@
+"""The rules for names in the serial part of a job from `dsm.start`.
+
+Ranks that all run one program need names to find the same array, so creating a name again opens it.  A serial
+program sends its objects to the ranks instead.  It needs no names, and expects each creation to be new.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import warnings
+from collections.abc import Callable
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
+
+from dsm.base import arguments
+from dsm.errors import UnknownNameError, UsageError
+from dsm.worker.arrays.regions import RegionTable
+from dsm.worker.synchronization.table import ObjectTable, OpenObject
+
+P = ParamSpec("P")
+R_co = TypeVar("R_co", covariant=True)
+
+#: The methods whose results a checkpoint saves and finds again by name.
+_SAVED = ("array", "from_array", "share", "region", "atomic")
+
+
+class NameOptional(Protocol[P, R_co]):
+    """A method of `Node`, with or without its first argument."""
+
+    @overload
+    def __call__(self, name: str | None, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    @overload
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    @overload
+    def __get__(self, node: None, owner: Any) -> Callable[..., R_co]: ...
+    @overload
+    def __get__(self, node: object, owner: Any) -> Self: ...
+
+
+def optional_name(method: Callable[Concatenate[Any, str | None, P], R_co]) -> NameOptional[P, R_co]:
+    """Let the serial part omit the first argument of a method of `Node`, which then gets None."""
+
+    @functools.wraps(method)
+    def call(node: Any, /, *args: Any, **kwargs: Any) -> R_co:
+        if not (args and isinstance(args[0], str | None)):
+            if "name" not in kwargs:
+                _check_omission(node, method.__name__, args)
+            args = kwargs.pop("name", None), *args
+        return method(node, *args, **kwargs)
+
+    return cast(NameOptional[P, R_co], call)
+
+
+def _check_omission(node: Any, method: str, args: tuple[Any, ...]) -> None:
+    if not node._has_serial_names:
+        given = (
+            f"is {arguments.short_repr(args[0])}, of type {type(args[0]).__name__}" if args else "is missing"
+        )
+        raise UsageError(
+            f"the name for node.{method}() {given}. Pass a string that all workers use; only the serial part "
+            "of a job from dsm.start() may omit it"
+        )
+    if node._on_step and method in _SAVED:
+        raise UsageError(
+            f"cannot call node.{method}() without a name: this job has checkpoints, and a resumed job finds "
+            "its data by name. Pass a name as the first argument"
+        )
+
+
+class SerialNames:
+    """The names that the serial part has created."""
+
+    def __init__(self, regions: RegionTable, objects: ObjectTable) -> None:
+        self._regions, self._objects = regions, objects
+        #: The kinds and numbers of its synchronization objects, and of the regions that it has resumed.
+        self._created: set[tuple[str, int]] = set()
+        self._unnamed = itertools.count(1)
+
+    def invent(self) -> str:
+        """Return a name for a synchronization object that has none."""
+        return f"dsm.unnamed.{next(self._unnamed)}"
+
+    def check_region(self, name: str | None, what: str, has_checkpoints: bool, stacklevel: int) -> None:
+        """Raise `UsageError` if creating `what` would return old contents, other than a checkpoint's."""
+        arguments.check_name(name, what)
+        if name is None:
+            if has_checkpoints:
+                message = f"checkpoints omit {what}, because it has no name. Pass one to keep its values"
+                warnings.warn(message, RuntimeWarning, stacklevel=stacklevel + 1)
+            return
+        try:
+            region = self._regions.open(name)
+        except UnknownNameError:
+            return
+        if region.options.origin != "checkpoint" or not self._is_new("region", region.number):
+            opener = "open" if region.options.layout or region.options.pickled else "region"
+            raise UsageError(
+                f"cannot create {name!r}: it exists, and would keep its old contents. Omit the name to get a "
+                f"new one each time, call node.{opener}({name!r}) for the old one, or "
+                f"node.destroy({name!r}) first"
+            )
+
+    def create_object(self, kind: str, name: str | None, value: int, bounded: bool) -> OpenObject:
+        """Like `ObjectTable.get`, but only once for each atomic, event or semaphore."""
+        opened = self._objects.get(kind, self.invent() if name is None else name, value, bounded)
+        if not self._is_new(kind, opened.number):
+            raise UsageError(
+                f"cannot create {kind} {name!r}: it exists, and would keep its old state. Omit the name to "
+                f"get a new one each time, keep the first result in a variable, or call its destroy() first"
+            )
+        return opened
+
+    def _is_new(self, kind: str, number: int) -> bool:
+        is_new = (kind, number) not in self._created
+        self._created.add((kind, number))
+        return is_new
