@@ -425,5 +425,37 @@ def test_a_death_between_two_calls_fails_the_second_and_names_its_rank(run, opti
     )
 
 
+@pytest.mark.parametrize("options", ["", "checkpoint=name"])
+def test_the_views_and_handles_of_a_closed_job_do_not_reach_the_next_one(run, options):
+    source = f"""
+        def create(name):
+            node = dsm.start(workers=2, {options})
+            return node, node.array("a", 1000), node.atomic("a"), node.event("a"), node.semaphore("a", 1)
+
+        node, a, atomic, event, semaphore = create("first")
+        node.close()
+        node, *new = create("second")
+        for use in lambda: a.fill(1), atomic.fetch_add, event.set, semaphore.acquire, semaphore.release:
+            with pytest.raises(dsm.ClosedError):
+                use(), node.check()
+        assert (new[0].any(), new[1].load(), new[2].is_set(), new[3].acquire(timeout=0)) == (0, 0, 0, 1)
+    """
+    run(source, None)
+
+
+def test_a_heap_is_not_restored_under_a_view_of_the_closed_job(run):
+    source = """
+        options = dict(workers=2, checkpoint="saved", every=0, resume=True)
+        with dsm.start(**options) as node:
+            view = node.heap("heap").array(10)
+            node.step += 1
+        with pytest.raises(dsm.LimitError, match="still has a view.*Delete"):
+            dsm.start(**options)
+        del view
+        assert dsm.start(**options).step == 1
+    """
+    run(source, None)
+
+
 def test_nothing_remains_of_a_killed_program(run):
     run("node.parallel(lambda: time.sleep(1000) if node.rank else os.kill(os.getpid(), 9))", status=-9)

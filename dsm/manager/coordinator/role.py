@@ -134,10 +134,8 @@ def _addresses(settings: Settings) -> tuple[int, int]:
     """Return an address range for regions, with a random start address.
 
     A program may still have addresses reserved for the arrays of an earlier cluster, so a new cluster must
-    use different ones.  A cluster with checkpoints starts at the bottom, below every saved heap.
+    use different ones.
     """
     low, high = settings.address_range
-    if settings.checkpoint:
-        return low, high
     units = (high - low) // 2 // ADDRESS_ALIGNMENT
     return low + secrets.randbelow(max(1, units)) * ADDRESS_ALIGNMENT, high

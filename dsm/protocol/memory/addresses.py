@@ -47,7 +47,7 @@ class AddressRange:
                 f"be multiples of {ADDRESS_ALIGNMENT:#x}, and the first must be less than the second. "
                 f"The default is {ADDRESS_LOW:#x} to {ADDRESS_HIGH:#x}"
             )
-        self.low = low
+        self.low = self._first_low = low
         self.high = high
         #: Free ranges (start, end) in ascending order, of which no two are adjacent.
         self._holes = [(low, high - GUARD_BYTES)]
@@ -105,8 +105,8 @@ class AddressRange:
         if not is_valid or index < 0 or self._holes[index][1] < end:
             raise LimitError(
                 f"cannot restore a heap at {address:#x}: these addresses are in use, or outside the range "
-                f"{self.low:#x} to {self.high:#x}. Restart the nodes with DSM_CHECKPOINT set, and with the "
-                "address range of the job that saved the checkpoint"
+                f"{self.low:#x} to {self.high:#x}. Restart the nodes, with the address range of the job "
+                "that saved the checkpoint"
             )
         low, high = self._holes[index]
         self._holes[index : index + 1] = [rest for rest in ((low, start), (end, high)) if rest[0] < rest[1]]
@@ -122,8 +122,12 @@ class AddressRange:
             self._end_oldest_quarantine()
 
     def _first_fit(self, size: int) -> int | None:
-        fitting = (start + GUARD_BYTES for start, end in self._holes if size + GUARD_BYTES <= end - start)
-        return next(fitting, None)
+        """Avoid the part that `place` has added, where a program may have views of an earlier cluster."""
+        for low in self._first_low, self.low:
+            for start, end in self._holes:
+                if (address := max(start, low) + GUARD_BYTES) + size <= end:
+                    return address
+        return None
 
     def _end_oldest_quarantine(self) -> None:
         start, end = self._quarantine.popleft()

@@ -82,12 +82,12 @@ class ViewTracker:
 
     def check_addresses(self, info: RegionInfo) -> None:
         """Raise `AddressRangeError` if mapping a region would show its data in a stale view."""
-        for cluster, number in self._overlapping(info):
-            if cluster == self._attachment.cluster and number != info.region:
+        for key in self._overlapping(info):
+            if key != (self._attachment.cluster, info.region):
                 raise AddressRangeError(
                     f"cannot map region {info.options.name or info.region!r}: this process still has a view "
-                    f"of {region_labels.label(number)} at its addresses, from before it attached. "
-                    "Delete the old arrays, and try again"
+                    f"of region {self._earlier[key].options.name or key[1]!r} at its addresses, from before "
+                    "it attached. Delete the old arrays, heaps and blocks, and try again"
                 )
 
     def add(self, region: object, info: RegionInfo) -> None:

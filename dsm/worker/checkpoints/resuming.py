@@ -7,6 +7,7 @@ store the addresses of blocks.
 
 from __future__ import annotations
 
+import gc
 import math
 from collections.abc import Iterator
 from contextlib import closing
@@ -63,6 +64,8 @@ class _Resumption:
 
     def _check(self) -> int:
         manifest = self._manifest = read_manifest(self._checkpoint)
+        if manifest.heaps:  # reference cycles may hold an earlier job's views at their addresses
+            gc.collect()
         for each in manifest.regions + manifest.heaps:  # another host may have saved them
             each.page_size = max(each.page_size, OS_PAGE_BYTES)
         if self._team.position == 0:
@@ -115,11 +118,8 @@ class _Resumption:
                 Atomic(self._context.attachment.cluster, self._team.objects.get("atomic", name)).store(value)
         regions, live = self._manifest.regions, self._context.attachment.nodes()
         numbers = [0] * len(regions)
-        # The used addresses grow outwards from the first region.  Regions that can be anywhere go last.
-        distances = [
-            abs(it.address - self._team.region.address) if it.address else math.inf for it in regions
-        ]
-        for index, saved in sorted(enumerate(regions), key=lambda it: distances[it[0]]):
+        # Regions that can be anywhere go last.
+        for index, saved in sorted(enumerate(regions), key=lambda it: it[1].address or math.inf):
             options = self._options(saved, live)
             if saved.on_demand:
                 path = str(data_path(self._checkpoint, index))

@@ -61,6 +61,7 @@ class CheckpointSchedule:
         except TeamError as failure:
             self._directory.unlock()
             raise failure.error from None
+        self._team.open_region()
         step, work = manifest.step if manifest else 0, ""
         if manifest and settings.shows_progress:
             work = f" (restored {_describe_work(sum(it.nbytes for it in manifest.regions), started)})"

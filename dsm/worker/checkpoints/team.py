@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from dsm.base.types import RegionOptions
-from dsm.errors import DSMError, Status, error_for, status_of
+from dsm.errors import AddressRangeError, DSMError, Status, error_for, status_of
 from dsm.worker.collectives.operations import Collectives
 from dsm.worker.heaps.heap import HeapTable
 from dsm.worker.heaps.memory import HeapContext
@@ -20,7 +20,6 @@ from dsm.worker.runtime.calls import PeriodicCheck
 from dsm.worker.synchronization.table import ObjectTable
 
 REGION_PREFIX = "dsm.checkpoint."
-#: The region is the first of its cluster.  If it grew, it would take the addresses of saved heaps.
 _REGION_BYTES = 2 * 1024 * 1024
 #: Names the team's calls in the error that ranks get if they make different calls.
 _CALL = "node.step or attach() with DSM_CHECKPOINT"
@@ -48,7 +47,11 @@ class Team:
         #: The ranks that took part in the last action.
         self.ranks = tuple(range(size))
         self._actions = 0
-        self.region, _ = context.regions.create(RegionOptions(_REGION_BYTES, f"{REGION_PREFIX}{size}"))
+        self._region_name = f"{REGION_PREFIX}{size}"
+
+    def open_region(self) -> None:
+        """Call this after any resume, because the region could take the addresses of a saved heap."""
+        self._region, _ = self.context.regions.create(RegionOptions(_REGION_BYTES, self._region_name))
 
     @property
     def position(self) -> int:
@@ -72,6 +75,8 @@ class Team:
         outcome: tuple[int, object]
         try:
             outcome = Status.OK, action()
+        except AddressRangeError as error:  # it has no status of its own
+            outcome = Status.LIMIT, _printable(error)
         except DSMError as error:
             outcome = status_of(error), _printable(error)
         except OSError as error:
@@ -86,7 +91,7 @@ class Team:
 
     def is_lowest_waiter(self) -> bool:
         """Return whether no lower rank has asked this during the current `each`, in its periodic check."""
-        waiting_in = self.region.buffer.cast("Q")
+        waiting_in = self._region.buffer.cast("Q")
         waiting_in[self._rank] = self._actions
         return self._actions not in waiting_in[: self._rank]
 

@@ -62,6 +62,10 @@ class _Reference(weakref.ref[OpenObject]):
     info: SyncObject
 
 
+#: The destroyable objects that no table has open, and their clusters.  Another cluster reuses their numbers.
+_orphans: list[tuple[weakref.ref[OpenObject], str]] = []
+
+
 class ObjectTable:
     """The open objects of one attachment."""
 
@@ -75,6 +79,10 @@ class ObjectTable:
         #: The references whose objects have been collected.
         self._closed: list[_Reference] = []
         self._fence: OpenObject | None = None
+        _orphans[:] = [each for each in _orphans if each[0]()]
+        for reference, cluster in _orphans:
+            if opened := reference():
+                opened.number = opened.info.object if cluster == attachment.cluster else 0
 
     def clear(self) -> None:
         """Forget all objects, because this process is a forked child or has closed its node."""
@@ -83,6 +91,12 @@ class ObjectTable:
         for reference in list(references.values()):
             if (opened := reference()) and opened.info.is_transient:
                 opened.number = 0
+            elif opened:
+                self._orphan(opened)
+
+    def _orphan(self, opened: OpenObject) -> OpenObject:
+        _orphans.append((weakref.ref(opened), self._attachment.cluster))
+        return opened
 
     def get(self, kind: str, name: str, value: int = 0, bounded: bool = False) -> OpenObject:
         """Create or open the object of that kind and name."""
@@ -109,7 +123,7 @@ class ObjectTable:
         try:
             return self._open(control.OpenSync(info.kind, info.name, info.value, info.bounded, info.object))
         except ClosedError:
-            return OpenObject(info)
+            return self._orphan(OpenObject(info))
 
     def by_number(self, number: int) -> OpenObject | None:
         """Return an object that this process has open."""

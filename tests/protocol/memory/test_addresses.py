@@ -97,6 +97,13 @@ def test_nothing_is_no_region():
         AddressRange().allocate(0)
 
 
+def test_new_regions_avoid_the_addresses_below_the_start_until_nothing_else_fits():
+    unit = ADDRESS_ALIGNMENT
+    addresses = AddressRange(100 * unit, 110 * unit)
+    addresses.place(10 * unit, unit)
+    assert addresses.allocate(unit) > 100 * unit > addresses.allocate(20 * unit)
+
+
 def test_placed_regions_never_overlap_earlier_or_later_ones():
     gib = 1 << 30
     addresses = AddressRange(4 * gib, 8 * gib)
