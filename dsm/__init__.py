@@ -4,7 +4,7 @@ A serial program calls `start`, and one that runs on every rank calls `attach`. 
 everything else is a method of that node::
 
     node = dsm.start()
-    a = node.array("grid", (4096, 4096), "f8")   # the same memory in every worker of the job
+    a = node.array((4096, 4096), "f8")   # the same memory in every worker of the job
     node.parallel_for(a, lambda rows: a[rows].fill(1))
 
 ``import dsm`` loads only the errors.  Numpy and the C code are loaded the first time another name is used.
@@ -46,6 +46,7 @@ from dsm.errors import WaitTimeoutError as WaitTimeoutError
 from dsm.errors import WireError as WireError
 from dsm.system import backports
 from dsm.system.processes import fork_hooks
+from dsm.worker.loops import frozen
 
 if "t" in sys.abiflags:  # even with PYTHON_GIL=1, such a build has other internals
     raise ImportError(
@@ -56,6 +57,7 @@ if "t" in sys.abiflags:  # even with PYTHON_GIL=1, such a build has other intern
 sys.meta_path.append(MovedModules())
 backports.install()
 fork_hooks.install()
+frozen.install()
 if "DSM_RUN_SOCKET" in os.environ:  # a rank of `dsm run`
     from dsm.worker.compat import debugger
 

@@ -22,6 +22,7 @@ from dsm.starter import engines, launcher, serving
 from dsm.system.processes.manager_process import is_of_outer_job
 from dsm.worker.attach import attach, end_checkpoints
 from dsm.worker.discovery import launchers, process_tree
+from dsm.worker.loops import settings as loop_settings
 from dsm.worker.loops.calls import Dispatcher
 from dsm.worker.node import Node
 from dsm.worker.runtime.current import current_node
@@ -97,6 +98,7 @@ def start(
             "dsm.start() once, and keep its node open"
         )
     with contextlib.ExitStack() as undo:
+        before = loop_settings.read()
         launcher.set_variables(variables, undo)
         consistency = settings.consistency if os.environ.get("DSM_CONSISTENCY", "").strip() else "release"
         launcher.set_variables({"DSM_CONSISTENCY": consistency}, undo)
@@ -111,7 +113,7 @@ def start(
             engines.start(engine, placement, undo)
         node = attach()
         undo.callback(node.close)
-        dispatcher = Dispatcher(node)
+        dispatcher = Dispatcher(node, loop_settings.of_new_ranks(before, is_launched))
         atexit.register(node.close)
         undo.callback(atexit.unregister, node.close)
         dispatcher.after_close = undo.pop_all()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any, SupportsIndex, TypeVar
 
 from dsm.base import arguments
 from dsm.errors import ClosedError, UsageError
@@ -11,8 +12,15 @@ from dsm.worker.loops import runners
 
 T = TypeVar("T")
 
-#: The names of the function and its first arguments in errors.
-_NAMES, _LOOP_NAMES, _MAP_NAMES = ("the function",), ("the body", "the range"), ("the function", "the items")
+#: The labels of the values that each runner takes before the function's arguments.
+_ONCE, _PARTS = ("the function", ""), ("the body", "the array", "", "")
+
+
+@functools.lru_cache
+def _labels(first: tuple[str, ...], count: int, keywords: str) -> tuple[str, ...]:
+    """Name the function and its arguments for errors."""
+    positional = (f"argument {position + 1}" for position in range(count))
+    return (*first, *positional, *(f"the argument {name!r}" for name in keywords.split("\0")[1:]))
 
 
 class ParallelCalls:
@@ -53,15 +61,17 @@ class ParallelCalls:
             "parallel call already ends like a barrier. Use it in a function that you pass to node.parallel()"
         )
 
-    def _dispatch(self, call: str, runner: int, given: Sequence[Any], names: Sequence[str]) -> list[Any]:
+    def _dispatch(
+        self, call: str, runner: int, given: Sequence[Any], labels: Sequence[str], columns: Any = None
+    ) -> list[Any]:
         dispatcher = self._serial_dispatcher(call)
         if not callable(given[0]):
             raise UsageError(
-                f"cannot call {call}: {names[0]} is {arguments.short_repr(given[0])}. Pass a function"
+                f"cannot call {call}: {labels[0]} is {arguments.short_repr(given[0])}. Pass a function"
             )
         try:
             self._is_serial = False
-            results: list[Any] = dispatcher.call(runner, given, names)
+            results: list[Any] = dispatcher.call(runner, given, labels, columns)
         finally:
             self._is_serial = True
         return results
@@ -69,24 +79,26 @@ class ParallelCalls:
     def allow_changes(self, value: T) -> T:
         """Let the functions of parallel calls change their copies of an object, and return the object.
 
-        Use this for an object that changes when it is only read, as models, data frames and sparse matrices
-        may.  Each rank keeps its changes until the serial part changes the object.
+        Use this for a cache or a scratch buffer of your own.  For a module, class or function, it applies to
+        their variables.  Each rank keeps its changes until the serial part changes the object.
 
         Examples
         --------
-        >>> model = node.allow_changes(KNeighborsRegressor().fit(x, y))  # doctest: +SKIP
+        >>> known = node.allow_changes({})  # doctest: +SKIP
         """
-        self._serial_dispatcher("allow_changes()").allow_changes(value)
+        self._serial_dispatcher("allow_changes()").sender.allow_changes(value)
         return value
 
-    def parallel(self, function: Callable[..., T], *args: Any) -> list[T]:
-        """Call ``function(*args)`` once on each rank, and return the results by rank.
+    def parallel(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> list[T]:
+        """Call ``function(*args, **kwargs)`` once on each rank, and return the results by rank.
 
         The job must come from `dsm.start`.  The call begins and ends like a barrier.  Inside it, barriers,
         locks and collective operations work as in a program with ranks.
 
-        The function gets the current values of its arguments, closure and global variables.  Shared arrays
-        travel by reference.  Other objects are copies, which it must not change; see `allow_changes`.
+        The function sees the current state of the script, the program's modules and the process.  Shared
+        arrays travel by reference.  Other objects are copies, which it must not change; see `allow_changes`.
+        But it may set up each rank: what it does to the process, or to variables of the program's modules,
+        lasts until the serial part changes them.
 
         Raises
         ------
@@ -104,34 +116,49 @@ class ParallelCalls:
         >>> node.parallel(socket.gethostname)  # doctest: +SKIP
         ['alpha', 'alpha', 'beta', 'beta']
         """
-        return self._dispatch("parallel()", runners.ONCE, (function, *args), _NAMES)
+        keywords = "\0".join(("", *kwargs))
+        given = function, keywords, *args, *kwargs.values()
+        return self._dispatch("parallel()", runners.ONCE, given, _labels(_ONCE, len(args), keywords))
 
-    def parallel_for(self, n_or_array: Any, body: Callable[..., T], *args: Any) -> list[T]:
-        """Call ``body(node.part(n_or_array), *args)`` on each rank, and return the results by rank.
+    def parallel_for(
+        self, n_or_array: Any, body: Callable[..., T], *args: Any, axis: SupportsIndex = 0, **kwargs: Any
+    ) -> list[T]:
+        """Call ``body(node.part(n_or_array, axis), *args, **kwargs)`` on each rank; return the results by rank.
 
-        Each rank always gets the same slice, so its pages stay on its node.  `parallel` has the other rules.
+        Each rank always gets the same slice, so its pages stay on its node.  `parallel` has the other rules,
+        except that the body must not change the variables of modules.
+
+        Parameters
+        ----------
+        n_or_array
+            A length, anything that has a shape or a length, or a range.  The slices of a range have its
+            indices and its step.
+        body
+            It gets a slice as its first argument.
+        axis
+            The axis of the array to divide.
 
         Examples
         --------
         >>> total = sum(node.parallel_for(a, lambda rows: a[rows].sum()))  # doctest: +SKIP
         """
-        return self._dispatch(
-            "parallel_for()", runners.PARTS, (body, runners.extent(n_or_array), *args), _LOOP_NAMES
-        )
+        keywords = "\0".join(("", *kwargs))
+        given = body, *runners.extent(n_or_array, axis), keywords, *args, *kwargs.values()
+        return self._dispatch("parallel_for()", runners.PARTS, given, _labels(_PARTS, len(args), keywords))
 
-    def map(self, function: Callable[[Any], T], items: Iterable[Any]) -> list[T]:
-        """Return ``[function(item) for item in items]``; a rank that is faster gets more items.
+    def map(self, function: Callable[..., T], items: Iterable[Any], *more: Iterable[Any]) -> list[T]:
+        """Return ``list(map(function, items, *more))``; a rank that is faster gets more items.
 
-        Every rank receives all items, so keep large data in shared arrays.  A call that takes more than a
-        second shows a progress bar on a terminal or in a notebook.  `parallel` has the other rules.
+        An item travels only to the rank that runs it, and has its own stream of the global random generators.
+        A call that takes more than a second shows a progress bar on a terminal or in a notebook.
+        `parallel_for` has the other rules.
 
         Examples
         --------
         >>> results = node.map(simulate, range(1000))  # doctest: +SKIP
         """
-        listed = runners.listed(items)
-        results: list[Any] = [None] * len(listed)
-        for share in self._dispatch("map()", runners.TASKS, (function, listed), _MAP_NAMES):
-            for index, result in share.items():
-                results[index] = result
-        return results
+        iterables = items, *more
+        may_change = any(map(self._serial_dispatcher("map()").sender.is_changeable, iterables))
+        return self._dispatch(
+            "map()", runners.TASKS, (function, may_change), _ONCE, runners.columns(iterables)
+        )

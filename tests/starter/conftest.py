@@ -12,6 +12,7 @@ import os, signal, sys, threading, time
 import numpy as np
 import pytest
 import dsm
+from helpers.serial_scripts import check_serial, module, private_mib, refused
 from helpers.waiting import wait_until
 """
 

@@ -59,17 +59,20 @@ def test_a_repeated_call_tells_equal_values_of_different_types_apart(run):
     """)
 
 
-def test_a_repeated_call_does_not_see_what_the_last_one_did_to_its_function(run):
+def test_a_function_must_not_change_itself_or_its_module(run):
     run("""
-        def make():
-            def count(step=1):
-                count.calls = getattr(count, "calls", 0) + step
-                count.__defaults__, globals()["total"] = (5,), total + 1
-                return count.calls, total
-            return count
+        def count():
+            count.calls = getattr(count, "calls", 0) + 1
 
-        for total in [0] * 4:
-            assert node.parallel(make()) == [(1, 1)] * 3
+        def add():
+            globals()["total"] = total + 1
+
+        total = 0
+        for function, name in 2 * [(count, "count.calls"), (add, "total")]:
+            with refused(f"assigns '{name}'"):
+                node.parallel(function)
+            check_serial(lambda: (total, hasattr(count, "calls")))
+        assert total == 0
     """)
 
 
@@ -159,7 +162,7 @@ def test_a_change_that_would_be_lost_names_the_variable_and_the_remedy(run, work
         ]:
             with pytest.raises(dsm.UsageError, match=message):
                 node.parallel(function, *arguments)
-        with pytest.raises(dsm.UsageError, match="the items, a private list"):
+        with pytest.raises(dsm.UsageError, match="changed the items"):
             node.map(list.pop, [[1], [2]])
         private[:] = 0
         assert node.parallel(lambda: private.sum()) == [0] * node.size, "a changed copy is not used again"
@@ -174,9 +177,14 @@ def test_reading_an_object_is_no_change_unless_it_caches(run):
         import functools, logging, pandas, scipy.sparse
 
         class Mesh:
+            known = None
             @functools.cached_property
-            def area(self):
+            def side(self):
                 return 2
+            @property
+            def area(self):
+                self.known = self.known or self.side
+                return self.known
 
         mesh, frame, log = Mesh(), pandas.DataFrame({"x": [1, 2], "s": ["a", "b"]}), logging.getLogger("log")
         matrix, words = scipy.sparse.eye(4, format="csr"), set("some words")
@@ -187,10 +195,12 @@ def test_reading_an_object_is_no_change_unless_it_caches(run):
 
         with pytest.raises(dsm.UsageError, match="'mesh', a private Mesh.*allow_changes"):
             node.parallel(read)
-        mesh, matrix = node.allow_changes(Mesh()), node.allow_changes(matrix)
+        mesh = Mesh()
+        assert node.parallel(lambda: mesh.side) == [2] * 3
+        node.allow_changes(mesh)
         for _ in range(2):
             assert node.parallel(read) == [10] * 3
-        mesh.area = 3
+        mesh.known = 3
         assert node.parallel(read) == [11] * 3
     """)
 

@@ -6,7 +6,7 @@ import dataclasses
 import io
 import pickle
 import sys
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import numpy as np
 
@@ -43,29 +43,47 @@ class Stacked:
     array: Any
 
 
-class _Pickler(pickle.Pickler):
-    """With `copies`, shared arrays are sent like private ones."""
+class Codec(Protocol):
+    """Replaces plain `pickle` in a serial program, whose classes and functions only rank 0 has defined."""
 
+    def pickled(self, obj: Any, copies: bool) -> Parts:
+        """See the function."""
+
+    def unpickled(self, parts: Parts) -> Any:
+        """See the function."""
+
+
+codec: Codec | None = None
+
+
+def reduce(what: Any, copies: bool) -> Any:
+    """Like ``__reduce__`` for arrays and shared memory; NotImplemented for other objects."""
+    # The test saves most programs the import of heaps and leases.
+    may_be_shared = is_shared(what) if isinstance(what, np.ndarray) else "torch" in sys.modules
+    if may_be_shared and not copies:
+        return _reference.reduce(what)
+    if type(what) is not np.ndarray or what.dtype.hasobject or not what.nbytes:
+        return NotImplemented
+    # numpy would copy dates, extension dtypes and strided arrays into the pickle.
+    order: Any = "F" if what.flags.fnc else "C"
+    if what.nbytes < _SEPARATE_BYTES or may_be_shared:
+        data: Any = bytearray(what.tobytes(order))
+    else:  # not of a memoryview, which crashes the garbage collector if both are in a cycle
+        data = pickle.PickleBuffer(what.ravel(order).view("u1"))
+    return np.ndarray, (what.shape, what.dtype, data, 0, None, order)
+
+
+class _Pickler(pickle.Pickler):
     copies = False
 
     def reducer_override(self, what: Any) -> Any:
-        # The test saves most programs the import of heaps and leases.
-        may_be_shared = is_shared(what) if isinstance(what, np.ndarray) else "torch" in sys.modules
-        if may_be_shared and not self.copies:
-            return _reference.reduce(what)
-        if type(what) is not np.ndarray or what.dtype.hasobject or not what.nbytes:
-            return NotImplemented
-        # numpy would copy dates, extension dtypes and strided arrays into the pickle.
-        order: Any = "F" if what.flags.fnc else "C"
-        if what.nbytes < _SEPARATE_BYTES or may_be_shared:
-            data: Any = bytearray(what.tobytes(order))
-        else:
-            data = pickle.PickleBuffer(what.ravel(order).view("u1").data)
-        return np.ndarray, (what.shape, what.dtype, data, 0, None, order)
+        return reduce(what, self.copies)
 
 
 def pickled(obj: Any, copies: bool = False) -> Parts:
     """Return an object's pickle and buffers.  With `copies`, they contain the values of shared arrays."""
+    if codec:
+        return codec.pickled(obj, copies)
     file = io.BytesIO()
     buffers: list[pickle.PickleBuffer] = []
     pickler = _Pickler(file, 5, buffer_callback=buffers.append)
@@ -76,7 +94,7 @@ def pickled(obj: Any, copies: bool = False) -> Parts:
 
 def unpickled(parts: Parts) -> Any:
     """Undo `pickled`.  The object's arrays use the buffers."""
-    return pickle.loads(parts[0], buffers=parts[1:])
+    return codec.unpickled(parts) if codec else pickle.loads(parts[0], buffers=parts[1:])
 
 
 def size_of(parts: Parts) -> int:

@@ -20,11 +20,8 @@ _SLACK_PARTS = 100
 
 def part(regions: RegionTable, what: Any, axis: SupportsIndex, rank: SupportsIndex, size: int) -> slice:
     """Return the slice of `rank` in a job of `size` ranks."""
-    shape, axis = shape_of(what), arguments.check_int64(axis, "axis")
-    if not -len(shape) <= axis < len(shape):
-        raise UsageError(
-            f"cannot divide axis {axis} of the shape {shape}. Pass an axis from 0 to {len(shape) - 1}"
-        )
+    shape = shape_of(what)
+    axis = checked_axis(shape, axis)
     rank, length = arguments.check_count(rank, "rank", 0, size - 1), shape[axis]
     first, period = _page_borders(regions, what, axis)
 
@@ -35,6 +32,16 @@ def part(regions: RegionTable, what: Any, axis: SupportsIndex, rank: SupportsInd
         return aligned if is_near and 0 < before < size else even
 
     return slice(border(rank), border(rank + 1))
+
+
+def checked_axis(shape: tuple[int, ...], given: SupportsIndex) -> int:
+    """Return an axis of the shape."""
+    axis = arguments.check_int64(given, "axis")
+    if not -len(shape) <= axis < len(shape):
+        raise UsageError(
+            f"cannot divide axis {axis} of the shape {shape}. Pass an axis from 0 to {len(shape) - 1}"
+        )
+    return axis
 
 
 def shape_of(what: Any) -> tuple[int, ...]:

@@ -3,7 +3,7 @@
 1. Rank 0 announces the call.  This round orders memory at its start.
 2. Every rank runs the function.  One that fails cancels it on the others.
 3. All ranks exchange how it has ended, which orders memory again.  A number or None travels in this round.
-4. Only if a rank has a larger result, output or an error, rank 0 gathers the reports.
+4. Only if a rank has a larger result, output, notes or an error, rank 0 gathers the reports.
 
 Each of the two rounds belongs to its own group of all ranks, so the function cannot break them.  In step 3,
 the other ranks also arrive for step 1 of the next call, which then waits for no message from them.
@@ -29,13 +29,17 @@ import numpy as np
 from dsm._native import lib
 from dsm.base.types import JOB_BARRIER
 from dsm.errors import BrokenBarrierError, DSMError, UsageError
+from dsm.worker.collectives import encoding
 from dsm.worker.collectives.operations import Collectives
 from dsm.worker.collectives.rounds import Rounds
-from dsm.worker.loops import reports
+from dsm.worker.loops import reports, runners
 from dsm.worker.loops.cancellation import Cancelled, Watch
-from dsm.worker.loops.captures import Message, Receiver, Sender
-from dsm.worker.loops.reports import HeldOutput, Report
-from dsm.worker.loops.runners import RUNNERS
+from dsm.worker.loops.forwarding import Inbox, Outbox
+from dsm.worker.loops.items import OwnItems
+from dsm.worker.loops.messages import Message, Note
+from dsm.worker.loops.receiver import Receiver
+from dsm.worker.loops.reports import Report
+from dsm.worker.loops.sender import Sender
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization import Atomic, objects
 from dsm.worker.synchronization.contributions import show_ranks
@@ -52,8 +56,8 @@ _LARGE_CALL, _END_OF_JOB = 1, 2
 #: In the second round, a rank brings None if that is its result.  Otherwise, it brings its rank, the kind
 #: of its outcome, and any number that it has returned.
 _Outcome: TypeAlias = tuple[int, int, Any]
-#: Rank 0's result and exception, the outcomes of all ranks, and any reports.
-_Ending: TypeAlias = tuple[Any, BaseException | None, list[_Outcome], list[Any]]
+#: Rank 0's result, exception and notes, the outcomes of all ranks, and any reports.
+_Ending: TypeAlias = tuple[Any, BaseException | None, list[Note], list[_Outcome], list[Any]]
 _NUMBER_TYPES = (float, int, np.float64, np.int64)
 _REPORT, _FAILURE = len(_NUMBER_TYPES), len(_NUMBER_TYPES) + 1
 #: Seconds for which the end of the job waits for the other ranks.
@@ -90,7 +94,7 @@ class _Rank:
         if units:
             units.clear()
         try:
-            result = self._watch.run(RUNNERS[runner], self._node, given)
+            result = self._watch.run(runners.RUNNERS[runner], self._node, given)
             if (held or units) and (left := self._node._release_acquired(kept)):
                 raise UsageError(
                     f"the function has returned without releasing {' and '.join(left)}, so other ranks could "
@@ -130,12 +134,14 @@ class _Rank:
 
 
 class Dispatcher(_Rank):
-    """Rank 0.  `after_close` runs once its node has been closed."""
+    """Rank 0.  `after_close` runs once its node has been closed.  See `Sender` for `settings`."""
 
-    def __init__(self, node: Any) -> None:
-        super().__init__(node, self._cancel_after_death)
+    def __init__(self, node: Any, settings: dict[str, Any]) -> None:
+        self._inbox = Inbox(node)
+        super().__init__(node, self._tick)
         self.after_close = contextlib.ExitStack()
-        self._sender = Sender()
+        self.sender = Sender(settings)
+        encoding.codec = self.sender.codec
         self._thread = os.getpid(), threading.get_ident()
         self._interrupts = 0
         #: Why the job cannot run further calls, if it cannot.
@@ -154,20 +160,21 @@ class Dispatcher(_Rank):
                 "that has called dsm.start()"
             )
 
-    def allow_changes(self, value: Any) -> None:
-        """See `Node.allow_changes`."""
-        self._sender.allow_changes(value)
-
-    def call(self, runner: int, given: Sequence[Any], names: Sequence[str]) -> list[Any]:
-        """Run a function on all ranks, and return its results.  See `Sender.pack` for the arguments."""
+    def call(self, runner: int, given: Sequence[Any], labels: Sequence[str], columns: Any) -> list[Any]:
+        """Run a function on all ranks, and return its results.  With `columns`, return those of the items."""
         if self.damage:
             raise BrokenBarrierError(f"cannot make a parallel call: {self.damage}. {_START_AGAIN}")
         calls.check_unpinned("cannot make a parallel call")
+        sender, items = self.sender, columns and OwnItems(self._node, columns)
         try:
-            return self._results(*self._run_uninterrupted(runner, self._sender.pack(given, names), given))
-        except BaseException:
-            self._sender.clear()
-            raise
+            message = sender.pack(given, labels, items)
+            ending = self._run_uninterrupted(runner, message, (*given, items) if items else given)
+            results = self._results(runner, *ending)
+            return items.collect(results, sender.codec) if items else results
+        finally:
+            if items:
+                items.close()
+            sender.finish()
 
     def _run_uninterrupted(self, runner: int, message: Message, given: Sequence[Any]) -> _Ending:
         """Count interrupts instead of raising them."""
@@ -185,9 +192,10 @@ class Dispatcher(_Rank):
 
     def _run(self, runner: int, message: Message, given: Sequence[Any]) -> _Ending:
         result = failure = None
+        notes: list[Note] = []
         try:
             call = self._watch.number, runner, message
-            data = None if message[-1] else _encode(call)  # changes need dsm's pickler
+            data = None if message[-1] else _encode(call)  # large parts travel as arrays
             if data and len(data) < self._start.rounds.root_room:
                 self._announce(data)
             else:
@@ -195,7 +203,7 @@ class Dispatcher(_Rank):
                 self._group.broadcast(call, 0, None)
             try:
                 result = self._execute(runner, given)
-                self._sender.check()
+                notes = self.sender.inspect()
             except BaseException as error:
                 failure = error
                 if type(error) is KeyboardInterrupt:  # one that ends a page fault bypasses the handler
@@ -215,18 +223,24 @@ class Dispatcher(_Rank):
             if self._node.lost:
                 raise
             raise BrokenBarrierError(f"the parallel call failed: {self.damage}. {_START_AGAIN}") from error
-        return result, failure, outcomes, received
+        return result, failure, notes, outcomes, received
 
     def _results(
-        self, own: Any, failure: BaseException | None, outcomes: list[_Outcome], received: list[Any]
-    ) -> list[Any]:
+        self, runner: int, own: Any, failure: BaseException | None, notes: list[Note],
+        outcomes: list[_Outcome], received: list[Any],
+    ) -> list[Any]:  # fmt: skip
         results: list[Any] = [None] * self._size
         for rank, kind, number in outcomes:
             if kind < _REPORT:
                 results[rank] = _NUMBER_TYPES[kind](number)
         results[0] = own
-        if received or self._interrupts:
-            self._read_reports(received, failure, results)
+        has_failed = True
+        try:
+            if received or self._interrupts:
+                self._read_reports(received, failure, results, notes)
+            has_failed = False
+        finally:
+            self.sender.settle(notes, runner == runners.ONCE, has_failed)
         return results
 
     def _deaths(self) -> str:
@@ -242,13 +256,16 @@ class Dispatcher(_Rank):
         if len(rounds.ranks) < self._size:
             raise self._loss(rounds)
 
-    def _read_reports(self, received: list[Any], failure: BaseException | None, results: list[Any]) -> None:
+    def _read_reports(
+        self, received: list[Any], failure: BaseException | None, results: list[Any], notes: list[Note]
+    ) -> None:
         failures = [] if failure is None else [failure]
         sent = [(rank, Report(*fields)) for rank, fields in enumerate(received) if fields]
         for _, report in sent:
-            reports.show(report.output)
+            notes += report.notes
+            self._inbox.show(report.output)
         for rank, report in sent:
-            results[rank] = report.read(rank)
+            results[rank] = report.read(rank, self.sender.codec)
             if report.trace:
                 failures.append(results[rank])
         if self._interrupts:
@@ -256,8 +273,9 @@ class Dispatcher(_Rank):
         if failures:
             raise min(failures, key=_is_consequence)
 
-    def _cancel_after_death(self) -> None:
-        """A rank that is in the function would not notice."""
+    def _tick(self) -> None:
+        """Show log records, and cancel the call after a death, which a rank in the function would not notice."""
+        self._inbox.poll()
         if self._group.process.attachment.dead_ranks():
             self._watch.cancel()
 
@@ -277,6 +295,7 @@ class Dispatcher(_Rank):
                 with contextlib.suppress(DSMError):
                     self._announce(_encode(_END_OF_JOB), _DISMISS_S)
         finally:
+            encoding.codec = None
             self._watch.close()
 
 
@@ -291,10 +310,11 @@ def _reason(error: DSMError) -> str:
 
 
 class _Server(_Rank):
-    def __init__(self, node: Any, output: HeldOutput) -> None:
+    def __init__(self, node: Any, output: Outbox) -> None:
         super().__init__(node, output.release)
         self._output = output
-        self._receiver = Receiver()
+        self._receiver = Receiver(self._job.rank)
+        encoding.codec = self._receiver.codec
 
     def serve(self) -> None:
         try:
@@ -304,7 +324,6 @@ class _Server(_Rank):
                 outcome, report = self._run(runner, message)
                 self._start.barriers.arrive_early()
                 self._end(outcome, report)
-                self._receiver.build_spare()
         except DSMError:
             self._watch.cancel()
             self._serving.release()
@@ -319,21 +338,24 @@ class _Server(_Rank):
         return self._group.broadcast(None, 0, None) if items[0] == _LARGE_CALL else items[0]
 
     def _run(self, runner: int, message: Message) -> tuple[_Outcome | None, Report | None]:
+        receiver, notes = self._receiver, list[Note]()
         try:
-            result = self._execute(runner, self._receiver.unpack(message))
-            self._receiver.check()
-            if not self._output.pieces:
+            result = self._execute(runner, receiver.unpack(message))
+            notes = receiver.inspect(has_failed=False)
+            if not (notes or self._output.pieces):
                 kind = type(result)
                 if result is None:
                     return None, None
                 if kind in _NUMBER_TYPES and (kind is not int or result.bit_length() < 64):
                     number = float(result) if isinstance(result, float) else int(result)
                     return (self._group.rank, _NUMBER_TYPES.index(kind), number), None
-            report = Report(reports.pickle_result(result), self._output.take(), [])
+            report = Report(receiver.codec.pickled_result(result), self._output.take(), notes, [])
             return (self._group.rank, _REPORT, None), report
         except BaseException as error:
             self._watch.cancel()
-            return (self._group.rank, _FAILURE, None), reports.failure_report(error, self._output.take())
+            notes += receiver.inspect(has_failed=True)
+            report = reports.failure_report(error, self._output.take(), notes, receiver.codec)
+            return (self._group.rank, _FAILURE, None), report
 
 
 def serve(node: Any, holds_output: bool) -> None:
@@ -342,9 +364,7 @@ def serve(node: Any, holds_output: bool) -> None:
     With `holds_output`, rank 0 prints what this rank has printed during a short call.
     """
     signal.signal(signal.SIGINT, lambda *_: None)  # rank 0 decides what Ctrl-C ends
-    with contextlib.closing(HeldOutput()) as output:
+    with contextlib.closing(Outbox(node, holds_output)) as output:
         server = _Server(node, output)
-        if holds_output:
-            output.capture()
         with contextlib.suppress(DSMError):  # rank 0 reports the cause
             server.serve()

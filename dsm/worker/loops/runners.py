@@ -24,40 +24,63 @@ else:
 _parts: dict[int, tuple[tuple[int, ...], slice, object]] = {}
 
 
-def extent(what: Any) -> Any:
-    """Return what the ranks need to divide a loop: a shared array, or else only a length."""
-    if (type(what) is int and what >= 0) or id(what) in _parts:
-        return what
-    if type(what) is np.ndarray and what.ndim and encoding.is_shared(what):
-        return what
+def extent(what: Any, axis: Any) -> tuple[Any, int]:
+    """Return what the ranks need to divide a loop, and its axis: a shared array, a range, or only a length."""
+    if type(axis) is int and not axis and ((type(what) is int and what >= 0) or id(what) in _parts):
+        return what, 0
     if callable(what):
         raise UsageError("cannot divide a function. Pass the length or the array first, and then the body")
-    if isinstance(what, range) and (what.start, what.step) != (0, 1):
-        raise UsageError(
-            f"cannot divide {what}: the body's slices begin at 0. Pass a length, and add the start"
-        )
-    return parts.shape_of(what)[0]
+    shape = parts.shape_of(what)
+    axis = parts.checked_axis(shape, axis)
+    if isinstance(what, range):
+        if what and min(what[0], what[-1]) < 0:
+            raise UsageError(
+                f"cannot divide {what}: a slice would count negative indices from the end. Pass a length, and "
+                "add the start in the body"
+            )
+        return what, 0
+    is_shared = type(what) is np.ndarray and what.ndim and encoding.is_shared(what)
+    return (what, axis) if is_shared else (shape[axis], 0)
 
 
-def listed(items: Any) -> Sequence[Any]:
-    """Return the items in a form that can be indexed by position."""
-    if type(items) in (list, tuple, range) or (type(items) is np.ndarray and items.ndim):
-        indexed: Sequence[Any] = items
-        return indexed
-    if not np.iterable(items):
-        raise UsageError(f"cannot call map() with {arguments.short_repr(items)}. Pass a list or a range")
-    return list(items)
+def columns(iterables: Sequence[Any]) -> list[Sequence[Any]]:
+    """Return the items of `Node.map` in a form that can be sliced.  The shortest iterable ends them all."""
+    for each in iterables:
+        if not np.iterable(each):
+            raise UsageError(f"cannot call map() with {arguments.short_repr(each)}. Pass a list or a range")
+    if all(type(it) in (list, tuple, range, np.ndarray) for it in iterables):
+        return list(iterables)
+    rows = list(zip(*iterables, strict=False))
+    return [[row[position] for row in rows] for position in range(len(iterables))]
 
 
-def _once(node: Any, function: Callable[..., Any], *args: Any) -> Any:
-    return function(*args)
+def _call(function: Callable[..., Any], keywords: str, args: tuple[Any, ...]) -> Any:
+    """`keywords` has the names of the last arguments, each after a null character."""
+    names = keywords.split("\0")[1:]
+    return function(*args[: -len(names)], **dict(zip(names, args[-len(names) :], strict=True)))
 
 
-def _part(node: Any, body: Callable[..., Any], what: Any, *args: Any) -> Any:
-    if type(what) is not int:
-        return body(_array_part(node, what), *args)
-    rank, size = node.rank, node.size
-    return body(slice(what * rank // size, what * (rank + 1) // size), *args)
+def _once(node: Any, function: Callable[..., Any], keywords: str, *args: Any) -> Any:
+    return _call(function, keywords, args) if keywords else function(*args)
+
+
+def _part(node: Any, body: Callable[..., Any], what: Any, axis: int, keywords: str, *args: Any) -> Any:
+    if type(what) is int:
+        rank, size = node.rank, node.size
+        part = slice(what * rank // size, what * (rank + 1) // size)
+    elif type(what) is range:
+        part = _slice_of(what[node.part(len(what))])
+    else:
+        part = node.part(what, axis) if axis else _array_part(node, what)
+    return _call(body, keywords, (part, *args)) if keywords else body(part, *args)
+
+
+def _slice_of(indices: range) -> slice:
+    if indices.step == 1:
+        return slice(indices.start, indices.start + len(indices))
+    if not indices:
+        return slice(0, 0, indices.step)
+    return slice(indices.start, indices.stop if indices.stop >= 0 else None, indices.step)
 
 
 def _array_part(node: Any, array: Any) -> slice:
@@ -67,11 +90,8 @@ def _array_part(node: Any, array: Any) -> slice:
     return _parts[key][1]
 
 
-def _tasks(node: Any, function: Callable[[Any], Any], items: Sequence[Any]) -> dict[int, Any]:
-    results = {}
-    for index in node.tasks(len(items)):
-        results[index] = function(items[index])
-    return results
+def _tasks(node: Any, function: Callable[..., Any], may_change: bool, items: Any) -> Any:
+    return items.run(node, function, may_change)
 
 
 ONCE, PARTS, TASKS = range(3)

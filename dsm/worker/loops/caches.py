@@ -1,0 +1,158 @@
+"""Keeps the ranks' copies of a cached or compiled function from disagreeing.
+
+Each rank fills its own cache.  That is right as long as the function's *inputs*, the variables that it can
+reach, are the same whenever any rank adds a result.  Otherwise the call is refused, until the program clears
+the cache.  The results that the serial part has used travel to all ranks.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import itertools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dsm.errors import UsageError
+from dsm.worker.loops import snapshots
+
+CACHED_FUNCTION = type(functools.cache(len))
+
+
+class Input(NamedTuple):
+    """A variable at the time of a function's first result."""
+
+    label: str
+    read: Callable[[], Any]
+    value: Any
+    #: None if the value is a function, class, module or shared array.
+    snapshot: snapshots.Snapshot | None
+
+    def has_changed(self) -> bool:
+        """Return whether the variable has another value now."""
+        value = self.read()
+        if self.snapshot is None:
+            return value is not self.value
+        return not ((value is self.value and self.snapshot.is_current()) or self.snapshot.matches(value))
+
+
+class _Keywords:
+    """Separates the positional arguments in a key from the others."""
+
+
+def fills(function: Any) -> int:
+    """Return a number that changes when a function computes a result, or compiles a signature."""
+    return int(function.cache_info().misses if hasattr(function, "cache_info") else len(function.overloads))
+
+
+class Tracker:
+    """The state of a function on rank 0.  It replaces ``cache_clear`` or ``recompile``, to count their calls."""
+
+    def __init__(self, function: Any, method: str) -> None:
+        self._function, self._method = function, method
+        self._is_cached = type(function) is CACHED_FUNCTION
+        self._clears = self._sent_clears = self._fills = 0
+        self._usage: object = None
+        self._results: dict[Any, Any] = {}
+        self.inputs: list[Input] | None = None
+        #: The first input that had another value for a later result.
+        self._conflict = ""
+        self._has_new_results = False
+
+    @classmethod
+    def of(cls, function: Any) -> Tracker:
+        """Return a function's tracker."""
+        method = "cache_clear" if type(function) is CACHED_FUNCTION else "recompile"
+        tracker = vars(function).get(method)
+        if type(tracker) is not cls or tracker._function is not function:
+            tracker = vars(function)[method] = cls(function, method)
+        return tracker
+
+    def __call__(self) -> None:
+        """Clear the cache here, and on the other ranks before their next call."""
+        self._forget()
+        getattr(type(self._function), self._method)(self._function)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self._function, self._method)
+
+    def _forget(self) -> None:
+        self._clears += 1
+        self._fills, self._usage, self.inputs, self._conflict = 0, None, None, ""
+
+    def before_call(self) -> dict[str, Any]:
+        """Return the variables that the other ranks need."""
+        if (count := fills(self._function)) < self._fills:  # through an earlier reference to the method
+            self._forget()
+        self._has_new_results |= count != self._fills and self.inputs is not None
+        self._fills, self._sent_clears = count, self._clears
+        if not self._is_cached:
+            return {"clears": self._clears}
+        if self._usage != (usage := self._function.cache_info()):
+            self._results, self._usage = _results_of(self._function), usage
+        return {"clears": self._clears, "results": self._results}
+
+    def after_call(self, is_filled_elsewhere: bool, read_inputs: Callable[[], list[Input]]) -> None:
+        """Record what the call has added."""
+        count = fills(self._function)
+        is_filled = is_filled_elsewhere or self._has_new_results or count != self._fills
+        self._fills, self._clears, self._has_new_results = count, self._sent_clears, False
+        if self._is_cached:
+            self._usage = self._function.cache_info()
+        if self.inputs is None:
+            self.inputs = read_inputs() if is_filled else None
+        elif not self._conflict and (is_filled or not self._is_cached):
+            # Compiled code reads a large array at its address, where only rank 0 has the new values.
+            inputs = (each for each in self.inputs if is_filled or isinstance(each.value, np.ndarray))
+            self._conflict = next((each.label for each in inputs if each.has_changed()), "")
+
+    def check(self) -> None:
+        """Raise `UsageError` if the ranks may disagree."""
+        if self._conflict:
+            name = getattr(getattr(self._function, "py_func", self._function), "__name__", "the function")
+            has_method = hasattr(type(self._function), self._method)
+            raise UsageError(
+                f"cannot call {name}() in parallel: {self._conflict} has changed since it "
+                f"{'cached its first result' if self._is_cached else 'was compiled'}, so the ranks would mix "
+                f"old and new values. {f'Call {name}.{self._method}()' if has_method else 'Define it again'} "
+                "after the change, or pass the value as an argument"
+            )
+
+
+def _results_of(function: Any) -> dict[Any, Any]:
+    """Return the entries that can be pickled.  Only the garbage collector can list them."""
+    parts = gc.get_referents(function)
+    end = max(position for position, part in enumerate(parts) if part is function.__wrapped__)
+    cache, keywords = parts[end - 1], parts[end + 1]
+    if function.cache_parameters()["maxsize"] is not None:  # each entry is a key, a result and a type
+        cache = dict(zip(parts[1 : end - 1 : 3], parts[2 : end - 1 : 3], strict=True))
+    results = {
+        tuple(_Keywords if it is keywords else it for it in key) if type(key) is tuple else (key,): result
+        for key, result in cache.items()
+    }
+    return (
+        results if snapshots.is_picklable(results) else dict(filter(snapshots.is_picklable, results.items()))
+    )
+
+
+def cached(function: Any, parameters: dict[str, Any]) -> Any:
+    """Like `functools.lru_cache`, but prefer the results in the attribute ``results``."""
+    own = functools.lru_cache(**parameters)(function)
+
+    @functools.wraps(own)
+    def wrapper(*args: Any, **keywords: Any) -> Any:
+        if results := attributes["results"]:
+            key = (*args, _Keywords, *itertools.chain(*keywords.items())) if keywords else args
+            if parameters["typed"]:
+                key += tuple(map(type, (*args, *keywords.values())))
+            if key in results:
+                return results[key]
+        return own(*args, **keywords)
+
+    attributes = vars(wrapper)
+    attributes.update(
+        results={}, __wrapped__=function, cache_info=own.cache_info, cache_clear=own.cache_clear
+    )
+    return wrapper

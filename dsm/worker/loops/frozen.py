@@ -1,0 +1,46 @@
+"""Records the inputs of a function when numba first compiles it, which may be long before a parallel call.
+
+``import dsm`` installs this hook, so the module imports the rest only when it is needed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import sys
+from typing import Any
+
+from dsm.worker.compat.import_hooks import when_imported
+
+_DISPATCHERS = {"numba.core.dispatcher": "Dispatcher", "numba.np.ufunc.ufuncbuilder": "UFuncDispatcher"}
+
+
+def install() -> None:
+    """Watch numba, whether it is imported before or after this call."""
+    when_imported(_DISPATCHERS, _wrap)
+    for module in list(sys.modules.values()) if "numba" in sys.modules else ():
+        for value in list(getattr(module, "__dict__", {}).values()):
+            if type(value).__name__ == "CPUDispatcher" and value.overloads:
+                _record(value)
+
+
+def _wrap(module: Any) -> None:
+    cls = getattr(module, _DISPATCHERS[module.__name__])
+    original = cls.compile
+
+    @functools.wraps(original)
+    def compile(self: Any, *args: Any, **options: Any) -> Any:
+        if not self.overloads:
+            _record(self)
+        return original(self, *args, **options)
+
+    cls.compile = compile
+
+
+def _record(function: Any) -> None:
+    node = getattr(sys.modules.get("dsm.worker.runtime.current"), "node", None)
+    is_rank_0 = node is None or node.closed or node._dispatcher is not None
+    if is_rank_0 and "-packages/" not in function.py_func.__code__.co_filename:
+        with contextlib.suppress(Exception):  # a parallel call reports what cannot be sent
+            importlib.import_module("dsm.worker.loops.catalog").record_inputs(function)

@@ -1,0 +1,421 @@
+"""The kinds of entries in the catalog.
+
+A function, class, module or cell is a *holder* of variables.  It travels once, as an empty skeleton, and its
+variables are then assigned whenever they have changed.  So it keeps its identity on the other ranks.
+"""
+
+from __future__ import annotations
+
+import abc
+import builtins
+import contextlib
+import copyreg
+import enum
+import functools
+import marshal
+import sys
+import types
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from dsm.worker.collectives.encoding import is_shared
+from dsm.worker.loops import caches, imports, libraries, mapped, program
+from dsm.worker.loops.snapshots import LARGE_BYTES
+
+#: The value of a variable that does not exist.
+UNBOUND: Any = object()
+#: A function and its arguments.
+Skeleton = tuple[Callable[..., Any], tuple[Any, ...]]
+
+#: The functions and classes that stand for one of rank 0.
+_claimed: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+class Kind:
+    """An entry that travels as a whole pickle, and never changes."""
+
+    is_holder = False
+    #: True for a function that remembers its results; see `caches`.
+    has_cache = False
+
+    def stamp(self, obj: Any) -> object:
+        """Return something that changes when the object must travel again."""
+        return None
+
+    def skeleton(self, obj: Any) -> Skeleton:
+        """Describe the object, or a holder without its variables."""
+        return _same, (obj,)
+
+    def contents(self, obj: Any) -> dict[str, Any]:
+        """Return a new dict with a holder's variables."""
+        return {}
+
+    def assign(self, obj: Any, name: str, value: Any) -> None:
+        """Set or delete a variable."""
+        if value is not UNBOUND:
+            setattr(obj, name, value)
+        elif name in self.contents(obj):
+            delattr(obj, name)
+
+
+def _same(obj: Any) -> Any:
+    return obj
+
+
+class _Array(Kind):
+    def stamp(self, obj: Any) -> object:
+        return obj.shape, obj.dtype
+
+
+class _Code(Kind):
+    def skeleton(self, obj: Any) -> Skeleton:
+        return _code, (marshal.dumps(obj), program.submodules(program.usage_of(obj).names))
+
+
+def _code(data: bytes, submodules: list[str]) -> Any:
+    imports.expect(submodules)
+    return marshal.loads(data)
+
+
+class _Namespace(Kind):
+    """The global variables of a module, or of code from `exec`."""
+
+    is_holder = True
+
+    def skeleton(self, obj: Any) -> Skeleton:
+        if module := program.owner_of(obj):
+            return imports.variables_of, imports.origin(module)
+        special = {name: obj[name] for name in ("__name__", "__package__", "__file__") if name in obj}
+        return _same, (special,)
+
+    def contents(self, obj: Any) -> dict[str, Any]:
+        return dict(obj)
+
+    def assign(self, obj: Any, name: str, value: Any) -> None:
+        if value is UNBOUND:
+            obj.pop(name, None)
+        else:
+            obj[name] = value
+
+
+class _LibraryNamespace(Kind):
+    def skeleton(self, obj: Any) -> Skeleton:
+        return vars, (program.owner_of(obj),)
+
+
+class _Module(Kind):
+    """It holds variables only if `sys.modules` lacks it.  Otherwise, its namespace does."""
+
+    is_holder = True
+
+    def skeleton(self, obj: Any) -> Skeleton:
+        if program.owner_of(vars(obj)):
+            return imports.own_module, imports.origin(obj)
+        return types.ModuleType, (obj.__name__,)
+
+    def contents(self, obj: Any) -> dict[str, Any]:
+        return {} if program.owner_of(vars(obj)) else dict(vars(obj))
+
+
+class _Cell(Kind):
+    is_holder = True
+
+    def skeleton(self, obj: Any) -> Skeleton:
+        return _cell, ()
+
+    def contents(self, obj: Any) -> dict[str, Any]:
+        try:
+            return {"cell_contents": obj.cell_contents}
+        except ValueError:
+            return {}
+
+
+def _cell() -> Any:
+    return types.CellType()
+
+
+class _Function(Kind):
+    is_holder = True
+
+    def stamp(self, obj: Any) -> object:
+        return id(obj.__code__)  # the entry keeps it alive
+
+    def skeleton(self, obj: Any) -> Skeleton:
+        annotations = None
+        with contextlib.suppress(NameError):  # Python 3.14 evaluates them now
+            annotations = obj.__annotations__ or None
+        names = obj.__name__, obj.__qualname__, obj.__module__, obj.__doc__
+        return _function, (
+            obj.__code__,
+            obj.__globals__,
+            obj.__closure__,
+            annotations,
+            _has_import(obj),
+            *names,
+        )
+
+    def contents(self, obj: Any) -> dict[str, Any]:
+        found = obj.__dict__.copy()
+        if obj.__defaults__:
+            found["__defaults__"] = obj.__defaults__
+        if obj.__kwdefaults__:
+            found["__kwdefaults__"] = obj.__kwdefaults__
+        return dict(found)
+
+
+def _has_import(definition: Any) -> bool:
+    """Return whether the other ranks get their own version of a function or class from importing a module."""
+    return definition.__module__ != "__main__" and program.has_name(definition)
+
+
+def _function(
+    code: Any, variables: Any, cells: Any, annotations: Any, has_import: bool, name: str, qualified_name: str,
+    module: str, doc: str,
+) -> Any:  # fmt: skip
+    """Reuse the imported function, because the module may have registered it with a library."""
+    function = program.find(sys.modules.get(module), qualified_name) if has_import and not cells else None
+    is_alike = type(function) is types.FunctionType and function.__globals__ is variables
+    if is_alike and not function.__closure__ and function not in _claimed:
+        function.__code__, function.__defaults__, function.__kwdefaults__ = code, None, None
+    else:
+        function = types.FunctionType(code, variables, name, None, cells)
+    variables.setdefault("__builtins__", builtins)  # C code imports through it
+    function.__qualname__, function.__module__, function.__doc__ = qualified_name, module, doc
+    if annotations:
+        function.__annotations__ = annotations
+    if has_import:
+        _claimed.add(function)
+    return function
+
+
+_FUNCTIONS = (types.FunctionType, classmethod, staticmethod, property)
+_GENERATED = (types.MemberDescriptorType, types.GetSetDescriptorType)
+_IN_SKELETON = ("__module__", "__slots__", "__orig_bases__")
+_INTERNAL = {*_IN_SKELETON, "_abc_impl", "__slotnames__", "__annotate_func__", "__annotations_cache__"}
+_REGISTERED = "a registered subclass at "
+
+
+class _Class(Kind):
+    is_holder = True
+
+    def stamp(self, obj: Any) -> object:
+        return obj.__bases__
+
+    def skeleton(self, obj: Any) -> Skeleton:
+        given = {name: vars(obj)[name] for name in _IN_SKELETON if name in vars(obj)}
+        members = None
+        if isinstance(obj, enum.EnumType):
+            members = {name: (it._value_, _mixed_in(it)) for name, it in obj.__members__.items()}
+        imported = imports.origin(program.module_of(obj)) if _has_import(obj) else None
+        return _class, (type(obj), obj.__name__, obj.__qualname__, obj.__bases__, given, members, imported)
+
+    def contents(self, obj: Any) -> dict[str, Any]:
+        found = {
+            name: value
+            for name, value in vars(obj).items()
+            if name not in _INTERNAL and not isinstance(value, _GENERATED)
+        }
+        if isinstance(obj, enum.EnumType):
+            for name in (*obj.__members__, "__new__", "__new_member__"):
+                found.pop(name, None)
+            return {
+                name: it for name, it in found.items() if name[0] != "_" or name[-1] != "_" or _is_code(it)
+            }
+        if "_abc_impl" in vars(obj):
+            found |= {f"{_REGISTERED}{id(it)}": it() for it in vars(abc)["_get_dump"](obj)[0]}
+        if _has_import(obj):  # the import has run the metaclass and the decorators
+            is_plain = _library_metaclass(type(obj)) in (type, abc.ABCMeta)
+            return {
+                name: it
+                for name, it in found.items()
+                if _is_code(it) or (not program.is_special(name) and (is_plain or np.isscalar(it)))
+            }
+        if "__annotate_func__" in vars(obj):
+            with contextlib.suppress(NameError):
+                found["__annotations__"] = obj.__annotations__
+        return found
+
+    def assign(self, obj: Any, name: str, value: Any) -> None:
+        metaclass = _library_metaclass(type(obj))
+        if name.startswith(_REGISTERED):
+            if value is not UNBOUND:
+                obj.register(value)
+        elif value is not UNBOUND:
+            metaclass.__setattr__(obj, name, value)
+        elif name in vars(obj):
+            metaclass.__delattr__(obj, name)
+
+
+def _is_code(value: Any) -> bool:
+    return issubclass(type(value), _FUNCTIONS)
+
+
+def _mixed_in(member: Any) -> tuple[Any, ...]:
+    """Return the arguments for a member's data type, as in an `enum.IntEnum`."""
+    return tuple(member.__getnewargs__()) if hasattr(member, "__getnewargs__") else ()
+
+
+def _library_metaclass(metaclass: type) -> Any:
+    """The program's own metaclass has done its work on rank 0."""
+    return next(each for each in metaclass.__mro__ if not program.is_own_class(each))
+
+
+def _class(
+    metaclass: Any, name: str, qualified_name: str, bases: tuple[type, ...], given: dict[str, Any],
+    members: dict[str, Any] | None, imported: Any,
+) -> Any:  # fmt: skip
+    cls = imported and program.find(imports.own_module(*imported), qualified_name)
+    is_alike = type(cls) is metaclass and cls.__bases__ == bases and cls not in _claimed
+    if is_alike and members is not None:
+        is_alike = {name: it._value_ for name, it in cls.__members__.items()} == {
+            name: value for name, (value, _) in members.items()
+        }
+    if not is_alike or vars(cls).get("__slots__") != given.get("__slots__"):
+        cls = _new_class(metaclass, name, bases, given | {"__qualname__": qualified_name}, members)
+    _claimed.add(cls)
+    return cls
+
+
+def _new_class(
+    metaclass: Any, name: str, bases: tuple[type, ...], given: dict[str, Any], members: Any
+) -> Any:
+    maker = _library_metaclass(metaclass)
+    body = maker.__prepare__(name, bases)
+    if members:
+        data_type = getattr(bases[-1], "_member_type_", object) if len(bases) == 1 else bases[0]
+
+        def create(cls: Any, value: Any, args: tuple[Any, ...]) -> Any:
+            member = data_type.__new__(cls, *args)
+            member._value_ = value
+            return member
+
+        given = given | {"__new__": create, "__init__": lambda *_: None} | members
+    for key, value in given.items():
+        body[key] = value
+    with contextlib.ExitStack() as undo:
+        for base in {each for base in bases for each in base.__mro__ if CLASS is kind_of(each)}:
+            if hook := vars(base).get("__init_subclass__"):  # it has run on rank 0
+                type.__delattr__(base, "__init_subclass__")
+                undo.callback(type.__setattr__, base, "__init_subclass__", hook)
+        cls = maker.__new__(metaclass, name, bases, body)
+    maker.__init__(cls, name, bases, body)
+    return cls
+
+
+class _Member(Kind):
+    """A member of an enum."""
+
+    is_holder = True
+
+    def skeleton(self, obj: Any) -> Skeleton:
+        is_listed = obj._name_ in type(obj).__members__
+        return (getattr, (type(obj), obj._name_)) if is_listed else (type(obj), (obj._value_,))
+
+    def contents(self, obj: Any) -> dict[str, Any]:
+        return {name: it for name, it in vars(obj).items() if name[0] != "_" or name[-1] != "_"}
+
+
+class _Compiled(Kind):
+    is_holder = has_cache = True
+
+    def skeleton(self, obj: Any) -> Skeleton:
+        cache = getattr(obj, "_cache", None) or obj.cache
+        return _compiled, (*libraries.compiled(obj)[1], cache.cache_path is not None)
+
+    def contents(self, obj: Any) -> dict[str, Any]:
+        return caches.Tracker.of(obj).before_call()
+
+    def assign(self, obj: Any, name: str, value: Any) -> None:
+        if vars(obj).setdefault(name, value) != value:
+            vars(obj)[name] = value
+            obj.recompile()
+
+
+def _compiled(rebuild: Any, _: object, state: dict[str, Any], uses_disk: bool) -> Any:
+    """Compile any fixed signatures only once the cache on the disk is in use."""
+    signatures, may_compile = state.get("sigs", ()), state.get("can_compile", True)
+    function = rebuild(**(state | {"sigs": (), "can_compile": True} if "sigs" in state else state))
+    if uses_disk:
+        with contextlib.suppress(RuntimeError):  # this host lacks the source file
+            function.enable_caching()
+    for signature in signatures:
+        function.compile(signature)
+    if not may_compile:
+        function.disable_compile()
+    return function
+
+
+class _Cached(_Compiled):
+    def skeleton(self, obj: Any) -> Skeleton:
+        return caches.cached, (obj.__wrapped__, obj.cache_parameters())
+
+    def assign(self, obj: Any, name: str, value: Any) -> None:
+        if name == "clears" and vars(obj).get(name, value) != value:
+            obj.cache_clear()
+        setattr(obj, name, value)
+
+
+#: An object that the program may change.  The ranks compare it with a snapshot, unless it is `CHANGEABLE`.
+COPY, CHANGEABLE = Kind(), Kind()
+FIXED, ARRAY, CODE, LIBRARY_NAMESPACE = Kind(), _Array(), _Code(), _LibraryNamespace()
+NAMESPACE, MODULE, CELL, FUNCTION, CLASS, MEMBER = (
+    _Namespace(),
+    _Module(),
+    _Cell(),
+    _Function(),
+    _Class(),
+    _Member(),
+)
+COMPILED, CACHED = _Compiled(), _Cached()
+#: Messages name a kind by its position.
+ALL = (
+    COPY, CHANGEABLE, FIXED, ARRAY, CODE, LIBRARY_NAMESPACE, NAMESPACE, MODULE, CELL, FUNCTION, CLASS, MEMBER,
+    COMPILED, CACHED,
+)  # fmt: skip
+
+
+def _unless_imported(kind: Kind, definition: Any) -> Kind | None:
+    is_imported = not program.is_own(program.module_of(definition)) and program.has_name(definition)
+    return None if is_imported else kind
+
+
+def _kind_of_class(cls: type) -> Kind | None:
+    is_native = not program.is_python_class(cls)
+    return None if is_native or type(cls) in copyreg.dispatch_table else _unless_imported(CLASS, cls)
+
+
+def _kind_of_array(array: Any) -> Kind | None:
+    is_plain = type(array).__module__.partition(".")[0] in ("numpy", "dsm") and not hasattr(array, "mask")
+    return ARRAY if is_plain and array.size and (is_shared(array) or mapped.locate(array)) else None
+
+
+_TESTS: dict[str, Callable[[Any], Kind | None]] = {
+    "builtins.function": lambda it: (
+        None if libraries.is_single_dispatch(it) else _unless_imported(FUNCTION, it)
+    ),
+    "builtins.type": _kind_of_class,
+    "builtins.module": lambda it: MODULE if program.is_own(it) else None,
+    "builtins.cell": lambda _: CELL,
+    "builtins.code": lambda _: CODE,
+    "enum.Enum": lambda it: _kind_of_class(type(it)) and MEMBER,
+    "functools._lru_cache_wrapper": lambda it: _unless_imported(CACHED, it),
+    "numpy.ndarray": _kind_of_array,
+    "numba.Dispatcher": lambda it: _unless_imported(COMPILED, it),
+    "numba.UFuncDispatcher": lambda _: COMPILED,
+    "numba.ReduceMixin": lambda it: _unless_imported(FIXED, it),
+    "dsm.Node": lambda _: FIXED,
+    "dsm.SyncHandle": lambda _: FIXED,
+}
+_test_for = functools.lru_cache(4096)(functools.partial(libraries.row_for, _TESTS))
+
+
+def kind_of(obj: Any) -> Kind | None:
+    """Return the kind of an object that has its own entry wherever it appears; None for any other."""
+    cls = type(obj)
+    if cls is str or cls is bytes:
+        return FIXED if len(obj) >= LARGE_BYTES else None
+    test = _test_for(cls)
+    return test(obj) if test else None

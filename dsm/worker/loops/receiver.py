@@ -1,0 +1,196 @@
+"""The other ranks' side of a parallel call: keeps their copy of the catalog, and notes what a call changes."""
+
+from __future__ import annotations
+
+import dataclasses
+import pickle
+from typing import Any
+
+import msgspec
+
+from dsm.errors import DSMError, UsageError
+from dsm.worker.loops import caches, changes, imports, kinds, opaque, pickling, settings, snapshots, streams
+from dsm.worker.loops.codec import Codec, has_identity
+from dsm.worker.loops.items import ReceivedItems
+from dsm.worker.loops.messages import Assignment, Call, Event, Fallback, Message, Note, Part, Value
+
+_decode = msgspec.msgpack.Decoder(Call).decode
+
+
+@dataclasses.dataclass(slots=True)
+class _Copy:
+    """An entry of the catalog."""
+
+    kind: kinds.Kind
+    label: str
+    parts: list[bytearray]
+    leaves: tuple[int, str, list[str]] | None
+    #: Once it has been rebuilt: its value and then its members, and the objects that it refers to.
+    objects: list[Any] = dataclasses.field(default_factory=list)
+    foreign: dict[int, Any] = dataclasses.field(default_factory=dict)
+    #: The ids of the objects that results refer to.
+    identities: list[int] = dataclasses.field(default_factory=list)
+    #: What the function is compared with: a `Snapshot`, a holder's contents, or the result of `caches.fills`.
+    before: Any = None
+
+
+class Receiver:
+    """The state of one rank."""
+
+    def __init__(self, rank: int) -> None:
+        self._rank = rank
+        self._copies: dict[int, _Copy] = {}
+        self._references: dict[int, pickling.Reference] = {}
+        self.codec = Codec(self._refer, self._resolve)
+        self._watched: dict[int, _Copy] = {}
+        self._items: ReceivedItems | None = None
+        self._has_loaded = False
+        imports.replace_script()
+        settings.follow()
+        streams.follow()
+
+    def unpack(self, message: Message) -> list[Any]:
+        """Return the function and its arguments, and then any items."""
+        call, copies = _decode(message[0]), self._copies
+        self._watched, self._items = {}, None
+        if call.definitions or call.dropped:
+            self._store(call, message[1])
+        if call.keys:
+            streams.seed(call.keys, f"rank {self._rank}")
+        if call.settings:
+            settings.receive(pickle.loads(call.settings))
+        for assignment in call.assignments:
+            self._assign(assignment)
+        given = list(map(self._value, call.given))
+        if call.items:
+            self._items = ReceivedItems(pickle.loads(call.items), self.codec)
+        watched = {}
+        for number in call.watched:
+            copy = copies[number]
+            if copy.objects or (not copy.leaves and self._load(number)):
+                watched[number] = copy
+        if self._has_loaded:
+            self._has_loaded = False
+            imports.complete()
+        for copy in watched.values():
+            if copy.kind.has_cache:
+                copy.before = copy.before or 0
+            elif copy.kind.is_holder:
+                copy.before = copy.kind.contents(copy.objects[0])
+            elif copy.before is None:
+                copy.before = snapshots.Snapshot(copy.objects[0], copy.foreign)
+        self._watched = watched
+        return [*given, self._items] if self._items else given
+
+    def inspect(self, has_failed: bool) -> list[Note]:
+        """Return what the function has done on this rank."""
+        notes = list(self._items.notes) if self._items else []
+        self._items = None
+        for number, copy in self._watched.items():
+            if copy.kind.has_cache:
+                before, copy.before = copy.before, caches.fills(copy.objects[0])
+                if copy.before != before:
+                    notes.append(Note(Event.FILLED_CACHE, number))
+            elif has_failed:
+                continue
+            elif copy.kind.is_holder:
+                for name in changes.assigned(copy.before, copy.kind.contents(copy.objects[0])):
+                    notes.append(Note(Event.ASSIGNED, number, name))
+            elif copy.before.has_changed():
+                notes.append(Note(Event.CHANGED_COPY, number))
+        for name in streams.newly_used():
+            notes.append(Note(Event.DREW_NUMBERS, name=name))
+        return notes
+
+    def _store(self, call: Call, large: list[Any]) -> None:
+        """Only copy bytes, so that an error in the program's code leaves the catalog complete."""
+        copies = self._copies
+        for position, part in enumerate(large):
+            large[position] = snapshots.stored(part)
+
+        def bytes_of(part: Part) -> Any:
+            if isinstance(part, tuple):
+                return copies[part[0]].parts[part[1]]
+            return large[part] if isinstance(part, int) else part
+
+        for new in call.definitions:
+            if new.number not in copies:  # after an interrupt, rank 0 may repeat it
+                parts = list(map(bytes_of, new.parts))
+                copies[new.number] = _Copy(kinds.ALL[new.kind], new.label, parts, new.leaves)
+        for number in call.dropped:
+            for key in copies.pop(number).identities if number in copies else ():
+                self._references.pop(key, None)
+
+    def _assign(self, assignment: Assignment) -> None:
+        holder = self._resolve(assignment.holder)
+        try:
+            value = self._value(assignment.value)
+        except UsageError:
+            if assignment.fallback is Fallback.FAIL:
+                raise
+            if assignment.fallback is Fallback.KEEP:
+                return
+            value = kinds.UNBOUND
+        copy = self._copies[assignment.holder]
+        if assignment.name == "clears" and copy.kind.has_cache and vars(holder).get("clears") != value:
+            copy.before = 0
+        copy.kind.assign(holder, assignment.name, value)
+
+    def _value(self, value: Value) -> Any:
+        if type(value) is bytes:
+            return pickle.loads(value)
+        return kinds.UNBOUND if value is None else self._resolve(value)
+
+    def _resolve(self, reference: Any) -> Any:
+        number, position = reference if type(reference) is tuple else (reference, 0)
+        return (self._copies[number].objects or self._load(number))[position]
+
+    def _load(self, number: int) -> list[Any]:
+        copy, leaves = self._copies[number], []
+
+        def resolve(reference: Any) -> Any:
+            is_leaf = type(reference) is tuple and reference[0] == opaque.LEAF
+            obj = leaves[reference[1]] if is_leaf else self._resolve(reference)
+            copy.foreign[id(obj)] = obj
+            return obj
+
+        try:
+            if copy.leaves:
+                holder, name, descriptions = copy.leaves
+                contents = self._copies[holder].kind.contents(self._resolve(holder))
+                leaves = opaque.own_leaves(contents.get(name), descriptions)
+            unpickler = pickling.Unpickler([copy.parts[0], *map(bytearray, copy.parts[1:])], resolve)
+            (build, arguments), members = unpickler.load(), unpickler.load()
+            copy.objects = [build(*arguments), *members]
+        except Exception as error:
+            if isinstance(error, DSMError) and (
+                type(error) is not UsageError or hasattr(error, "is_explained")
+            ):
+                raise
+            raise _unsendable(copy.label, self._rank, error) from error
+        self._has_loaded = True
+        if copy.kind.is_holder or copy.kind is kinds.COPY:
+            for position, obj in enumerate(copy.objects):
+                if copy.kind.is_holder or has_identity(obj):
+                    self._references[id(obj)] = (number, position) if copy.kind is kinds.COPY else number
+                    copy.identities.append(id(obj))
+        return copy.objects
+
+    def _refer(self, obj: Any) -> pickling.Reference | None:
+        reference = self._references.get(id(obj))
+        return None if type(reference) is tuple and reference[0] not in self._watched else reference
+
+
+def _unsendable(label: str, rank: int, error: Exception) -> UsageError:
+    text = str(error)
+    if type(error) is not UsageError:
+        text = (
+            f"{type(error).__name__}: {text}. Create it inside the function, or in one with functools.cache"
+        )
+    if isinstance(error, ImportError):
+        text = (
+            f"{error}. Make the module available on every host, in the same folder or as an installed package"
+        )
+    explained = UsageError(f"cannot send {label} to rank {rank}: {text}")
+    vars(explained)["is_explained"] = True
+    return explained

@@ -1,0 +1,277 @@
+"""Applies the serial part's changes of process-wide settings on the other ranks.
+
+Each row of the table reads a dict of settings from a module.  Only the changed items travel, so a rank keeps
+its own values of the others.  A rank applies them once it has imported the module.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import pickle
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, TypeAlias
+
+from dsm.system.processes import proc
+from dsm.worker.compat.import_hooks import when_imported
+from dsm.worker.loops import program
+
+Values: TypeAlias = dict[Any, Any]
+
+
+class _Row(NamedTuple):
+    #: The values must be copies, or immutable.
+    read: Callable[[Any], Values]
+    #: It gets the changed items, with None for those that no longer exist.
+    write: Callable[[Any, Values], object]
+
+
+def _read_os(_: Any) -> Values:
+    values = vars(os.environ)["_data"].copy()  # its own copy() takes as long as a barrier
+    os.umask(umask := os.umask(0o077))
+    values["umask"] = umask
+    try:
+        values["directory"] = os.getcwd()
+    except FileNotFoundError:
+        values["directory"] = None
+    return dict(values)
+
+
+def _write_os(_: Any, values: Values) -> None:
+    for name, value in values.items():
+        if name == "umask":
+            os.umask(value)
+        elif name == "directory":
+            with contextlib.suppress(OSError, TypeError):  # another host may have other directories
+                os.chdir(value)
+        elif value is None:
+            os.environb.pop(name, None)
+        else:
+            os.environb[name] = value
+    if b"TZ" in values:
+        time.tzset()
+
+
+def _read_sys(_: Any) -> Values:
+    return {"path": sys.path[:], "argv": sys.argv[:], "recursion": sys.getrecursionlimit()}
+
+
+_first_path = sys.path[:]
+
+
+def _write_sys(_: Any, values: Values) -> None:
+    if "path" in values:  # another host may have its libraries elsewhere
+        path = [it for it in values["path"] if it in _first_path or not _is_other_python(it)]
+        sys.path[:] = path + [it for it in _first_path if it not in path]
+    sys.argv = values.get("argv", sys.argv)
+    sys.setrecursionlimit(values.get("recursion", sys.getrecursionlimit()))
+
+
+def _is_other_python(folder: Any) -> bool:
+    found = re.search(r"/python(3\.\d+)(/|$)", str(folder))
+    return found is not None and found[1] != "{}.{}".format(*sys.version_info)
+
+
+class _Named(type):
+    """Matches a category of warnings by its name, because importing its library can take seconds."""
+
+    def __subclasscheck__(cls, other: type) -> bool:
+        return any((it.__module__, it.__qualname__) == (cls.__module__, cls.__name__) for it in other.__mro__)
+
+
+class _Filters(list[Any]):
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _filters, ([(*it[:2], (it[2].__module__, it[2].__qualname__), *it[3:]) for it in self],)
+
+
+def _filters(rows: list[Any]) -> list[Any]:
+    def category(module: str, name: str) -> Any:
+        known = module != "__main__" and program.find(sys.modules.get(module), name)
+        return known or _Named(name, (Warning,), {"__module__": module})
+
+    return [(*it[:2], category(*it[2]), *it[3:]) for it in rows]
+
+
+def _write_filters(warnings: Any, values: Values) -> None:
+    warnings.resetwarnings()
+    warnings.filters.extend(values["filters"])
+
+
+def _read_levels(_: Any) -> Values:
+    """Every change of a level empties the root logger's cache."""
+    cache = vars(logging.root)["_cache"]
+    if (levels := cache.get(__name__)) is None:
+        loggers = {"": logging.root} | dict(logging.root.manager.loggerDict)
+        levels = {name: it.level for name, it in loggers.items() if getattr(it, "level", None) is not None}
+        levels = cache[__name__] = {name: it for name, it in levels.items() if it or not name}
+        levels[None] = logging.root.manager.disable
+    return dict(levels)
+
+
+def _write_levels(_: Any, values: Values) -> None:
+    for name, level in values.items():
+        if name is None:
+            logging.disable(level)
+        else:
+            logging.getLogger(name).setLevel(level or logging.NOTSET)
+
+
+def _read_numpy(numpy: Any) -> Values:
+    return {"errors": numpy.geterr(), "call": numpy.geterrcall(), "print": numpy.get_printoptions()}
+
+
+def _write_numpy(numpy: Any, values: Values) -> None:
+    numpy.seterr(**values.get("errors", {}))
+    numpy.seterrcall(values.get("call", numpy.geterrcall()))
+    numpy.set_printoptions(**values.get("print", numpy.get_printoptions()))
+
+
+_DECIMAL = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
+
+
+def _read_decimal(decimal: Any) -> Values:
+    context = decimal.getcontext()
+    return {name: getattr(context, name) for name in _DECIMAL} | {"traps": context.traps.copy()}
+
+
+def _set_each(obj: Any, values: Values) -> None:
+    for name, value in values.items():
+        setattr(obj, name, value)
+
+
+_TORCH = {
+    "get_default_dtype": "set_default_dtype",
+    "is_grad_enabled": "set_grad_enabled",
+    "is_anomaly_enabled": "set_anomaly_enabled",
+    "are_deterministic_algorithms_enabled": "use_deterministic_algorithms",
+    "get_float32_matmul_precision": "set_float32_matmul_precision",
+}
+
+
+def _write_torch(torch: Any, values: Values) -> None:
+    for name, value in values.items():
+        if getattr(torch, name)() != value:  # some of these import much of PyTorch
+            getattr(torch, _TORCH[name])(value)
+
+
+def _read_pandas(pandas: Any) -> Values:
+    options = pandas._config.config._global_config
+    groups = ("mode", "future", "compute")
+    return {f"{it}.{name}": value for it in groups for name, value in options.get(it, {}).items()}
+
+
+def _write_pandas(pandas: Any, values: Values) -> None:
+    current = _read_pandas(pandas)
+    for name, value in values.items():
+        if current.get(name, value) != value:  # a deprecated option would warn
+            pandas.set_option(name, value)
+
+
+def _read_plots(matplotlib: Any) -> Values:
+    values = dict.copy(matplotlib.rcParams)
+    del values["backend"], values["interactive"]  # only rank 0 has a display
+    return values
+
+
+_ROWS = {
+    "os": _Row(_read_os, _write_os),
+    "sys": _Row(_read_sys, _write_sys),
+    "warnings": _Row(lambda it: {"filters": _Filters(it.filters)}, _write_filters),
+    "logging": _Row(_read_levels, _write_levels),
+    "numpy": _Row(_read_numpy, _write_numpy),
+    "decimal": _Row(_read_decimal, lambda it, values: _set_each(it.getcontext(), values)),
+    "mpmath": _Row(lambda it: {"prec": it.mp.prec}, lambda it, values: _set_each(it.mp, values)),
+    "sklearn": _Row(lambda it: it.get_config(), lambda it, values: it.set_config(**values)),
+    "torch": _Row(lambda it: {name: getattr(it, name)() for name in _TORCH}, _write_torch),
+    "pandas": _Row(_read_pandas, _write_pandas),
+    "xarray": _Row(
+        lambda it: dict(it.get_options()), lambda it, values: it.core.options.OPTIONS.update(values)
+    ),
+    "matplotlib": _Row(_read_plots, lambda it, values: dict.update(it.rcParams, values)),
+}
+
+
+def read() -> dict[str, Values]:
+    """Return the settings of all imported modules."""
+    found, modules = {}, sys.modules
+    for name, row in _ROWS.items():
+        if name in modules:
+            try:
+                found[name] = row.read(modules[name])
+            except AttributeError:  # it is still being imported, or is another module
+                continue
+    return found
+
+
+def of_new_ranks(before_start: dict[str, Values], has_run_script: bool) -> dict[str, Values]:
+    """Return the settings that need not travel, because new ranks have these or should keep their own.
+
+    Those are the environment that the process has inherited, and what `dsm.start` has added to it.
+    """
+    now = read()
+    if has_run_script:
+        return now
+    inherited = {os.fsencode(name): os.fsencode(it) for name, it in proc.environment(os.getpid()).items()}
+    variables = inherited | difference(before_start, now).get("os", {})
+    variables |= {name: it for name, it in now["os"].items() if type(name) is bytes and _is_for_launch(name)}
+    return {"os": {name: it for name, it in variables.items() if it is not None}}
+
+
+def _is_for_launch(variable: bytes) -> bool:
+    """The launcher has read these, and has given each rank its own."""
+    return variable.startswith(b"DSM_") or variable.endswith(b"_NUM_THREADS")
+
+
+def difference(old: dict[str, Values], new: dict[str, Values]) -> dict[str, Values]:
+    """Return the changes from one result of `read` to another."""
+    if old == new:
+        return {}
+    changes = {}
+    for module, values in new.items():
+        before = old.get(module, {})
+        changed = {name: it for name, it in values.items() if name not in before or before[name] != it}
+        if changed := changed | dict.fromkeys(before.keys() - values.keys()):
+            changes[module] = changed
+    return changes
+
+
+#: The changes for modules that this rank has yet to import.
+_waiting: dict[str, list[bytes]] = {}
+#: Inside `preserved`: the settings to restore.
+_saved: list[dict[str, Values]] = []
+
+
+def follow() -> None:
+    """Prepare a rank for `receive`."""
+    when_imported(_ROWS, _on_import)
+
+
+def _on_import(module: Any) -> None:
+    for pickled in _waiting.pop(module.__name__, ()):
+        _ROWS[module.__name__].write(module, pickle.loads(pickled))
+    for saved in _saved:
+        saved[module.__name__] = _ROWS[module.__name__].read(module)
+
+
+def receive(changes: dict[str, bytes]) -> None:
+    """Apply the pickled changes of each module.  Unpickling them may import it, so some have to wait."""
+    for module, pickled in changes.items():
+        _waiting.setdefault(module, []).append(pickled)
+        if module in sys.modules:
+            _on_import(sys.modules[module])
+
+
+@contextlib.contextmanager
+def preserved() -> Iterator[None]:
+    """Undo the block's changes."""
+    _saved.append(saved := read())
+    try:
+        yield
+    finally:
+        _saved.pop()
+        for module, values in difference(read(), saved).items():
+            _ROWS[module].write(sys.modules[module], values)
