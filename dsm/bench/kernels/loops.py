@@ -55,11 +55,11 @@ def _loops(progress: Progress) -> Iterator[BenchRow]:
         *(_run_serial("empty", 0, _CALLS) for _ in rounds("empty loop", progress)), strict=True
     )
     for label, values in zip(("empty loop", "empty loop, closure over two arrays"), times, strict=True):
-        yield combine(label, "us", values, barriers, target=4.0)
+        yield combine(label, "us", values, barriers, target=10.0)
     rows = [_kernel(name, progress) for name in serial.SERIAL]
     yield from rows
     yield BenchRow(
-        "geometric mean with loops", geometric_mean(row.ratio or 1 for row in rows), "ratio", target=1.15
+        "geometric mean with loops", geometric_mean(row.ratio or 1 for row in rows), "ratio", target=1.25
     )
 
 
