@@ -289,7 +289,7 @@ def test_a_misplaced_call_is_refused(run):
             (lambda: node.allreduce(1), "outside a parallel call"),
             (lambda: ThreadPoolExecutor().submit(node.parallel, int).result(), "another thread"),
             (lambda: node.parallel_for(abs, 5), "and then the body"),
-            (lambda: node.parallel_for(range(1, 5), abs), "begin at 0"),
+            (lambda: node.parallel_for(range(-1, 5), abs), "negative indices"),
             (lambda: node.parallel(5), "Pass a function"),
             (lambda: node.map(abs, 5), "Pass a list"),
         ]:
@@ -300,7 +300,7 @@ def test_a_misplaced_call_is_refused(run):
         nested = ()
         for _ in range(100_000):
             nested = (nested,)
-        with pytest.raises(RecursionError):
+        with pytest.raises(dsm.UsageError, match="argument 1.*deep recursion"):
             node.parallel(len, nested)
         assert node.parallel(int) == [0] * 3
         node.close()

@@ -58,7 +58,7 @@ _LARGE_CALL, _END_OF_JOB = 1, 2
 _Outcome: TypeAlias = tuple[int, int, Any]
 #: Rank 0's result, exception and notes, the outcomes of all ranks, and any reports.
 _Ending: TypeAlias = tuple[Any, BaseException | None, list[Note], list[_Outcome], list[Any]]
-_NUMBER_TYPES = (float, int, np.float64, np.int64)
+_NUMBER_TYPES = (float, int, bool, np.float64, np.int64)
 _REPORT, _FAILURE = len(_NUMBER_TYPES), len(_NUMBER_TYPES) + 1
 #: Seconds for which the end of the job waits for the other ranks.
 _DISMISS_S = 5.0

@@ -1,82 +1,113 @@
-"""Finds the changes that a function has made to its rank's copies, and explains why they are refused."""
+"""Decides which changes of a function are refused because they would be lost, and explains why."""
 
 from __future__ import annotations
 
-import operator
-import types
 from typing import Any
 
 import numpy as np
 
-from dsm.worker.loops import pickling, program
-from dsm.worker.loops.kinds import UNBOUND
+from dsm.errors import UsageError
+from dsm.worker.collectives import encoding
+from dsm.worker.loops import kinds, opaque, program
+from dsm.worker.loops.catalog import Entry, Variable
+from dsm.worker.loops.messages import Event, Note
+from dsm.worker.loops.reach import Reach
 
-_SHARE = "store them in a shared array, each item from one rank or with node.add_at()"
-
-
-def assigned(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
-    """Return the names of a holder's variables that have other values."""
-    if len(before) == len(after) and all(map(operator.is_, before.values(), after.values())):
-        return []
-    return [
-        name
-        for name in before | after
-        if not _is_same(before.get(name, UNBOUND), after.get(name, UNBOUND))
-        and not (name not in before and _is_bookkeeping(name, after[name]))
-    ]
+_RETURN = (
+    "Return the new values from the function, or store them in a shared array, where node.add_at() can add to "
+    "the same items from all ranks"
+)
 
 
-def _is_same(old: Any, new: Any) -> bool:
-    return old is new or (pickling.is_atom(old) and type(old) is type(new) and repr(old) == repr(new))
+def refuse_early(reach: Reach, function: Any) -> None:
+    """Do not wait for the end of a call that cannot be right."""
+    entry = reach.catalog.by_id.get(id(function))
+    if entry and entry.kind is kinds.FUNCTION and entry.is_of_script:
+        for name, keyword in program.usage_of(function.__code__).assigned.items():
+            if keyword == "global" or id(function) not in reach.catalog.changeable:
+                raise UsageError(_lost_assignment(f"the {keyword} variable {name!r}", ""))
+    for compiled in (each for each in reach.entries if each.kind is kinds.COMPILED):
+        for variable in (each for link in compiled.links for each in link.uses):
+            if variable.entry and variable.entry.kind is kinds.ARRAY and encoding.is_shared(variable.value):
+                raise UsageError(
+                    f"cannot call {compiled.value.py_func.__name__}() in parallel: numba would treat the "
+                    f"shared array {variable.label} as a constant. Pass it as an argument"
+                )
 
 
-def _is_bookkeeping(name: str, value: Any) -> bool:
-    """Python adds variables for warnings, annotations and submodules."""
-    return program.is_special(name) or type(value) is types.ModuleType
+def judge(reach: Reach, given: list[Entry], notes: list[Note], is_setup: bool) -> None:
+    """Let each rank keep its values of the variables that the call has changed, or raise `UsageError`.
+
+    `given` has the entries of the arguments.  With `is_setup`, it may change the variables of modules.
+    """
+    catalog, kept = reach.catalog, []
+    for event, number, name in dict.fromkeys(notes):
+        entry = catalog.by_number.get(number)
+        if entry and event is Event.ASSIGNED:
+            variable = entry.variable(name)
+            if not _may_change(reach, variable, is_setup):
+                raise UsageError(_lost_assignment(variable.label, _owner_of(variable)))
+            kept.append(variable)
+        elif entry and event is Event.CHANGED_COPY:
+            bound = [each for each in reach.variables if each.entry is entry and not each.own]
+            is_shared = entry in given or any(entry in each.links for each in reach.entries)
+            may_set_up = is_setup and not any(map(_is_generator, [entry.value, *entry.members]))
+            if is_shared or not bound or not all(_may_change(reach, each, may_set_up) for each in bound):
+                raise UsageError(_lost_change(entry))
+            kept += bound
+            catalog.drop(entry)
+    for variable in kept:
+        variable.value = variable.read()
+        variable.entry, variable.own = None, opaque.OwnValue(variable.value)
 
 
-def is_generator(value: Any) -> bool:
-    """Return whether an object draws random numbers."""
-    module = type(value).__module__.partition("._")[0]
+def _may_change(reach: Reach, variable: Variable, is_setup: bool) -> bool:
+    holder = variable.holder
+    owner = program.owner_of(holder.value) if holder.kind is kinds.NAMESPACE else holder.value
+    if variable.own or variable in reach.changeable or id(owner) in reach.catalog.changeable:
+        return True
+    is_of_module = holder.kind in (kinds.NAMESPACE, kinds.CLASS) and not holder.is_of_script
+    return is_setup and is_of_module and (variable not in reach.read_by_script or variable.value is None)
+
+
+def _is_generator(value: Any) -> bool:
+    module = str(type(value).__module__).partition("._")[0]
     return module in ("numpy.random", "numpy.random.mtrand", "random") or type(value).__name__ == "Generator"
 
 
-def lost_change(label: str, value: Any, members: list[Any]) -> str:
-    """Explain why a parallel call must not change a private value."""
-    owner = getattr(value, "__self__", value) if callable(value) else value
+def _lost_change(entry: Entry) -> str:
+    owner = getattr(entry.value, "__self__", entry.value) if callable(entry.value) else entry.value
+    fresh_generator = (
+        "Create the generator inside the function, as in np.random.default_rng([seed, rows.start]), or call "
+        "np.random's own functions"
+    )
     if isinstance(owner, np.ndarray):
         remedy = (
             "Create the array with node.array() or node.from_array(), so that all ranks share it. If several "
             "ranks add to the same items, use node.add_at()"
         )
+    elif _is_generator(owner):
+        remedy = f"All ranks would also draw the same numbers. {fresh_generator}"
     else:
-        remedy = f"Return the new values from the function, or {_SHARE}"
-        if any(map(is_generator, [owner, *members])):
-            remedy = ("" if is_generator(owner) else f"{remedy}. If it has drawn random numbers: ") + (
-                "All ranks would draw the same numbers. Create the generator inside the function, as in "
-                "np.random.default_rng([seed, rows.start]), or use np.random's own functions"
-            )
-        else:
-            remedy += ". If it is only a cache, pass it to node.allow_changes()"
+        remedy = f"{_RETURN}. If it is only a cache, pass it to node.allow_changes()"
+        if any(map(_is_generator, entry.members)):
+            remedy += f", but do not draw from its random generator. {fresh_generator}"
     return (
-        f"the function has changed {label}, a private {type(owner).__name__}. Each rank has its own copy, so "
-        f"such changes would be lost. {remedy}"
+        f"the function has changed {entry.label}, a private {type(owner).__name__}. Each rank has its own "
+        f"copy, so such changes would be lost. {remedy}"
     )
 
 
-def lost_item() -> str:
-    """Explain why `Node.map` must not change its items."""
-    return (
-        "the function has changed the items, which are private. Other ranks get copies, so such changes would be lost. "
-        "Return the new item from the function. If the changes do not matter, pass the list to "
-        "node.allow_changes()"
-    )
+def _owner_of(variable: Variable) -> str:
+    holder = variable.holder
+    if holder.kind is kinds.NAMESPACE:
+        return "" if holder.is_of_script else "its module"
+    return "its function" if holder.kind is kinds.CELL else getattr(holder.value, "__name__", "its owner")
 
 
-def lost_assignment(label: str, owner: str = "") -> str:
-    """Explain why a parallel call must not assign a variable.  `owner` names its holder, if that is possible."""
+def _lost_assignment(label: str, owner: str) -> str:
     remedy = f". If it is only a cache, pass {owner} to node.allow_changes()" if owner else ""
     return (
         f"the function assigns {label}, but each rank has its own copy, so the new value would be lost. "
-        f"Return the values from the function, or {_SHARE}{remedy}"
+        f"{_RETURN}{remedy}"
     )

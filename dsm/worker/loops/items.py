@@ -18,14 +18,15 @@ import numpy as np
 
 from dsm.errors import DSMError, UsageError
 from dsm.worker.collectives.encoding import Parts
-from dsm.worker.loops import catalog, changes, pickling, streams
+from dsm.worker.loops import packing, pickling, streams
 from dsm.worker.loops.codec import Codec, has_identity
 from dsm.worker.loops.messages import Event, Note
+from dsm.worker.loops.reach import Reach
 from dsm.worker.loops.snapshots import Snapshot
 
 _LABEL = "the items"
 #: A piece with several items has at most this size.
-_PIECE_BYTES = 64 * 1024
+_PIECE_BYTES = _PAGE_BYTES = 64 * 1024
 #: Up to this size, sending all pieces to all ranks takes less time than creating an array.
 _INLINE_BYTES = 256 * 1024
 #: An object in so many pieces gets an entry.  With a lower number, overlapping pairs would reach all ranks.
@@ -89,10 +90,14 @@ class Items:
     @contextlib.contextmanager
     def _piece(self, number: int, may_change: bool, done: list[tuple[int, Any]]) -> Any:
         piece, results = self._open(number), dict[int, Any]()
-        snapshot = None if may_change or not piece.members else Snapshot(piece.columns, piece.foreign)
+        snapshot = None if may_change else Snapshot(piece.columns, piece.foreign)
         yield piece.columns, results
         if snapshot and snapshot.has_changed():
-            raise UsageError(changes.lost_item())
+            raise UsageError(
+                "the function has changed the items, which are private. Other ranks get copies, so such changes "
+                "would be lost. Return the new item from the function. If the changes do not matter, pass the "
+                "list to node.allow_changes()"
+            )
         done.append((number, self._finish(piece, results)))
 
 
@@ -104,39 +109,44 @@ class OwnItems(Items):
         self._node, self._columns = node, columns
         self._pieces: list[_Piece] = []
         self._array: Any = None
+        #: How many pieces have had each member or long text, by its id.
+        self._sightings = collections.Counter[int]()
 
-    def stage(self, known: catalog.Catalog, keys: dict[str, bytes]) -> None:
-        """Reach all that the items refer to, and set the layout."""
-        pickles: list[Parts] = []
-        while not pickles or any(
-            not known.members.keys().isdisjoint(map(id, it.members)) for it in self._pieces
-        ):
-            starts, pickles = self._divide(known)  # again if a member has become part of an entry
-            known.expand()
-            if not pickles:
-                break
-        parts = [part for each in pickles for part in each] if self._node.size > 1 else []
-        ends = iter(itertools.accumulate(map(len, parts)))
-        offsets, size = [], 0
-        for each in pickles if parts else ():
-            offsets.append([size, *itertools.islice(ends, len(each))])
-            size = offsets[-1][-1]
-        if size > _INLINE_BYTES:
-            data = self._array = self._node.array(None, size, "u1", consistency="sequential", replicas=0)
-            self._node.prefetch(data, write=True)
-        else:
-            data = np.empty(size, "u1")
+    def stage(self, reach: Reach) -> Layout:
+        """Reach all that the items refer to, and store their pickles."""
+        is_final = False
+        while not is_final:  # an entry may have taken over a member of an earlier piece
+            starts, pickles = self._divide(reach)
+            reach.expand()
+            is_final = all(reach.members.keys().isdisjoint(map(id, each.members)) for each in self._pieces)
+        offsets, parts = [], list[Any]()
+        for each in pickles if self._node.size > 1 else ():
+            offsets.append(
+                list(itertools.accumulate(map(len, each), initial=offsets[-1][-1] if offsets else 0))
+            )
+            parts += [np.frombuffer(part, "u1") for part in each]
+        data = self._allocate(sum(map(len, parts)))
         if parts:
-            np.concatenate([np.frombuffer(part, "u1") for part in parts], out=data)
-        self.layout = Layout(starts, offsets, data, keys)
+            np.concatenate(parts, out=data)
+        self.layout = Layout(starts, offsets, data, streams.keys(streams.fingerprints(), {}))
+        return self.layout
 
-    def _divide(self, known: catalog.Catalog) -> tuple[list[int], list[Parts]]:
+    def _allocate(self, size: int) -> Any:
+        if size <= _INLINE_BYTES:
+            return np.empty(size, "u1")
+        self._array = self._node.array(
+            None, size, "u1", consistency="sequential", page_size=_PAGE_BYTES, replicas=0
+        )
+        self._node.prefetch(self._array, write=True)
+        return self._array
+
+    def _divide(self, reach: Reach) -> tuple[list[int], list[Parts]]:
         count, size = min(map(len, self._columns)), 16
         starts, pickles, self._pieces = [0], [], []
-        sightings = collections.Counter[int]()
+        self._sightings.clear()
         while (start := starts[-1]) < count:
             stop = min(start + size, count)
-            piece, parts = _pickled([column[start:stop] for column in self._columns], known)
+            piece, parts, texts = self._pickled([column[start:stop] for column in self._columns], reach)
             nbytes = sum(map(len, parts))
             size = max(1, min(4 * size, (stop - start) * _PIECE_BYTES // (2 * nbytes)))
             if nbytes > _PIECE_BYTES and stop - start > 1:
@@ -144,11 +154,38 @@ class OwnItems(Items):
             starts.append(stop)
             pickles.append(parts)
             self._pieces.append(piece)
-            sightings.update(map(id, piece.members))
+            self._sightings.update([*map(id, piece.members), *texts])
             for member in piece.members:
-                if sightings[id(member)] == _MOST_PIECES and catalog.is_mutable(member):
-                    known.reference(member, _LABEL)
+                if self._sightings[id(member)] == _MOST_PIECES:
+                    reach.reference(member, _LABEL)
         return starts, pickles
+
+    def _pickled(self, columns: list[Any], reach: Reach) -> tuple[_Piece, Parts, set[int]]:
+        piece, texts = _Piece(columns, [], {}), set[int]()
+        seen = {id(columns), id(piece.members), *map(id, columns)}
+
+        def refer(obj: Any) -> Any:
+            key = id(obj)
+            if key in seen:
+                return None
+            if type(obj) in (str, bytes) and self._sightings[key] < _MOST_PIECES:
+                return texts.add(key)
+            is_data = isinstance(obj, np.ndarray) and not (
+                key in reach.members or key in reach.catalog.changeable
+            )
+            if not is_data and (reference := reach.inner_reference(obj, _LABEL)) is not None:
+                piece.foreign[key] = obj
+                return reference
+            if packing.is_mutable(obj):
+                seen.add(key)
+                piece.members.append(obj)
+            return None
+
+        pickler = pickling.Pickler(refer)
+        with packing.sending(_LABEL):
+            pickler.dump(columns)
+            pickler.dump(piece.members)
+        return piece, pickler.parts(), texts
 
     def _open(self, number: int) -> _Piece:
         return self._pieces[number]
@@ -174,33 +211,6 @@ class OwnItems(Items):
         if self._array is not None:
             with contextlib.suppress(DSMError):
                 self._node.destroy(self._array)
-
-
-def _pickled(columns: list[Any], known: catalog.Catalog) -> tuple[_Piece, Parts]:
-    piece, seen = _Piece(columns, [], {}), {id(columns), *map(id, columns)}
-    seen.add(id(piece.members))
-
-    def refer(obj: Any) -> Any:
-        if id(obj) in seen:
-            return None
-        is_array = (
-            isinstance(obj, np.ndarray) and id(obj) not in known.members and id(obj) not in known.changeable
-        )
-        is_data = is_array or (type(obj) in (str, bytes) and texts.setdefault(id(obj), piece) is piece)
-        if not is_data and (reference := known.known(obj, _LABEL)) is not None:
-            piece.foreign[id(obj)] = obj
-            return reference
-        if catalog.is_mutable(obj):
-            seen.add(id(obj))
-            piece.members.append(obj)
-        return None
-
-    texts = known.texts
-    pickler = pickling.Pickler(refer)
-    with catalog.sending(_LABEL):
-        pickler.dump(columns)
-        pickler.dump(piece.members)
-    return piece, pickler.parts()
 
 
 class ReceivedItems(Items):

@@ -16,7 +16,7 @@ import marshal
 import sys
 import types
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import numpy as np
@@ -38,6 +38,8 @@ class Kind:
     """An entry that travels as a whole pickle, and never changes."""
 
     is_holder = False
+    #: True if a call reaches only those of a holder's variables that its code names.
+    is_named_by_code = False
     #: True for a function that remembers its results; see `caches`.
     has_cache = False
 
@@ -52,6 +54,18 @@ class Kind:
     def contents(self, obj: Any) -> dict[str, Any]:
         """Return a new dict with a holder's variables."""
         return {}
+
+    def module_name(self, obj: Any) -> str | None:
+        """Return the name of a holder's module, if it has one."""
+        return None
+
+    def readers(self, obj: Any, names: Iterable[str]) -> list[Callable[[], Any]]:
+        """Return fast functions whose results change if one of these variables does."""
+        return [functools.partial(vars(obj).get, name, UNBOUND) for name in names]
+
+    def sizes(self, obj: Any) -> list[Callable[[], Any]]:
+        """Return fast functions whose results change if a holder gets a new variable."""
+        return [vars(obj).__len__]
 
     def assign(self, obj: Any, name: str, value: Any) -> None:
         """Set or delete a variable."""
@@ -83,7 +97,16 @@ def _code(data: bytes, submodules: list[str]) -> Any:
 class _Namespace(Kind):
     """The global variables of a module, or of code from `exec`."""
 
-    is_holder = True
+    is_holder = is_named_by_code = True
+
+    def module_name(self, obj: Any) -> str | None:
+        return str(obj.get("__name__"))
+
+    def readers(self, obj: Any, names: Iterable[str]) -> list[Callable[[], Any]]:
+        return [functools.partial(obj.get, name, UNBOUND) for name in names]
+
+    def sizes(self, obj: Any) -> list[Callable[[], Any]]:
+        return [obj.__len__]
 
     def skeleton(self, obj: Any) -> Skeleton:
         if module := program.owner_of(obj):
@@ -102,6 +125,9 @@ class _Namespace(Kind):
 
 
 class _LibraryNamespace(Kind):
+    def module_name(self, obj: Any) -> str | None:
+        return str(obj["__name__"])
+
     def skeleton(self, obj: Any) -> Skeleton:
         return vars, (program.owner_of(obj),)
 
@@ -109,7 +135,7 @@ class _LibraryNamespace(Kind):
 class _Module(Kind):
     """It holds variables only if `sys.modules` lacks it.  Otherwise, its namespace does."""
 
-    is_holder = True
+    is_holder = is_named_by_code = True
 
     def skeleton(self, obj: Any) -> Skeleton:
         if program.owner_of(vars(obj)):
@@ -121,7 +147,15 @@ class _Module(Kind):
 
 
 class _Cell(Kind):
-    is_holder = True
+    is_holder = is_named_by_code = True
+
+    def readers(self, obj: Any, names: Iterable[str]) -> list[Callable[[], Any]]:
+        if not self.contents(obj):
+            return [functools.partial(obj.__eq__, _cell())]
+        return [functools.partial(getattr, obj, "cell_contents")]
+
+    def sizes(self, obj: Any) -> list[Callable[[], Any]]:
+        return []
 
     def skeleton(self, obj: Any) -> Skeleton:
         return _cell, ()
@@ -143,6 +177,10 @@ class _Function(Kind):
     def stamp(self, obj: Any) -> object:
         return id(obj.__code__)  # the entry keeps it alive
 
+    def readers(self, obj: Any, names: Iterable[str]) -> list[Callable[[], Any]]:
+        slots = [functools.partial(getattr, obj, name) for name in ("__defaults__", "__kwdefaults__")]
+        return slots + super().readers(obj, names)
+
     def skeleton(self, obj: Any) -> Skeleton:
         annotations = None
         with contextlib.suppress(NameError):  # Python 3.14 evaluates them now
@@ -158,12 +196,12 @@ class _Function(Kind):
         )
 
     def contents(self, obj: Any) -> dict[str, Any]:
-        found = obj.__dict__.copy()
+        found: dict[str, Any] = obj.__dict__.copy()
         if obj.__defaults__:
             found["__defaults__"] = obj.__defaults__
         if obj.__kwdefaults__:
             found["__kwdefaults__"] = obj.__kwdefaults__
-        return dict(found)
+        return found
 
 
 def _has_import(definition: Any) -> bool:
@@ -203,6 +241,12 @@ class _Class(Kind):
 
     def stamp(self, obj: Any) -> object:
         return obj.__bases__
+
+    def module_name(self, obj: Any) -> str | None:
+        return str(obj.__module__)
+
+    def sizes(self, obj: Any) -> list[Callable[[], Any]]:
+        return [*super().sizes(obj), abc.get_cache_token]  # it counts the calls of `register`
 
     def skeleton(self, obj: Any) -> Skeleton:
         given = {name: vars(obj)[name] for name in _IN_SKELETON if name in vars(obj)}

@@ -28,11 +28,7 @@ _TRANSPARENT = (
 def is_leaf(obj: Any) -> bool:
     """Return whether an object belongs to a library, and cannot be pickled."""
     cls = type(obj)
-    if (
-        issubclass(cls, _TRANSPARENT)
-        or cls.__module__ == "functools"
-        or program.is_own_class(cls)
-    ):
+    if issubclass(cls, _TRANSPARENT) or cls.__module__ == "functools" or program.is_own_class(cls):
         return False
     return not snapshots.is_picklable(obj)
 
@@ -75,23 +71,26 @@ class OwnValue:
     """The state of rank 0's value in a variable that each rank has set."""
 
     def __init__(self, value: Any) -> None:
-        self._value = value
-        self._snapshot: snapshots.Snapshot | None = None
-        try:
-            leaves = [] if snapshots.is_picklable(value) else leaves_of(value)
-            self._snapshot = snapshots.Snapshot(value, {id(each): each for each in leaves})
-        except Exception:  # only a new value can be noticed
-            return
-
-    def is_of(self, value: Any) -> bool:
-        """Return whether this is the state of that object."""
-        return self._value is value
+        self._value, self._snapshot = value, _snapshot_of(value)
 
     @property
     def definitions(self) -> list[Any]:
         """The functions and classes in the value, whose variables the ranks need."""
         return self._snapshot.kept if self._snapshot else []
 
-    def is_current(self) -> bool:
-        """Return whether the value has kept its state, apart from caches."""
-        return not (self._snapshot and self._snapshot.has_changed())
+    def is_current(self, value: Any) -> bool:
+        """Return whether the variable has kept its value and that value's state, apart from caches."""
+        return value is self._value and not (self._snapshot and self._snapshot.has_changed())
+
+    def renew(self, value: Any) -> None:
+        """Accept the changes of a call."""
+        if not (value is self._value and self._snapshot and self._snapshot.is_current()):
+            self._value, self._snapshot = value, _snapshot_of(value)
+
+
+def _snapshot_of(value: Any) -> snapshots.Snapshot | None:
+    try:
+        leaves = [] if snapshots.is_picklable(value) else leaves_of(value)
+        return snapshots.Snapshot(value, {id(each): each for each in leaves})
+    except Exception:  # only a new value can be noticed
+        return None

@@ -27,7 +27,7 @@ Reference: TypeAlias = int | tuple[int, int]
 #: Returns a reference for an object, or None to pickle it.
 Refer: TypeAlias = Callable[[Any], Any]
 
-_NUMBERS = frozenset({type(None), bool, int, float, complex, range, np.float64, np.int64})
+NUMBERS = frozenset({type(None), bool, int, float, complex, range, np.float64, np.int64})
 _LONG_TEXT = 4096
 _CALL_WITH_ONE = pickle.TUPLE1 + pickle.REDUCE + pickle.STOP
 
@@ -35,7 +35,7 @@ _CALL_WITH_ONE = pickle.TUPLE1 + pickle.REDUCE + pickle.STOP
 def is_atom(value: object) -> bool:
     """Return whether a value is a number or a short text.  Such values have no identity."""
     cls = type(value)
-    return cls in _NUMBERS or ((cls is str or cls is bytes) and len(value) < _LONG_TEXT)  # type: ignore[arg-type]
+    return cls in NUMBERS or ((cls is str or cls is bytes) and len(value) < _LONG_TEXT)  # type: ignore[arg-type]
 
 
 def pickled_atom(value: Any) -> bytes:
@@ -118,7 +118,7 @@ class Pickler(Reducer):
     def persistent_id(self, obj: Any) -> Any:
         """Return a reference, or the carrier of a set."""
         cls = type(obj)
-        if cls in _NUMBERS or ((cls is str or cls is bytes) and len(obj) < _LONG_TEXT):
+        if cls in NUMBERS or ((cls is str or cls is bytes) and len(obj) < _LONG_TEXT):
             return None
         if cls is pickle.PickleBuffer:
             return None

@@ -15,6 +15,8 @@ from typing import Any, TypeAlias
 Path: TypeAlias = tuple[str, ...]
 #: Ends a path whose last attribute is assigned or deleted, but not read.
 STORE = "="
+#: Ends a path whose last attribute is only searched with ``in``.
+TEST = "in"
 
 _LIBRARY_FOLDERS = tuple(sysconfig.get_path(name) + "/" for name in ("stdlib", "purelib", "platlib"))
 _DSM_FOLDER = __file__.removesuffix("worker/loops/program.py")
@@ -132,6 +134,8 @@ def _path(instructions: list[dis.Instruction], start: int) -> Path:
             return (*path, name, STORE)
         if operation in ("LOAD_ATTR", "LOAD_METHOD"):
             path.append(name)
+        elif operation == "CONTAINS_OP" and path:
+            return (*path, TEST)
         elif (operation, name) != ("COPY", 1):  # as in ``stats.hits += 1``
             break
     return tuple(path)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import pickle
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from dsm.errors import DSMError, UsageError
-from dsm.worker.loops import caches, changes, imports, kinds, opaque, pickling, settings, snapshots, streams
+from dsm.worker.loops import caches, guards, imports, kinds, opaque, pickling, settings, snapshots, streams
 from dsm.worker.loops.codec import Codec, has_identity
 from dsm.worker.loops.items import ReceivedItems
 from dsm.worker.loops.messages import Assignment, Call, Event, Fallback, Message, Note, Part, Value
@@ -30,8 +30,17 @@ class _Copy:
     foreign: dict[int, Any] = dataclasses.field(default_factory=dict)
     #: The ids of the objects that results refer to.
     identities: list[int] = dataclasses.field(default_factory=list)
-    #: What the function is compared with: a `Snapshot`, a holder's contents, or the result of `caches.fills`.
+    #: What the function is compared with: a `Snapshot`, or the result of `caches.fills`.
     before: Any = None
+
+
+class _Watched(NamedTuple):
+    guard: guards.Guard
+    copies: dict[int, _Copy]
+    caches: dict[int, _Copy]
+
+
+_NOTHING = _Watched(guards.Guard([]), {}, {})
 
 
 class Receiver:
@@ -42,7 +51,9 @@ class Receiver:
         self._copies: dict[int, _Copy] = {}
         self._references: dict[int, pickling.Reference] = {}
         self.codec = Codec(self._refer, self._resolve)
-        self._watched: dict[int, _Copy] = {}
+        #: What to check after the current call, and after earlier ones by the numbers of their entries.
+        self._watched = _NOTHING
+        self._earlier: dict[tuple[int, ...], _Watched | None] = {}
         self._items: ReceivedItems | None = None
         self._has_loaded = False
         imports.replace_script()
@@ -51,8 +62,8 @@ class Receiver:
 
     def unpack(self, message: Message) -> list[Any]:
         """Return the function and its arguments, and then any items."""
-        call, copies = _decode(message[0]), self._copies
-        self._watched, self._items = {}, None
+        call = _decode(message[0])
+        self._watched, self._items = _NOTHING, None
         if call.definitions or call.dropped:
             self._store(call, message[1])
         if call.keys:
@@ -64,40 +75,51 @@ class Receiver:
         given = list(map(self._value, call.given))
         if call.items:
             self._items = ReceivedItems(pickle.loads(call.items), self.codec)
-        watched = {}
-        for number in call.watched:
-            copy = copies[number]
-            if copy.objects or (not copy.leaves and self._load(number)):
-                watched[number] = copy
+        key = tuple(call.watched)
+        watched = self._earlier.get(key)
+        if self._has_loaded or not (watched and watched.guard.is_intact()):
+            watched = self._watch(key)
+            is_repeated = key in self._earlier and not call.assignments
+            self._earlier[key] = watched if is_repeated and watched.guard.arm([]) else None
+        self._watched = watched
+        return [*given, self._items] if self._items else given
+
+    def _watch(self, numbers: tuple[int, ...]) -> _Watched:
+        copies = {number: self._copies[number] for number in numbers}
+        for number, copy in copies.items():
+            if not (copy.objects or copy.leaves):
+                self._load(number)
         if self._has_loaded:
             self._has_loaded = False
             imports.complete()
-        for copy in watched.values():
-            if copy.kind.has_cache:
-                copy.before = copy.before or 0
-            elif copy.kind.is_holder:
-                copy.before = copy.kind.contents(copy.objects[0])
-            elif copy.before is None:
-                copy.before = snapshots.Snapshot(copy.objects[0], copy.foreign)
-        self._watched = watched
-        return [*given, self._items] if self._items else given
+        watched = _Watched(guards.Guard([]), {}, {})
+        for number, copy in copies.items():
+            if copy.objects and copy.kind.has_cache:
+                watched.caches[number] = copy
+            elif copy.objects and copy.kind.is_holder:
+                contents = copy.kind.contents(copy.objects[0])
+                watched.guard.holders.append(
+                    guards.Holder(number, copy.kind, copy.objects[0], contents, set())
+                )
+            elif copy.objects:
+                copy.before = copy.before or snapshots.Snapshot(copy.objects[0], copy.foreign)
+                watched.copies[number] = copy
+        return watched
 
     def inspect(self, has_failed: bool) -> list[Note]:
         """Return what the function has done on this rank."""
         notes = list(self._items.notes) if self._items else []
         self._items = None
-        for number, copy in self._watched.items():
-            if copy.kind.has_cache:
-                before, copy.before = copy.before, caches.fills(copy.objects[0])
-                if copy.before != before:
-                    notes.append(Note(Event.FILLED_CACHE, number))
-            elif has_failed:
-                continue
-            elif copy.kind.is_holder:
-                for name in changes.assigned(copy.before, copy.kind.contents(copy.objects[0])):
-                    notes.append(Note(Event.ASSIGNED, number, name))
-            elif copy.before.has_changed():
-                notes.append(Note(Event.CHANGED_COPY, number))
+        for number, copy in self._watched.caches.items():
+            before, copy.before = copy.before or 0, caches.fills(copy.objects[0])
+            if copy.before != before:
+                notes.append(Note(Event.FILLED_CACHE, number))
+        if not has_failed:
+            for number, name in self._watched.guard.assigned():
+                notes.append(Note(Event.ASSIGNED, number, name))
+            for number, copy in self._watched.copies.items():
+                if copy.before.has_changed():
+                    notes.append(Note(Event.CHANGED_COPY, number))
         for name in streams.newly_used():
             notes.append(Note(Event.DREW_NUMBERS, name=name))
         return notes
@@ -118,6 +140,7 @@ class Receiver:
                 parts = list(map(bytes_of, new.parts))
                 copies[new.number] = _Copy(kinds.ALL[new.kind], new.label, parts, new.leaves)
         for number in call.dropped:
+            self._earlier.clear()
             for key in copies.pop(number).identities if number in copies else ():
                 self._references.pop(key, None)
 
@@ -162,12 +185,14 @@ class Receiver:
             unpickler = pickling.Unpickler([copy.parts[0], *map(bytearray, copy.parts[1:])], resolve)
             (build, arguments), members = unpickler.load(), unpickler.load()
             copy.objects = [build(*arguments), *members]
+        except _UnsendableError:
+            raise
         except Exception as error:
-            if isinstance(error, DSMError) and (
-                type(error) is not UsageError or hasattr(error, "is_explained")
-            ):
+            if isinstance(error, DSMError) and type(error) is not UsageError:
                 raise
-            raise _unsendable(copy.label, self._rank, error) from error
+            raise _UnsendableError(
+                f"cannot send {copy.label} to rank {self._rank}: {_reason(error)}"
+            ) from error
         self._has_loaded = True
         if copy.kind.is_holder or copy.kind is kinds.COPY:
             for position, obj in enumerate(copy.objects):
@@ -178,19 +203,19 @@ class Receiver:
 
     def _refer(self, obj: Any) -> pickling.Reference | None:
         reference = self._references.get(id(obj))
-        return None if type(reference) is tuple and reference[0] not in self._watched else reference
+        return None if type(reference) is tuple and reference[0] not in self._watched.copies else reference
 
 
-def _unsendable(label: str, rank: int, error: Exception) -> UsageError:
-    text = str(error)
-    if type(error) is not UsageError:
-        text = (
-            f"{type(error).__name__}: {text}. Create it inside the function, or in one with functools.cache"
-        )
+class _UnsendableError(UsageError):
+    """It names the innermost value, and arrives as a plain `UsageError`."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return UsageError, self.args
+
+
+def _reason(error: Exception) -> str:
     if isinstance(error, ImportError):
-        text = (
-            f"{error}. Make the module available on every host, in the same folder or as an installed package"
-        )
-    explained = UsageError(f"cannot send {label} to rank {rank}: {text}")
-    vars(explained)["is_explained"] = True
-    return explained
+        return f"{error}. Make the module available on every host, in the same folder or as a package"
+    if type(error) is UsageError:
+        return str(error)
+    return f"{type(error).__name__}: {error}. Create it inside the function, or in one with functools.cache"

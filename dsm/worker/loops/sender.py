@@ -1,164 +1,169 @@
-"""Rank 0's side of a parallel call: describes what has changed before it, and judges what it has changed."""
+"""Rank 0's side of a parallel call: `pack` before it, `inspect` after the function, `settle` at its end.
+
+Finding what a call reaches takes several barriers.  So the sender keeps the result, a `_Plan`, and uses it
+again for the same function and arguments as long as none of its variables and copies has changed.
+"""
 
 from __future__ import annotations
 
 import functools
 import pickle
+import time
+import types
 from collections.abc import Sequence
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from dsm.errors import UsageError
-from dsm.worker.collectives import encoding
-from dsm.worker.loops import caches, catalog, changes, kinds, opaque, pickling, program, settings, streams
-from dsm.worker.loops.catalog import Entry, Variable
+from dsm.worker.loops import caches, changes, guards, kinds, packing, pickling, settings, streams
+from dsm.worker.loops.catalog import Catalog, Entry, number_of
 from dsm.worker.loops.codec import Codec, has_identity
 from dsm.worker.loops.items import OwnItems
-from dsm.worker.loops.messages import Assignment, Call, Definition, Event, Fallback, Message, Note, Part
+from dsm.worker.loops.messages import Call, Event, Message, Note
+from dsm.worker.loops.reach import Reach
 from dsm.worker.loops.snapshots import LARGE_BYTES
+from dsm.worker.loops.updates import Update
 
 _encode = msgspec.msgpack.Encoder().encode
-_KIND_NUMBERS = {kind: number for number, kind in enumerate(kinds.ALL)}
-#: The catalog is swept after so many calls, and whenever a large value may have been replaced.
-_SWEEP_CALLS = 64
+#: The catalog is swept after so many seconds or new plans, and whenever a large value may have been replaced.
+_SWEEP_S, _SWEEP_PLANS = 1.0, 64
+
+
+class _Plan:
+    """What a call has reached, and what to check after it.  `given` has the references to its arguments."""
+
+    def __init__(self, reach: Reach, given: list[Any]) -> None:
+        self.reach, self.given = reach, given
+        self.atoms = [position for position, each in enumerate(given) if type(each) is bytes]
+        entries = reach.entries
+        self.copies = [it for it in entries if it.snapshot and it.kind is kinds.COPY]
+        self.changeable = [it for it in entries if it.snapshot and it.kind is kinds.CHANGEABLE]
+        self.caches = {it: entries[it] for it in entries if it.kind.has_cache}
+        self.own = [it for it in reach.variables if it.own]
+        holders = {it: dict[str, Any]() for it in entries if it.kind.is_holder and not it.kind.has_cache}
+        for variable in reach.variables:
+            holders.get(variable.holder, {})[variable.name] = variable.value
+        self.guard = guards.Guard([self._holder(entry, before) for entry, before in holders.items()])
+        self.watched = [entry.number for entry in (*holders, *self.caches, *self.copies)]
+
+    def _holder(self, entry: Entry, before: dict[str, Any]) -> guards.Holder:
+        contents, self.reach.entries[entry] = self.reach.entries[entry], {}
+        is_closed = entry.is_of_script and not self.reach.is_whole(entry)  # another thread may add variables
+        return guards.Holder(
+            entry.number, entry.kind, entry.value, before, None if is_closed else set(contents)
+        )
+
+    def arm(self) -> bool:
+        """Prepare for `is_current`, at the end of a call.  Return False if something has changed since."""
+        stamped = [each for each in self.reach.entries if each.stamp]
+        values = [functools.partial(each.kind.stamp, each.value) for each in stamped]
+        if self.reach.is_volatile or [read() for read in values] != [each.stamp for each in stamped]:
+            return False
+        return self.guard.arm(
+            values + [functools.partial(getattr, it, "sent") for it in self.reach.variables]
+        )
+
+    def is_current(self) -> bool:
+        """Return whether a new plan would be the same, and would have nothing to send."""
+        if not self.guard.is_intact():
+            return False
+        for entry in self.copies + self.changeable:
+            if not (entry.snapshot and entry.snapshot.is_current()):
+                return False
+        for entry, before in self.caches.items():
+            now = entry.kind.contents(entry.value)
+            if now["clears"] != before["clears"] or now.get("results") is not before.get("results"):
+                return False
+        return True
+
+
+def _key(given: Sequence[Any]) -> tuple[Any, ...]:
+    """Identify a call apart from its numbers.  A lambda in a loop is a new object with the same parts."""
+    function = given[0]
+    key: list[Any] = [id(function)]
+    if type(function) is types.FunctionType and not (
+        function.__defaults__ or function.__kwdefaults__ or function.__dict__
+    ):
+        key = [id(function.__code__), id(function.__globals__), *map(id, function.__closure__ or ())]
+    for value in given[1:]:
+        cls = type(value)
+        key.append(None if cls in pickling.NUMBERS else value if cls is str or cls is bytes else id(value))
+    return tuple(key)
 
 
 class Sender:
     """`known` has the settings that the other ranks have already."""
 
     def __init__(self, known: dict[str, settings.Values]) -> None:
-        self._catalog = catalog.Catalog()
+        self._catalog, self._reader = Catalog(), settings.Reader()
+        self._swept = time.monotonic(), 0
         self.codec = Codec(self._refer, self._resolve)
         #: The settings and the random generators as the other ranks know them, and before the current call.
         self._settings = self._new_settings = known
-        self._states: dict[str, bytes] = {}
-        self._new_states = self._states
-        #: For the current call: the entries of its arguments, its assignments, and the entries to check.
-        self._given: list[Any] = []
-        self._assigned: list[tuple[Variable, object]] = []
-        self._watched: list[Entry] = []
+        self._states = self._new_states = dict[str, bytes]()
+        #: By their keys: the plans to use again, and None for a call that has been made once.
+        self._plans: dict[tuple[Any, ...], _Plan | None] = {}
+        #: For the current call.  It has no update if its plan is an old one.
+        self._key: tuple[Any, ...] = ()
+        self._plan: Any = None
+        self._update: Update | None = None
         self._items: OwnItems | None = None
-        self._has_large = False
 
     def allow_changes(self, value: Any) -> None:
         """See `Node.allow_changes`."""
+        self._plans.clear()
         self._catalog.allow_changes(value)
 
     def is_changeable(self, value: Any) -> bool:
         """Return whether `allow_changes` has been called for a value."""
         return id(value) in self._catalog.changeable
 
-    # -- before the call ---------------------------------------------------------------------------------
-
     def pack(self, given: Sequence[Any], labels: Sequence[str], items: OwnItems | None) -> Message:
-        """Describe a call of ``given[0]`` with the rest.  Nothing counts as sent until `settle`."""
-        known, self._items = self._catalog, items
-        known.begin()
-        call = Call(list(map(known.reference, given, labels)), [])
-        known.expand()
-        self._given = call.given
+        """Describe a call of ``given[0]`` with the rest."""
+        self._items, self._update, self._key = items, None, _key(given)
+        plan = self._plans.get(self._key)
+        if plan and not (items or self._catalog.dropped) and plan.is_current():
+            call = Call(plan.given[:], plan.watched)
+            for position in plan.atoms:
+                call.given[position] = pickling.pickled_atom(given[position])
+        else:
+            plan, call = self._new_plan(given, labels)
+        self._plan = plan
+        for entry in plan.caches:
+            caches.Tracker.of(entry.value).check()
         states = self._new_states = streams.fingerprints()
         if states != self._states:
             call.keys = streams.keys(states, self._states)
-        if items:
-            items.stage(known, streams.keys(states, {}))
-            call.items = pickling.dumps(items.layout)
-        self._refuse_early(given[0])
-        self._new_settings = settings.read()
-        if changed := settings.difference(self._settings, self._new_settings):
-            call.settings = _pickled_settings(changed)
-        call.assignments = self._assignments()
-        large: list[Any] = []
-        watched = self._watched = []
-        for entry in known.entries:
-            if not entry.is_sent:
-                call.definitions.append(self._definition(entry, large))
-            if entry.kind.is_holder or (entry.snapshot and entry.kind is kinds.COPY):
-                watched.append(entry)
-                call.watched.append(entry.number)
-        if known.dropped:
-            call.dropped = [entry.number for entry in known.dropped]
-        return _encode(call), large
+        self._new_settings = self._reader.read()
+        if self._new_settings is not self._settings:
+            call.settings = _pickled_settings(settings.difference(self._settings, self._new_settings))
+        return _encode(call), self._update.large if self._update else []
 
-    def _refuse_early(self, function: Any) -> None:
-        """Do not wait for the end of a call that is certain to be refused."""
-        entry = self._catalog.by_id.get(id(function))
-        if entry and entry.usage and entry.usage.assigned and entry.is_of_script:
-            for name, keyword in entry.usage.assigned.items():
-                if keyword == "global" or not self.is_changeable(function):
-                    raise UsageError(changes.lost_assignment(f"the {keyword} variable {name!r}"))
-        for entry in self._catalog.with_caches:
-            caches.Tracker.of(entry.value).check()
-            if entry.kind is kinds.COMPILED:
-                _refuse_frozen_arrays(entry)
-
-    def _assignments(self) -> list[Assignment]:
-        call, assigned = self._catalog.call, []
-        for variable in self._catalog.variables:
-            if variable.own or (variable.reference == variable.sent and not variable.error):
-                continue
-            fallback = Fallback.FAIL if variable.needed == call else Fallback.DELETE
-            if variable.assigned == call and not variable.holder.is_of_script:
-                fallback = Fallback.KEEP
-            if variable.error and fallback is Fallback.FAIL:
-                raise variable.error
-            if not (variable.error and fallback is Fallback.KEEP):
-                assigned.append((variable, fallback))
-        if len(assigned) > 1 and not all(_is_simple(variable) for variable, _ in assigned):
-            roots = [*self._catalog.entries, *self._catalog.variables]
-            order = {each: position for position, each in enumerate(catalog.in_order(roots))}
-            assigned.sort(key=lambda it: -1 if _is_simple(it[0]) else order[it[0]])
-        self._assigned = []
-        for variable, fallback in assigned:
-            variable.sent = kinds.UNBOUND
-            if fallback is Fallback.FAIL or not (variable.entry and variable.entry.leaves):
-                self._assigned.append((variable, variable.reference))
-        unbound = [Assignment(*each, None, Fallback.FAIL) for each in self._catalog.released]
-        return unbound + [Assignment(it.holder.number, it.name, it.reference, how) for it, how in assigned]
-
-    def _definition(self, entry: Entry, large: list[Any]) -> Definition:
-        parts: list[Part] = []
-        for part in entry.parts:
-            if len(part) < LARGE_BYTES:
-                parts.append(part)
-            else:
-                parts.append(self._large_part(part, large))
-        origin = entry.origin
-        leaves = origin and (origin.holder.number, origin.name, list(map(opaque.describe, entry.leaves)))
-        return Definition(entry.number, _KIND_NUMBERS[entry.kind], entry.label, parts, leaves)
-
-    def _large_part(self, part: bytearray, large: list[Any]) -> Part:
-        """Equal parts are the same object; see `snapshots.stored`."""
-        known = self._catalog
-        if known.places is None:
-            known.places = {
-                id(each): (entry.number, position)
-                for entry in [*known.dropped, *known.by_number.values()]
-                if entry.is_sent
-                for position, each in enumerate(entry.parts)
-            }
-        if id(part) not in known.places:
-            known.places[id(part)] = len(large)
-            large.append(np.frombuffer(part, np.uint8))
-        self._has_large = True
-        return known.places[id(part)]
-
-    # -- after the call ----------------------------------------------------------------------------------
+    def _new_plan(self, given: Sequence[Any], labels: Sequence[str]) -> tuple[_Plan, Call]:
+        if self._plans.get(self._key):
+            self._plans[self._key] = None
+        self._catalog.calls += 1
+        reach = Reach(self._catalog)
+        call = Call(list(map(reach.reference, given, labels)), [])
+        reach.expand()
+        if self._items:
+            call.items = pickling.dumps(self._items.stage(reach))
+        changes.refuse_early(reach, given[0])
+        if self._catalog.dropped:
+            self._plans.clear()
+        self._update, plan = Update(reach, call), _Plan(reach, call.given)
+        call.watched = plan.watched
+        return plan, call
 
     def inspect(self) -> list[Note]:
         """Return what the function has done on this rank."""
         notes = list(self._items.notes) if self._items else []
-        for entry in self._watched:
-            if entry.snapshot:
-                if entry.snapshot.has_changed():
-                    notes.append(Note(Event.CHANGED_COPY, entry.number))
-            elif not entry.kind.has_cache:
-                for name in changes.assigned(entry.contents, entry.kind.contents(entry.value)):
-                    is_reached = name in entry.variables and entry.variables[name].call == self._catalog.call
-                    if is_reached or not (entry.kind is kinds.NAMESPACE and entry.is_of_script):
-                        notes.append(Note(Event.ASSIGNED, entry.number, name))  # else by another thread
+        for number, name in self._plan.guard.assigned():
+            notes.append(Note(Event.ASSIGNED, number, name))
+        for entry in self._plan.copies:
+            if entry.snapshot.has_changed():
+                notes.append(Note(Event.CHANGED_COPY, entry.number))
         self._states = streams.fingerprints()
         return notes
 
@@ -167,164 +172,110 @@ class Sender:
 
         With `is_setup`, each rank keeps what the function has done to the process and the program's modules.
         """
-        known = self._catalog
-        self._settings = settings.read() if is_setup else self._new_settings
-        if has_failed:
-            self._states = streams.fingerprints()
-        drawn = {note.name for note in notes if note.event is Event.DREW_NUMBERS} if notes else None
-        if drawn:
-            streams.advance(
-                name for name in drawn if self._states.get(name) == self._new_states.get(name, b"")
-            )
-            self._states = streams.fingerprints()
-        for variable, reference in self._assigned:
-            variable.sent = reference
-        is_new = False
-        for entry in known.entries:
-            if not entry.is_sent:
-                entry.is_sent, is_new = True, is_new or entry.kind is not kinds.FUNCTION
-        known.forget_dropped()
+        plan = self._plan
+        if self._update:
+            self._update.commit()
+        self._settings = self._reader.read() if is_setup else self._new_settings
+        if not (notes or has_failed or self._update or plan.caches or plan.changeable):
+            return
+        self._advance_generators(notes)
         try:
-            self._settle_caches(notes)
-            refusal = self._judge(notes, is_setup) if notes and not has_failed else ""
-            if has_failed or refusal:
-                self._reset()
-            if refusal:
-                raise UsageError(refusal)
-            for entry in known.with_caches if not has_failed else ():
-                caches.Tracker.of(entry.value).check()
-        finally:
-            self._renew()
-            self._needs_sweep = (is_new and self._has_large) or not known.call % _SWEEP_CALLS
-
-    def finish(self) -> None:
-        """Let go of the call's objects, once its results have been read."""
-        self._given, self._assigned, self._watched, self._items = [], [], [], None
-        self._catalog.end()
-        if self._needs_sweep:
-            self._needs_sweep = False
-            self._catalog.sweep()
-
-    _needs_sweep = False
-
-    def _settle_caches(self, notes: list[Note]) -> None:
-        for entry in self._catalog.with_caches:
-            is_filled = Note(Event.FILLED_CACHE, entry.number) in notes
-            caches.Tracker.of(entry.value).after_call(
-                is_filled, functools.partial(catalog.inputs_of, entry.links)
-            )
-
-    def _judge(self, notes: list[Note], is_setup: bool) -> str:
-        """Let the ranks keep the variables that they may change, or return the reason for a refusal."""
-        known, kept = self._catalog, []
-        for event, number, name in dict.fromkeys(notes):
-            entry = known.by_number.get(number)
-            if entry and event is Event.ASSIGNED:
-                variable = known.variable(entry, name)
-                if not self._may_change(variable, is_setup):
-                    self._restore(notes)
-                    return changes.lost_assignment(variable.label, _owner_of(variable))
-                kept.append(variable)
-            elif entry and event is Event.CHANGED_COPY:
-                bound = [each for each in known.variables if each.entry is entry and not each.own]
-                is_setup_here = is_setup and not any(map(changes.is_generator, [entry.value, *entry.members]))
-                is_direct = number not in map(catalog.number_of, self._given) and not any(
-                    entry in each.links for each in known.entries
+            for entry in plan.caches:
+                read_inputs = functools.partial(plan.reach.inputs, entry.links)
+                caches.Tracker.of(entry.value).after_call(
+                    Note(Event.FILLED_CACHE, entry.number) in notes, read_inputs
                 )
-                if not (bound and is_direct and all(self._may_change(it, is_setup_here) for it in bound)):
-                    label = bound[0].label if bound and bound[0].value is entry.value else entry.label
-                    return changes.lost_change(label, entry.value, entry.members)
-                kept += bound
-                known.drop(entry)
-        for variable in kept:
-            variable.entry, variable.call = None, known.call
-            variable.own = opaque.OwnValue(None)
-            known.variables.append(variable)
-        return ""
+            if has_failed:
+                self._reset()
+            elif notes and any(note.event in (Event.ASSIGNED, Event.CHANGED_COPY) for note in notes):
+                self._judge(notes, is_setup)
+            elif self._update and not (self._items or plan.own):
+                self._keep(plan)
+        finally:
+            if plan.own or plan.changeable:
+                self._renew()
+        for entry in plan.caches if not has_failed else ():
+            caches.Tracker.of(entry.value).check()
 
-    def _may_change(self, variable: Variable, is_setup: bool) -> bool:
-        holder = variable.holder
-        owner = program.owner_of(holder.value) if holder.kind is kinds.NAMESPACE else holder.value
-        if variable.own or variable.is_changeable or self.is_changeable(owner):
-            return True
-        is_read = variable.read_by_script == self._catalog.call and variable.value is not None
-        return is_setup and not holder.is_of_script and holder.kind is not kinds.CELL and not is_read
+    def _keep(self, plan: _Plan) -> None:
+        """Arming a plan takes time, so wait until a call comes for the second time."""
+        self._plans[self._key] = plan if self._key in self._plans and plan.arm() else None
 
-    def _restore(self, notes: list[Note]) -> None:
+    def _advance_generators(self, notes: list[Note]) -> None:
+        drawn = {note.name for note in notes if note.event is Event.DREW_NUMBERS} & self._new_states.keys()
+        states = streams.fingerprints()
+        streams.advance(name for name in drawn if states[name] == self._new_states[name])
+        self._states = streams.fingerprints()
+
+    def _judge(self, notes: list[Note], is_setup: bool) -> None:
+        self._plans.clear()
+        given = [self._catalog.by_number.get(number_of(each)) for each in self._plan.given]
+        try:
+            changes.judge(self._plan.reach, list(filter(None, given)), notes, is_setup)
+        except UsageError:
+            self._restore()
+            self._reset()
+            raise
+
+    def _restore(self) -> None:
         """Do not leave this rank's part of a sum in a variable."""
-        for event, number, name in notes:
-            if event is Event.ASSIGNED and (entry := self._catalog.by_number.get(number)):
-                variable = entry.variables.get(name)
-                if not (variable and variable.own):
-                    entry.kind.assign(entry.value, name, entry.contents.get(name, kinds.UNBOUND))
+        holders = {each.number: each for each in self._plan.guard.holders}
+        for number, name in self._plan.guard.assigned():
+            holder = holders[number]
+            if not self._catalog.by_number[number].variable(name).own:
+                holder.kind.assign(holder.value, name, holder.before.get(name, kinds.UNBOUND))
 
     def _reset(self) -> None:
         """Send variables and copies again, because a rank may have missed or changed them."""
-        for entry in list(self._catalog.by_number.values()):
+        self._plans.clear()
+        for entry in self._catalog.by_number.values():
             for variable in entry.variables.values():
                 variable.sent = kinds.UNBOUND
-        for entry in self._watched:
-            if entry.snapshot:
-                self._catalog.drop(entry)
+        for entry in self._plan.copies:
+            self._catalog.drop(entry)
 
     def _renew(self) -> None:
         """The next call must not take this one's permitted changes for changes by the serial part."""
-        for variable in self._catalog.variables:
-            if variable.own:
-                value = variable.read()
-                if not (value is variable.value and variable.own.is_of(value) and variable.own.is_current()):
-                    variable.value, variable.own = value, opaque.OwnValue(value)
-        for entry in self._catalog.entries:
-            if entry.kind is kinds.CHANGEABLE and entry.snapshot and not entry.snapshot.is_current():
+        for variable in self._plan.own:
+            variable.value = variable.read()
+            variable.own.renew(variable.value)
+        for entry in self._plan.changeable:
+            if not entry.snapshot.is_current():
                 try:
                     entry.snapshot.renew()
                 except Exception:  # it cannot be pickled any more, so the ranks keep theirs
                     entry.snapshot = None
 
-    # -- results -----------------------------------------------------------------------------------------
+    def finish(self) -> None:
+        """Let go of the call's objects, once its results have been read."""
+        catalog, has_data = self._catalog, self._update and self._update.has_data
+        self._plan = self._update = self._items = None
+        now, (last_time, last_calls) = time.monotonic(), self._swept
+        is_due = now > last_time + _SWEEP_S or catalog.calls > last_calls + _SWEEP_PLANS
+        if is_due or (has_data and _has_large_parts(catalog)):
+            self._swept = now, catalog.calls
+            self._plans.clear()
+            catalog.sweep()
 
     def _refer(self, obj: Any) -> pickling.Reference | None:
-        known = self._catalog
-        if (entry := known.by_id.get(id(obj))) and entry.kind.is_holder:
-            return entry.number if entry.is_sent or entry.call == known.call else None
-        return known.members.get(id(obj)) if has_identity(obj) else None
+        if (entry := self._catalog.by_id.get(id(obj))) and entry.kind.is_holder:
+            return entry.number if entry.is_sent or entry in self._plan.reach.entries else None
+        return self._plan.reach.members.get(id(obj)) if has_identity(obj) else None
 
     def _resolve(self, reference: Any) -> Any:
         number, position = reference if type(reference) is tuple else (reference, 0)
-        known = self._catalog
-        entry = known.by_number.get(number) or next(it for it in known.dropped if it.number == number)
+        entry = self._catalog.by_number.get(number) or self._catalog.dropped[number]
         return entry.members[position - 1] if position else entry.value
 
 
-def _is_simple(variable: Variable) -> bool:
-    """Return whether a rank can assign a variable without running code that may need other variables."""
-    entries = [variable.entry, *variable.entry.links] if variable.entry else []
-    return not variable.holder.kind.has_cache and not any(
-        it.snapshot or it.kind.has_cache or it.kind is kinds.FIXED for it in entries
-    )
-
-
-def _owner_of(variable: Variable) -> str:
-    holder = variable.holder
-    if holder.kind is kinds.NAMESPACE:
-        return "" if holder.is_of_script else "its module"
-    return "its function" if holder.kind is kinds.CELL else getattr(holder.value, "__name__", "its owner")
-
-
-def _refuse_frozen_arrays(compiled: Entry) -> None:
-    for function in compiled.links:
-        for variable in function.uses:
-            if variable.entry and variable.entry.kind is kinds.ARRAY and encoding.is_shared(variable.value):
-                raise UsageError(
-                    f"cannot call {function.value.__name__}() in parallel: numba would treat the shared "
-                    f"array {variable.label} as a constant. Pass it as an argument"
-                )
+def _has_large_parts(catalog: Catalog) -> bool:
+    return any(len(part) >= LARGE_BYTES for entry in catalog.by_number.values() for part in entry.parts)
 
 
 def _pickled_settings(changed: dict[str, settings.Values]) -> bytes:
     """A rank unpickles a module's settings only once it has imported the module."""
     found = {}
     for module, values in changed.items():
-        with catalog.sending(f"the settings of {module}"):
+        with packing.sending(f"the settings of {module}"):
             found[module] = pickling.dumps(values)
     return pickle.dumps(found)

@@ -7,14 +7,17 @@ its own values of the others.  A rank applies them once it has imported the modu
 from __future__ import annotations
 
 import contextlib
+import contextvars
+import functools
 import logging
+import operator
 import os
 import pickle
 import re
 import sys
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 from dsm.system.processes import proc
 from dsm.worker.compat.import_hooks import when_imported
@@ -28,17 +31,23 @@ class _Row(NamedTuple):
     read: Callable[[Any], Values]
     #: It gets the changed items, with None for those that no longer exist.
     write: Callable[[Any, Values], object]
+    #: For a module that most programs import: functions of C whose results change when a setting does.
+    probes: Callable[[Any], list[Callable[[], Any]]] | None = None
+
+
+def _getters(obj: Any, *names: str) -> list[Callable[[], Any]]:
+    return [functools.partial(getattr, obj, name) for name in names]
 
 
 def _read_os(_: Any) -> Values:
-    values = vars(os.environ)["_data"].copy()  # its own copy() takes as long as a barrier
+    values: Values = vars(os.environ)["_data"].copy()  # its own copy() takes as long as a barrier
     os.umask(umask := os.umask(0o077))
     values["umask"] = umask
     try:
         values["directory"] = os.getcwd()
     except FileNotFoundError:
         values["directory"] = None
-    return dict(values)
+    return values
 
 
 def _write_os(_: Any, values: Values) -> None:
@@ -109,7 +118,7 @@ def _read_levels(_: Any) -> Values:
         levels = {name: it.level for name, it in loggers.items() if getattr(it, "level", None) is not None}
         levels = cache[__name__] = {name: it for name, it in levels.items() if it or not name}
         levels[None] = logging.root.manager.disable
-    return dict(levels)
+    return cast(Values, levels)
 
 
 def _write_levels(_: Any, values: Values) -> None:
@@ -124,23 +133,20 @@ def _read_numpy(numpy: Any) -> Values:
     return {"errors": numpy.geterr(), "call": numpy.geterrcall(), "print": numpy.get_printoptions()}
 
 
+def _numpy_probes(numpy: Any) -> list[Callable[[], Any]]:
+    has_context = numpy.lib.NumpyVersion(numpy.__version__) >= "2.1.0"
+    return [contextvars.copy_context if has_context else functools.partial(_read_numpy, numpy)]
+
+
 def _write_numpy(numpy: Any, values: Values) -> None:
     numpy.seterr(**values.get("errors", {}))
     numpy.seterrcall(values.get("call", numpy.geterrcall()))
     numpy.set_printoptions(**values.get("print", numpy.get_printoptions()))
 
 
-_DECIMAL = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
-
-
 def _read_decimal(decimal: Any) -> Values:
-    context = decimal.getcontext()
-    return {name: getattr(context, name) for name in _DECIMAL} | {"traps": context.traps.copy()}
-
-
-def _set_each(obj: Any, values: Values) -> None:
-    for name, value in values.items():
-        setattr(obj, name, value)
+    arguments = decimal.getcontext().__reduce__()[1]
+    return {"context": (*arguments[:-2], [], arguments[-1])}  # without the flags of past operations
 
 
 _TORCH = {
@@ -178,13 +184,23 @@ def _read_plots(matplotlib: Any) -> Values:
 
 
 _ROWS = {
-    "os": _Row(_read_os, _write_os),
-    "sys": _Row(_read_sys, _write_sys),
-    "warnings": _Row(lambda it: {"filters": _Filters(it.filters)}, _write_filters),
-    "logging": _Row(_read_levels, _write_levels),
-    "numpy": _Row(_read_numpy, _write_numpy),
-    "decimal": _Row(_read_decimal, lambda it, values: _set_each(it.getcontext(), values)),
-    "mpmath": _Row(lambda it: {"prec": it.mp.prec}, lambda it, values: _set_each(it.mp, values)),
+    "os": _Row(_read_os, _write_os, lambda _: [*_getters(os.environ, "_data"), os.getcwd]),
+    "sys": _Row(_read_sys, _write_sys, lambda _: [*_getters(sys, "path", "argv"), sys.getrecursionlimit]),
+    "warnings": _Row(
+        lambda it: {"filters": _Filters(it.filters)}, _write_filters, lambda it: _getters(it, "filters")
+    ),
+    "logging": _Row(
+        _read_levels, _write_levels, lambda _: [functools.partial(vars(logging.root)["_cache"].get, __name__)]
+    ),
+    "numpy": _Row(_read_numpy, _write_numpy, _numpy_probes),
+    "decimal": _Row(
+        _read_decimal,
+        lambda it, values: it.setcontext(it.Context(*values["context"])),
+        lambda it: [contextvars.copy_context, it.getcontext().__reduce__],
+    ),
+    "mpmath": _Row(
+        lambda it: {"prec": it.mp.prec}, lambda it, values: setattr(it.mp, "prec", values["prec"])
+    ),
     "sklearn": _Row(lambda it: it.get_config(), lambda it, values: it.set_config(**values)),
     "torch": _Row(lambda it: {name: getattr(it, name)() for name in _TORCH}, _write_torch),
     "pandas": _Row(_read_pandas, _write_pandas),
@@ -205,6 +221,36 @@ def read() -> dict[str, Values]:
             except AttributeError:  # it is still being imported, or is another module
                 continue
     return found
+
+
+class Reader:
+    """Like `read`, which takes two barriers, but returns the same object if no setting has changed."""
+
+    def __init__(self) -> None:
+        self._settings: dict[str, Values] = {}
+        self._probes: list[Callable[[], Any]] = []
+        self._values: list[Any] | None = None
+        self._umask = 0o077
+
+    def read(self) -> dict[str, Values]:
+        """Return the settings of all imported modules."""
+        if (umask := os.umask(self._umask)) != self._umask:
+            os.umask(umask)
+        else:
+            try:
+                if list(map(operator.call, self._probes)) == self._values:
+                    return self._settings
+            except (OSError, ValueError):  # the directory is gone, or an array has no truth value
+                pass
+        self._values, self._settings, self._umask = None, read(), umask
+        self._probes = [sys.modules.__len__]
+        for name in self._settings:
+            row, module = _ROWS[name], sys.modules[name]
+            self._probes += row.probes(module) if row.probes else [functools.partial(row.read, module)]
+        with contextlib.suppress(OSError):
+            values = map(operator.call, self._probes)
+            self._values = [each.copy() if type(each) in (list, dict) else each for each in values]
+        return self._settings
 
 
 def of_new_ranks(before_start: dict[str, Values], has_run_script: bool) -> dict[str, Values]:
@@ -228,8 +274,6 @@ def _is_for_launch(variable: bytes) -> bool:
 
 def difference(old: dict[str, Values], new: dict[str, Values]) -> dict[str, Values]:
     """Return the changes from one result of `read` to another."""
-    if old == new:
-        return {}
     changes = {}
     for module, values in new.items():
         before = old.get(module, {})

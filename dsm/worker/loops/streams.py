@@ -19,7 +19,7 @@ import numpy as np
 from dsm.worker.compat.import_hooks import when_imported
 
 #: The state of a Mersenne Twister and its position.
-_TWISTER_BYTES = 625 * 4
+_Twister = ctypes.c_char * (625 * 4)
 
 
 class _Generator(NamedTuple):
@@ -31,7 +31,7 @@ class _Generator(NamedTuple):
 
 
 def _twister_at(address: int) -> bytes:
-    return bytes((ctypes.c_char * _TWISTER_BYTES).from_address(address))
+    return _Twister.from_address(address).raw
 
 
 def _numpy_fingerprint(random: Any) -> bytes:
