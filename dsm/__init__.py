@@ -46,7 +46,7 @@ from dsm.errors import WaitTimeoutError as WaitTimeoutError
 from dsm.errors import WireError as WireError
 from dsm.system import backports
 from dsm.system.processes import fork_hooks
-from dsm.worker.loops import frozen
+from dsm.worker.loops.state import frozen
 
 if "t" in sys.abiflags:  # even with PYTHON_GIL=1, such a build has other internals
     raise ImportError(

@@ -22,8 +22,8 @@ from dsm.starter import engines, launcher, serving
 from dsm.system.processes.manager_process import is_of_outer_job
 from dsm.worker.attach import attach, end_checkpoints
 from dsm.worker.discovery import launchers, process_tree
-from dsm.worker.loops import settings as loop_settings
 from dsm.worker.loops.calls import Dispatcher
+from dsm.worker.loops.process import settings as loop_settings
 from dsm.worker.node import Node
 from dsm.worker.runtime.current import current_node
 

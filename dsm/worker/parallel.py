@@ -123,7 +123,7 @@ class ParallelCalls:
     def parallel_for(
         self, n_or_array: Any, body: Callable[..., T], *args: Any, axis: SupportsIndex = 0, **kwargs: Any
     ) -> list[T]:
-        """Call ``body(node.part(n_or_array, axis), *args, **kwargs)`` on each rank; return the results by rank.
+        """Call ``body(node.part(n_or_array, axis), *args, **kwargs)`` on each rank; return the results.
 
         Each rank always gets the same slice, so its pages stay on its node.  `parallel` has the other rules,
         except that the body must not change the variables of modules.

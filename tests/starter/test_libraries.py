@@ -20,19 +20,23 @@ SCRIPTS = {
 import pandas as pd
 
 def sales():
-    frame = pd.DataFrame({"shop": list("abc") * 20, "price": np.arange(60.0), "day": pd.date_range("2020", periods=60)})
+    frame = pd.DataFrame({"shop": list("abc") * 20, "price": np.arange(60.0),
+        "day": pd.date_range("2020", periods=60)})
     frame["tax"], frame["kind"] = frame.price / 5, frame.shop.astype("category")
     return frame
 
 reads = [
     (sales, lambda it: it.groupby("shop").price.sum()), (sales, lambda it: it.values[3]),
-    (lambda: sales().groupby("shop"), lambda it: (it.get_group("a"), it.tax.mean(), it.ngroups, len(list(it)))),
+    (lambda: sales().groupby("shop"),
+        lambda it: (it.get_group("a"), it.tax.mean(), it.ngroups, len(list(it)))),
     (lambda: sales().groupby(["kind", "day"]).price, lambda it: it.sum()),
     (lambda: sales().set_index("shop"), lambda it: it.loc["a"]), (sales, lambda it: it.describe()),
     (lambda: sales().set_index("day"), lambda it: (it.loc["2020-01"], it.price.resample("W").sum())),
     (lambda: sales().set_index(["shop", "day"]), lambda it: it.loc["b"]), (sales, lambda it: it.day.dt.year),
-    (sales, lambda it: it.apply(lambda row: row.price, axis=1)), (sales, lambda it: it.query("price > @LIMIT")),
-    (lambda: sales().price.rolling(3), lambda it: it.mean()), (lambda: sales().shop, lambda it: it.str.upper()),
+    (sales, lambda it: it.apply(lambda row: row.price, axis=1)),
+    (sales, lambda it: it.query("price > @LIMIT")),
+    (lambda: sales().price.rolling(3), lambda it: it.mean()),
+    (lambda: sales().shop, lambda it: it.str.upper()),
     (lambda: sales().set_index("day").price.resample("W"), lambda it: it.sum()),
 ]
 LIMIT = 50
@@ -54,7 +58,8 @@ reads = [
     (lambda: spatial.Delaunay(points), lambda it: (it.find_simplex([0.5, 0.5]), it.vertex_neighbor_vertices)),
     (lambda: interpolate.LinearNDInterpolator(points, points[:, 0]), lambda it: it(0.5, 0.5)),
     (lambda: interpolate.RegularGridInterpolator([x], x, "cubic"), lambda it: it([1.5])),
-    (lambda: interpolate.CubicSpline(x, x), lambda it: it(1.5)), (lambda: interpolate.interp1d(x, x), lambda it: it(1)),
+    (lambda: interpolate.CubicSpline(x, x), lambda it: it(1.5)),
+    (lambda: interpolate.interp1d(x, x), lambda it: it(1)),
     (lambda: stats.gamma(2), lambda it: (it.pdf(1), it.ppf(0.3), it.rvs() > 0, it.entropy())),
     (lambda: stats.gaussian_kde(x), lambda it: (it(1), it.inv_cov)),
     (lambda: stats.multivariate_normal([0, 0]), lambda it: it.pdf([0, 1])),
@@ -72,17 +77,20 @@ models = [
     lambda: pipeline.make_pipeline(preprocessing.StandardScaler(), svm.SVC()),
 ]
 reads = [(lambda make=make: make().fit(x, y), lambda it: it.predict(x)) for make in models]
-changes = [(linear_model.Ridge, lambda it: it.fit(x, y)), (lambda: models[0]().fit(x, y), lambda it: it.fit(x, 1 - y))]
+changes = [(linear_model.Ridge, lambda it: it.fit(x, y)),
+    (lambda: models[0]().fit(x, y), lambda it: it.fit(x, 1 - y))]
 """,
     "xarray": """
 import pandas as pd, xarray as xr
 
 def field():
-    return xr.Dataset({"t": (("day", "x"), np.ones((40, 2)))}, {"day": pd.date_range("2020", periods=40), "x": [5, 6]})
+    return xr.Dataset({"t": (("day", "x"), np.ones((40, 2)))},
+        {"day": pd.date_range("2020", periods=40), "x": [5, 6]})
 
 field().to_netcdf("field.nc", engine="scipy")
 reads = [
-    (field, lambda it: (it.sel(x=5).t.sum(), it.t.groupby("day.month").mean(), it.attrs, it.indexes, it.t.attrs)),
+    (field, lambda it: (it.sel(x=5).t.sum(), it.t.groupby("day.month").mean())),
+    (field, lambda it: (it.attrs, it.indexes, it.t.attrs)),
     (lambda: field().t, lambda it: (it.sel(day="2020-01").mean(), it.day.dt.day, it.rolling(day=2).sum())),
     (lambda: xr.open_dataset("field.nc", engine="scipy"), lambda it: (it.t[3].values, it.t.values)),
 ]

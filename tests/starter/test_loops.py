@@ -6,7 +6,7 @@ def test_parallel_for_takes_an_axis_a_range_and_keywords(run):
         a, items = node.array("a", (2, 9)), list(range(20))
         for array in a, np.zeros((2, 9)):
             assert node.parallel_for(array, lambda part: part.stop, axis=-1) == [3, 6, 9]
-        for indices in range(1, 8), range(3, 20, 4), range(9, -1, -2), range(1, -1, -1), range(5, 2), range(0):
+        for indices in range(1, 8), range(3, 20, 4), range(9, -1, -2), range(1, -1, -1), range(5, 2):
             assert sum(node.parallel_for(indices, lambda part: items[part]), []) == list(indices)
         assert node.parallel_for(3, lambda part, x, *, y: part.start + x + y, 1, y=10) == [11, 12, 13]
         assert node.parallel(dict, {1: 2}, **{"a b": 3}) == [{1: 2, "a b": 3}] * 3

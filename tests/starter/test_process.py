@@ -23,10 +23,14 @@ def test_the_settings_of_the_serial_part_apply(run):
             os.umask(mask := os.umask(0))
             return mask
 
-        noisy = module("noisy", "import numpy, warnings; numpy.seterr('ignore'); warnings.simplefilter('ignore')")
+        noisy = module("noisy", '''
+            import numpy, warnings
+            numpy.seterr("ignore"), warnings.simplefilter("ignore")
+        ''')
         for strict in True, False, True:
             np.seterr(divide="raise" if strict else "ignore"), os.umask(0o027 * strict)
-            warnings.simplefilter("error" if strict else "ignore", Odd), np.set_printoptions(precision=2 + strict)
+            warnings.simplefilter("error" if strict else "ignore", Odd)
+            np.set_printoptions(precision=2 + strict)
             decimal.getcontext().prec = 40 + strict
             os.environ.update(UNITS="metric") if strict else os.environ.pop("UNITS")
             check_serial(
@@ -46,7 +50,8 @@ def test_a_rank_keeps_the_settings_that_parallel_has_made(run):
         os.environ["OTHER"] = "1"
         expected = [np.random.RandomState(rank).random(2) for rank in range(3)]
         for step in range(2):
-            found = node.parallel_for(3, lambda _: (os.getenv("DEVICE"), np.geterr()["divide"], np.random.rand()))
+            found = node.parallel_for(3,
+                lambda _: (os.getenv("DEVICE"), np.geterr()["divide"], np.random.rand()))
             assert found == list(zip("012", ("raise", "ignore", "warn"), np.transpose(expected)[step]))
     """)
 

@@ -82,7 +82,8 @@ def test_a_module_has_its_current_variables_classes_and_code(run):
             exec(change)
             check_serial(*bodies)
         assert len(physics.default.run()) == 4 and len(old.run()) == 5
-        check_serial(lambda: isinstance(old, physics.Solver), lambda: isinstance(physics.default, physics.Solver))
+        check_serial(lambda: isinstance(old, physics.Solver),
+            lambda: isinstance(physics.default, physics.Solver))
     """)
 
 
@@ -135,7 +136,8 @@ def test_shared_objects_stay_shared_also_in_results(run):
         MISSING, steel, wood, inner = object(), Material(), Material(), []
         cells, density, outer = [steel, wood, MISSING], {steel: 7.8, wood: 0.6}, {"inner": []}
         bodies = (
-            lambda: [density.get(it) for it in cells], lambda: cells.index(steel), lambda: cells[2] is MISSING,
+            lambda: [density.get(it) for it in cells], lambda: cells.index(steel),
+            lambda: cells[2] is MISSING,
             lambda: wood, lambda: outer["inner"] is inner, lambda: [cells[0], MISSING],
         )
         for change in "pass", "cells.reverse()", "cells[:2] = cells[1::-1]", "outer['inner'] = inner":
@@ -205,12 +207,14 @@ def test_the_classes_of_the_script_work_as_they_do_there(run):
         Point, steps, both = collections.namedtuple("Point", "x y"), {Step(2): Material.STEEL}, Side(3)
         Base.register(Point)
         bodies = (
-            lambda: Small().area(), lambda: (Base.kinds, Base.__subclasses__()), lambda: steps[Step(2)].density,
-            lambda: dataclasses.replace(Step(), length=Metres(1)), lambda: Material["IRON"], lambda: Point(1, 2),
+            lambda: Small().area(), lambda: (Base.kinds, Base.__subclasses__()),
+            lambda: steps[Step(2)].density,
+            lambda: dataclasses.replace(Step(), length=Metres(1)), lambda: Material["IRON"],
+            lambda: Point(1, 2),
             lambda: (Side.LEFT | Side.RIGHT is both, ~Side.LEFT), lambda: isinstance(Point(1, 2), Base),
             lambda: pickle.loads(pickle.dumps(Step(3))), lambda: hasattr(Step(), "__dict__"),
         )
-        for change in "pass", "del Small.size", "Base.size = 2", "Base.size = 1", "Material.STEEL.density = 1":
+        for change in "pass", "del Small.size", "Base.size = 2", "Base.size = 1", "Material.IRON.density = 1":
             exec(change)
             check_serial(*bodies)
         assert node.parallel(lambda: node.allgather(Step(node.rank))) == [list(map(Step, range(3)))] * 3

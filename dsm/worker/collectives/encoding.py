@@ -69,7 +69,8 @@ def reduce(what: Any, copies: bool) -> Any:
     if what.nbytes < _SEPARATE_BYTES or may_be_shared:
         data: Any = bytearray(what.tobytes(order))
     else:  # not of a memoryview, which crashes the garbage collector if both are in a cycle
-        data = pickle.PickleBuffer(what.ravel(order).view("u1"))
+        items: Any = what.ravel(order).view("u1")
+        data = pickle.PickleBuffer(items)
     return np.ndarray, (what.shape, what.dtype, data, 0, None, order)
 
 

@@ -34,12 +34,12 @@ from dsm.worker.collectives.operations import Collectives
 from dsm.worker.collectives.rounds import Rounds
 from dsm.worker.loops import reports, runners
 from dsm.worker.loops.cancellation import Cancelled, Watch
-from dsm.worker.loops.forwarding import Inbox, Outbox
 from dsm.worker.loops.items import OwnItems
-from dsm.worker.loops.messages import Message, Note
+from dsm.worker.loops.process.forwarding import Inbox, Outbox
 from dsm.worker.loops.receiver import Receiver
 from dsm.worker.loops.reports import Report
 from dsm.worker.loops.sender import Sender
+from dsm.worker.loops.state.messages import Message, Note
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization import Atomic, objects
 from dsm.worker.synchronization.contributions import show_ranks
@@ -201,6 +201,7 @@ class Dispatcher(_Rank):
             else:
                 self._announce(_encode(_LARGE_CALL))
                 self._group.broadcast(call, 0, None)
+            self.sender.commit()
             try:
                 result = self._execute(runner, given)
                 notes = self.sender.inspect()
@@ -274,7 +275,7 @@ class Dispatcher(_Rank):
             raise min(failures, key=_is_consequence)
 
     def _tick(self) -> None:
-        """Show log records, and cancel the call after a death, which a rank in the function would not notice."""
+        """Show log records.  Cancel the call after a death, which a rank in the function would miss."""
         self._inbox.poll()
         if self._group.process.attachment.dead_ranks():
             self._watch.cancel()

@@ -18,11 +18,13 @@ import numpy as np
 
 from dsm.errors import DSMError, UsageError
 from dsm.worker.collectives.encoding import Parts
-from dsm.worker.loops import packing, pickling, streams
-from dsm.worker.loops.codec import Codec, has_identity
-from dsm.worker.loops.messages import Event, Note
-from dsm.worker.loops.reach import Reach
-from dsm.worker.loops.snapshots import Snapshot
+from dsm.worker.loops.pickles import pickling
+from dsm.worker.loops.pickles.snapshots import Snapshot
+from dsm.worker.loops.process import streams
+from dsm.worker.loops.state import packing
+from dsm.worker.loops.state.codec import Codec, has_identity
+from dsm.worker.loops.state.messages import Event, Note
+from dsm.worker.loops.state.reach import Reach
 
 _LABEL = "the items"
 #: A piece with several items has at most this size.
@@ -72,7 +74,8 @@ class Items:
 
     def run(self, node: Any, function: Any, may_change: bool) -> list[tuple[int, Any]]:
         """Return the number and the results of each piece in which this rank has had items."""
-        starts, keys, done, drawn = self.layout.starts, self.layout.keys, [], set[str]()
+        starts, keys, drawn = self.layout.starts, self.layout.keys, set[str]()
+        done: list[tuple[int, Any]] = []
         number = start = stop = 0
         with streams.interrupted(), contextlib.ExitStack() as current:
             for index in node.tasks(starts[-1]):
@@ -94,9 +97,9 @@ class Items:
         yield piece.columns, results
         if snapshot and snapshot.has_changed():
             raise UsageError(
-                "the function has changed the items, which are private. Other ranks get copies, so such changes "
-                "would be lost. Return the new item from the function. If the changes do not matter, pass the "
-                "list to node.allow_changes()"
+                "the function has changed the items, which are private. Other ranks get copies, so such "
+                "changes would be lost. Return the new item from the function. If the changes do not matter, "
+                "pass the list to node.allow_changes()"
             )
         done.append((number, self._finish(piece, results)))
 
@@ -119,7 +122,7 @@ class OwnItems(Items):
             starts, pickles = self._divide(reach)
             reach.expand()
             is_final = all(reach.members.keys().isdisjoint(map(id, each.members)) for each in self._pieces)
-        offsets, parts = [], list[Any]()
+        offsets, parts = list[list[int]](), list[Any]()
         for each in pickles if self._node.size > 1 else ():
             offsets.append(
                 list(itertools.accumulate(map(len, each), initial=offsets[-1][-1] if offsets else 0))

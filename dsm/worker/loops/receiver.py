@@ -1,4 +1,4 @@
-"""The other ranks' side of a parallel call: keeps their copy of the catalog, and notes what a call changes."""
+"""The other ranks' side of a parallel call: keeps a copy of the catalog, and notes what a call changes."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dsm.errors import DSMError, UsageError
-from dsm.worker.loops import caches, guards, imports, kinds, opaque, pickling, settings, snapshots, streams
-from dsm.worker.loops.codec import Codec, has_identity
 from dsm.worker.loops.items import ReceivedItems
-from dsm.worker.loops.messages import Assignment, Call, Event, Fallback, Message, Note, Part, Value
+from dsm.worker.loops.pickles import opaque, pickling, snapshots
+from dsm.worker.loops.process import imports, settings, streams
+from dsm.worker.loops.process.program import UNBOUND
+from dsm.worker.loops.state import caches, guards, kinds
+from dsm.worker.loops.state.codec import Codec, has_identity
+from dsm.worker.loops.state.messages import Assignment, Call, Event, Fallback, Message, Note, Part, Value
 
 _decode = msgspec.msgpack.Decoder(Call).decode
 
@@ -153,7 +156,7 @@ class Receiver:
                 raise
             if assignment.fallback is Fallback.KEEP:
                 return
-            value = kinds.UNBOUND
+            value = UNBOUND
         copy = self._copies[assignment.holder]
         if assignment.name == "clears" and copy.kind.has_cache and vars(holder).get("clears") != value:
             copy.before = 0
@@ -162,14 +165,14 @@ class Receiver:
     def _value(self, value: Value) -> Any:
         if type(value) is bytes:
             return pickle.loads(value)
-        return kinds.UNBOUND if value is None else self._resolve(value)
+        return UNBOUND if value is None else self._resolve(value)
 
     def _resolve(self, reference: Any) -> Any:
         number, position = reference if type(reference) is tuple else (reference, 0)
         return (self._copies[number].objects or self._load(number))[position]
 
     def _load(self, number: int) -> list[Any]:
-        copy, leaves = self._copies[number], []
+        copy, leaves = self._copies[number], list[Any]()
 
         def resolve(reference: Any) -> Any:
             is_leaf = type(reference) is tuple and reference[0] == opaque.LEAF

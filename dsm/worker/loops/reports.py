@@ -7,10 +7,10 @@ import traceback
 from typing import Any, NamedTuple
 
 from dsm.worker.collectives.encoding import Parts
-from dsm.worker.loops import libraries
-from dsm.worker.loops.codec import Codec
-from dsm.worker.loops.forwarding import Piece
-from dsm.worker.loops.messages import Note
+from dsm.worker.loops.pickles import libraries
+from dsm.worker.loops.process.forwarding import Piece
+from dsm.worker.loops.state.codec import Codec
+from dsm.worker.loops.state.messages import Note
 
 _MAX_CAUSES = 10
 

@@ -25,7 +25,7 @@ _parts: dict[int, tuple[tuple[int, ...], slice, object]] = {}
 
 
 def extent(what: Any, axis: Any) -> tuple[Any, int]:
-    """Return what the ranks need to divide a loop, and its axis: a shared array, a range, or only a length."""
+    """Return what the ranks divide, and its axis: a shared array, a range, or else only a length."""
     if type(axis) is int and not axis and ((type(what) is int and what >= 0) or id(what) in _parts):
         return what, 0
     if callable(what):
@@ -35,8 +35,8 @@ def extent(what: Any, axis: Any) -> tuple[Any, int]:
     if isinstance(what, range):
         if what and min(what[0], what[-1]) < 0:
             raise UsageError(
-                f"cannot divide {what}: a slice would count negative indices from the end. Pass a length, and "
-                "add the start in the body"
+                f"cannot divide {what}: a slice would count negative indices from the end. Pass a length, "
+                "and add the start in the body"
             )
         return what, 0
     is_shared = type(what) is np.ndarray and what.ndim and encoding.is_shared(what)

@@ -16,14 +16,17 @@ from typing import Any
 import msgspec
 
 from dsm.errors import UsageError
-from dsm.worker.loops import caches, changes, guards, kinds, packing, pickling, settings, streams
-from dsm.worker.loops.catalog import Catalog, Entry, number_of
-from dsm.worker.loops.codec import Codec, has_identity
 from dsm.worker.loops.items import OwnItems
-from dsm.worker.loops.messages import Call, Event, Message, Note
-from dsm.worker.loops.reach import Reach
-from dsm.worker.loops.snapshots import LARGE_BYTES
-from dsm.worker.loops.updates import Update
+from dsm.worker.loops.pickles import pickling
+from dsm.worker.loops.pickles.snapshots import LARGE_BYTES
+from dsm.worker.loops.process import settings, streams
+from dsm.worker.loops.process.program import UNBOUND
+from dsm.worker.loops.state import caches, changes, guards, kinds, packing
+from dsm.worker.loops.state.catalog import Catalog, Entry, number_of
+from dsm.worker.loops.state.codec import Codec, has_identity
+from dsm.worker.loops.state.messages import Call, Event, Message, Note
+from dsm.worker.loops.state.reach import Reach
+from dsm.worker.loops.state.updates import Update
 
 _encode = msgspec.msgpack.Encoder().encode
 #: The catalog is swept after so many seconds or new plans, and whenever a large value may have been replaced.
@@ -109,6 +112,8 @@ class Sender:
         self._plan: Any = None
         self._update: Update | None = None
         self._items: OwnItems | None = None
+        #: True from `commit` until it is known that the ranks' copies are still right.
+        self._is_unsettled = False
 
     def allow_changes(self, value: Any) -> None:
         """See `Node.allow_changes`."""
@@ -121,6 +126,8 @@ class Sender:
 
     def pack(self, given: Sequence[Any], labels: Sequence[str], items: OwnItems | None) -> Message:
         """Describe a call of ``given[0]`` with the rest."""
+        if self._is_unsettled:  # an interrupt has cut `finish` short
+            self._reset()
         self._items, self._update, self._key = items, None, _key(given)
         plan = self._plans.get(self._key)
         if plan and not (items or self._catalog.dropped) and plan.is_current():
@@ -156,6 +163,12 @@ class Sender:
         call.watched = plan.watched
         return plan, call
 
+    def commit(self) -> None:
+        """Record that the ranks have the message."""
+        self._is_unsettled = True
+        if self._update:
+            self._update.commit()
+
     def inspect(self) -> list[Note]:
         """Return what the function has done on this rank."""
         notes = list(self._items.notes) if self._items else []
@@ -165,18 +178,18 @@ class Sender:
             if entry.snapshot.has_changed():
                 notes.append(Note(Event.CHANGED_COPY, entry.number))
         self._states = streams.fingerprints()
+        self._reader.read()  # while other ranks are still busy, this brings its data back into the caches
         return notes
 
     def settle(self, notes: list[Note], is_setup: bool, has_failed: bool) -> None:
-        """Record that the ranks have the call.  Raise `UsageError` if it has made changes that would be lost.
+        """Raise `UsageError` if the call has made changes that would be lost.
 
         With `is_setup`, each rank keeps what the function has done to the process and the program's modules.
         """
         plan = self._plan
-        if self._update:
-            self._update.commit()
         self._settings = self._reader.read() if is_setup else self._new_settings
         if not (notes or has_failed or self._update or plan.caches or plan.changeable):
+            self._is_unsettled = False
             return
         self._advance_generators(notes)
         try:
@@ -186,15 +199,16 @@ class Sender:
                     Note(Event.FILLED_CACHE, entry.number) in notes, read_inputs
                 )
             if has_failed:
-                self._reset()
-            elif notes and any(note.event in (Event.ASSIGNED, Event.CHANGED_COPY) for note in notes):
+                return
+            if any(note.event in (Event.ASSIGNED, Event.CHANGED_COPY) for note in notes):
                 self._judge(notes, is_setup)
             elif self._update and not (self._items or plan.own):
                 self._keep(plan)
+            self._is_unsettled = False
         finally:
             if plan.own or plan.changeable:
                 self._renew()
-        for entry in plan.caches if not has_failed else ():
+        for entry in plan.caches:
             caches.Tracker.of(entry.value).check()
 
     def _keep(self, plan: _Plan) -> None:
@@ -214,7 +228,6 @@ class Sender:
             changes.judge(self._plan.reach, list(filter(None, given)), notes, is_setup)
         except UsageError:
             self._restore()
-            self._reset()
             raise
 
     def _restore(self) -> None:
@@ -223,16 +236,18 @@ class Sender:
         for number, name in self._plan.guard.assigned():
             holder = holders[number]
             if not self._catalog.by_number[number].variable(name).own:
-                holder.kind.assign(holder.value, name, holder.before.get(name, kinds.UNBOUND))
+                holder.kind.assign(holder.value, name, holder.before.get(name, UNBOUND))
 
     def _reset(self) -> None:
         """Send variables and copies again, because a rank may have missed or changed them."""
         self._plans.clear()
         for entry in self._catalog.by_number.values():
             for variable in entry.variables.values():
-                variable.sent = kinds.UNBOUND
-        for entry in self._plan.copies:
-            self._catalog.drop(entry)
+                variable.sent = UNBOUND
+        for entry in [each for each in self._catalog.by_number.values() if each.kind is kinds.COPY]:
+            if entry.snapshot and (self._plan is None or entry in self._plan.reach.entries):
+                self._catalog.drop(entry)
+        self._is_unsettled = False
 
     def _renew(self) -> None:
         """The next call must not take this one's permitted changes for changes by the serial part."""
@@ -249,6 +264,8 @@ class Sender:
     def finish(self) -> None:
         """Let go of the call's objects, once its results have been read."""
         catalog, has_data = self._catalog, self._update and self._update.has_data
+        if self._is_unsettled:
+            self._reset()
         self._plan = self._update = self._items = None
         now, (last_time, last_calls) = time.monotonic(), self._swept
         is_due = now > last_time + _SWEEP_S or catalog.calls > last_calls + _SWEEP_PLANS
@@ -259,7 +276,7 @@ class Sender:
 
     def _refer(self, obj: Any) -> pickling.Reference | None:
         if (entry := self._catalog.by_id.get(id(obj))) and entry.kind.is_holder:
-            return entry.number if entry.is_sent or entry in self._plan.reach.entries else None
+            return entry.number if entry.is_sent else None
         return self._plan.reach.members.get(id(obj)) if has_identity(obj) else None
 
     def _resolve(self, reference: Any) -> Any:

@@ -15,12 +15,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from dsm.errors import UsageError
-from dsm.worker.loops import caches, kinds, program
-from dsm.worker.loops.catalog import Catalog, Entry, Variable, in_order, number_of
-from dsm.worker.loops.kinds import UNBOUND
-from dsm.worker.loops.packing import Packer
-from dsm.worker.loops.program import Path
-from dsm.worker.loops.snapshots import Snapshot
+from dsm.worker.loops.pickles.snapshots import Snapshot
+from dsm.worker.loops.process import program
+from dsm.worker.loops.process.program import UNBOUND, Path
+from dsm.worker.loops.state import caches, kinds
+from dsm.worker.loops.state.catalog import Catalog, Entry, Variable, in_order, number_of
+from dsm.worker.loops.state.packing import Packer
 
 _WHOLE: set[Path] = {()}
 #: These look up variables by names that are in strings.  The second ones, in pandas and numexpr.
@@ -46,7 +46,7 @@ class Reach(Packer):
         self._possible: list[tuple[Entry, Variable]] = []
         self._whole: set[Entry] = set()
         self._is_certain = True
-        #: True if the call also depends on which subclasses or modules exist, or which variables have traveled.
+        #: True if the call also depends on the existing subclasses or modules, or on earlier calls.
         self.is_volatile = self._wants_subclasses = False
 
     def expand(self) -> None:
@@ -77,11 +77,14 @@ class Reach(Packer):
             self._expand_class(entry)
 
     def _expand_class(self, entry: Entry) -> None:
-        cls, script = entry.value, vars(sys.modules["__main__"])
+        cls: Any = entry.value
+        script = vars(sys.modules["__main__"])
         for member in vars(cls).get("_member_map_", {}).values():
             self.reference(member, entry.label)
-        if cls.__module__ == "__main__" and script.get(cls.__name__) is cls:  # pickle looks for it there
-            self._use(entry, self.namespace(script).variable(cls.__name__), _WHOLE)
+        if (
+            cls.__module__ == "__main__" and script.get(name := cls.__name__) is cls
+        ):  # pickle looks for it there
+            self._use(entry, self.namespace(script).variable(name), _WHOLE)
 
     def _expand_function(self, entry: Entry) -> None:
         function, by_id = entry.value, self.catalog.by_id
@@ -104,7 +107,9 @@ class Reach(Packer):
                 self._follow(entry, self._module(module), {(each,) for each in attributes} or _WHOLE)
         if "__subclasses__" in usage.names:
             self.is_volatile = self._wants_subclasses = True
-        uses_modules = any(it[:1] == ("modules",) and program.TEST not in it for it in usage.globals.get("sys", ()))
+        uses_modules = any(
+            it[:1] == ("modules",) and program.TEST not in it for it in usage.globals.get("sys", ())
+        )
         if uses_modules or not _IMPORTING.isdisjoint(usage.names):
             self._use_all_modules(entry)
         if not _EVALUATING.isdisjoint(usage.globals):
@@ -120,7 +125,9 @@ class Reach(Packer):
     def _use_all_modules(self, user: Entry) -> None:
         self.is_volatile = True
         for name, module in list(sys.modules.items()):
-            is_wanted = name != "__main__" or user.is_of_script and "__name__" in user.value.__code__.co_names
+            is_wanted = name != "__main__" or (
+                user.is_of_script and "__name__" in user.value.__code__.co_names
+            )
             if is_wanted and type(module) is types.ModuleType and program.is_own(module):
                 self._use_all(user, self._holder_of(self._module(module)))
 
@@ -201,7 +208,7 @@ class Reach(Packer):
 
 
 def _own_import(name: str, attributes: tuple[str, ...], package: str | None) -> Any:
-    """Run an import statement for a module of the program.  If each rank did that, it could seed all alike."""
+    """Import a module of the program now.  Inside the call, it could seed all ranks alike."""
     with contextlib.suppress(Exception):  # the function gets the error, if it runs the statement
         name = importlib.util.resolve_name(name, package)
         top = name.partition(".")[0]

@@ -8,14 +8,16 @@ import numpy as np
 
 from dsm.errors import UsageError
 from dsm.worker.collectives import encoding
-from dsm.worker.loops import kinds, opaque, program
-from dsm.worker.loops.catalog import Entry, Variable
-from dsm.worker.loops.messages import Event, Note
-from dsm.worker.loops.reach import Reach
+from dsm.worker.loops.pickles import opaque
+from dsm.worker.loops.process import program
+from dsm.worker.loops.state import kinds
+from dsm.worker.loops.state.catalog import Entry, Variable
+from dsm.worker.loops.state.messages import Event, Note
+from dsm.worker.loops.state.reach import Reach
 
 _RETURN = (
-    "Return the new values from the function, or store them in a shared array, where node.add_at() can add to "
-    "the same items from all ranks"
+    "Return the new values from the function, or store them in a shared array. If several ranks add to the "
+    "same items, use node.add_at()"
 )
 
 

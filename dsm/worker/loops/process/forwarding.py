@@ -18,7 +18,7 @@ from typing import Any, TextIO, TypeAlias
 import numpy as np
 
 from dsm.base.types import JOB_BARRIER
-from dsm.worker.loops import imports, program
+from dsm.worker.loops.process import imports, program
 
 #: The name of a stream and its text; or else one of the following, and a pickle.
 Piece: TypeAlias = tuple[str, Any]

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dsm.errors import UsageError
-from dsm.worker.loops import snapshots
+from dsm.worker.loops.pickles import snapshots
 
 CACHED_FUNCTION = type(functools.cache(len))
 
@@ -48,7 +48,7 @@ def fills(function: Any) -> int:
 
 
 class Tracker:
-    """The state of a function on rank 0.  It replaces ``cache_clear`` or ``recompile``, to count their calls."""
+    """A function's state on rank 0.  It replaces ``cache_clear`` or ``recompile``, to count the calls."""
 
     def __init__(self, function: Any, method: str) -> None:
         self._function, self._method = function, method

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeAlias, cast
 
 from dsm.system.processes import proc
 from dsm.worker.compat.import_hooks import when_imported
-from dsm.worker.loops import program
+from dsm.worker.loops.process import program
 
 Values: TypeAlias = dict[Any, Any]
 
@@ -115,9 +115,9 @@ def _read_levels(_: Any) -> Values:
     cache = vars(logging.root)["_cache"]
     if (levels := cache.get(__name__)) is None:
         loggers = {"": logging.root} | dict(logging.root.manager.loggerDict)
-        levels = {name: it.level for name, it in loggers.items() if getattr(it, "level", None) is not None}
-        levels = cache[__name__] = {name: it for name, it in levels.items() if it or not name}
-        levels[None] = logging.root.manager.disable
+        found = {name: getattr(it, "level", 0) for name, it in loggers.items()}
+        levels = {name: level for name, level in found.items() if level or not name}
+        cache[__name__] = levels = levels | {None: logging.root.manager.disable}
     return cast(Values, levels)
 
 

@@ -17,7 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from dsm.worker.loops import libraries, pickling, program, sets
+from dsm.worker.loops.pickles import libraries, pickling, sets
+from dsm.worker.loops.process import program
 
 #: Buffers of this size are stored once in a process, and are not sent to ranks that have them.
 LARGE_BYTES = 32 * 1024
@@ -41,7 +42,7 @@ def stored(buffer: Any) -> bytearray:
     if len(buffer) < LARGE_BYTES:
         return bytearray(buffer)
     key = len(buffer), hash(bytes(memoryview(buffer)[:: len(buffer) // _SAMPLES | 1]))
-    if (found := _stored.get(key)) is None or found != memoryview(buffer):
+    if (found := _stored.get(key)) is None or not found.__eq__(buffer):
         found = _stored[key] = _Large(buffer)
     return found
 
@@ -199,7 +200,7 @@ def _without_caches(cls: type, old: Any, new: Any) -> tuple[Any, Any]:
     if type(old) is not dict or type(new) is not dict:
         return old, new
     names = [name for name in old | new if not _is_cache(cls, str(name), old.get(name), new.get(name))]
-    return tuple({name: state[name] for name in names if name in state} for state in (old, new))
+    return {it: old[it] for it in names if it in old}, {it: new[it] for it in names if it in new}
 
 
 def _is_cache(cls: type, name: str, old: Any, new: Any) -> bool:

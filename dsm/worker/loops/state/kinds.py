@@ -10,28 +10,22 @@ import abc
 import builtins
 import contextlib
 import copyreg
-import enum
 import functools
 import marshal
 import sys
 import types
-import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
 
-import numpy as np
-
 from dsm.worker.collectives.encoding import is_shared
-from dsm.worker.loops import caches, imports, libraries, mapped, program
-from dsm.worker.loops.snapshots import LARGE_BYTES
+from dsm.worker.loops.pickles import libraries, mapped
+from dsm.worker.loops.pickles.snapshots import LARGE_BYTES
+from dsm.worker.loops.process import imports, program
+from dsm.worker.loops.process.program import UNBOUND
+from dsm.worker.loops.state import caches, classes
 
-#: The value of a variable that does not exist.
-UNBOUND: Any = object()
 #: A function and its arguments.
 Skeleton = tuple[Callable[..., Any], tuple[Any, ...]]
-
-#: The functions and classes that stand for one of rank 0.
-_claimed: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class Kind:
@@ -191,7 +185,7 @@ class _Function(Kind):
             obj.__globals__,
             obj.__closure__,
             annotations,
-            _has_import(obj),
+            program.has_import(obj),
             *names,
         )
 
@@ -204,19 +198,16 @@ class _Function(Kind):
         return found
 
 
-def _has_import(definition: Any) -> bool:
-    """Return whether the other ranks get their own version of a function or class from importing a module."""
-    return definition.__module__ != "__main__" and program.has_name(definition)
-
-
 def _function(
     code: Any, variables: Any, cells: Any, annotations: Any, has_import: bool, name: str, qualified_name: str,
     module: str, doc: str,
 ) -> Any:  # fmt: skip
     """Reuse the imported function, because the module may have registered it with a library."""
-    function = program.find(sys.modules.get(module), qualified_name) if has_import and not cells else None
+    function: Any = (
+        program.find(sys.modules.get(module), qualified_name) if has_import and not cells else None
+    )
     is_alike = type(function) is types.FunctionType and function.__globals__ is variables
-    if is_alike and not function.__closure__ and function not in _claimed:
+    if is_alike and not function.__closure__ and function not in imports.claimed:
         function.__code__, function.__defaults__, function.__kwdefaults__ = code, None, None
     else:
         function = types.FunctionType(code, variables, name, None, cells)
@@ -225,15 +216,8 @@ def _function(
     if annotations:
         function.__annotations__ = annotations
     if has_import:
-        _claimed.add(function)
+        imports.claimed.add(function)
     return function
-
-
-_FUNCTIONS = (types.FunctionType, classmethod, staticmethod, property)
-_GENERATED = (types.MemberDescriptorType, types.GetSetDescriptorType)
-_IN_SKELETON = ("__module__", "__slots__", "__orig_bases__")
-_INTERNAL = {*_IN_SKELETON, "_abc_impl", "__slotnames__", "__annotate_func__", "__annotations_cache__"}
-_REGISTERED = "a registered subclass at "
 
 
 class _Class(Kind):
@@ -249,104 +233,13 @@ class _Class(Kind):
         return [*super().sizes(obj), abc.get_cache_token]  # it counts the calls of `register`
 
     def skeleton(self, obj: Any) -> Skeleton:
-        given = {name: vars(obj)[name] for name in _IN_SKELETON if name in vars(obj)}
-        members = None
-        if isinstance(obj, enum.EnumType):
-            members = {name: (it._value_, _mixed_in(it)) for name, it in obj.__members__.items()}
-        imported = imports.origin(program.module_of(obj)) if _has_import(obj) else None
-        return _class, (type(obj), obj.__name__, obj.__qualname__, obj.__bases__, given, members, imported)
+        return classes.skeleton(obj)
 
     def contents(self, obj: Any) -> dict[str, Any]:
-        found = {
-            name: value
-            for name, value in vars(obj).items()
-            if name not in _INTERNAL and not isinstance(value, _GENERATED)
-        }
-        if isinstance(obj, enum.EnumType):
-            for name in (*obj.__members__, "__new__", "__new_member__"):
-                found.pop(name, None)
-            return {
-                name: it for name, it in found.items() if name[0] != "_" or name[-1] != "_" or _is_code(it)
-            }
-        if "_abc_impl" in vars(obj):
-            found |= {f"{_REGISTERED}{id(it)}": it() for it in vars(abc)["_get_dump"](obj)[0]}
-        if _has_import(obj):  # the import has run the metaclass and the decorators
-            is_plain = _library_metaclass(type(obj)) in (type, abc.ABCMeta)
-            return {
-                name: it
-                for name, it in found.items()
-                if _is_code(it) or (not program.is_special(name) and (is_plain or np.isscalar(it)))
-            }
-        if "__annotate_func__" in vars(obj):
-            with contextlib.suppress(NameError):
-                found["__annotations__"] = obj.__annotations__
-        return found
+        return classes.contents(obj)
 
     def assign(self, obj: Any, name: str, value: Any) -> None:
-        metaclass = _library_metaclass(type(obj))
-        if name.startswith(_REGISTERED):
-            if value is not UNBOUND:
-                obj.register(value)
-        elif value is not UNBOUND:
-            metaclass.__setattr__(obj, name, value)
-        elif name in vars(obj):
-            metaclass.__delattr__(obj, name)
-
-
-def _is_code(value: Any) -> bool:
-    return issubclass(type(value), _FUNCTIONS)
-
-
-def _mixed_in(member: Any) -> tuple[Any, ...]:
-    """Return the arguments for a member's data type, as in an `enum.IntEnum`."""
-    return tuple(member.__getnewargs__()) if hasattr(member, "__getnewargs__") else ()
-
-
-def _library_metaclass(metaclass: type) -> Any:
-    """The program's own metaclass has done its work on rank 0."""
-    return next(each for each in metaclass.__mro__ if not program.is_own_class(each))
-
-
-def _class(
-    metaclass: Any, name: str, qualified_name: str, bases: tuple[type, ...], given: dict[str, Any],
-    members: dict[str, Any] | None, imported: Any,
-) -> Any:  # fmt: skip
-    cls = imported and program.find(imports.own_module(*imported), qualified_name)
-    is_alike = type(cls) is metaclass and cls.__bases__ == bases and cls not in _claimed
-    if is_alike and members is not None:
-        is_alike = {name: it._value_ for name, it in cls.__members__.items()} == {
-            name: value for name, (value, _) in members.items()
-        }
-    if not is_alike or vars(cls).get("__slots__") != given.get("__slots__"):
-        cls = _new_class(metaclass, name, bases, given | {"__qualname__": qualified_name}, members)
-    _claimed.add(cls)
-    return cls
-
-
-def _new_class(
-    metaclass: Any, name: str, bases: tuple[type, ...], given: dict[str, Any], members: Any
-) -> Any:
-    maker = _library_metaclass(metaclass)
-    body = maker.__prepare__(name, bases)
-    if members:
-        data_type = getattr(bases[-1], "_member_type_", object) if len(bases) == 1 else bases[0]
-
-        def create(cls: Any, value: Any, args: tuple[Any, ...]) -> Any:
-            member = data_type.__new__(cls, *args)
-            member._value_ = value
-            return member
-
-        given = given | {"__new__": create, "__init__": lambda *_: None} | members
-    for key, value in given.items():
-        body[key] = value
-    with contextlib.ExitStack() as undo:
-        for base in {each for base in bases for each in base.__mro__ if CLASS is kind_of(each)}:
-            if hook := vars(base).get("__init_subclass__"):  # it has run on rank 0
-                type.__delattr__(base, "__init_subclass__")
-                undo.callback(type.__setattr__, base, "__init_subclass__", hook)
-        cls = maker.__new__(metaclass, name, bases, body)
-    maker.__init__(cls, name, bases, body)
-    return cls
+        classes.assign(obj, name, value)
 
 
 class _Member(Kind):
@@ -458,7 +351,7 @@ _test_for = functools.lru_cache(4096)(functools.partial(libraries.row_for, _TEST
 
 def kind_of(obj: Any) -> Kind | None:
     """Return the kind of an object that has its own entry wherever it appears; None for any other."""
-    cls = type(obj)
+    cls: type = type(obj)
     if cls is str or cls is bytes:
         return FIXED if len(obj) >= LARGE_BYTES else None
     test = _test_for(cls)

@@ -11,8 +11,10 @@ import types
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from dsm.worker.loops import pickling, program
-from dsm.worker.loops.kinds import UNBOUND, Kind
+from dsm.worker.loops.pickles import pickling
+from dsm.worker.loops.process import program
+from dsm.worker.loops.process.program import UNBOUND
+from dsm.worker.loops.state.kinds import Kind
 
 _call, _is = operator.call, operator.is_
 

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from dsm.worker.arrays import reference
-from dsm.worker.loops import program
+from dsm.worker.loops.process import program
 
 T = TypeVar("T")
 
@@ -123,7 +123,7 @@ def _ufunc(ufunc: Any) -> Any:
 
 
 def compiled(function: Any) -> Any:
-    """numba would hide the Python function in a pickle of its own."""
+    """Reduce a function of numba, which would hide the Python function in a pickle of its own."""
     if not program.is_own(program.module_of(function)) and program.has_name(function):
         return function.__qualname__
     return call, (function._reduce_class()._rebuild, (), function._reduce_states())
@@ -188,9 +188,8 @@ def _sparse(matrix: Any) -> Any:
 
 def _lazy_variables(before: Any, after: Any) -> tuple[Any, Any]:
     """Reading may have loaded the values from a file."""
-    return tuple(
-        (it.dims, it.attrs, it.encoding, it.data if after._in_memory else it._data) for it in (before, after)
-    )
+    data = "data" if after._in_memory else "_data"
+    return _both(lambda it: (it.dims, it.attrs, it.encoding, getattr(it, data)))(before, after)
 
 
 def _both(describe: Callable[[Any], Any]) -> Callable[[Any, Any], tuple[Any, Any]]:

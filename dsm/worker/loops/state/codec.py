@@ -10,12 +10,14 @@ import numpy as np
 
 from dsm.errors import UsageError
 from dsm.worker.collectives.encoding import Parts
-from dsm.worker.loops import kinds, opaque, pickling
+from dsm.worker.loops.pickles import opaque, pickling
+from dsm.worker.loops.state import kinds
 
 
 def has_identity(obj: Any) -> bool:
     """Return whether a copy of an object would not be equal to it."""
-    return type(obj).__eq__ is object.__eq__
+    cls: Any = type(obj)
+    return cls.__eq__ is object.__eq__
 
 
 class _Pickler(pickling.Pickler):
@@ -63,7 +65,7 @@ class Codec:
             ) from error
         return [parts[0], *(np.frombuffer(each, np.uint8) for each in parts[1:])]
 
-    def pickled_error(self, error: BaseException) -> Parts:
+    def pickled_error(self, error: object) -> Parts:
         """Like `pickled_result`, but replace an attribute such as an open file with its description."""
 
         def refer(obj: Any) -> Any:

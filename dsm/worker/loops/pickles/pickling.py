@@ -21,7 +21,8 @@ import numpy as np
 
 from dsm.worker.collectives import encoding
 from dsm.worker.collectives.encoding import Parts
-from dsm.worker.loops import imports, libraries, mapped, program, sets
+from dsm.worker.loops.pickles import libraries, mapped, sets
+from dsm.worker.loops.process import imports, program
 
 Reference: TypeAlias = int | tuple[int, int]
 #: Returns a reference for an object, or None to pickle it.
@@ -56,8 +57,9 @@ def _singletons(cls: type) -> dict[int, str]:
 
 def is_singleton(obj: Any) -> bool:
     """Return whether each rank has its own instance of an object in a library."""
-    name = _singletons(type(obj)).get(id(obj))
-    return name is not None and getattr(program.module_of(type(obj)), name, None) is obj
+    cls: type = type(obj)
+    name = _singletons(cls).get(id(obj))
+    return name is not None and getattr(program.module_of(cls), name, None) is obj
 
 
 _library_reducer = functools.lru_cache(4096)(functools.partial(libraries.row_for, libraries.REDUCERS))
@@ -76,14 +78,14 @@ class Reducer(cloudpickle.Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         """Return the result of ``__reduce__``; NotImplemented for a function or class that has a name."""
-        cls = type(obj)
+        cls: Any = type(obj)
         if issubclass(cls, type):
             return super().reducer_override(obj)
         if is_singleton(obj):
             return getattr, (program.module_of(cls), _singletons(cls)[id(obj)])
         if issubclass(cls, types.ModuleType) and program.owner_of(vars(obj)):
             return imports.library, (obj.__name__,)
-        reduced = NotImplemented
+        reduced: Any = NotImplemented
         if issubclass(cls, np.ndarray):
             if (reduced := mapped.reduce(obj)) is NotImplemented:
                 reduced = encoding.reduce(obj, self.copies)

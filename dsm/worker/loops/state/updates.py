@@ -6,11 +6,13 @@ from typing import Any
 
 import numpy as np
 
-from dsm.worker.loops import kinds, opaque
-from dsm.worker.loops.catalog import Variable, in_order
-from dsm.worker.loops.messages import Assignment, Call, Definition, Fallback, Part
-from dsm.worker.loops.reach import Reach
-from dsm.worker.loops.snapshots import LARGE_BYTES
+from dsm.worker.loops.pickles import opaque
+from dsm.worker.loops.pickles.snapshots import LARGE_BYTES
+from dsm.worker.loops.process.program import UNBOUND
+from dsm.worker.loops.state import kinds
+from dsm.worker.loops.state.catalog import Variable, in_order
+from dsm.worker.loops.state.messages import Assignment, Call, Definition, Fallback, Part
+from dsm.worker.loops.state.reach import Reach
 
 _KIND_NUMBERS = {kind: number for number, kind in enumerate(kinds.ALL)}
 
@@ -27,7 +29,7 @@ class Update:
         self._entries = [entry for entry in reach.entries if not entry.is_sent]
         self._assigned = _assigned(reach)
         for variable in self._assigned:
-            variable.sent = kinds.UNBOUND
+            variable.sent = UNBOUND
         call.dropped = list(catalog.dropped)
         call.assignments = [
             Assignment(it.holder.number, it.name, None, Fallback.FAIL)
@@ -36,7 +38,11 @@ class Update:
         ] + [Assignment(it.holder.number, it.name, it.reference, how) for it, how in self._assigned.items()]
         for entry in self._entries:
             origin, parts = entry.origin, list(map(self._part, entry.parts))
-            leaves = origin and (origin.holder.number, origin.name, list(map(opaque.describe, entry.leaves)))
+            leaves = (
+                (origin.holder.number, origin.name, list(map(opaque.describe, entry.leaves)))
+                if origin
+                else None
+            )
             call.definitions.append(
                 Definition(entry.number, _KIND_NUMBERS[entry.kind], entry.label, parts, leaves)
             )

@@ -20,9 +20,12 @@ import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from dsm.worker.loops import kinds, opaque, program
-from dsm.worker.loops.kinds import UNBOUND, Kind
-from dsm.worker.loops.snapshots import Snapshot
+from dsm.worker.loops.pickles import opaque
+from dsm.worker.loops.pickles.snapshots import Snapshot
+from dsm.worker.loops.process import program
+from dsm.worker.loops.process.program import UNBOUND
+from dsm.worker.loops.state import kinds
+from dsm.worker.loops.state.kinds import Kind
 
 #: The catalog forgets an entry that so many calls have not used, unless it lasts.
 _UNUSED_CALLS = 100

@@ -11,9 +11,11 @@ from typing import Any
 import numpy as np
 
 from dsm.errors import DSMError, UsageError
-from dsm.worker.loops import kinds, opaque, pickling, program, snapshots
-from dsm.worker.loops.catalog import Catalog, Entry, Variable, number_of
-from dsm.worker.loops.kinds import Kind
+from dsm.worker.loops.pickles import opaque, pickling, snapshots
+from dsm.worker.loops.process import program
+from dsm.worker.loops.state import kinds
+from dsm.worker.loops.state.catalog import Catalog, Entry, Variable, number_of
+from dsm.worker.loops.state.kinds import Kind
 
 _IMMUTABLE = {
     tuple, frozenset, str, bytes, property, classmethod, staticmethod, slice, types.MethodType,
@@ -53,7 +55,7 @@ class Packer:
         self.entries: dict[Entry, dict[str, Any]] = {}
         #: The reference to each copy and member, by its id.
         self.members: dict[int, tuple[int, int]] = {}
-        #: The holders whose variables have yet to be reached.  A module is here only if it is used as a whole.
+        #: The holders whose variables have yet to be reached; a module only if it is used as a whole.
         self.pending: list[Entry] = []
         self._in_progress: set[int] = set()
 

@@ -13,7 +13,8 @@ import threading
 import types
 from typing import Any
 
-from dsm.worker.loops import program, snapshots
+from dsm.worker.loops.pickles import snapshots
+from dsm.worker.loops.process import program
 
 #: Takes the place of an entry's number in the reference to a leaf.
 LEAF = -1

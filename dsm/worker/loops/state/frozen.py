@@ -43,4 +43,4 @@ def _record(function: Any) -> None:
     is_rank_0 = node is None or node.closed or node._dispatcher is not None
     if is_rank_0 and "-packages/" not in function.py_func.__code__.co_filename:
         with contextlib.suppress(Exception):  # a parallel call reports what cannot be sent
-            importlib.import_module("dsm.worker.loops.reach").record_inputs(function)
+            importlib.import_module("dsm.worker.loops.state.reach").record_inputs(function)

@@ -34,7 +34,7 @@ class _Set(_Ordered, set[Any]):
         self.update(items)
 
 
-class _FrozenSet(_Ordered, frozenset[Any]):  # type: ignore[misc]
+class _FrozenSet(_Ordered, frozenset[Any]):
     _base = frozenset
 
     def __init__(self, items: list[Any]) -> None:

@@ -14,12 +14,14 @@ import weakref
 from collections.abc import Iterator
 from typing import Any
 
-from dsm.worker.loops import settings, streams
+from dsm.worker.loops.process import settings, streams
 
 #: The submodules that the code of rank 0 expects, until their packages are imported.
 _expected: set[str] = set()
 #: The handlers of log records that only repeat those of rank 0.
 inherited_handlers: weakref.WeakSet[logging.Handler] = weakref.WeakSet()
+#: The functions and classes that stand for one of rank 0.
+claimed: weakref.WeakSet[Any] = weakref.WeakSet()
 _script: list[types.ModuleType] = []
 
 
@@ -117,6 +119,6 @@ def _execute(name: str, file: str) -> None:
         setattr(sys.modules[parent], child, module)
 
 
-def variables_of(name: str, file: str | None) -> dict[str, Any]:
+def variables_of(name: str, file: str | None) -> Any:
     """Return the global variables of an `own_module`."""
     return vars(own_module(name, file))

@@ -13,13 +13,15 @@ from typing import Any, TypeAlias
 
 #: The attributes that code looks up in a variable, one after the other, as in ``package.config.size``.
 Path: TypeAlias = tuple[str, ...]
+#: The value of a variable that does not exist.
+UNBOUND: Any = object()
 #: Ends a path whose last attribute is assigned or deleted, but not read.
 STORE = "="
 #: Ends a path whose last attribute is only searched with ``in``.
 TEST = "in"
 
 _LIBRARY_FOLDERS = tuple(sysconfig.get_path(name) + "/" for name in ("stdlib", "purelib", "platlib"))
-_DSM_FOLDER = __file__.removesuffix("worker/loops/program.py")
+_DSM_FOLDER = __file__.removesuffix("worker/loops/process/program.py")
 _HEAP_TYPE, _IMMUTABLE_TYPE = 1 << 9, 1 << 8
 _GLOBAL_READS = {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
 _CELL_READS = {"LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"}
@@ -81,6 +83,11 @@ def find(module: Any, qualified_name: str) -> Any:
 def has_name(definition: Any) -> bool:
     """Return whether a class or function can be found in its module."""
     return find(module_of(definition), getattr(definition, "__qualname__", "")) is definition
+
+
+def has_import(definition: Any) -> bool:
+    """Return whether the other ranks get their own version of a function or class by importing a module."""
+    return definition.__module__ != "__main__" and has_name(definition)
 
 
 def is_special(name: str) -> bool:

@@ -1,0 +1,1 @@
+"""Pickles single values for other ranks, and notices when one has changed."""

@@ -1,0 +1,1 @@
+"""The process around a parallel call: its modules, settings, random generators and log records."""
