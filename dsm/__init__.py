@@ -7,7 +7,8 @@ everything else is a method of that node::
     a = node.array((4096, 4096), "f8")   # the same memory in every worker of the job
     node.parallel_for(a, lambda rows: a[rows].fill(1))
 
-``import dsm`` loads only the errors.  Numpy and the C code are loaded the first time another name is used.
+``import dsm`` loads only the errors, and a hook that notes the constants in functions that numba compiles.
+Numpy and the C code are loaded the first time another name is used.
 """
 
 from __future__ import annotations

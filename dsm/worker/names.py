@@ -46,6 +46,8 @@ def optional_name(method: Callable[Concatenate[Any, str | None, P], R_co]) -> Na
             if "name" not in kwargs:
                 _check_omission(node, method.__name__, args)
             args = kwargs.pop("name", None), *args
+        if args[0] is None and method.__name__ == "atomic":  # a checkpoint would save it under a number
+            _check_omission(node, "atomic", ())
         return method(node, *args, **kwargs)
 
     return cast(NameOptional[P, R_co], call)

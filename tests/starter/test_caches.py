@@ -133,3 +133,21 @@ def test_all_ranks_use_the_compiled_code_on_the_disk(run):
     """
     run(source, "workers=2")
     assert run(source, "workers=2").stdout == "[0, 0]\n"
+
+
+def test_a_cache_can_wrap_a_method_or_hide_behind_another_name(run):
+    run("""
+        import functools
+
+        class Model:
+            def __init__(self):
+                self.scale, self.predict = 1, functools.lru_cache(self._predict)
+            def _predict(self, x):
+                return self.scale * x
+
+        model = Model()
+        renamed = functools.wraps(abs)(functools.cache(lambda x: -x))
+        for model.scale in 1, 2:
+            model.predict.cache_clear()
+            assert node.parallel(lambda: (model.predict(3), renamed(1))) == [(3 * model.scale, -1)] * 3
+    """)

@@ -49,7 +49,7 @@ def test_an_exception_reaches_the_caller_and_frees_the_other_ranks(run):
 
         with pytest.raises(Plain, match="plain"):
             node.parallel(swallow_once)
-        with pytest.raises(dsm.UsageError, match="one has returned"):
+        with pytest.raises(dsm.UsageError, match="has returned without it"):
             node.parallel_for(2, lambda rows: rows.start == rows.stop or node.allreduce(1))
         assert node.parallel(lambda: node.allreduce(1) + (time.sleep(1.5 * node.rank // 2) or 0)) == [3] * 3
         with pytest.raises(ZeroDivisionError):
@@ -98,7 +98,7 @@ KEPT_GROUP = """
 @pytest.mark.parametrize(("wait", "rank"), [(0, 3), (1, 0), (2, 2), (3, 1), (4, 3)])
 def test_a_wait_for_a_rank_that_has_returned_is_an_error(run, wait, rank):
     source = f"""
-        with pytest.raises(dsm.UsageError, match="one has returned.*{rank} did not"):
+        with pytest.raises(dsm.UsageError, match="has returned without it on .*{rank}"):
             node.parallel(lambda wait: node.rank == {rank} or wait(), waits[{wait}])
         assert node.parallel(use_everything) == [12] * 4
     """
@@ -273,6 +273,34 @@ def test_a_call_starts_while_another_rank_is_stopped(run):
         for a[0] in range(10):
             os.kill(pid, signal.SIGSTOP)
             assert node.parallel(continue_rank, pid) == [a[0]] * 3
+    """)
+
+
+def test_an_exception_keeps_its_class_and_attributes(run):
+    run("""
+        import json, subprocess
+
+        class BadRow(Exception):
+            def __init__(self, row, why):
+                super().__init__(f"row {row}: {why}")
+                self.row, self.file = row, sys.stdin
+            def __len__(self):
+                return 0
+
+        def fail(make):
+            if node.rank == 1:
+                raise make()
+            node.alltoall([np.ones(100_000)] * 3)
+
+        for make in (
+            lambda: BadRow(3, "empty"), lambda: RuntimeError("failed", BadRow(3, "empty")),
+            lambda: ExceptionGroup("rows", [BadRow(3, "empty")]), lambda: OSError(2, "absent", "file"),
+            lambda: json.JSONDecodeError("bad", "{", 1), lambda: subprocess.CalledProcessError(1, "ls"),
+        ):
+            error, expected = pytest.raises(Exception, node.parallel, fail, make).value, make()
+            assert (type(error), str(error)) == (type(expected), str(expected))
+            assert vars(error).keys() == vars(expected).keys()
+            node.parallel(__import__("gc").collect)  # the failed alltoall has left buffers in a cycle
     """)
 
 

@@ -144,3 +144,34 @@ def test_streams_differ_and_repeat(run, launcher):
         print(runs)
     """
     assert run(source, None, launcher).stdout == run(source, None, launcher).stdout
+
+
+def test_the_items_of_map_draw_the_same_numbers_with_any_number_of_workers(run):
+    source = """
+        import random
+
+        def draw(item):
+            return item % 3 or (np.random.normal(), random.gauss())
+
+        def fail(_):
+            raise ValueError(np.random.random())
+
+        np.random.seed(1), random.seed(1)
+        print(node.map(draw, range(2000)))
+        assert len({str(pytest.raises(ValueError, node.map, fail, [0]).value) for _ in range(3)}) == 3
+    """
+    assert run(source, "workers=1").stdout == run(source).stdout
+
+
+def test_a_loop_leaves_no_settings_on_the_other_ranks(run):
+    run("""
+        import shutil
+
+        home = os.getcwd()
+        for _ in range(2):
+            os.mkdir("case"), os.chdir("case"), open("input", "w").close()
+            check_serial(os.listdir)
+            node.parallel_for(3, lambda _: node.rank and (os.chdir("/"), np.seterr("raise")))
+            check_serial(os.getcwd, np.geterr)
+            os.chdir(home), shutil.rmtree("case")
+    """)

@@ -41,7 +41,8 @@ def test_a_setting_is_current_behind_any_wrapper(run):
         for way in (
             holder, holder.method, Holder.static, functools.partial(scaled, offset=1), np.vectorize(scaled),
             np.vectorize(scaled, otypes=[int]), config.scaled, managed,
-            np.errstate(all="ignore")(scaled), dispatched, importing, lambda x: {1: [scaled]}[1][0](x),
+            np.errstate(all="ignore")(scaled), scale()(scaled), dispatched, importing,
+            lambda x: {1: [scaled]}[1][0](x),
             lambda x: holder.bound(x), lambda x: weak()(x), lambda x: getattr(config, name) * x,
             lambda x: eval("config.scale * x"), np.frompyfunc(config.scaled, 1, 1),
         ):
@@ -84,6 +85,25 @@ def test_a_module_has_its_current_variables_classes_and_code(run):
         assert len(physics.default.run()) == 4 and len(old.run()) == 5
         check_serial(lambda: isinstance(old, physics.Solver),
             lambda: isinstance(physics.default, physics.Solver))
+        edited = module("package.physics", source.replace("steps = 10", "steps: int = 10"))
+        importlib.reload(edited)
+        del physics.Solver.run
+        check_serial(lambda: physics.dataclasses.asdict(physics.default))
+    """)
+
+
+def test_the_attributes_that_an_import_has_created_do_not_remain(run):
+    run("""
+        models = module("models", '''
+            import typing
+            limit = 1
+            class Model(typing.Protocol):
+                weights, hook = None, 1
+        ''')
+        del models.Model.hook, models.limit
+        models.Model.weights = [1.0]
+        check_serial(lambda: (models.Model.weights, hasattr(models.Model, "hook")))
+        check_serial(lambda: getattr(models, "limit", 0))
     """)
 
 
@@ -105,6 +125,10 @@ def test_a_module_keeps_its_own_files_locks_and_libraries(run):
         ''')
         for native.STATE["x"] in 8, 27:
             check_serial(native.root)
+        native.STATE["base"] = native.sqlite3.connect("other")
+        with refused("cannot send 'native.STATE'.*other"):
+            node.parallel(native.root)
+        native.STATE["base"] = None
         native.later = open("file", "w")
         with refused("cannot send 'native.later'.*functools.cache"):
             node.parallel(lambda: native.later.name)
@@ -286,4 +310,58 @@ def test_a_mapped_file_is_not_copied(run, mode):
         np.save("other.npy", np.zeros((64, 2**17))), os.replace("other.npy", "frames.npy")
         row = frames[3]
         check_serial(lambda: row.sum())
+    """)
+
+
+def test_a_repeated_call_notices_a_late_change(run):
+    run("""
+        class Options:
+            scale = 1
+
+        def make(offset=[0]):
+            def helper(x=1):
+                return x + offset[0] + Options.scale + base + a.ndim + getattr(helper, "bonus", 0) + cell
+            def change():
+                nonlocal cell
+                cell += 1
+            cell = 0
+            return helper, change
+
+        (helper, change_cell), base, a = make(), 0, node.array(4)
+        for change in (
+            "base = 1", "Options.scale = 2", "change_cell()", "make.__defaults__[0][0] = 1",
+            "helper.bonus = 1",
+            "helper.__defaults__ = (2,)", "a.resize((2, 2))", "helper = lambda: -1", "os.environ['X'] = 'x'",
+        ):
+            for step in range(6):
+                exec(change * (step == 4))
+                found = node.parallel_for(3, lambda _, x: (helper() + x, os.getenv("X")), np.float64(step))
+                assert found == [(helper() + step, os.getenv("X"))] * 3, change
+        set_scale = lambda: setattr(Options, "scale", 5)
+        with refused("assigns 'Options.scale'"):
+            for step in range(9):
+                node.parallel_for(3, lambda it, x: x + it.start == 10 and set_scale(), step)
+    """)
+
+
+def test_only_a_real_change_inside_a_copy_is_refused(run):
+    run("""
+        import enum, functools
+
+        State = enum.Enum("State", "NEW DONE")
+
+        class Task:
+            def __init__(self, state):
+                self.state, self.peers = state, set()
+            @functools.cached_property
+            def count(self):
+                return len(self.peers)
+
+        tasks = [Task(State.NEW), Task(State.DONE)]
+        tasks[0].peers.update([*tasks, Task(None)])
+        check_serial(lambda: tasks[0].count)
+        first = lambda: tasks[0]
+        for change in lambda: setattr(first(), "state", State.DONE), lambda: [*first().peers][0].peers.add(1):
+            with refused("'tasks'"):
+                node.parallel(lambda: node.rank == 2 and tasks[1].count + (change() or 0))
     """)

@@ -34,7 +34,7 @@ from dsm.worker.collectives.operations import Collectives
 from dsm.worker.collectives.rounds import Rounds
 from dsm.worker.loops import reports, runners
 from dsm.worker.loops.cancellation import Cancelled, Watch
-from dsm.worker.loops.items import OwnItems
+from dsm.worker.loops.items import RootItems
 from dsm.worker.loops.process.forwarding import Inbox, Outbox
 from dsm.worker.loops.receiver import Receiver
 from dsm.worker.loops.reports import Report
@@ -81,7 +81,7 @@ class _Rank:
         self._group: Collectives = group
         self._size = self._group.size
         self._watch = Watch(self._atomic, self._job.rank, tick)
-        self._job.barriers.returned_ranks = self._watch.returned_ranks  # the two groups above do without
+        self._job.barriers.returned_ranks = self._watch.returned_ranks  # only in later groups
 
     def _atomic(self, name: str) -> Atomic:
         opened = self._node._objects.get("atomic", f"{JOB_BARRIER}.{name} call")
@@ -165,7 +165,7 @@ class Dispatcher(_Rank):
         if self.damage:
             raise BrokenBarrierError(f"cannot make a parallel call: {self.damage}. {_START_AGAIN}")
         calls.check_unpinned("cannot make a parallel call")
-        sender, items = self.sender, columns and OwnItems(self._node, columns)
+        sender, items = self.sender, columns and RootItems(self._node, columns)
         try:
             message = sender.pack(given, labels, items)
             ending = self._run_uninterrupted(runner, message, (*given, items) if items else given)
@@ -265,18 +265,18 @@ class Dispatcher(_Rank):
         for _, report in sent:
             notes += report.notes
             self._inbox.show(report.output)
-        for rank, report in sent:
-            results[rank] = report.read(rank, self.sender.codec)
-            if report.trace:
-                failures.append(results[rank])
+        failures += [report.read(rank, self.sender.codec) for rank, report in sent if report.trace]
         if self._interrupts:
             raise failure if type(failure) is KeyboardInterrupt else KeyboardInterrupt
         if failures:
             raise min(failures, key=_is_consequence)
+        for rank, report in sent:
+            results[rank] = report.read(rank, self.sender.codec)
 
     def _tick(self) -> None:
         """Show log records.  Cancel the call after a death, which a rank in the function would miss."""
-        self._inbox.poll()
+        with contextlib.suppress(DSMError):  # the next tick continues
+            self._inbox.poll()
         if self._group.process.attachment.dead_ranks():
             self._watch.cancel()
 
@@ -312,7 +312,7 @@ def _reason(error: DSMError) -> str:
 
 class _Server(_Rank):
     def __init__(self, node: Any, output: Outbox) -> None:
-        super().__init__(node, output.release)
+        super().__init__(node, output.flush)
         self._output = output
         self._receiver = Receiver(self._job.rank)
         encoding.codec = self._receiver.codec
@@ -325,6 +325,7 @@ class _Server(_Rank):
                 outcome, report = self._run(runner, message)
                 self._start.barriers.arrive_early()
                 self._end(outcome, report)
+                self._receiver.tidy(is_setup=runner == runners.ONCE)
         except DSMError:
             self._watch.cancel()
             self._serving.release()

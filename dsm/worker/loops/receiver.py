@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import pickle
 from typing import Any, NamedTuple
@@ -16,12 +17,13 @@ from dsm.worker.loops.process.program import UNBOUND
 from dsm.worker.loops.state import caches, guards, kinds
 from dsm.worker.loops.state.codec import Codec, has_identity
 from dsm.worker.loops.state.messages import Assignment, Call, Event, Fallback, Message, Note, Part, Value
+from dsm.worker.loops.state.packing import REBUILD
 
 _decode = msgspec.msgpack.Decoder(Call).decode
 
 
 @dataclasses.dataclass(slots=True)
-class _Copy:
+class _Entry:
     """An entry of the catalog."""
 
     kind: kinds.Kind
@@ -39,8 +41,8 @@ class _Copy:
 
 class _Watched(NamedTuple):
     guard: guards.Guard
-    copies: dict[int, _Copy]
-    caches: dict[int, _Copy]
+    copies: dict[int, _Entry]
+    caches: dict[int, _Entry]
 
 
 _NOTHING = _Watched(guards.Guard([]), {}, {})
@@ -51,7 +53,7 @@ class Receiver:
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
-        self._copies: dict[int, _Copy] = {}
+        self._entries: dict[int, _Entry] = {}
         self._references: dict[int, pickling.Reference] = {}
         self.codec = Codec(self._refer, self._resolve)
         #: What to check after the current call, and after earlier ones by the numbers of their entries.
@@ -62,6 +64,8 @@ class Receiver:
         imports.replace_script()
         settings.follow()
         streams.follow()
+        self._reader = settings.Reader()
+        self._settings = self._reader.read()
 
     def unpack(self, message: Message) -> list[Any]:
         """Return the function and its arguments, and then any items."""
@@ -73,6 +77,7 @@ class Receiver:
             streams.seed(call.keys, f"rank {self._rank}")
         if call.settings:
             settings.receive(pickle.loads(call.settings))
+            self._settings = self._reader.read()
         for assignment in call.assignments:
             self._assign(assignment)
         given = list(map(self._value, call.given))
@@ -88,79 +93,89 @@ class Receiver:
         return [*given, self._items] if self._items else given
 
     def _watch(self, numbers: tuple[int, ...]) -> _Watched:
-        copies = {number: self._copies[number] for number in numbers}
-        for number, copy in copies.items():
-            if not (copy.objects or copy.leaves):
-                self._load(number)
+        entries = {number: self._entries[number] for number in numbers}
+        for number, entry in entries.items():
+            if not (entry.objects or entry.leaves):
+                with contextlib.suppress(UsageError):  # a function that needs it gets the error
+                    self._load(number)
         if self._has_loaded:
             self._has_loaded = False
             imports.complete()
         watched = _Watched(guards.Guard([]), {}, {})
-        for number, copy in copies.items():
-            if copy.objects and copy.kind.has_cache:
-                watched.caches[number] = copy
-            elif copy.objects and copy.kind.is_holder:
-                contents = copy.kind.contents(copy.objects[0])
+        for number, entry in entries.items():
+            if entry.objects and entry.kind.has_cache:
+                watched.caches[number] = entry
+            elif entry.objects and entry.kind.is_holder:
+                contents = entry.kind.contents(entry.objects[0])
                 watched.guard.holders.append(
-                    guards.Holder(number, copy.kind, copy.objects[0], contents, set())
+                    guards.Holder(number, entry.kind, entry.objects[0], contents, set())
                 )
-            elif copy.objects:
-                copy.before = copy.before or snapshots.Snapshot(copy.objects[0], copy.foreign)
-                watched.copies[number] = copy
+            elif entry.objects:
+                entry.before = entry.before or snapshots.Snapshot(entry.objects[0], entry.foreign)
+                watched.copies[number] = entry
         return watched
 
     def inspect(self, has_failed: bool) -> list[Note]:
         """Return what the function has done on this rank."""
         notes = list(self._items.notes) if self._items else []
         self._items = None
-        for number, copy in self._watched.caches.items():
-            before, copy.before = copy.before or 0, caches.fills(copy.objects[0])
-            if copy.before != before:
+        for number, entry in self._watched.caches.items():
+            before, entry.before = entry.before or 0, caches.fills(entry.objects[0])
+            if entry.before != before:
                 notes.append(Note(Event.FILLED_CACHE, number))
         if not has_failed:
             for number, name in self._watched.guard.assigned():
                 notes.append(Note(Event.ASSIGNED, number, name))
-            for number, copy in self._watched.copies.items():
-                if copy.before.has_changed():
+            for number, entry in self._watched.copies.items():
+                if entry.before.has_changed():
                     notes.append(Note(Event.CHANGED_COPY, number))
         for name in streams.newly_used():
             notes.append(Note(Event.DREW_NUMBERS, name=name))
         return notes
 
+    def tidy(self, is_setup: bool) -> None:
+        """After a call, undo its changes of settings, unless it sets up the ranks."""
+        if (now := self._reader.read()) is not self._settings:
+            if not is_setup:
+                settings.restore(now, self._settings)
+            self._settings = self._reader.read()
+
     def _store(self, call: Call, large: list[Any]) -> None:
         """Only copy bytes, so that an error in the program's code leaves the catalog complete."""
-        copies = self._copies
+        entries = self._entries
         for position, part in enumerate(large):
             large[position] = snapshots.stored(part)
 
         def bytes_of(part: Part) -> Any:
             if isinstance(part, tuple):
-                return copies[part[0]].parts[part[1]]
+                return entries[part[0]].parts[part[1]]
             return large[part] if isinstance(part, int) else part
 
         for new in call.definitions:
-            if new.number not in copies:  # after an interrupt, rank 0 may repeat it
+            if new.number not in entries:  # after an interrupt, rank 0 may repeat it
                 parts = list(map(bytes_of, new.parts))
-                copies[new.number] = _Copy(kinds.ALL[new.kind], new.label, parts, new.leaves)
+                entries[new.number] = _Entry(kinds.ALL[new.kind], new.label, parts, new.leaves)
         for number in call.dropped:
             self._earlier.clear()
-            for key in copies.pop(number).identities if number in copies else ():
-                self._references.pop(key, None)
+            if (entry := entries.pop(number, None)) and entry.objects:
+                snapshots.changeable.pop(id(entry.objects[0]), None)
+                for key in entry.identities:
+                    self._references.pop(key, None)
 
     def _assign(self, assignment: Assignment) -> None:
-        holder = self._resolve(assignment.holder)
         try:
+            holder = self._resolve(assignment.holder)
             value = self._value(assignment.value)
         except UsageError:
             if assignment.fallback is Fallback.FAIL:
                 raise
-            if assignment.fallback is Fallback.KEEP:
+            if assignment.fallback is Fallback.KEEP or not self._entries[assignment.holder].objects:
                 return
             value = UNBOUND
-        copy = self._copies[assignment.holder]
-        if assignment.name == "clears" and copy.kind.has_cache and vars(holder).get("clears") != value:
-            copy.before = 0
-        copy.kind.assign(holder, assignment.name, value)
+        entry = self._entries[assignment.holder]
+        if assignment.name == "clears" and entry.kind.has_cache and vars(holder).get("clears") != value:
+            entry.before = 0
+        entry.kind.assign(holder, assignment.name, value)
 
     def _value(self, value: Value) -> Any:
         if type(value) is bytes:
@@ -169,40 +184,42 @@ class Receiver:
 
     def _resolve(self, reference: Any) -> Any:
         number, position = reference if type(reference) is tuple else (reference, 0)
-        return (self._copies[number].objects or self._load(number))[position]
+        return (self._entries[number].objects or self._load(number))[position]
 
     def _load(self, number: int) -> list[Any]:
-        copy, leaves = self._copies[number], list[Any]()
+        entry, leaves = self._entries[number], list[Any]()
 
         def resolve(reference: Any) -> Any:
             is_leaf = type(reference) is tuple and reference[0] == opaque.LEAF
             obj = leaves[reference[1]] if is_leaf else self._resolve(reference)
-            copy.foreign[id(obj)] = obj
+            entry.foreign[id(obj)] = obj
             return obj
 
         try:
-            if copy.leaves:
-                holder, name, descriptions = copy.leaves
-                contents = self._copies[holder].kind.contents(self._resolve(holder))
+            if entry.leaves:
+                holder, name, descriptions = entry.leaves
+                contents = self._entries[holder].kind.contents(self._resolve(holder))
                 leaves = opaque.own_leaves(contents.get(name), descriptions)
-            unpickler = pickling.Unpickler([copy.parts[0], *map(bytearray, copy.parts[1:])], resolve)
+            unpickler = pickling.Unpickler([entry.parts[0], *map(bytearray, entry.parts[1:])], resolve)
             (build, arguments), members = unpickler.load(), unpickler.load()
-            copy.objects = [build(*arguments), *members]
+            entry.objects = [build(*arguments), *members]
         except _UnsendableError:
             raise
         except Exception as error:
             if isinstance(error, DSMError) and type(error) is not UsageError:
                 raise
             raise _UnsendableError(
-                f"cannot send {copy.label} to rank {self._rank}: {_reason(error)}"
+                f"cannot send {entry.label} to rank {self._rank}: {_reason(error)}"
             ) from error
         self._has_loaded = True
-        if copy.kind.is_holder or copy.kind is kinds.COPY:
-            for position, obj in enumerate(copy.objects):
-                if copy.kind.is_holder or has_identity(obj):
-                    self._references[id(obj)] = (number, position) if copy.kind is kinds.COPY else number
-                    copy.identities.append(id(obj))
-        return copy.objects
+        if entry.kind is kinds.CHANGEABLE:
+            snapshots.changeable[id(entry.objects[0])] = None
+        if entry.kind.is_holder or entry.kind is kinds.COPY:
+            for position, obj in enumerate(entry.objects):
+                if entry.kind.is_holder or has_identity(obj):
+                    self._references[id(obj)] = (number, position) if entry.kind is kinds.COPY else number
+                    entry.identities.append(id(obj))
+        return entry.objects
 
     def _refer(self, obj: Any) -> pickling.Reference | None:
         reference = self._references.get(id(obj))
@@ -221,4 +238,4 @@ def _reason(error: Exception) -> str:
         return f"{error}. Make the module available on every host, in the same folder or as a package"
     if type(error) is UsageError:
         return str(error)
-    return f"{type(error).__name__}: {error}. Create it inside the function, or in one with functools.cache"
+    return f"{type(error).__name__}: {error}. {REBUILD}"

@@ -46,14 +46,14 @@ def failure_report(error: BaseException, output: list[Piece], notes: list[Note],
     """Describe an exception."""
     trace: list[tuple[list[tuple[str, int, str]], str]] = []
     cause: BaseException | None = error
-    while cause and len(trace) < _MAX_CAUSES:
+    while cause is not None and len(trace) < _MAX_CAUSES:
         frames = [
             (frame.f_code.co_filename, line, frame.f_code.co_name)
             for frame, line in traceback.walk_tb(cause.__traceback__)
             if frame.f_globals.get("__package__") != __package__
         ]
         trace.insert(0, (frames, "".join(traceback.format_exception_only(cause))))
-        cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
+        cause = cause.__cause__ if cause.__suppress_context__ else cause.__context__
     return Report(_pickle_error(error, codec), output, notes, trace)
 
 

@@ -1,7 +1,7 @@
 """Rank 0's side of a parallel call: `pack` before it, `inspect` after the function, `settle` at its end.
 
-Finding what a call reaches takes several barriers.  So the sender keeps the result, a `_Plan`, and uses it
-again for the same function and arguments as long as none of its variables and copies has changed.
+Finding what a call reaches takes as long as several barriers.  So the sender keeps the result, a `_Scope`,
+and uses it again for the same function and arguments as long as its variables and copies are unchanged.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 
 from dsm.errors import UsageError
-from dsm.worker.loops.items import OwnItems
-from dsm.worker.loops.pickles import pickling
+from dsm.worker.loops.items import RootItems
+from dsm.worker.loops.pickles import pickling, snapshots
 from dsm.worker.loops.pickles.snapshots import LARGE_BYTES
 from dsm.worker.loops.process import settings, streams
 from dsm.worker.loops.process.program import UNBOUND
@@ -29,11 +29,11 @@ from dsm.worker.loops.state.reach import Reach
 from dsm.worker.loops.state.updates import Update
 
 _encode = msgspec.msgpack.Encoder().encode
-#: The catalog is swept after so many seconds or new plans, and whenever a large value may have been replaced.
-_SWEEP_S, _SWEEP_PLANS = 1.0, 64
+#: Sweep the catalog after so many seconds or new scopes, and whenever a large value may have been replaced.
+_SWEEP_S, _SWEEP_SCOPES = 1.0, 64
 
 
-class _Plan:
+class _Scope:
     """What a call has reached, and what to check after it.  `given` has the references to its arguments."""
 
     def __init__(self, reach: Reach, given: list[Any]) -> None:
@@ -43,7 +43,7 @@ class _Plan:
         self.copies = [it for it in entries if it.snapshot and it.kind is kinds.COPY]
         self.changeable = [it for it in entries if it.snapshot and it.kind is kinds.CHANGEABLE]
         self.caches = {it: entries[it] for it in entries if it.kind.has_cache}
-        self.own = [it for it in reach.variables if it.own]
+        self.per_rank = [it for it in reach.variables if it.per_rank]
         holders = {it: dict[str, Any]() for it in entries if it.kind.is_holder and not it.kind.has_cache}
         for variable in reach.variables:
             holders.get(variable.holder, {})[variable.name] = variable.value
@@ -68,7 +68,7 @@ class _Plan:
         )
 
     def is_current(self) -> bool:
-        """Return whether a new plan would be the same, and would have nothing to send."""
+        """Return whether a new scope would be the same, and would have nothing to send."""
         if not self.guard.is_intact():
             return False
         for entry in self.copies + self.changeable:
@@ -99,57 +99,60 @@ class Sender:
     """`known` has the settings that the other ranks have already."""
 
     def __init__(self, known: dict[str, settings.Values]) -> None:
+        snapshots.changeable.clear()
         self._catalog, self._reader = Catalog(), settings.Reader()
         self._swept = time.monotonic(), 0
         self.codec = Codec(self._refer, self._resolve)
         #: The settings and the random generators as the other ranks know them, and before the current call.
         self._settings = self._new_settings = known
+        self._changed: dict[str, settings.Values] | None = None
         self._states = self._new_states = dict[str, bytes]()
-        #: By their keys: the plans to use again, and None for a call that has been made once.
-        self._plans: dict[tuple[Any, ...], _Plan | None] = {}
-        #: For the current call.  It has no update if its plan is an old one.
+        #: By their keys: the scopes to use again, and None for a call that has been made once.
+        self._scopes: dict[tuple[Any, ...], _Scope | None] = {}
+        #: For the current call.  It has no update if its scope is an old one.
         self._key: tuple[Any, ...] = ()
-        self._plan: Any = None
+        self._scope: Any = None
         self._update: Update | None = None
-        self._items: OwnItems | None = None
+        self._items: RootItems | None = None
         #: True from `commit` until it is known that the ranks' copies are still right.
         self._is_unsettled = False
 
     def allow_changes(self, value: Any) -> None:
         """See `Node.allow_changes`."""
-        self._plans.clear()
+        self._scopes.clear()
         self._catalog.allow_changes(value)
 
     def is_changeable(self, value: Any) -> bool:
         """Return whether `allow_changes` has been called for a value."""
         return id(value) in self._catalog.changeable
 
-    def pack(self, given: Sequence[Any], labels: Sequence[str], items: OwnItems | None) -> Message:
+    def pack(self, given: Sequence[Any], labels: Sequence[str], items: RootItems | None) -> Message:
         """Describe a call of ``given[0]`` with the rest."""
         if self._is_unsettled:  # an interrupt has cut `finish` short
             self._reset()
         self._items, self._update, self._key = items, None, _key(given)
-        plan = self._plans.get(self._key)
-        if plan and not (items or self._catalog.dropped) and plan.is_current():
-            call = Call(plan.given[:], plan.watched)
-            for position in plan.atoms:
+        scope = self._scopes.get(self._key)
+        if scope and not (items or self._catalog.dropped) and scope.is_current():
+            call = Call(scope.given[:], scope.watched)
+            for position in scope.atoms:
                 call.given[position] = pickling.pickled_atom(given[position])
         else:
-            plan, call = self._new_plan(given, labels)
-        self._plan = plan
-        for entry in plan.caches:
+            scope, call = self._new_scope(given, labels)
+        self._scope = scope
+        for entry in scope.caches:
             caches.Tracker.of(entry.value).check()
         states = self._new_states = streams.fingerprints()
         if states != self._states:
             call.keys = streams.keys(states, self._states)
-        self._new_settings = self._reader.read()
+        self._new_settings, self._changed = self._reader.read(), None
         if self._new_settings is not self._settings:
-            call.settings = _pickled_settings(settings.difference(self._settings, self._new_settings))
+            self._changed = settings.difference(self._settings, self._new_settings)
+            call.settings = _pickled_settings(self._changed)
         return _encode(call), self._update.large if self._update else []
 
-    def _new_plan(self, given: Sequence[Any], labels: Sequence[str]) -> tuple[_Plan, Call]:
-        if self._plans.get(self._key):
-            self._plans[self._key] = None
+    def _new_scope(self, given: Sequence[Any], labels: Sequence[str]) -> tuple[_Scope, Call]:
+        if self._scopes.get(self._key):
+            self._scopes[self._key] = None
         self._catalog.calls += 1
         reach = Reach(self._catalog)
         call = Call(list(map(reach.reference, given, labels)), [])
@@ -158,10 +161,10 @@ class Sender:
             call.items = pickling.dumps(self._items.stage(reach))
         changes.refuse_early(reach, given[0])
         if self._catalog.dropped:
-            self._plans.clear()
-        self._update, plan = Update(reach, call), _Plan(reach, call.given)
-        call.watched = plan.watched
-        return plan, call
+            self._scopes.clear()
+        self._update, scope = Update(reach, call), _Scope(reach, call.given)
+        call.watched = scope.watched
+        return scope, call
 
     def commit(self) -> None:
         """Record that the ranks have the message."""
@@ -171,14 +174,14 @@ class Sender:
 
     def inspect(self) -> list[Note]:
         """Return what the function has done on this rank."""
-        notes = list(self._items.notes) if self._items else []
-        for number, name in self._plan.guard.assigned():
+        notes = []
+        for number, name in self._scope.guard.assigned():
             notes.append(Note(Event.ASSIGNED, number, name))
-        for entry in self._plan.copies:
+        for entry in self._scope.copies:
             if entry.snapshot.has_changed():
                 notes.append(Note(Event.CHANGED_COPY, entry.number))
         self._states = streams.fingerprints()
-        self._reader.read()  # while other ranks are still busy, this brings its data back into the caches
+        self._reader.read()  # warms the processor's caches for `pack`, while other ranks are still busy
         return notes
 
     def settle(self, notes: list[Note], is_setup: bool, has_failed: bool) -> None:
@@ -186,15 +189,17 @@ class Sender:
 
         With `is_setup`, each rank keeps what the function has done to the process and the program's modules.
         """
-        plan = self._plan
+        scope = self._scope
+        if self._items:
+            notes += self._items.notes
         self._settings = self._reader.read() if is_setup else self._new_settings
-        if not (notes or has_failed or self._update or plan.caches or plan.changeable):
+        if not (notes or has_failed or self._update or scope.caches or scope.changeable):
             self._is_unsettled = False
             return
         self._advance_generators(notes)
         try:
-            for entry in plan.caches:
-                read_inputs = functools.partial(plan.reach.inputs, entry.links)
+            for entry in scope.caches:
+                read_inputs = functools.partial(scope.reach.inputs, entry)
                 caches.Tracker.of(entry.value).after_call(
                     Note(Event.FILLED_CACHE, entry.number) in notes, read_inputs
                 )
@@ -202,18 +207,18 @@ class Sender:
                 return
             if any(note.event in (Event.ASSIGNED, Event.CHANGED_COPY) for note in notes):
                 self._judge(notes, is_setup)
-            elif self._update and not (self._items or plan.own):
-                self._keep(plan)
+            elif self._update and not (self._items or scope.per_rank):
+                self._keep(scope)
             self._is_unsettled = False
         finally:
-            if plan.own or plan.changeable:
+            if scope.per_rank or scope.changeable:
                 self._renew()
-        for entry in plan.caches:
+        for entry in scope.caches:
             caches.Tracker.of(entry.value).check()
 
-    def _keep(self, plan: _Plan) -> None:
-        """Arming a plan takes time, so wait until a call comes for the second time."""
-        self._plans[self._key] = plan if self._key in self._plans and plan.arm() else None
+    def _keep(self, scope: _Scope) -> None:
+        """Arming a scope takes time, so wait until a call comes for the second time."""
+        self._scopes[self._key] = scope if self._key in self._scopes and scope.arm() else None
 
     def _advance_generators(self, notes: list[Note]) -> None:
         drawn = {note.name for note in notes if note.event is Event.DREW_NUMBERS} & self._new_states.keys()
@@ -222,39 +227,42 @@ class Sender:
         self._states = streams.fingerprints()
 
     def _judge(self, notes: list[Note], is_setup: bool) -> None:
-        self._plans.clear()
-        given = [self._catalog.by_number.get(number_of(each)) for each in self._plan.given]
+        self._scopes.clear()
+        given = [self._catalog.by_number.get(number_of(each)) for each in self._scope.given]
         try:
-            changes.judge(self._plan.reach, list(filter(None, given)), notes, is_setup)
+            changes.judge(self._scope.reach, list(filter(None, given)), notes, is_setup)
         except UsageError:
             self._restore()
             raise
 
     def _restore(self) -> None:
         """Do not leave this rank's part of a sum in a variable."""
-        holders = {each.number: each for each in self._plan.guard.holders}
-        for number, name in self._plan.guard.assigned():
+        holders = {each.number: each for each in self._scope.guard.holders}
+        for number, name in self._scope.guard.assigned():
             holder = holders[number]
-            if not self._catalog.by_number[number].variable(name).own:
+            if not self._catalog.by_number[number].variable(name).per_rank:
                 holder.kind.assign(holder.value, name, holder.before.get(name, UNBOUND))
 
     def _reset(self) -> None:
-        """Send variables and copies again, because a rank may have missed or changed them."""
-        self._plans.clear()
+        """Send variables, copies and settings again, because a rank may have missed or changed them."""
+        self._scopes.clear()
         for entry in self._catalog.by_number.values():
             for variable in entry.variables.values():
                 variable.sent = UNBOUND
         for entry in [each for each in self._catalog.by_number.values() if each.kind is kinds.COPY]:
-            if entry.snapshot and (self._plan is None or entry in self._plan.reach.entries):
+            if entry.snapshot and (self._scope is None or entry in self._scope.reach.entries):
                 self._catalog.drop(entry)
+        for module, values in (self._changed or {}).items():
+            unknown = self._settings.get(module, {}) | dict.fromkeys(values, UNBOUND)
+            self._settings = self._settings | {module: unknown}
         self._is_unsettled = False
 
     def _renew(self) -> None:
         """The next call must not take this one's permitted changes for changes by the serial part."""
-        for variable in self._plan.own:
+        for variable in self._scope.per_rank:
             variable.value = variable.read()
-            variable.own.renew(variable.value)
-        for entry in self._plan.changeable:
+            variable.per_rank.renew(variable.value)
+        for entry in self._scope.changeable:
             if not entry.snapshot.is_current():
                 try:
                     entry.snapshot.renew()
@@ -266,18 +274,18 @@ class Sender:
         catalog, has_data = self._catalog, self._update and self._update.has_data
         if self._is_unsettled:
             self._reset()
-        self._plan = self._update = self._items = None
+        self._scope = self._update = self._items = None
         now, (last_time, last_calls) = time.monotonic(), self._swept
-        is_due = now > last_time + _SWEEP_S or catalog.calls > last_calls + _SWEEP_PLANS
+        is_due = now > last_time + _SWEEP_S or catalog.calls > last_calls + _SWEEP_SCOPES
         if is_due or (has_data and _has_large_parts(catalog)):
             self._swept = now, catalog.calls
-            self._plans.clear()
+            self._scopes.clear()
             catalog.sweep()
 
     def _refer(self, obj: Any) -> pickling.Reference | None:
         if (entry := self._catalog.by_id.get(id(obj))) and entry.kind.is_holder:
             return entry.number if entry.is_sent else None
-        return self._plan.reach.members.get(id(obj)) if has_identity(obj) else None
+        return self._scope.reach.members.get(id(obj)) if has_identity(obj) else None
 
     def _resolve(self, reference: Any) -> Any:
         number, position = reference if type(reference) is tuple else (reference, 0)

@@ -285,9 +285,9 @@ class Barrier(SyncHandle):
             self._record_failure()
             if missing and isinstance(error, BrokenBarrierError):
                 raise UsageError(
-                    "the ranks disagree: one has returned from the function, and another one has waited for "
-                    f"it at a barrier or collective operation. All ranks must make these calls, even with an "
-                    f"empty slice, but {contributions.show_ranks(missing)} did not"
+                    "cannot finish a barrier or collective operation: the function has returned without it "
+                    f"on {contributions.show_ranks(missing)}. All ranks must make these calls, even with an "
+                    "empty slice"
                 ) from None
             raise
         absences, index = divmod(result, 1 << ABSENCES_SHIFT)

@@ -156,6 +156,7 @@ REDUCERS: dict[str, Callable[[Any], Any]] = {
     "builtins.function": lambda it: _function(it) if is_single_dispatch(it) else NotImplemented,
     "builtins.memoryview": _memory,
     "_io.TextIOWrapper": _file,
+    "contextlib._GeneratorContextManager": lambda it: (type(it), (it.func, it.args, it.kwds)),
     "ctypes.CDLL": _refuse,  # its handle is an address
     "functools.cached_property": lambda it: (type(it), (it.func,), {"attrname": it.attrname}),  # no lock
     "typing.NewType": lambda it: (typing.NewType, (it.__name__, it.__supertype__)),
@@ -183,7 +184,8 @@ def _frame(frame: Any) -> Any:
 def _sparse(matrix: Any) -> Any:
     entries = matrix.tocoo(copy=True)
     entries.sum_duplicates()
-    return matrix.shape, [np.asarray(each, np.int64) for each in entries.coords], entries.data
+    entries.eliminate_zeros()
+    return matrix.shape, np.array(entries.nonzero(), np.int64), entries.data
 
 
 def _lazy_variables(before: Any, after: Any) -> tuple[Any, Any]:

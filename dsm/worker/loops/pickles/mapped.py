@@ -21,8 +21,10 @@ class _Mapping(NamedTuple):
     #: The position in the file, and the number of bytes.
     offset: int
     size: int
-    #: For a writable mapping, the host; only there would stores reach the same memory.
-    host: str | None
+    #: On the same host, the inode identifies the file.  On others, its time must match too.
+    host: str
+    modified_ns: int
+    is_writable: bool
 
 
 #: For each mapping that this process has sent or opened: its address and description.
@@ -45,17 +47,18 @@ def locate(array: Any) -> tuple[int, _Mapping] | None:
             return None
         address = _address(np.frombuffer(memory, np.uint8))
         path = next(name for start, end, name in proc.mappings() if start <= address < end)
-        offset, host = array.offset - _address(array) + address, None if array.mode == "r" else _HOST
-        _known[memory] = address, _Mapping(path, _inode(path), offset, len(memory), host)
+        offset, (inode, time) = array.offset - _address(array) + address, _identity(path)
+        _known[memory] = address, _Mapping(path, inode, offset, len(memory), _HOST, time, array.mode != "r")
     mapping = _known[memory][1]
-    return _known[memory] if mapping.inode == _inode(mapping.path) >= 0 else None
+    return _known[memory] if mapping.inode == _identity(mapping.path)[0] >= 0 else None
 
 
-def _inode(path: str) -> int:
+def _identity(path: str) -> tuple[int, int]:
     try:
-        return os.stat(path).st_ino
+        status = os.stat(path)
     except OSError:
-        return -1
+        return -1, 0
+    return status.st_ino, status.st_mtime_ns
 
 
 def reduce(array: Any) -> Any:
@@ -70,17 +73,18 @@ def reduce(array: Any) -> Any:
 def _open(fields: tuple[Any, ...], cls: Any, shape: Any, dtype: Any, offset: int, strides: Any) -> Any:
     mapping = _Mapping(*fields)
     if (memory := _opened.get(mapping)) is None:
-        if mapping.host not in (None, _HOST):
+        if mapping.is_writable and mapping.host != _HOST:
             raise UsageError(f"another host cannot share a writable mapping of {mapping.path}. {_REMEDY}")
-        if _inode(mapping.path) != mapping.inode:
+        inode, time = _identity(mapping.path)
+        if inode != mapping.inode or (mapping.host != _HOST and time != mapping.modified_ns):
             raise UsageError(f"its host does not have the mapped file {mapping.path}. {_REMEDY}")
-        access = mmap.ACCESS_WRITE if mapping.host else mmap.ACCESS_READ
-        with open(mapping.path, "r+b" if mapping.host else "rb") as file:
+        access = mmap.ACCESS_WRITE if mapping.is_writable else mmap.ACCESS_READ
+        with open(mapping.path, "r+b" if mapping.is_writable else "rb") as file:
             memory = mmap.mmap(file.fileno(), mapping.size, access=access, offset=mapping.offset)
         _opened[mapping], _known[memory] = memory, (_address(np.frombuffer(memory, np.uint8)), mapping)
     array = np.ndarray.__new__(cls, shape, dtype, memory, offset, strides)
     if cls is np.memmap:
-        array._mmap, array.filename, array.mode = memory, mapping.path, "r+" if mapping.host else "r"
+        array._mmap, array.filename, array.mode = memory, mapping.path, "r+" if mapping.is_writable else "r"
         array.offset = mapping.offset + offset
     return array
 

@@ -1,12 +1,12 @@
-"""Variables of the program's modules whose values stay on each rank, in whole or in part.
+"""Lets a variable of the program's modules travel although parts of its value cannot be pickled.
 
-A module may open a file, a library or a connection when it is imported.  Such a *leaf* cannot be pickled, so
-each rank puts its own leaves into its copy of the value.  A function may also have set the whole variable on
-each rank; rank 0 then only watches for a change by the serial part.
+A module may open a file, a library or a connection when it is imported.  Each rank puts its own such *leaves*
+into its copy of the value.
 """
 
 from __future__ import annotations
 
+import contextlib
 import pickle
 import re
 import threading
@@ -48,6 +48,9 @@ def leaves_of(value: Any) -> list[Any]:
 
 def describe(leaf: Any) -> str:
     """Return a text that is the same for the corresponding leaf of another rank."""
+    if type(leaf).__module__ == "sqlite3":
+        with contextlib.suppress(Exception):  # it may be closed, or belong to another thread
+            return f"a connection to {leaf.execute('pragma database_list').fetchone()[2]!r}"
     return str(type(leaf)) if str(type(leaf)) in _LOCKS else re.sub(r"\b(0x)?[0-9a-f]{8,}\b", "…", repr(leaf))
 
 
@@ -66,32 +69,3 @@ def own_leaves(value: Any, descriptions: list[str]) -> list[Any]:
         if description not in _LOCKS:
             raise pickle.PicklingError(f"cannot pickle {description}")
     return [_LOCKS[description]() for description in descriptions]
-
-
-class OwnValue:
-    """The state of rank 0's value in a variable that each rank has set."""
-
-    def __init__(self, value: Any) -> None:
-        self._value, self._snapshot = value, _snapshot_of(value)
-
-    @property
-    def definitions(self) -> list[Any]:
-        """The functions and classes in the value, whose variables the ranks need."""
-        return self._snapshot.kept if self._snapshot else []
-
-    def is_current(self, value: Any) -> bool:
-        """Return whether the variable has kept its value and that value's state, apart from caches."""
-        return value is self._value and not (self._snapshot and self._snapshot.has_changed())
-
-    def renew(self, value: Any) -> None:
-        """Accept the changes of a call."""
-        if not (value is self._value and self._snapshot and self._snapshot.is_current()):
-            self._value, self._snapshot = value, _snapshot_of(value)
-
-
-def _snapshot_of(value: Any) -> snapshots.Snapshot | None:
-    try:
-        leaves = [] if snapshots.is_picklable(value) else leaves_of(value)
-        return snapshots.Snapshot(value, {id(each): each for each in leaves})
-    except Exception:  # only a new value can be noticed
-        return None

@@ -6,14 +6,16 @@ An object that the receiver has already travels as a *reference*: the number of 
 
 from __future__ import annotations
 
+import contextlib
 import copyreg
 import functools
+import gc
 import io
 import pickle
 import struct
 import sys
 import types
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from typing import Any, TypeAlias
 
 import cloudpickle
@@ -65,6 +67,31 @@ def is_singleton(obj: Any) -> bool:
 _library_reducer = functools.lru_cache(4096)(functools.partial(libraries.row_for, libraries.REDUCERS))
 
 
+@functools.lru_cache(4096)
+def _is_ordinary(cls: Any) -> bool:
+    is_special = issubclass(cls, type | types.FunctionType | types.ModuleType | np.ndarray)
+    return not (is_special or _singletons(cls) or _library_reducer(cls) or cls in Reducer.dispatch_table)
+
+
+@contextlib.contextmanager
+def without_collections() -> Iterator[None]:
+    """A memo keeps all new objects alive, so collecting garbage meanwhile would only waste time."""
+    collects = gc.isenabled()
+    try:
+        gc.disable()
+        yield
+    finally:
+        if collects:
+            gc.enable()
+
+
+def _without_own_name(obj: Any, reduced: Any) -> Any:
+    """A sentinel may pickle itself as its name, which the other ranks lack."""
+    if type(reduced) is str and program.is_own_class(type(obj)):
+        return vars(copyreg)["__newobj__"], (type(obj),), object.__getstate__(obj)
+    return reduced
+
+
 class Reducer(cloudpickle.Pickler):
     """Knows how to take objects apart.  Its subclasses decide which ones they refer to instead."""
 
@@ -79,6 +106,8 @@ class Reducer(cloudpickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
         """Return the result of ``__reduce__``; NotImplemented for a function or class that has a name."""
         cls: Any = type(obj)
+        if _is_ordinary(cls) and cls not in copyreg.dispatch_table:
+            return _without_own_name(obj, obj.__reduce_ex__(5))
         if issubclass(cls, type):
             return super().reducer_override(obj)
         if is_singleton(obj):
@@ -96,10 +125,7 @@ class Reducer(cloudpickle.Pickler):
         if cls is types.FunctionType:
             return super().reducer_override(obj)
         reduce = self.dispatch_table.get(cls)
-        reduced = reduce(obj) if reduce else obj.__reduce_ex__(5)
-        if type(reduced) is str and program.is_own_class(cls):  # a sentinel's name
-            return vars(copyreg)["__newobj__"], (cls,), object.__getstate__(obj)
-        return reduced
+        return _without_own_name(obj, reduce(obj) if reduce else obj.__reduce_ex__(5))
 
     def parts(self) -> Parts:
         """Return the pickle and the buffers, which are the objects' own memory."""

@@ -13,10 +13,11 @@ class _Ordered:
     _order: list[Any]
 
     def __iter__(self) -> Iterator[Any]:
-        kept = [each for each in self._order if self._base.__contains__(self, each)]
-        if len(kept) < self._base.__len__(self):
-            kept += self._base.difference(self, kept)
-        return iter(kept)
+        order = self._order
+        if len(order) != self._base.__len__(self) or not self._base.issuperset(self, order):
+            kept = [each for each in order if self._base.__contains__(self, each)]
+            order = self._order = [*kept, *self._base.difference(self, kept)]
+        return iter(order)
 
     def __repr__(self) -> str:
         items = f"{{{repr(list(self))[1:-1]}}}"

@@ -23,9 +23,10 @@ from dsm.worker.loops.process import program
 #: Buffers of this size are stored once in a process, and are not sent to ranks that have them.
 LARGE_BYTES = 32 * 1024
 _SAMPLES = 1024
+CACHED_FUNCTION = type(functools.cache(len))
 #: Their state is not part of the object that refers to them.
 DEFINITIONS = (
-    type, types.FunctionType, types.ModuleType, types.CodeType, types.CellType, type(functools.cache(len)),
+    type, types.FunctionType, types.ModuleType, types.CodeType, types.CellType, CACHED_FUNCTION,
 )  # fmt: skip
 
 
@@ -33,6 +34,8 @@ class _Large(bytearray):
     """Unlike its base class, this allows weak references."""
 
 
+#: By id: the objects that functions may change.  The item for a list or dict stays until the job ends.
+changeable: dict[int, object] = {}
 #: By their length and a sample of their bytes.
 _stored: weakref.WeakValueDictionary[tuple[int, int], _Large] = weakref.WeakValueDictionary()
 
@@ -58,6 +61,8 @@ class Pickler(pickling.Reducer):
     def __init__(self, foreign: Container[int]) -> None:
         super().__init__()
         self.kept: list[Any] = []
+        #: The objects that a set would tell from their copies.
+        self.instances: list[Any] = []
         self._foreign = foreign
 
     def keeps(self, obj: Any) -> bool:
@@ -72,6 +77,9 @@ class Pickler(pickling.Reducer):
         if obj is _kept:
             return NotImplemented
         if not self.keeps(obj):
+            cls: Any = type(obj)
+            if cls.__hash__ is object.__hash__:
+                self.instances.append(obj)
             return super().reducer_override(obj)
         self.kept.append(obj)
         return _kept, (len(self.kept) - 1,)
@@ -88,39 +96,47 @@ class _Unpickler(pickle.Unpickler):
 class Snapshot:
     """The state of an object, without that of the objects whose ids are `foreign`.
 
-    `members` are the ids of objects inside it that must stay in their places.
+    `members` are objects inside it that must stay in their places, and not be replaced by equal ones.
     """
 
-    def __init__(self, value: Any, foreign: Container[int] = (), members: Iterable[int] = ()) -> None:
+    def __init__(self, value: Any, foreign: Container[int] = (), members: Iterable[Any] = ()) -> None:
         self.value, self._foreign, self._members = value, foreign, list(members)
         self.renew()
 
     def renew(self) -> None:
         """Take the snapshot again."""
-        parts, self.kept, self._places = self._take()
+        parts, self.kept, self._instances = self._take(is_new=True)
         self._parts = list(map(stored, parts))
 
-    def _take(self) -> tuple[list[Any], list[Any], list[Any]]:
+    def _take(self, is_new: bool) -> tuple[list[Any], list[Any], list[int]]:
+        """The last two pickles only have positions in the memo, unless a member is gone."""
         pickler = Pickler(self._foreign)
-        pickler.dump(self.value)
-        places = list(map(pickler.memo.copy().get, self._members)) if self._members else []
-        return pickler.parts(), pickler.kept, places
+        with pickling.without_collections():
+            pickler.dump(self.value)
+            if is_new and self._members:  # some were only temporary results of ``__reduce__``
+                memo = pickler.memo.copy()
+                self._members = [each for each in self._members if id(each) in memo]
+            instances = pickler.instances[:]
+            pickler.dump(instances)
+            pickler.dump(self._members)
+        return pickler.parts(), pickler.kept, list(map(id, instances))
 
     def is_current(self) -> bool:
         """Return whether the object is exactly as it was."""
         try:
-            parts, kept, places = self._take()
+            parts, kept, _ = self._take(is_new=False)
         except Exception:  # it could be pickled before
             return False
-        is_same = list(map(id, kept)) == list(map(id, self.kept)) and places == self._places
-        return is_same and self._parts == parts
+        return list(map(id, kept)) == list(map(id, self.kept)) and self._parts == parts
 
     def matches(self, value: Any) -> bool:
         """Return whether a value equals the object as it was, apart from caches."""
         unpickler = _Unpickler(io.BytesIO(self._parts[0]), buffers=map(bytearray, self._parts[1:]))
         unpickler.kept = self.kept
         try:
-            return _Comparison(self._foreign).is_equal(unpickler.load(), value)
+            before, copies = unpickler.load(), unpickler.load()
+            originals = dict(zip(map(id, copies), self._instances, strict=True))
+            return _Comparison(self._foreign, originals).is_equal(before, value)
         except Exception:  # the change has made it impossible to pickle
             return False
 
@@ -144,14 +160,16 @@ def is_picklable(value: Any) -> bool:
 
 
 class _Comparison:
-    def __init__(self, foreign: Container[int]) -> None:
-        self._foreign, self._pickler = foreign, Pickler(foreign)
+    """`originals` has the id of the object by the id of its copy."""
+
+    def __init__(self, foreign: Container[int], originals: dict[int, int]) -> None:
+        self._pickler, self._originals = Pickler(foreign), originals
 
     def is_equal(self, before: Any, after: Any) -> bool:
         pairs, seen = [(before, after)], {}
         while pairs:
             old, new = pair = pairs.pop()
-            if old is new or id(new) in self._foreign or (id(old), id(new)) in seen:
+            if old is new or (id(old), id(new)) in seen:
                 continue
             seen[id(old), id(new)] = pair
             if (parts := self._parts(old, new)) is None:
@@ -162,8 +180,10 @@ class _Comparison:
     def _parts(self, old: Any, new: Any) -> Iterable[tuple[Any, Any]] | None:
         """Return the pairs that must be equal too, or None if the two objects differ."""
         cls = type(new)
+        if id(new) in changeable and cls in (list, dict, set, bytearray):  # a pickler cannot keep these
+            return ()
         if cls in sets.TYPES:
-            return () if type(old) in sets.TYPES and old == new else None
+            return self._items(old, new) if type(old) in sets.TYPES else None
         if isinstance(new, np.dtype):  # a pickle turns long long into long
             return () if old == new else None
         if cls is not type(old):
@@ -182,6 +202,11 @@ class _Comparison:
         old, new = map(self._reduced, (old, new))
         old[2], new[2] = _without_caches(cls, _attributes(old[2]), _attributes(new[2]))
         return [(old, new)]
+
+    def _items(self, old: Any, new: Any) -> list[tuple[Any, Any]] | None:
+        by_id = {id(each): each for each in new}
+        pairs = [(each, by_id.get(self._originals.get(id(each), 0), each)) for each in old]
+        return pairs if {each for _, each in pairs} == new else None
 
     def _reduced(self, obj: Any) -> list[Any]:
         reduced = self._pickler.reducer_override(obj)

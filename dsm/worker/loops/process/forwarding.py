@@ -12,15 +12,17 @@ import logging
 import pickle
 import sys
 import threading
+import traceback
 import warnings
 from typing import Any, TextIO, TypeAlias
 
 import numpy as np
 
 from dsm.base.types import JOB_BARRIER
+from dsm.errors import DSMError, WaitTimeoutError
 from dsm.worker.loops.process import imports, program
 
-#: The name of a stream and its text; or else one of the following, and a pickle.
+#: A stream's name and its text, or `_RECORD` or `_WARNING` and a pickle.
 Piece: TypeAlias = tuple[str, Any]
 _STREAMS, _RECORD, _WARNING, _POSTED = ("stdout", "stderr"), "record", "warning", "posted"
 _MAILBOX = f"{JOB_BARRIER}.log"
@@ -74,21 +76,27 @@ class Outbox:
         with self._lock:
             taken = self._take()
         if any(name not in _STREAMS for name, _ in taken):
-            with warnings.catch_warnings():  # forgets which ones were shown, because rank 0 decides that
+            with warnings.catch_warnings():  # resets the registries, so rank 0 decides which warnings repeat
                 pass
         return taken
 
-    def release(self) -> None:
+    def flush(self) -> None:
         """Pass everything on, because the call is taking long."""
         with self._lock:
-            self.pieces.append((_POSTED, None))  # until this ends, the call cannot end without a report
-            count = len(self.pieces) - 1
+            count = len(self.pieces)
+            self.pieces.append((_POSTED, None))  # so the call cannot end without a report meanwhile
             taken = [self.pieces.popleft() for _ in range(count)]
             self._print(taken)
             if posted := [piece for piece in taken if piece[0] in (_RECORD, _WARNING)]:
-                data = np.frombuffer(pickle.dumps(posted), np.uint8)
-                name = f"{_MAILBOX} {self._count.fetch_add(1)}"
-                self._node.from_array(name, data, consistency="sequential", replicas=0)
+                self._post(posted)
+
+    def _post(self, pieces: list[Piece]) -> None:
+        try:
+            data = np.frombuffer(pickle.dumps(pieces), np.uint8)
+            name = f"{_MAILBOX} {self._count.fetch_add(1)}"
+            self._node.from_array(name, data, consistency="sequential", replicas=0)
+        except DSMError:  # the report takes them instead
+            self.pieces.extendleft(reversed(pieces))
 
     def _print(self, pieces: list[Piece]) -> None:
         with contextlib.suppress(OSError, ValueError):
@@ -126,7 +134,7 @@ def _has_own_handler(logger: Any) -> bool:
 
 def _plain(value: Any) -> Any:
     try:
-        pickle.dumps(value)
+        pickle.loads(pickle.dumps(value))
     except Exception:
         return str(value)
     return value
@@ -158,23 +166,31 @@ class Inbox:
         with self._lock:
             for number in range(self._read, self._count.load()):
                 self._read = number + 1
-                array = self._node.open(f"{_MAILBOX} {number}", _POST_S)
-                pieces = pickle.loads(array.tobytes())
-                self._node.destroy(array)
-                self.show(pieces)
+                with contextlib.suppress(WaitTimeoutError):  # its rank could not create it
+                    array = self._node.open(f"{_MAILBOX} {number}", _POST_S)
+                    pieces = pickle.loads(array.tobytes())
+                    self._node.destroy(array)
+                    self.show(pieces)
 
     def show(self, pieces: list[Piece]) -> None:
         """Show the pieces of a report."""
         if any(name == _POSTED for name, _ in pieces):
             self.poll()
         for name, data in pieces:
-            if name == _RECORD:
-                record = logging.makeLogRecord(pickle.loads(data))
-                logging.getLogger(record.name).handle(record)
-            elif name == _WARNING:
-                _warn(*pickle.loads(data))
-            elif name in _STREAMS and (stream := getattr(sys, name)):
-                stream.write(data)
+            try:
+                _show(name, data)
+            except Exception:  # as `logging` does for a handler's error
+                traceback.print_exc()
+
+
+def _show(name: str, data: Any) -> None:
+    if name == _RECORD:
+        record = logging.makeLogRecord(pickle.loads(data))
+        logging.getLogger(record.name).handle(record)
+    elif name == _WARNING:
+        _warn(*pickle.loads(data))
+    elif name in _STREAMS and (stream := getattr(sys, name)):
+        stream.write(data)
 
 
 def _warn(args: Any, attributes: Any, names: list[tuple[str, str]], filename: str, lineno: int) -> None:

@@ -15,6 +15,7 @@ import os
 import pickle
 import re
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeAlias, cast
@@ -44,8 +45,8 @@ def _read_os(_: Any) -> Values:
     os.umask(umask := os.umask(0o077))
     values["umask"] = umask
     try:
-        values["directory"] = os.getcwd()
-    except FileNotFoundError:
+        values["directory"] = os.getcwd(), os.stat(".").st_ino  # it may have been created anew
+    except OSError:
         values["directory"] = None
     return values
 
@@ -55,14 +56,27 @@ def _write_os(_: Any, values: Values) -> None:
         if name == "umask":
             os.umask(value)
         elif name == "directory":
-            with contextlib.suppress(OSError, TypeError):  # another host may have other directories
-                os.chdir(value)
+            _change_directory(value and value[0])
         elif value is None:
             os.environb.pop(name, None)
         else:
             os.environb[name] = value
     if b"TZ" in values:
         time.tzset()
+
+
+_directories: list[str | None] = []
+
+
+def _change_directory(path: str | None) -> None:
+    """A host that lacks rank 0's first directory uses its own instead.  For any other, it finds no files."""
+    if not _directories:
+        _directories[:] = path, os.getcwd()
+    try:
+        os.chdir(path or "")
+    except OSError:
+        with tempfile.TemporaryDirectory() as empty:
+            os.chdir((path == _directories[0] and _directories[1]) or empty)
 
 
 def _read_sys(_: Any) -> Values:
@@ -184,7 +198,9 @@ def _read_plots(matplotlib: Any) -> Values:
 
 
 _ROWS = {
-    "os": _Row(_read_os, _write_os, lambda _: [*_getters(os.environ, "_data"), os.getcwd]),
+    "os": _Row(
+        _read_os, _write_os, lambda _: [*_getters(os.environ, "_data"), functools.partial(os.stat, ".")]
+    ),
     "sys": _Row(_read_sys, _write_sys, lambda _: [*_getters(sys, "path", "argv"), sys.getrecursionlimit]),
     "warnings": _Row(
         lambda it: {"filters": _Filters(it.filters)}, _write_filters, lambda it: _getters(it, "filters")
@@ -224,7 +240,7 @@ def read() -> dict[str, Values]:
 
 
 class Reader:
-    """Like `read`, which takes two barriers, but returns the same object if no setting has changed."""
+    """`read` takes as long as two barriers.  This returns the previous result if no setting has changed."""
 
     def __init__(self) -> None:
         self._settings: dict[str, Values] = {}
@@ -309,6 +325,12 @@ def receive(changes: dict[str, bytes]) -> None:
             _on_import(sys.modules[module])
 
 
+def restore(now: dict[str, Values], saved: dict[str, Values]) -> None:
+    """Return to an earlier result of `read`."""
+    for module, values in difference(now, saved).items():
+        _ROWS[module].write(sys.modules[module], values)
+
+
 @contextlib.contextmanager
 def preserved() -> Iterator[None]:
     """Undo the block's changes."""
@@ -317,5 +339,4 @@ def preserved() -> Iterator[None]:
         yield
     finally:
         _saved.pop()
-        for module, values in difference(read(), saved).items():
-            _ROWS[module].write(sys.modules[module], values)
+        restore(read(), saved)

@@ -2,7 +2,7 @@
 
 Rank 0 continues the serial part's stream.  Whenever the serial part has changed a generator, the other ranks
 seed theirs from a hash of its state, their *key*.  A call that draws nothing leaves the generator as it was.
-After any other call it differs, so that the program can seed it again in a way that is noticed.
+Any other call changes rank 0's state, so dsm notices if the program sets the same seed again.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ import numpy as np
 
 from dsm.worker.compat.import_hooks import when_imported
 
-#: The state of a Mersenne Twister and its position.
-_Twister = ctypes.c_char * (625 * 4)
+_WORD_BYTES = 624 * 4
+#: The words of a Mersenne Twister and its position.
+_Twister = ctypes.c_char * (_WORD_BYTES + 4)
 
 
 class _Generator(NamedTuple):
@@ -28,6 +29,8 @@ class _Generator(NamedTuple):
     seed: Callable[[Any, bytes], object]
     save: Callable[[Any], Any]
     restore: Callable[[Any, Any], object]
+    #: For each Mersenne Twister: its address, and the offset of its words there.
+    twisters: Callable[[Any], list[tuple[int, int]]] = lambda _: []
 
 
 def _twister_at(address: int) -> bytes:
@@ -56,12 +59,16 @@ _GENERATORS = {
         lambda it, seed: it.seed(int.from_bytes(seed)),
         lambda it: it.getstate(),
         lambda it, state: it.setstate(state),
+        lambda it: [(id(it._inst) + object.__basicsize__, 4)],
     ),
     "numpy.random": _Generator(
         _numpy_fingerprint,
         lambda it, seed: it.seed(np.frombuffer(seed, np.uint32)),
         lambda it: it.get_state(legacy=False),
         lambda it, state: it.set_state(state),
+        lambda it: (
+            [(bits.ctypes.state_address, 0)] if type(bits := it.get_bit_generator()) is it.MT19937 else []
+        ),
     ),
     "torch": _Generator(
         lambda it: it.get_rng_state().numpy().tobytes(),
@@ -74,6 +81,7 @@ _GENERATORS = {
         _seed_numba,
         lambda it: list(map(it.rnd_get_state, _numba_states(it))),
         lambda it, states: list(map(it.rnd_set_state, _numba_states(it), states)),
+        lambda it: [(address, 4) for address in _numba_states(it)],
     ),
 }
 
@@ -107,7 +115,7 @@ def _hash(data: bytes) -> bytes:
 
 
 def advance(names: Iterable[str]) -> None:
-    """Change the state of generators, because other ranks have used its streams."""
+    """Change the state of generators, because other ranks have used their streams."""
     for name in names:
         generator, module = _GENERATORS[name], sys.modules[name]
         generator.seed(module, _hash(b"next" + generator.fingerprint(module)))
@@ -140,11 +148,13 @@ def _seed(name: str, seed: bytes) -> None:
         _waiting[name] = seed
 
 
+def _has_drawn(name: str) -> bool:
+    return name in _fresh and _GENERATORS[name].fingerprint(sys.modules[name]) != _fresh[name]
+
+
 def newly_used() -> list[str]:
     """Return the generators from which this rank has drawn for the first time since `seed`."""
-    used = [
-        name for name, state in _fresh.items() if _GENERATORS[name].fingerprint(sys.modules[name]) != state
-    ]
+    used = list(filter(_has_drawn, _fresh))
     for name in used:
         del _fresh[name]
     return used
@@ -162,13 +172,72 @@ def preserved() -> Iterator[None]:
             _GENERATORS[name].restore(sys.modules[name], state)
 
 
+class ItemStreams:
+    """Starts the stream of each item, given the keys of all generators.
+
+    Seeding a Mersenne Twister takes up to 15 µs.  After an item that has drawn nothing, new words are enough.
+    """
+
+    def __init__(self, keys: dict[str, bytes]) -> None:
+        self._keys = keys
+        self._twisters: dict[str, _Twisters] = {}
+        self._drawn: set[str] = set()
+
+    def start(self, index: int) -> None:
+        """Start an item's stream.  The indices must increase."""
+        for name, key in self._keys.items():
+            if (twisters := self._twisters.get(name)) and twisters.expected == twisters.views:
+                twisters.fill(index)
+                continue
+            if twisters or _has_drawn(name):
+                self._drawn.add(name)
+            _seed(name, _hash(key + index.to_bytes(8)))
+            if name in sys.modules and (places := _GENERATORS[name].twisters(sys.modules[name])):
+                if not (twisters and twisters.places == places):
+                    twisters = self._twisters[name] = _Twisters(key, places)
+                twisters.begin(index)
+
+    def drawn(self) -> set[str]:
+        """Return the generators from which any item has drawn."""
+        changed = {name for name, each in self._twisters.items() if each.expected != each.views}
+        return self._drawn | changed | (set(newly_used()) - self._twisters.keys())
+
+
+class _Twisters:
+    """The states of one module.  The words for an item are at its index in another generator's stream."""
+
+    def __init__(self, key: bytes, places: list[tuple[int, int]]) -> None:
+        self.places = places
+        self.views = [memoryview(_Twister.from_address(address)).cast("B") for address, _ in places]
+        self.expected: list[bytearray] = []
+        self._source, self._next = np.random.PCG64(int.from_bytes(key)), 0
+
+    def begin(self, index: int) -> None:
+        self.expected = list(map(bytearray, self.views))
+        self.fill(index)
+
+    def fill(self, index: int) -> None:
+        if index != self._next:
+            self._source.advance((index - self._next) * _WORD_BYTES // 8 * len(self.places))
+        self._next = index + 1
+        for view, expected, (_, start) in zip(self.views, self.expected, self.places, strict=True):
+            words = self._source.random_raw(_WORD_BYTES // 8).tobytes()
+            view[start : start + _WORD_BYTES] = expected[start : start + _WORD_BYTES] = words
+
+
 @contextlib.contextmanager
-def interrupted() -> Iterator[None]:
-    """Let the block start other streams, and then continue this rank's own."""
+def of_items(keys: dict[str, bytes]) -> Iterator[ItemStreams]:
+    """Suspend this rank's own streams during the block."""
+    random: Any = np.random
+    bits = random.get_bit_generator()  # an item may replace it, but its memory must stay
     waiting, fresh = dict(_waiting), dict(_fresh)
     try:
         with preserved():
-            yield
+            _fresh.clear()
+            try:
+                yield ItemStreams(keys)
+            finally:
+                random.set_bit_generator(bits)
     finally:
         _waiting.clear()
         _fresh.clear()

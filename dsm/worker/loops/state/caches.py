@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dsm.errors import UsageError
+from dsm.worker.collectives.encoding import is_shared
 from dsm.worker.loops.pickles import snapshots
-
-CACHED_FUNCTION = type(functools.cache(len))
+from dsm.worker.loops.pickles.snapshots import CACHED_FUNCTION
 
 
 class Input(NamedTuple):
@@ -27,7 +27,7 @@ class Input(NamedTuple):
     label: str
     read: Callable[[], Any]
     value: Any
-    #: None if the value is a function, class, module or shared array.
+    #: None if the value is a function, class, module or shared array, or a large array before any call.
     snapshot: snapshots.Snapshot | None
 
     def has_changed(self) -> bool:
@@ -89,10 +89,11 @@ class Tracker:
         self._has_new_results |= count != self._fills and self.inputs is not None
         self._fills, self._sent_clears = count, self._clears
         if not self._is_cached:
+            self.inputs = self.inputs and list(map(_with_snapshot, self.inputs))
             return {"clears": self._clears}
         if self._usage != (usage := self._function.cache_info()):
             self._results, self._usage = _results_of(self._function), usage
-        return {"clears": self._clears, "results": self._results}
+        return {"clears": self._clears, "results": self._results, "function": _internals(self._function)[1]}
 
     def after_call(self, is_filled_elsewhere: bool, read_inputs: Callable[[], list[Input]]) -> None:
         """Record what the call has added."""
@@ -121,13 +122,24 @@ class Tracker:
             )
 
 
-def _results_of(function: Any) -> dict[Any, Any]:
-    """Return the entries that can be pickled.  Only the garbage collector can list them."""
+def _with_snapshot(each: Input) -> Input:
+    """Only a program that makes parallel calls pays for a copy of a large array."""
+    is_private = type(each.value) is np.ndarray and each.snapshot is None and not is_shared(each.value)
+    return each._replace(snapshot=snapshots.Snapshot(each.value)) if is_private else each
+
+
+def _internals(function: Any) -> tuple[list[Any], Any, Any]:
+    """Return a cache's contents, function and mark for keywords.  Only the collector can list them."""
     parts = gc.get_referents(function)
-    end = max(position for position, part in enumerate(parts) if part is function.__wrapped__)
-    cache, keywords = parts[end - 1], parts[end + 1]
-    if function.cache_parameters()["maxsize"] is not None:  # each entry is a key, a result and a type
-        cache = dict(zip(parts[1 : end - 1 : 3], parts[2 : end - 1 : 3], strict=True))
+    mark = next(position for position in reversed(range(len(parts))) if type(parts[position]) is object)
+    return parts[1 : mark - 1], parts[mark - 1], parts[mark]
+
+
+def _results_of(function: Any) -> dict[Any, Any]:
+    """Return the entries that can be pickled."""
+    (*links, cache), _, keywords = _internals(function)
+    if links:  # with a limit, each entry is a key, a result and a type
+        cache = dict(zip(links[::3], links[1::3], strict=True))
     results = {
         tuple(_Keywords if it is keywords else it for it in key) if type(key) is tuple else (key,): result
         for key, result in cache.items()
@@ -137,11 +149,12 @@ def _results_of(function: Any) -> dict[Any, Any]:
     )
 
 
-def cached(function: Any, parameters: dict[str, Any]) -> Any:
-    """Like `functools.lru_cache`, but prefer the results in the attribute ``results``."""
-    own = functools.lru_cache(**parameters)(function)
+def cached(parameters: dict[str, Any], names: dict[str, Any]) -> Any:
+    """Like `functools.lru_cache` for the attribute ``function``, but prefer the attribute ``results``."""
+    own = functools.lru_cache(**parameters)(
+        lambda *args, **keywords: attributes["function"](*args, **keywords)
+    )
 
-    @functools.wraps(own)
     def wrapper(*args: Any, **keywords: Any) -> Any:
         if results := attributes["results"]:
             key = (*args, _Keywords, *itertools.chain(*keywords.items())) if keywords else args
@@ -151,8 +164,8 @@ def cached(function: Any, parameters: dict[str, Any]) -> Any:
                 return results[key]
         return own(*args, **keywords)
 
-    attributes = vars(wrapper)
-    attributes.update(
-        results={}, __wrapped__=function, cache_info=own.cache_info, cache_clear=own.cache_clear
-    )
+    for name, value in names.items():
+        setattr(wrapper, name, value)
+    attributes: dict[str, Any] = vars(wrapper)
+    attributes.update(results={}, cache_info=own.cache_info, cache_clear=own.cache_clear)
     return wrapper

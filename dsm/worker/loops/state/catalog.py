@@ -20,16 +20,17 @@ import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from dsm.worker.loops.pickles import opaque
+from dsm.worker.loops.pickles import snapshots
 from dsm.worker.loops.pickles.snapshots import Snapshot
 from dsm.worker.loops.process import program
 from dsm.worker.loops.process.program import UNBOUND
 from dsm.worker.loops.state import kinds
 from dsm.worker.loops.state.kinds import Kind
+from dsm.worker.loops.state.per_rank import PerRankValue
 
-#: The catalog forgets an entry that so many calls have not used, unless it lasts.
+#: Drop an entry after this many calls without a use, unless it is a cache, may change, or has a name.
 _UNUSED_CALLS = 100
-#: So many caches, and objects that may change, last without being used.
+#: Keep at most this many unused caches and changeable objects.
 _MOST_LASTING = 256
 
 
@@ -76,10 +77,10 @@ class Entry:
             return self.label
         owner = getattr(self.value, "__name__", None) or str(self.value)
         if self.kind.has_cache:
-            return f"a cached result of {owner}()"
+            return f"a cached result of {owner}()" if name == "results" else f"the function in {self.label}"
         return f"a default argument of {owner}()" if name.endswith("defaults__") else repr(f"{owner}.{name}")
 
-    def release(self) -> None:
+    def clear(self) -> None:
         """Free what a dropped entry refers to."""
         self.value = self.snapshot = self.origin = None
         self.links, self.uses, self.members, self.leaves = [], [], [], []
@@ -100,7 +101,9 @@ class Variable:
     #: The reference that the ranks have assigned.
     sent: object = UNBOUND
     #: If each rank has its own value: the state of rank 0's.
-    own: opaque.OwnValue | None = None
+    per_rank: PerRankValue | None = None
+    #: The parts of its value that could not be pickled; see `opaque`.
+    leaves: list[Any] | None = None
 
     def read(self) -> Any:
         """Return the value that it has now."""
@@ -138,9 +141,8 @@ class Catalog:
         self.last_number = 0
         #: What the ranks have yet to forget: entries, and the script's variables that have held old copies.
         self.dropped: dict[int, Entry] = {}
-        self.released: list[Variable] = []
-        #: By id: the objects that functions may change.  An item ends with its object, if that is possible.
-        self.changeable: dict[int, object] = {}
+        self.unbound: list[Variable] = []
+        self.changeable = snapshots.changeable
 
     def allow_changes(self, value: Any) -> None:
         """See `Node.allow_changes`."""
@@ -171,9 +173,9 @@ class Catalog:
 
     def forget_dropped(self) -> None:
         """Record that the ranks know of the dropped entries."""
-        dropped, self.dropped, self.released = self.dropped, {}, []
+        dropped, self.dropped, self.unbound = self.dropped, {}, []
         for entry in dropped.values():
-            entry.release()
+            entry.clear()
             entry.parts = []
 
     def sweep(self) -> None:
@@ -185,7 +187,7 @@ class Catalog:
         while garbage := list(filter(_is_garbage, entries)):
             for entry in garbage:
                 self.drop(entry)
-                entry.release()
+                entry.clear()
         lasting = [each for each in entries if each.kind.has_cache or each.kind is kinds.CHANGEABLE]
         roots = sorted(lasting, key=lambda each: each.call)[-_MOST_LASTING:]
         roots += [each for each in entries if self.calls - each.call < _UNUSED_CALLS or _has_name(each)]
@@ -196,11 +198,11 @@ class Catalog:
     def _forget_old_values(self, holder: Entry) -> None:
         contents = holder.kind.contents(holder.value)
         for variable in holder.variables.values():
-            if variable.value is not contents.get(variable.name, UNBOUND) and not variable.own:
+            if variable.value is not contents.get(variable.name, UNBOUND) and not variable.per_rank:
                 is_copy = variable.entry and variable.entry.kind is kinds.COPY
                 if is_copy and holder.kind is kinds.NAMESPACE and holder.is_of_script:
                     variable.sent = UNBOUND
-                    self.released.append(variable)
+                    self.unbound.append(variable)
                 variable.value, variable.entry, variable.reference = UNBOUND, None, None
 
 

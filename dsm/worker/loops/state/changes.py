@@ -8,11 +8,11 @@ import numpy as np
 
 from dsm.errors import UsageError
 from dsm.worker.collectives import encoding
-from dsm.worker.loops.pickles import opaque
 from dsm.worker.loops.process import program
-from dsm.worker.loops.state import kinds
+from dsm.worker.loops.state import bytecode, kinds
 from dsm.worker.loops.state.catalog import Entry, Variable
 from dsm.worker.loops.state.messages import Event, Note
+from dsm.worker.loops.state.per_rank import PerRankValue
 from dsm.worker.loops.state.reach import Reach
 
 _RETURN = (
@@ -25,7 +25,7 @@ def refuse_early(reach: Reach, function: Any) -> None:
     """Do not wait for the end of a call that cannot be right."""
     entry = reach.catalog.by_id.get(id(function))
     if entry and entry.kind is kinds.FUNCTION and entry.is_of_script:
-        for name, keyword in program.usage_of(function.__code__).assigned.items():
+        for name, keyword in bytecode.usage_of(function.__code__).assigned.items():
             if keyword == "global" or id(function) not in reach.catalog.changeable:
                 raise UsageError(_lost_assignment(f"the {keyword} variable {name!r}", ""))
     for compiled in (each for each in reach.entries if each.kind is kinds.COMPILED):
@@ -51,7 +51,7 @@ def judge(reach: Reach, given: list[Entry], notes: list[Note], is_setup: bool) -
                 raise UsageError(_lost_assignment(variable.label, _owner_of(variable)))
             kept.append(variable)
         elif entry and event is Event.CHANGED_COPY:
-            bound = [each for each in reach.variables if each.entry is entry and not each.own]
+            bound = [each for each in reach.variables if each.entry is entry and not each.per_rank]
             is_shared = entry in given or any(entry in each.links for each in reach.entries)
             may_set_up = is_setup and not any(map(_is_generator, [entry.value, *entry.members]))
             if is_shared or not bound or not all(_may_change(reach, each, may_set_up) for each in bound):
@@ -60,13 +60,13 @@ def judge(reach: Reach, given: list[Entry], notes: list[Note], is_setup: bool) -
             catalog.drop(entry)
     for variable in kept:
         variable.value = variable.read()
-        variable.entry, variable.own = None, opaque.OwnValue(variable.value)
+        variable.entry, variable.per_rank = None, PerRankValue(variable.value)
 
 
 def _may_change(reach: Reach, variable: Variable, is_setup: bool) -> bool:
     holder = variable.holder
     owner = program.owner_of(holder.value) if holder.kind is kinds.NAMESPACE else holder.value
-    if variable.own or variable in reach.changeable or id(owner) in reach.catalog.changeable:
+    if variable.per_rank or variable in reach.changeable or id(owner) in reach.catalog.changeable:
         return True
     is_of_module = holder.kind in (kinds.NAMESPACE, kinds.CLASS) and not holder.is_of_script
     return is_setup and is_of_module and (variable not in reach.read_by_script or variable.value is None)
@@ -92,8 +92,8 @@ def _lost_change(entry: Entry) -> str:
         remedy = f"All ranks would also draw the same numbers. {fresh_generator}"
     else:
         remedy = f"{_RETURN}. If it is only a cache, pass it to node.allow_changes()"
-        if any(map(_is_generator, entry.members)):
-            remedy += f", but do not draw from its random generator. {fresh_generator}"
+        if any(map(_is_generator, entry.members)):  # `allow_changes` would give all ranks the same numbers
+            remedy = "Create it inside the function, with its own seed for each rank or item"
     return (
         f"the function has changed {entry.label}, a private {type(owner).__name__}. Each rank has its own "
         f"copy, so such changes would be lost. {remedy}"

@@ -12,8 +12,7 @@ import enum
 import types
 from typing import Any
 
-import numpy as np
-
+from dsm.errors import UsageError
 from dsm.worker.loops.process import imports, program
 from dsm.worker.loops.process.program import UNBOUND
 
@@ -21,6 +20,8 @@ _FUNCTIONS = (types.FunctionType, classmethod, staticmethod, property)
 _GENERATED = (types.MemberDescriptorType, types.GetSetDescriptorType)
 _IN_SKELETON = ("__module__", "__slots__", "__orig_bases__")
 _INTERNAL = {*_IN_SKELETON, "_abc_impl", "__slotnames__", "__annotate_func__", "__annotations_cache__"}
+#: For each module, the id of rank 0's ``__spec__`` when its first class arrived.  Reloading replaces that.
+_versions: dict[str, int] = {}
 _REGISTERED = "a registered subclass at "
 
 
@@ -31,7 +32,9 @@ def skeleton(obj: Any) -> tuple[Any, tuple[Any, ...]]:
     if isinstance(obj, enum.EnumType):
         listed: dict[str, Any] = dict(obj.__members__)
         members = {name: (it._value_, _mixed_in(it)) for name, it in listed.items()}
-    imported = imports.origin(program.module_of(obj)) if program.has_import(obj) else None
+    imported, module = None, program.module_of(obj)
+    if program.has_import(obj):
+        imported = imports.origin(module), id(vars(module).get("__spec__")), list(vars(obj))
     return _class, (type(obj), obj.__name__, obj.__qualname__, obj.__bases__, given, members, imported)
 
 
@@ -49,13 +52,8 @@ def contents(obj: Any) -> dict[str, Any]:
     if "_abc_impl" in vars(obj):
         registered: list[Any] = [each() for each in vars(abc)["_get_dump"](obj)[0]]
         found |= {f"{_REGISTERED}{id(each)}": each for each in registered}
-    if program.has_import(obj):  # the import has run the metaclass and the decorators
-        is_plain = _library_metaclass(type(obj)) in (type, abc.ABCMeta)
-        return {
-            name: it
-            for name, it in found.items()
-            if _is_code(it) or (not program.is_special(name) and (is_plain or np.isscalar(it)))
-        }
+    if program.has_import(obj) and not _is_plain(type(obj)):  # the metaclass has done the rest at the import
+        return {name: it for name, it in found.items() if _is_code(it) or (name[0] != "_" and _is_data(it))}
     if "__annotate_func__" in vars(obj):
         with contextlib.suppress(NameError):
             found["__annotations__"] = obj.__annotations__
@@ -78,6 +76,15 @@ def _is_code(value: Any) -> bool:
     return issubclass(type(value), _FUNCTIONS)
 
 
+def _is_data(value: Any) -> bool:
+    return type(value).__module__ in ("builtins", "numpy")
+
+
+def _is_plain(metaclass: type) -> bool:
+    """Return whether a class is fully described by its attributes."""
+    return _library_metaclass(metaclass).__module__ in ("builtins", "abc", "typing", "enum")
+
+
 def _mixed_in(member: Any) -> tuple[Any, ...]:
     """Return the arguments for a member's data type, as in an `enum.IntEnum`."""
     return tuple(member.__getnewargs__()) if hasattr(member, "__getnewargs__") else ()
@@ -92,7 +99,14 @@ def _class(
     metaclass: Any, name: str, qualified_name: str, bases: tuple[type, ...], given: dict[str, Any],
     members: dict[str, Any] | None, imported: Any,
 ) -> Any:  # fmt: skip
-    cls = imported and program.find(imports.own_module(*imported), qualified_name)
+    cls: Any = None
+    if imported:
+        origin, version, names = imported
+        cls = program.find(imports.own_module(*origin), qualified_name)
+        if _versions.setdefault(origin[0], version) != version and not _is_plain(metaclass):
+            raise UsageError(
+                f"{origin[0]!r} was reloaded, and a library has made this class. Start a new job"
+            )
     is_alike = type(cls) is metaclass and cls.__bases__ == bases and cls not in imports.claimed
     if is_alike and members is not None:
         is_alike = {name: it._value_ for name, it in cls.__members__.items()} == {
@@ -100,6 +114,9 @@ def _class(
         }
     if not is_alike or vars(cls).get("__slots__") != given.get("__slots__"):
         cls = _new_class(metaclass, name, bases, given | {"__qualname__": qualified_name}, members)
+    else:
+        for deleted in contents(cls).keys() - set(names):
+            assign(cls, deleted, UNBOUND)
     imports.claimed.add(cls)
     return cls
 

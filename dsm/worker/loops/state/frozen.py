@@ -39,8 +39,9 @@ def _wrap(module: Any) -> None:
 
 
 def _record(function: Any) -> None:
+    program = importlib.import_module("dsm.worker.loops.process.program")
     node = getattr(sys.modules.get("dsm.worker.runtime.current"), "node", None)
     is_rank_0 = node is None or node.closed or node._dispatcher is not None
-    if is_rank_0 and "-packages/" not in function.py_func.__code__.co_filename:
+    if is_rank_0 and program.is_own(program.module_of(function.py_func)):
         with contextlib.suppress(Exception):  # a parallel call reports what cannot be sent
             importlib.import_module("dsm.worker.loops.state.reach").record_inputs(function)

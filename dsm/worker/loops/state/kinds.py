@@ -22,7 +22,7 @@ from dsm.worker.loops.pickles import libraries, mapped
 from dsm.worker.loops.pickles.snapshots import LARGE_BYTES
 from dsm.worker.loops.process import imports, program
 from dsm.worker.loops.process.program import UNBOUND
-from dsm.worker.loops.state import caches, classes
+from dsm.worker.loops.state import bytecode, caches, classes
 
 #: A function and its arguments.
 Skeleton = tuple[Callable[..., Any], tuple[Any, ...]]
@@ -43,7 +43,7 @@ class Kind:
 
     def skeleton(self, obj: Any) -> Skeleton:
         """Describe the object, or a holder without its variables."""
-        return _same, (obj,)
+        return same, (obj,)
 
     def contents(self, obj: Any) -> dict[str, Any]:
         """Return a new dict with a holder's variables."""
@@ -69,7 +69,8 @@ class Kind:
             delattr(obj, name)
 
 
-def _same(obj: Any) -> Any:
+def same(obj: Any) -> Any:
+    """Return the argument."""
     return obj
 
 
@@ -80,7 +81,7 @@ class _Array(Kind):
 
 class _Code(Kind):
     def skeleton(self, obj: Any) -> Skeleton:
-        return _code, (marshal.dumps(obj), program.submodules(program.usage_of(obj).names))
+        return _code, (marshal.dumps(obj), program.submodules(bytecode.usage_of(obj).names))
 
 
 def _code(data: bytes, submodules: list[str]) -> Any:
@@ -106,7 +107,7 @@ class _Namespace(Kind):
         if module := program.owner_of(obj):
             return imports.variables_of, imports.origin(module)
         special = {name: obj[name] for name in ("__name__", "__package__", "__file__") if name in obj}
-        return _same, (special,)
+        return same, (special,)
 
     def contents(self, obj: Any) -> dict[str, Any]:
         return dict(obj)
@@ -242,7 +243,7 @@ class _Class(Kind):
         classes.assign(obj, name, value)
 
 
-class _Member(Kind):
+class _EnumMember(Kind):
     """A member of an enum."""
 
     is_holder = True
@@ -287,30 +288,33 @@ def _compiled(rebuild: Any, _: object, state: dict[str, Any], uses_disk: bool) -
 
 class _Cached(_Compiled):
     def skeleton(self, obj: Any) -> Skeleton:
-        return caches.cached, (obj.__wrapped__, obj.cache_parameters())
+        names = {it: vars(obj)[it] for it in ("__name__", "__qualname__", "__doc__") if it in vars(obj)}
+        return caches.cached, (obj.cache_parameters(), names)
 
     def assign(self, obj: Any, name: str, value: Any) -> None:
         if name == "clears" and vars(obj).get(name, value) != value:
             obj.cache_clear()
         setattr(obj, name, value)
+        if name == "function":
+            obj.__wrapped__ = value
 
 
 #: An object that the program may change.  The ranks compare it with a snapshot, unless it is `CHANGEABLE`.
 COPY, CHANGEABLE = Kind(), Kind()
 FIXED, ARRAY, CODE, LIBRARY_NAMESPACE = Kind(), _Array(), _Code(), _LibraryNamespace()
-NAMESPACE, MODULE, CELL, FUNCTION, CLASS, MEMBER = (
+NAMESPACE, MODULE, CELL, FUNCTION, CLASS, ENUM_MEMBER = (
     _Namespace(),
     _Module(),
     _Cell(),
     _Function(),
     _Class(),
-    _Member(),
+    _EnumMember(),
 )
 COMPILED, CACHED = _Compiled(), _Cached()
 #: Messages name a kind by its position.
 ALL = (
-    COPY, CHANGEABLE, FIXED, ARRAY, CODE, LIBRARY_NAMESPACE, NAMESPACE, MODULE, CELL, FUNCTION, CLASS, MEMBER,
-    COMPILED, CACHED,
+    COPY, CHANGEABLE, FIXED, ARRAY, CODE, LIBRARY_NAMESPACE, NAMESPACE, MODULE, CELL, FUNCTION, CLASS,
+    ENUM_MEMBER, COMPILED, CACHED,
 )  # fmt: skip
 
 
@@ -337,7 +341,8 @@ _TESTS: dict[str, Callable[[Any], Kind | None]] = {
     "builtins.module": lambda it: MODULE if program.is_own(it) else None,
     "builtins.cell": lambda _: CELL,
     "builtins.code": lambda _: CODE,
-    "enum.Enum": lambda it: _kind_of_class(type(it)) and MEMBER,
+    "contextlib.ContextDecorator": lambda it: None if program.is_own_class(type(it)) else CHANGEABLE,
+    "enum.Enum": lambda it: _kind_of_class(type(it)) and ENUM_MEMBER,
     "functools._lru_cache_wrapper": lambda it: _unless_imported(CACHED, it),
     "numpy.ndarray": _kind_of_array,
     "numba.Dispatcher": lambda it: _unless_imported(COMPILED, it),

@@ -17,6 +17,7 @@ from dsm.worker.loops.state import kinds
 from dsm.worker.loops.state.catalog import Catalog, Entry, Variable, number_of
 from dsm.worker.loops.state.kinds import Kind
 
+REBUILD = "Create it inside the function, or in a helper function that has @functools.cache"
 _IMMUTABLE = {
     tuple, frozenset, str, bytes, property, classmethod, staticmethod, slice, types.MethodType,
     types.BuiltinFunctionType, types.ModuleType, types.EllipsisType, np.ufunc, type(np.sum),
@@ -31,10 +32,7 @@ def sending(label: str) -> Iterator[None]:
     except DSMError:
         raise
     except Exception as error:
-        raise UsageError(
-            f"cannot send {label} to the other ranks: {error}. Create it inside the function, or in one with "
-            "functools.cache"
-        ) from error
+        raise UsageError(f"cannot send {label} to the other ranks: {error}. {REBUILD}") from error
 
 
 def is_mutable(obj: Any) -> bool:
@@ -136,8 +134,8 @@ class Packer:
             if not origin or origin.holder.is_of_script or kind.is_holder:
                 raise
             entry.leaves, entry.origin = opaque.leaves_of(value), origin
-            if origin.entry and origin.entry.leaves:
-                opaque.check_same(origin.entry.leaves, entry.leaves)
+            opaque.check_same(origin.leaves or entry.leaves, entry.leaves)
+            origin.leaves = entry.leaves
             self._pickle(entry)
         self.catalog.add(entry)
         self._reach(entry)
@@ -165,8 +163,9 @@ class Packer:
         pickler, count = pickling.Pickler(refer), len(self.entries)
         self._in_progress.add(id(value))
         try:
-            pickler.dump(entry.kind.skeleton(value))
-            pickler.dump(members)
+            with pickling.without_collections():
+                pickler.dump(entry.kind.skeleton(value))
+                pickler.dump(members)
         except Exception:
             self._retreat(count)
             raise
@@ -175,7 +174,7 @@ class Packer:
         entry.parts = list(map(snapshots.stored, pickler.parts()))
         entry.links, entry.foreign = list(links), foreign
         if may_change and (members or is_mutable(value)):
-            entry.snapshot, entry.members = snapshots.Snapshot(value, foreign, map(id, members)), members
+            entry.snapshot, entry.members = snapshots.Snapshot(value, foreign, members), members
             entry.references = {id(each): (entry.number, at) for at, each in enumerate([value, *members])}
 
     def _retreat(self, count: int) -> None:

@@ -8,24 +8,29 @@ variable.  Such a variable travels too, but the call is not refused if it cannot
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.util
 import sys
 import types
 from collections.abc import Iterable
 from typing import Any
 
+import numpy as np
+
 from dsm.errors import UsageError
 from dsm.worker.loops.pickles.snapshots import Snapshot
 from dsm.worker.loops.process import program
-from dsm.worker.loops.process.program import UNBOUND, Path
-from dsm.worker.loops.state import caches, kinds
+from dsm.worker.loops.process.program import UNBOUND
+from dsm.worker.loops.state import bytecode, caches, kinds
+from dsm.worker.loops.state.bytecode import Path
 from dsm.worker.loops.state.catalog import Catalog, Entry, Variable, in_order, number_of
 from dsm.worker.loops.state.packing import Packer
 
 _WHOLE: set[Path] = {()}
-#: These look up variables by names that are in strings.  The second ones, in pandas and numexpr.
+#: These evaluate variable names in strings: Python's built-ins, and the methods of pandas and numexpr.
 _EVALUATING, _QUERYING = {"eval", "exec", "globals"}, {"query", "eval", "evaluate"}
 _IMPORTING = {"import_module", "__import__"}
+_FROZEN_BYTES = 10**6
 _OF_NOTEBOOKS = {"In", "Out", "get_ipython", "exit", "quit"}
 
 
@@ -81,14 +86,13 @@ class Reach(Packer):
         script = vars(sys.modules["__main__"])
         for member in vars(cls).get("_member_map_", {}).values():
             self.reference(member, entry.label)
-        if (
-            cls.__module__ == "__main__" and script.get(name := cls.__name__) is cls
-        ):  # pickle looks for it there
+        name = cls.__name__
+        if cls.__module__ == "__main__" and script.get(name) is cls:  # pickle looks for it there
             self._use(entry, self.namespace(script).variable(name), _WHOLE)
 
     def _expand_function(self, entry: Entry) -> None:
         function, by_id = entry.value, self.catalog.by_id
-        usage, namespace = program.usage_of(function.__code__), by_id[id(function.__globals__)]
+        usage, namespace = bytecode.usage_of(function.__code__), by_id[id(function.__globals__)]
         is_own = namespace.kind is kinds.NAMESPACE
         for (name, paths), cell in zip(usage.cells.items(), function.__closure__ or (), strict=True):
             holder = by_id[id(cell)]
@@ -108,18 +112,16 @@ class Reach(Packer):
         if "__subclasses__" in usage.names:
             self.is_volatile = self._wants_subclasses = True
         uses_modules = any(
-            it[:1] == ("modules",) and program.TEST not in it for it in usage.globals.get("sys", ())
+            it[:1] == ("modules",) and bytecode.TEST not in it for it in usage.globals.get("sys", ())
         )
         if uses_modules or not _IMPORTING.isdisjoint(usage.names):
             self._use_all_modules(entry)
         if not _EVALUATING.isdisjoint(usage.globals):
             self._use_all(entry, namespace)
         elif not (_QUERYING.isdisjoint(usage.names) or sys.modules.keys().isdisjoint(["pandas", "numexpr"])):
-            self.is_volatile, earlier = (
-                True,
-                namespace.variables.keys(),
-            )  # the ranks must not find an old value
-            for name in (usage.words & self.entries[namespace].keys()) | earlier:
+            self.is_volatile = True
+            # The ranks must not find the old value of a variable from an earlier call.
+            for name in (usage.words & self.entries[namespace].keys()) | namespace.variables.keys():
                 self._possible.append((entry, namespace.variable(name)))
 
     def _use_all_modules(self, user: Entry) -> None:
@@ -154,12 +156,12 @@ class Reach(Packer):
 
     def _read(self, variable: Variable) -> None:
         value = self.entries[variable.holder].get(variable.name, UNBOUND)
-        if own := variable.own:
-            if own.is_current(value):
-                for definition in own.definitions:
+        if state := variable.per_rank:
+            if state.is_current(value):
+                for definition in state.definitions:
                     self.inner_reference(definition, variable.label)
                 return
-            variable.own, variable.sent = None, UNBOUND
+            variable.per_rank, variable.sent = None, UNBOUND
         variable.value = value
         if type(value) is types.ModuleType and program.is_own(value):
             variable.reference = self._module(value).number
@@ -173,7 +175,7 @@ class Reach(Packer):
             if not path or path[0] in ("__dict__", "*") or "__getattr__" in self.entries[holder]:
                 self._use_all(user, holder)
             elif not program.is_special(path[0]):
-                variable, is_store = holder.variable(path[0]), path[1:] == (program.STORE,)
+                variable, is_store = holder.variable(path[0]), path[1:] == (bytecode.STORE,)
                 if is_store:
                     self.assigned.add(variable)
                 elif user.is_of_script:
@@ -181,6 +183,12 @@ class Reach(Packer):
                 self._use(user, variable, set() if is_store else {path[1:]})
 
     def _use_all(self, user: Entry, holder: Entry) -> None:
+        usage = bytecode.usage_of(user.value.__code__) if user.kind is kinds.FUNCTION else None
+        if usage and not holder.is_of_script and not usage.names.isdisjoint(["getattr", "hasattr"]):
+            # The program may have deleted a variable that the ranks' import has created.
+            self._possible += [
+                (user, holder.variable(it)) for it in usage.words if not program.is_special(it)
+            ]
         if holder not in self._whole:
             self._whole.add(holder)
             for name in self.entries[holder] | holder.variables:
@@ -192,19 +200,32 @@ class Reach(Packer):
         """Return whether the call would reach a new variable of a holder."""
         return holder in self._whole or not holder.kind.is_named_by_code
 
-    def inputs(self, roots: list[Entry]) -> list[caches.Input]:
-        """Return the variables that some entries reach, except those that each rank has for itself."""
+    def inputs(self, root: Entry) -> list[caches.Input]:
+        """Return the variables that a function reaches, except those that each rank has for itself."""
         inputs = []
-        for each in in_order(roots):
-            if type(each) is Variable and not (
-                each.holder.kind.has_cache or each.own or each in self.changeable
+        for each in in_order([*root.links, *(it for it in root.uses if it.name != "results")]):
+            if (
+                type(each) is not Variable
+                or each.per_rank
+                or each in self.changeable
+                or self.variables.get(each)
             ):
-                kind, foreign = (each.entry.kind, each.entry.foreign) if each.entry else (kinds.COPY, {})
-                if kind is not kinds.CHANGEABLE and not self.variables.get(each):
-                    is_data = kind is kinds.COPY and each.value is not UNBOUND
-                    snapshot = Snapshot(each.value, foreign) if is_data else None
-                    inputs.append(caches.Input(each.label, each.read, each.value, snapshot))
+                continue
+            kind, foreign = (each.entry.kind, each.entry.foreign) if each.entry else (kinds.COPY, {})
+            if kind is not kinds.CHANGEABLE and (each.name == "function" or not each.holder.kind.has_cache):
+                is_data = kind is kinds.COPY and each.value is not UNBOUND and each.reference is not None
+                read = functools.partial(kinds.same, each.value) if each.holder.kind.has_cache else each.read
+                snapshot = Snapshot(each.value, foreign) if is_data else None
+                inputs.append(caches.Input(each.label, read, each.value, snapshot))
         return inputs
+
+
+class _BeforeCompiling(Reach):
+    """It ignores the items of large arrays, which numba does not copy either."""
+
+    def reference(self, value: Any, label: str, origin: Variable | None = None) -> Any:
+        is_large = type(value) is np.ndarray and value.nbytes > _FROZEN_BYTES and value.flags.forc
+        return None if is_large else super().reference(value, label, origin)
 
 
 def _own_import(name: str, attributes: tuple[str, ...], package: str | None) -> Any:
@@ -221,7 +242,7 @@ def _own_import(name: str, attributes: tuple[str, ...], package: str | None) -> 
 
 def record_inputs(function: Any) -> None:
     """Note the values with which numba is about to compile a function."""
-    reach = Reach(Catalog())
+    reach = _BeforeCompiling(Catalog())
     entry = reach.entry(function.py_func, None, "")
     reach.expand()
-    caches.Tracker.of(function).inputs = reach.inputs([entry])
+    caches.Tracker.of(function).inputs = reach.inputs(entry)

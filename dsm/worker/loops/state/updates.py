@@ -33,7 +33,7 @@ class Update:
         call.dropped = list(catalog.dropped)
         call.assignments = [
             Assignment(it.holder.number, it.name, None, Fallback.FAIL)
-            for it in catalog.released
+            for it in catalog.unbound
             if it.holder.number in catalog.by_number
         ] + [Assignment(it.holder.number, it.name, it.reference, how) for it, how in self._assigned.items()]
         for entry in self._entries:
@@ -81,7 +81,7 @@ def _assigned(reach: Reach) -> dict[Variable, Fallback]:
     """Return the variables to assign, in an order in which rebuilding a value finds those that it needs."""
     assigned = {}
     for variable, error in reach.variables.items():
-        if variable.own or (variable.reference == variable.sent and not error):
+        if variable.per_rank or (variable.reference == variable.sent and not error):
             continue
         fallback = Fallback.FAIL if variable in reach.needed else Fallback.DELETE
         if variable in reach.assigned and not variable.holder.is_of_script:
