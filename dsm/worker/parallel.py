@@ -80,7 +80,8 @@ class ParallelCalls:
         """Let the functions of parallel calls change their copies of an object, and return the object.
 
         Use this for a cache or a scratch buffer of your own.  For a module, class or function, it applies to
-        their variables.  Each rank keeps its changes until the serial part changes the object.
+        their variables.  Each rank keeps its changes until the serial part changes the object.  Clearing a
+        dict that is empty on rank 0 is no change, so prefer `functools.cache` for a cache that you clear.
 
         Examples
         --------

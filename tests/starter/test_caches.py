@@ -151,3 +151,23 @@ def test_a_cache_can_wrap_a_method_or_hide_behind_another_name(run):
             model.predict.cache_clear()
             assert node.parallel(lambda: (model.predict(3), renamed(1))) == [(3 * model.scale, -1)] * 3
     """)
+
+
+def test_a_cache_ends_with_its_function_and_cannot_hold_equal_generators(run):
+    run("""
+        import functools
+
+        def use_once():
+            table = np.ones(2**18)
+            total = functools.cache(lambda: table.sum())
+            node.parallel(lambda: total())
+
+        before = node.parallel(private_mib)
+        for _ in range(100):
+            use_once()
+        assert max(np.subtract(node.parallel(private_mib), before)) < 50
+        generator = functools.cache(np.random.default_rng)
+        assert len(set(node.parallel(lambda: generator(node.rank).random()))) == 3
+        with refused("same seed"):
+            node.parallel(lambda: generator(7).random())
+    """)

@@ -304,6 +304,25 @@ def test_an_exception_keeps_its_class_and_attributes(run):
     """)
 
 
+def test_a_failure_does_not_interrupt_another_ranks_import(run):
+    run("""
+        os.mkdir("site-packages"), sys.path.append(os.path.abspath("site-packages"))
+        source = "import time; open('begun', 'w'); time.sleep(1); open('ended', 'w')"
+        open("site-packages/heavy.py", "w").write(source)
+
+        def body():
+            if node.rank == 1:
+                import heavy
+                time.sleep(1000)
+            wait_until(lambda: os.path.exists("begun"))
+            raise KeyError
+
+        with pytest.raises(KeyError):
+            node.parallel(body)
+        assert os.path.exists("ended")
+    """)
+
+
 def test_a_misplaced_call_is_refused(run):
     run("""
         from concurrent.futures import ThreadPoolExecutor

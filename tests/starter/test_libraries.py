@@ -23,10 +23,11 @@ def sales():
     frame = pd.DataFrame({"shop": list("abc") * 20, "price": np.arange(60.0),
         "day": pd.date_range("2020", periods=60)})
     frame["tax"], frame["kind"] = frame.price / 5, frame.shop.astype("category")
+    frame.tag = "run"
     return frame
 
 reads = [
-    (sales, lambda it: it.groupby("shop").price.sum()), (sales, lambda it: it.values[3]),
+    (sales, lambda it: it.groupby("shop").price.sum()), (sales, lambda it: (it.values[3], it.tag)),
     (lambda: sales().groupby("shop"),
         lambda it: (it.get_group("a"), it.tax.mean(), it.ngroups, len(list(it)))),
     (lambda: sales().groupby(["kind", "day"]).price, lambda it: it.sum()),
@@ -61,6 +62,7 @@ reads = [
     (lambda: interpolate.CubicSpline(x, x), lambda it: it(1.5)),
     (lambda: interpolate.interp1d(x, x), lambda it: it(1)),
     (lambda: stats.gamma(2), lambda it: (it.pdf(1), it.ppf(0.3), it.rvs() > 0, it.entropy())),
+    (lambda: stats.Normal(mu=1, sigma=2), lambda it: (it.cdf(1), it.moment(2))),
     (lambda: stats.gaussian_kde(x), lambda it: (it(1), it.inv_cov)),
     (lambda: stats.multivariate_normal([0, 0]), lambda it: it.pdf([0, 1])),
 ]
@@ -68,6 +70,7 @@ changes = [(unsorted, lambda it: it.data.fill(0)), (lambda: stats.qmc.Halton(1),
 """,
     "sklearn": """
 from sklearn import ensemble, linear_model, neighbors, pipeline, preprocessing, svm
+from sklearn.feature_extraction import text
 
 x = np.random.default_rng(0).random((40, 2))
 y = (x[:, 0] > 0.5).astype(int)
@@ -77,6 +80,8 @@ models = [
     lambda: pipeline.make_pipeline(preprocessing.StandardScaler(), svm.SVC()),
 ]
 reads = [(lambda make=make: make().fit(x, y), lambda it: it.predict(x)) for make in models]
+texts, make = ["the cat", "a dog"], lambda: text.TfidfVectorizer(stop_words="english").fit(texts)
+reads.append((make, lambda it: it.transform(texts).toarray()))
 changes = [(linear_model.Ridge, lambda it: it.fit(x, y)),
     (lambda: models[0]().fit(x, y), lambda it: it.fit(x, 1 - y))]
 """,

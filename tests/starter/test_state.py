@@ -113,7 +113,7 @@ def test_a_module_keeps_its_own_files_locks_and_libraries(run):
             import ctypes, sqlite3, threading
             libm, later = ctypes.CDLL("libm.so.6"), None
             libm.cbrt.argtypes, libm.cbrt.restype = [ctypes.c_double], ctypes.c_double
-            STATE = {"base": sqlite3.connect(":memory:"), "x": 8}
+            STATE = {"base": sqlite3.connect("first"), "x": 8}
             def locked(function, lock=threading.Lock()):
                 def wrapper():
                     with lock:
@@ -132,6 +132,10 @@ def test_a_module_keeps_its_own_files_locks_and_libraries(run):
         native.later = open("file", "w")
         with refused("cannot send 'native.later'.*functools.cache"):
             node.parallel(lambda: native.later.name)
+        native.STATE["base"] = native.threading.local()
+        with refused("cannot send 'native.STATE'"):
+            node.parallel(native.root)
+        native.STATE["base"] = None
         check_serial(lambda: getattr(native, "STATE")["x"])
     """)
 
@@ -364,4 +368,51 @@ def test_only_a_real_change_inside_a_copy_is_refused(run):
         for change in lambda: setattr(first(), "state", State.DONE), lambda: [*first().peers][0].peers.add(1):
             with refused("'tasks'"):
                 node.parallel(lambda: node.rank == 2 and tasks[1].count + (change() or 0))
+    """)
+
+
+def test_a_copy_keeps_what_an_ordinary_pickle_loses(run):
+    run("""
+        import collections, math
+
+        class Quantity(np.ndarray):
+            unit = 1
+
+        class Scaled(collections.defaultdict):
+            def __init__(self, factor):
+                super().__init__(int)
+                self.factor = factor
+            def __setitem__(self, key, value):
+                super().__setitem__(key, value * self.factor)
+
+        class Proxy:
+            def __init__(self, target):
+                self.target = target
+            def __getattr__(self, name):
+                return getattr(self.target, name)
+
+        length, scaled, proxy = np.ones(2).view(Quantity), Scaled(10), Proxy([1])
+        length.unit, scaled["a"], row, missing = 1000, 1, [np.nan, math.nan], np.nan
+        masked = np.ma.array(node.array(3), mask=[0, 0, 0], hard_mask=True)
+        check_serial(
+            lambda: (length.unit, scaled, scaled.factor, proxy.count(1), masked.hardmask),
+            lambda: (row.index(np.nan), row.index(math.nan), missing is np.nan),
+        )
+        node.parallel_for(3, lambda rows: masked[rows].fill(2))
+        assert masked.tolist() == [2] * 3
+    """)
+
+
+def test_an_import_on_another_rank_overwrites_no_file(run):
+    run("""
+        report = module("report", "out = open('results', 'w', 1)\\ndef one(): return 1")
+        print("kept", file=report.out)
+        check_serial(report.one)
+        assert open("results").read() == "kept\\n"
+        with refused("cannot send 'report.out'"):
+            node.parallel(lambda: print(file=report.out))
+        del sys.modules["report"]
+        old, new = report, module("report", "size = 2")
+        old.size = 100
+        check_serial(lambda: (old.size, new.size))
     """)

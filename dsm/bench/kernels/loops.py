@@ -51,11 +51,12 @@ def _kernel(name: str, progress: Progress) -> BenchRow:
 
 
 def _loops(progress: Progress) -> Iterator[BenchRow]:
-    barriers, *times = zip(
+    barriers, *times, items = zip(
         *(_run_serial("empty", 0, _CALLS) for _ in rounds("empty loop", progress)), strict=True
     )
     for label, values in zip(("empty loop", "empty loop, closure over two arrays"), times, strict=True):
         yield combine(label, "us", values, barriers, target=10.0)
+    yield combine("empty item of map", "us", items, barriers)
     rows = [_kernel(name, progress) for name in serial.SERIAL]
     yield from rows
     yield BenchRow(

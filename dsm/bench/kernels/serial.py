@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 import time
+import timeit
 from collections.abc import Callable
 from typing import Any
 
@@ -76,7 +77,7 @@ SERIAL: dict[str, Callable[[Trial, Any], Any]] = {"stencil": _stencil, "cg": _cg
 
 
 def _time_empty_loops(node: Any, calls: int) -> list[float]:
-    """Return the microseconds of a barrier, an empty loop, and one with a closure over two arrays."""
+    """Return the microseconds of a barrier, an empty loop, one with a closure, and an item of `map`."""
     a, b = node.array("a", 1000), node.array("b", 1000)
 
     def time_calls(call: Callable[[], object]) -> float:
@@ -90,6 +91,7 @@ def _time_empty_loops(node: Any, calls: int) -> list[float]:
         node.parallel(lambda: time_calls(node.barrier))[0],
         time_calls(lambda: node.parallel_for(1000, lambda rows: None)),
         time_calls(lambda: node.parallel_for(1000, lambda rows: a is b or None)),
+        min(timeit.repeat(lambda: node.map(abs, range(calls)), number=1, repeat=2)) / calls * 1e6,
     ]
 
 

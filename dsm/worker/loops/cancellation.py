@@ -10,6 +10,7 @@ and its own.  A rank that waits at a barrier reads them, to learn whether its wa
 from __future__ import annotations
 
 import contextlib
+import itertools
 import signal
 import threading
 import time
@@ -27,6 +28,8 @@ _SIGNAL = signal.SIGRTMAX - 2
 _INTERVAL_S = 0.1
 #: A function that is still running after so many seconds has probably swallowed its interrupt.
 _CLEANUP_S = 3.0
+#: An interrupt waits so many seconds for an import, because a library that is half imported stays unusable.
+_IMPORT_S = 60.0
 _IDLE, _RUNNING, _RETURNED = range(3)
 
 
@@ -51,7 +54,7 @@ class Watch:
         self._atomic, self._rank, self._tick = atomic, rank, tick
         self._cancelled, self._returned = atomic("cancelled"), atomic("returned")
         self.number = self._cancelled_number = 0
-        self._state = _IDLE
+        self._state, self._import_deadline = _IDLE, 0.0
         #: The latest exception for the function, and its time.
         self._pending: tuple[BaseException, float] | None = None
         self._is_asleep = self._is_closed = False
@@ -62,7 +65,7 @@ class Watch:
 
     def begin(self, number: int) -> None:
         """Take the number of a call, before this rank runs it."""
-        self.number, self._pending = number, None
+        self.number, self._pending, self._import_deadline = number, None, 0.0
 
     def run(self, function: Callable[..., Any], node: Any, arguments: Sequence[Any]) -> Any:
         """Call a function that `interrupt` can end."""
@@ -86,9 +89,15 @@ class Watch:
 
     def interrupt(self, error: BaseException, frame: FrameType | None) -> None:
         """From a signal handler: end this rank's function, or keep it from starting."""
-        self._pending = error, time.monotonic()
         stack = [each for each, _ in traceback.walk_stack(frame)]
-        if any(each.f_code is Watch.run.__code__ for each in stack) and not objects.postpone(error, stack):
+        inner = list(itertools.takewhile(lambda each: each.f_code is not Watch.run.__code__, stack))
+        is_running, now = len(inner) < len(stack), time.monotonic()
+        if is_running and any(each.f_code.co_filename == "<frozen importlib._bootstrap>" for each in inner):
+            self._import_deadline = self._import_deadline or now + _IMPORT_S
+            if now < self._import_deadline:  # the thread sends the signal again
+                return
+        self._pending = error, now
+        if is_running and not objects.postpone(error, inner):
             raise error
 
     def returned_ranks(self, ranks: Iterable[int]) -> Iterator[int]:

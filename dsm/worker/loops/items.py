@@ -98,8 +98,8 @@ class Items:
         if snapshot and snapshot.has_changed():
             raise UsageError(
                 "the function has changed the items, which are private. Other ranks get copies, so such "
-                "changes would be lost. Return the new item from the function. If the changes do not matter, "
-                "pass the list to node.allow_changes()"
+                "changes would be lost. Change a copy.deepcopy() of the item, and return it. If the script "
+                "does not use the items again, pass node.allow_changes(items) to map()"
             )
         done.append((number, self._finish(batch, results)))
 

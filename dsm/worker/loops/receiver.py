@@ -123,6 +123,7 @@ class Receiver:
             before, entry.before = entry.before or 0, caches.fills(entry.objects[0])
             if entry.before != before:
                 notes.append(Note(Event.FILLED_CACHE, number))
+                notes += [Note(Event.CACHED_GENERATOR, number, it) for it in caches.seeds(entry.objects[0])]
         if not has_failed:
             for number, name in self._watched.guard.assigned():
                 notes.append(Note(Event.ASSIGNED, number, name))

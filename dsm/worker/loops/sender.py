@@ -214,6 +214,8 @@ class Sender:
             if scope.per_rank or scope.changeable:
                 self._renew()
         for entry in scope.caches:
+            seeds = [note.name for note in notes if note[:2] == (Event.CACHED_GENERATOR, entry.number)]
+            caches.Tracker.of(entry.value).add_seeds(seeds)
             caches.Tracker.of(entry.value).check()
 
     def _keep(self, scope: _Scope) -> None:

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from dsm.worker.arrays import reference
+from dsm.worker.loops.pickles import instances
 from dsm.worker.loops.process import program
 
 T = TypeVar("T")
@@ -164,8 +165,11 @@ REDUCERS: dict[str, Callable[[Any], Any]] = {
     "weakref.ReferenceType": _weak_reference,
     "weakref.WeakKeyDictionary": lambda it: (type(it), (dict(it),)),
     "weakref.WeakValueDictionary": lambda it: (type(it), (dict(it),)),
+    "pandas.NDFrame": instances.reduce_frame,
+    "numpy.MaskedArray": instances.reduce_masked,
     "numpy.ufunc": _ufunc,
     "numpy.vectorize": lambda it: (object.__new__, (type(it),), vars(it) | {"_ufunc": {}}),  # a cache
+    "scipy.Normal": lambda it: (object.__new__, (type(it),), vars(it)),  # it would become a StandardNormal
     "numba.ReduceMixin": compiled,
     "torch.Tensor": _tensor,
     "torch.TypedStorage": _storage,
@@ -178,7 +182,12 @@ REDUCERS: dict[str, Callable[[Any], Any]] = {
 
 def _frame(frame: Any) -> Any:
     columns = [frame] if frame.ndim == 1 else [column for _, column in frame.items()]
-    return frame.axes, frame.attrs, [(column.name, column.array) for column in columns]
+    return (
+        frame.axes,
+        frame.attrs,
+        instances.added_attributes(frame),
+        [(column.name, column.array) for column in columns],
+    )
 
 
 def _sparse(matrix: Any) -> Any:
@@ -205,5 +214,7 @@ COMPARED: dict[str, Callable[[Any, Any], tuple[Any, Any]]] = {
     "scipy._spbase": _both(_sparse),
     "sklearn.BinaryTree64": _both(lambda tree: tree.get_arrays()),
     "sklearn.BinaryTree32": _both(lambda tree: tree.get_arrays()),
+    "sklearn._VectorizerMixin": _both(lambda it: vars(it) | {"_stop_words_id": None}),
+    "matplotlib.Colormap": _both(lambda it: (it.name, it(np.arange(-1, it.N + 1)), it(np.nan))),
     "xarray.Variable": _lazy_variables,
 }

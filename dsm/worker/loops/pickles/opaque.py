@@ -7,8 +7,9 @@ into its copy of the value.
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import io
 import pickle
-import re
 import threading
 import types
 from typing import Any
@@ -47,15 +48,27 @@ def leaves_of(value: Any) -> list[Any]:
 
 
 def describe(leaf: Any) -> str:
-    """Return a text that is the same for the corresponding leaf of another rank."""
-    if type(leaf).__module__ == "sqlite3":
-        with contextlib.suppress(Exception):  # it may be closed, or belong to another thread
-            return f"a connection to {leaf.execute('pragma database_list').fetchone()[2]!r}"
-    return str(type(leaf)) if str(type(leaf)) in _LOCKS else re.sub(r"\b(0x)?[0-9a-f]{8,}\b", "…", repr(leaf))
+    """Return a text that tells whether another rank's leaf is the same.  Raise an error if there is none."""
+    cls = type(leaf)
+    package = cls.__module__.partition(".")[0]
+    if str(cls) in _LOCKS or (package in ("threading", "concurrent") and cls is not threading.local):
+        return str(cls)
+    if isinstance(leaf, ctypes.CDLL):
+        return f"the library {leaf._name!r}"
+    if package == "sqlite3" and (path := leaf.execute("pragma database_list").fetchone()[2]):
+        return f"a connection to {path!r}"
+    if isinstance(leaf, io.IOBase):
+        if (
+            mode := getattr(leaf, "mode", "w")[0]
+        ) in "ra":  # otherwise, the ranks would overwrite each other's data
+            return f"{leaf!r} at byte {leaf.tell()}" if mode == "r" else repr(leaf)
+    elif "0x" not in repr(leaf):
+        return repr(leaf)
+    raise pickle.PicklingError(f"cannot pickle {leaf!r}")
 
 
 def check_same(old: list[Any], new: list[Any]) -> None:
-    """Raise an error if the program has replaced a leaf, which its description may not show."""
+    """Raise an error if a leaf has no description, or if the program has replaced it."""
     for leaf in new:
         if describe(leaf) not in _LOCKS and not any(leaf is each for each in old):
             raise pickle.PicklingError(f"cannot pickle {describe(leaf)}")
@@ -63,8 +76,9 @@ def check_same(old: list[Any], new: list[Any]) -> None:
 
 def own_leaves(value: Any, descriptions: list[str]) -> list[Any]:
     """Return this rank's leaves for those of rank 0, given the value that the variable has here."""
-    if list(map(describe, leaves := leaves_of(value))) == descriptions:
-        return leaves
+    with contextlib.suppress(pickle.PicklingError):
+        if list(map(describe, leaves := leaves_of(value))) == descriptions:
+            return leaves
     for description in descriptions:
         if description not in _LOCKS:
             raise pickle.PicklingError(f"cannot pickle {description}")

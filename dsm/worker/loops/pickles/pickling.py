@@ -11,6 +11,7 @@ import copyreg
 import functools
 import gc
 import io
+import math
 import pickle
 import struct
 import sys
@@ -23,7 +24,7 @@ import numpy as np
 
 from dsm.worker.collectives import encoding
 from dsm.worker.collectives.encoding import Parts
-from dsm.worker.loops.pickles import libraries, mapped, sets
+from dsm.worker.loops.pickles import instances, libraries, mapped, sets
 from dsm.worker.loops.process import imports, program
 
 Reference: TypeAlias = int | tuple[int, int]
@@ -31,6 +32,7 @@ Reference: TypeAlias = int | tuple[int, int]
 Refer: TypeAlias = Callable[[Any], Any]
 
 NUMBERS = frozenset({type(None), bool, int, float, complex, range, np.float64, np.int64})
+_NANS = {id(np.nan): "numpy", id(math.nan): "math"}
 _LONG_TEXT = 4096
 _CALL_WITH_ONE = pickle.TUPLE1 + pickle.REDUCE + pickle.STOP
 
@@ -43,6 +45,8 @@ def is_atom(value: object) -> bool:
 
 def pickled_atom(value: Any) -> bytes:
     """Return the pickle of an atom.  numpy's own pickle of a number takes half as long as a barrier."""
+    if value is np.nan or value is math.nan:  # programs look for these with ``is`` and ``in``
+        return f"c{_NANS[id(value)]}\nnan\n.".encode()
     if type(value) is np.float64:
         return b"cnumpy\nfloat64\n" + pickle.BINFLOAT + struct.pack(">d", value) + _CALL_WITH_ONE
     return pickle.dumps(value)
@@ -69,7 +73,9 @@ _library_reducer = functools.lru_cache(4096)(functools.partial(libraries.row_for
 
 @functools.lru_cache(4096)
 def _is_ordinary(cls: Any) -> bool:
-    is_special = issubclass(cls, type | types.FunctionType | types.ModuleType | np.ndarray)
+    is_special = issubclass(
+        cls, type | types.FunctionType | types.ModuleType | np.ndarray
+    ) or instances.needs_help(cls)
     return not (is_special or _singletons(cls) or _library_reducer(cls) or cls in Reducer.dispatch_table)
 
 
@@ -114,12 +120,13 @@ class Reducer(cloudpickle.Pickler):
             return getattr, (program.module_of(cls), _singletons(cls)[id(obj)])
         if issubclass(cls, types.ModuleType) and program.owner_of(vars(obj)):
             return imports.library, (obj.__name__,)
-        reduced: Any = NotImplemented
-        if issubclass(cls, np.ndarray):
-            if (reduced := mapped.reduce(obj)) is NotImplemented:
-                reduced = encoding.reduce(obj, self.copies)
-        elif reduce := _library_reducer(cls):
-            reduced = reduce(obj)
+        reduce = _library_reducer(cls)
+        reduced = reduce(obj) if reduce else NotImplemented
+        if reduced is NotImplemented and instances.needs_help(cls):
+            return instances.reduce(obj)
+        if reduced is NotImplemented and issubclass(cls, np.ndarray):
+            reduced = mapped.reduce(obj)
+            reduced = encoding.reduce(obj, self.copies) if reduced is NotImplemented else reduced
         if reduced is not NotImplemented:
             return reduced
         if cls is types.FunctionType:
@@ -147,7 +154,7 @@ class Pickler(Reducer):
         """Return a reference, or the carrier of a set."""
         cls = type(obj)
         if cls in NUMBERS or ((cls is str or cls is bytes) and len(obj) < _LONG_TEXT):
-            return None
+            return None if obj == obj or id(obj) not in _NANS else pickled_atom(obj)
         if cls is pickle.PickleBuffer:
             return None
         if (reference := self._refer(obj)) is not None:
@@ -171,6 +178,8 @@ class Unpickler(pickle.Unpickler):
 
     def persistent_load(self, reference: Any) -> Any:
         """Return the object."""
+        if type(reference) is bytes:
+            return pickle.loads(reference)
         return reference if type(reference) in sets.TYPES else self._resolve(reference)
 
     def find_class(self, module: str, name: str) -> Any:

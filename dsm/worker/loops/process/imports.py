@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import importlib
 import importlib.util
+import io
 import logging
 import os
 import sys
@@ -14,6 +16,7 @@ import weakref
 from collections.abc import Iterator
 from typing import Any
 
+from dsm.errors import UsageError
 from dsm.worker.loops.process import settings, streams
 
 #: The submodules that the code of rank 0 expects, until their packages are imported.
@@ -22,6 +25,8 @@ _expected: set[str] = set()
 inherited_handlers: weakref.WeakSet[logging.Handler] = weakref.WeakSet()
 #: The functions and classes that stand for one of rank 0.
 claimed: weakref.WeakSet[Any] = weakref.WeakSet()
+#: For each module of the program, the id of rank 0's.
+_identities: dict[str, int] = {}
 _script: list[types.ModuleType] = []
 
 
@@ -81,17 +86,19 @@ def complete() -> None:
                 continue
 
 
-def origin(module: Any) -> tuple[str, str | None]:
+def origin(module: Any) -> tuple[str, str | None, int]:
     """Return the arguments of `own_module` for a module of rank 0."""
-    return module.__name__, vars(module).get("__file__")
+    return module.__name__, vars(module).get("__file__"), id(module)
 
 
-def own_module(name: str, file: str | None) -> Any:
+def own_module(name: str, file: str | None = None, identity: int = 0) -> Any:
     """Import a module of the program from the same file as rank 0, if this host has that file."""
     if name != "__main__" and file and os.path.exists(file):
         if parent := name.rpartition(".")[0]:
-            own_module(parent, None)
-        if getattr(sys.modules.get(name), "__file__", None) != file:
+            own_module(parent)
+        is_imported_again = _identities.setdefault(name, identity) != identity
+        if is_imported_again or getattr(sys.modules.get(name), "__file__", None) != file:
+            _identities[name] = identity
             _execute(name, file)
     elif name not in sys.modules:
         try:
@@ -105,20 +112,43 @@ def own_module(name: str, file: str | None) -> Any:
     return sys.modules[name]
 
 
+@contextlib.contextmanager
+def _keeping_files() -> Iterator[None]:
+    """If an import overwrites a file, rank 0's import has done that, and the script may have added to it."""
+    original, is_active = builtins.open, True
+
+    def open_without_overwriting(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+        if is_active and "w" in mode and not isinstance(file, int) and os.path.isfile(file):
+            options["opener"] = lambda _, flags: os.open(os.devnull, flags)
+        return original(file, mode, *args, **options)
+
+    try:
+        vars(builtins)["open"] = vars(io)["open"] = open_without_overwriting
+        yield
+    finally:
+        vars(builtins)["open"] = vars(io)["open"] = original
+        is_active = False
+
+
 def _execute(name: str, file: str) -> None:
     spec: Any = importlib.util.spec_from_file_location(name, file)
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
     try:
-        with _quietly():
+        with _quietly(), _keeping_files():
             spec.loader.exec_module(module)
-    except BaseException:
+    except BaseException as error:
         del sys.modules[name]
-        raise
+        if isinstance(error, ImportError | KeyboardInterrupt):
+            raise
+        raise UsageError(
+            f"importing {name!r} there has raised {error!r}. Each rank imports the module, so move that code "
+            "into a function, or reload the module if you have edited it"
+        ) from error
     parent, _, child = name.rpartition(".")
     if parent:
         setattr(sys.modules[parent], child, module)
 
 
-def variables_of(name: str, file: str | None) -> Any:
+def variables_of(name: str, file: str | None, identity: int) -> Any:
     """Return the global variables of an `own_module`."""
-    return vars(own_module(name, file))
+    return vars(own_module(name, file, identity))

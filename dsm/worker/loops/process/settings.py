@@ -163,6 +163,11 @@ def _read_decimal(decimal: Any) -> Values:
     return {"context": (*arguments[:-2], [], arguments[-1])}  # without the flags of past operations
 
 
+def _write_locale(locale: Any, values: Values) -> None:
+    with contextlib.suppress(locale.Error):  # another host may lack it
+        locale.setlocale(locale.LC_ALL, values["all"])
+
+
 _TORCH = {
     "get_default_dtype": "set_default_dtype",
     "is_grad_enabled": "set_grad_enabled",
@@ -170,18 +175,31 @@ _TORCH = {
     "are_deterministic_algorithms_enabled": "use_deterministic_algorithms",
     "get_float32_matmul_precision": "set_float32_matmul_precision",
 }
+_TORCH_BY_DEVICE = {"get_autocast_dtype": "set_autocast_dtype", "is_autocast_enabled": "set_autocast_enabled"}
+
+
+def _read_torch(torch: Any) -> Values:
+    values: Values = {(name,): getattr(torch, name)() for name in _TORCH}
+    if hasattr(torch, "get_autocast_dtype"):  # since PyTorch 2.4
+        values |= {(it, on): getattr(torch, it)(on) for it in _TORCH_BY_DEVICE for on in ("cpu", "cuda")}
+    return values
 
 
 def _write_torch(torch: Any, values: Values) -> None:
-    for name, value in values.items():
-        if getattr(torch, name)() != value:  # some of these import much of PyTorch
-            getattr(torch, _TORCH[name])(value)
+    for (name, *device), value in values.items():
+        if getattr(torch, name)(*device) != value:  # some of these import much of PyTorch
+            getattr(torch, (_TORCH | _TORCH_BY_DEVICE)[name])(*device, value)
 
 
 def _read_pandas(pandas: Any) -> Values:
     options = pandas._config.config._global_config
-    groups = ("mode", "future", "compute")
-    return {f"{it}.{name}": value for it in groups for name, value in options.get(it, {}).items()}
+    groups = ("mode", "future", "compute", "display")
+    return {
+        f"{it}.{name}": value
+        for it in groups
+        for name, value in options.get(it, {}).items()
+        if type(value) is not dict
+    }
 
 
 def _write_pandas(pandas: Any, values: Values) -> None:
@@ -214,11 +232,17 @@ _ROWS = {
         lambda it, values: it.setcontext(it.Context(*values["context"])),
         lambda it: [contextvars.copy_context, it.getcontext().__reduce__],
     ),
+    "locale": _Row(
+        lambda it: {"all": it.setlocale(it.LC_ALL)},
+        _write_locale,
+        lambda it: [functools.partial(it._setlocale, it.LC_ALL)],
+    ),
+    "scipy.special": _Row(lambda it: it.geterr(), lambda it, values: it.seterr(**values)),
     "mpmath": _Row(
         lambda it: {"prec": it.mp.prec}, lambda it, values: setattr(it.mp, "prec", values["prec"])
     ),
     "sklearn": _Row(lambda it: it.get_config(), lambda it, values: it.set_config(**values)),
-    "torch": _Row(lambda it: {name: getattr(it, name)() for name in _TORCH}, _write_torch),
+    "torch": _Row(_read_torch, _write_torch),
     "pandas": _Row(_read_pandas, _write_pandas),
     "xarray": _Row(
         lambda it: dict(it.get_options()), lambda it, values: it.core.options.OPTIONS.update(values)

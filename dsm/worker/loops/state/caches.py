@@ -10,6 +10,8 @@ from __future__ import annotations
 import functools
 import gc
 import itertools
+import sys
+import weakref
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -19,6 +21,9 @@ from dsm.errors import UsageError
 from dsm.worker.collectives.encoding import is_shared
 from dsm.worker.loops.pickles import snapshots
 from dsm.worker.loops.pickles.snapshots import CACHED_FUNCTION
+
+#: A larger cache is not searched for random generators.
+_MOST_GENERATORS = 16
 
 
 class Input(NamedTuple):
@@ -47,11 +52,20 @@ def fills(function: Any) -> int:
     return int(function.cache_info().misses if hasattr(function, "cache_info") else len(function.overloads))
 
 
+def seeds(function: Any) -> list[str]:
+    """Return the seeds of the random generators that are the first results in a rank's own cache."""
+    if not (hasattr(function, "cache_info") and "numpy.random" in sys.modules):
+        return []
+    own = function.cache_info.__self__
+    results = _contents(own).values() if own.cache_info().currsize <= _MOST_GENERATORS else ()
+    return [repr(it.bit_generator.seed_seq) for it in results if isinstance(it, np.random.Generator)]
+
+
 class Tracker:
     """A function's state on rank 0.  It replaces ``cache_clear`` or ``recompile``, to count the calls."""
 
     def __init__(self, function: Any, method: str) -> None:
-        self._function, self._method = function, method
+        self._reference, self._method = weakref.ref(function), method  # a cycle would hide that it is garbage
         self._is_cached = type(function) is CACHED_FUNCTION
         self._clears = self._sent_clears = self._fills = 0
         self._usage: object = None
@@ -59,7 +73,11 @@ class Tracker:
         self.inputs: list[Input] | None = None
         #: The first input that had another value for a later result.
         self._conflict = ""
-        self._has_new_results = False
+        self._has_new_results = self._has_equal_seeds = False
+
+    @property
+    def _function(self) -> Any:
+        return self._reference()
 
     @classmethod
     def of(cls, function: Any) -> Tracker:
@@ -79,7 +97,7 @@ class Tracker:
         return getattr, (self._function, self._method)
 
     def _forget(self) -> None:
-        self._clears += 1
+        self._clears, self._has_equal_seeds = self._clears + 1, False
         self._fills, self._usage, self.inputs, self._conflict = 0, None, None, ""
 
     def before_call(self) -> dict[str, Any]:
@@ -109,17 +127,29 @@ class Tracker:
             inputs = (each for each in self.inputs if is_filled or isinstance(each.value, np.ndarray))
             self._conflict = next((each.label for each in inputs if each.has_changed()), "")
 
+    def add_seeds(self, elsewhere: list[str]) -> None:
+        """Record the `seeds` of the other ranks."""
+        if elsewhere:
+            found = elsewhere + seeds(self._function)
+            self._has_equal_seeds |= len(set(found)) < len(found)
+
     def check(self) -> None:
-        """Raise `UsageError` if the ranks may disagree."""
-        if self._conflict:
-            name = getattr(getattr(self._function, "py_func", self._function), "__name__", "the function")
-            has_method = hasattr(type(self._function), self._method)
+        """Raise `UsageError` if the ranks may disagree, or draw the same numbers."""
+        if not (self._conflict or self._has_equal_seeds):
+            return
+        name = getattr(getattr(self._function, "py_func", self._function), "__name__", "the function")
+        if self._has_equal_seeds:
             raise UsageError(
-                f"cannot call {name}() in parallel: {self._conflict} has changed since it "
-                f"{'cached its first result' if self._is_cached else 'was compiled'}, so the ranks would mix "
-                f"old and new values. {f'Call {name}.{self._method}()' if has_method else 'Define it again'} "
-                "after the change, or pass the value as an argument"
+                f"cannot call {name}() in parallel: the ranks have cached generators with the same seed, "
+                "and draw the same numbers. Seed them with [seed, node.rank]"
             )
+        has_method = hasattr(type(self._function), self._method)
+        raise UsageError(
+            f"cannot call {name}() in parallel: {self._conflict} has changed since it "
+            f"{'cached its first result' if self._is_cached else 'was compiled'}, so the ranks would mix "
+            f"old and new values. {f'Call {name}.{self._method}()' if has_method else 'Define it again'} "
+            "after the change, or pass the value as an argument"
+        )
 
 
 def _with_snapshot(each: Input) -> Input:
@@ -135,11 +165,14 @@ def _internals(function: Any) -> tuple[list[Any], Any, Any]:
     return parts[1 : mark - 1], parts[mark - 1], parts[mark]
 
 
+def _contents(function: Any) -> dict[Any, Any]:
+    *links, cache = _internals(function)[0]  # with a limit, each link is a key, a result and a type
+    return dict(zip(links[::3], links[1::3], strict=True) if links else cache)
+
+
 def _results_of(function: Any) -> dict[Any, Any]:
     """Return the entries that can be pickled."""
-    (*links, cache), _, keywords = _internals(function)
-    if links:  # with a limit, each entry is a key, a result and a type
-        cache = dict(zip(links[::3], links[1::3], strict=True))
+    cache, keywords = _contents(function), _internals(function)[2]
     results = {
         tuple(_Keywords if it is keywords else it for it in key) if type(key) is tuple else (key,): result
         for key, result in cache.items()
@@ -150,10 +183,9 @@ def _results_of(function: Any) -> dict[Any, Any]:
 
 
 def cached(parameters: dict[str, Any], names: dict[str, Any]) -> Any:
-    """Like `functools.lru_cache` for the attribute ``function``, but prefer the attribute ``results``."""
-    own = functools.lru_cache(**parameters)(
-        lambda *args, **keywords: attributes["function"](*args, **keywords)
-    )
+    """Like `functools.lru_cache`, for the item of the wrapper's ``function``.  Its ``results`` come first."""
+    function: list[Any] = [None]
+    own = functools.lru_cache(**parameters)(lambda *args, **keywords: function[0](*args, **keywords))
 
     def wrapper(*args: Any, **keywords: Any) -> Any:
         if results := attributes["results"]:
@@ -167,5 +199,5 @@ def cached(parameters: dict[str, Any], names: dict[str, Any]) -> Any:
     for name, value in names.items():
         setattr(wrapper, name, value)
     attributes: dict[str, Any] = vars(wrapper)
-    attributes.update(results={}, cache_info=own.cache_info, cache_clear=own.cache_clear)
+    attributes.update(function=function, results={}, cache_info=own.cache_info, cache_clear=own.cache_clear)
     return wrapper

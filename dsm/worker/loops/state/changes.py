@@ -83,11 +83,13 @@ def _lost_change(entry: Entry) -> str:
         "Create the generator inside the function, as in np.random.default_rng([seed, rows.start]), or call "
         "np.random's own functions"
     )
-    if isinstance(owner, np.ndarray):
+    if isinstance(owner, np.ndarray) and not np.ma.isMaskedArray(owner):
         remedy = (
             "Create the array with node.array() or node.from_array(), so that all ranks share it. If several "
             "ranks add to the same items, use node.add_at()"
         )
+    elif np.ma.isMaskedArray(owner):
+        remedy = "Create it with node.share(), so that all ranks share its items and its mask"
     elif _is_generator(owner):
         remedy = f"All ranks would also draw the same numbers. {fresh_generator}"
     else:

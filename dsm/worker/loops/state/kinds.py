@@ -294,9 +294,10 @@ class _Cached(_Compiled):
     def assign(self, obj: Any, name: str, value: Any) -> None:
         if name == "clears" and vars(obj).get(name, value) != value:
             obj.cache_clear()
-        setattr(obj, name, value)
         if name == "function":
-            obj.__wrapped__ = value
+            obj.function[0] = obj.__wrapped__ = value
+        else:
+            setattr(obj, name, value)
 
 
 #: An object that the program may change.  The ranks compare it with a snapshot, unless it is `CHANGEABLE`.

@@ -73,10 +73,11 @@ class Event(enum.IntEnum):
     CHANGED_COPY = 1
     FILLED_CACHE = 2
     DREW_NUMBERS = 3
+    CACHED_GENERATOR = 4
 
 
 class Note(NamedTuple):
-    """An event, with the number of its entry, and the name of its variable or generator."""
+    """An event, with the number of its entry, and the name of its variable or generator, or a seed."""
 
     event: Event
     number: int = 0
