@@ -58,7 +58,9 @@ class Receiver:
         self.codec = Codec(self._refer, self._resolve)
         #: What to check after the current call, and after earlier ones by the numbers of their entries.
         self._watched = _NOTHING
-        self._earlier: dict[tuple[int, ...], _Watched | None] = {}
+        self._earlier: dict[bytes, _Watched | None] = {}
+        #: Those of them whose variables are known to be unchanged.
+        self._checked: dict[bytes, _Watched] = {}
         self._items: ReceivedItems | None = None
         self._has_loaded = False
         imports.replace_script()
@@ -79,20 +81,32 @@ class Receiver:
             settings.receive(pickle.loads(call.settings))
             self._settings = self._reader.read()
         for assignment in call.assignments:
+            self._checked.clear()
             self._assign(assignment)
-        given = list(map(self._value, call.given))
+        given = []
+        for value in call.given:  # `_value` would take twice as long
+            if type(value) is int:
+                given.append((self._entries[value].objects or self._load(value))[0])
+            else:
+                given.append(pickling.unpickled_atom(value) if type(value) is bytes else self._value(value))
         if call.items:
-            self._items = ReceivedItems(pickle.loads(call.items), self.codec)
-        key = tuple(call.watched)
-        watched = self._earlier.get(key)
-        if self._has_loaded or not (watched and watched.guard.is_intact()):
-            watched = self._watch(key)
-            is_repeated = key in self._earlier and not call.assignments
-            self._earlier[key] = watched if is_repeated and watched.guard.arm([]) else None
-        self._watched = watched
-        return [*given, self._items] if self._items else given
+            given.append(items := ReceivedItems(pickle.loads(call.items), self.codec))
+            self._items = items
+        watched = self._checked.get(call.watched)
+        self._watched = self._prepare(call) if watched is None or self._has_loaded else watched
+        return given
 
-    def _watch(self, numbers: tuple[int, ...]) -> _Watched:
+    def _prepare(self, call: Call) -> _Watched:
+        watched = self._earlier.get(call.watched)
+        if self._has_loaded or not (watched and watched.guard.is_intact()):
+            watched = self._watch(msgspec.msgpack.decode(call.watched))
+            is_repeated = call.watched in self._earlier and not call.assignments and watched.guard.arm([])
+            self._earlier[call.watched] = watched if is_repeated else None
+        if self._earlier[call.watched]:
+            self._checked[call.watched] = watched
+        return watched
+
+    def _watch(self, numbers: list[int]) -> _Watched:
         entries = {number: self._entries[number] for number in numbers}
         for number, entry in entries.items():
             if not (entry.objects or entry.leaves):
@@ -130,6 +144,8 @@ class Receiver:
             for number, entry in self._watched.copies.items():
                 if entry.before.has_changed():
                     notes.append(Note(Event.CHANGED_COPY, number))
+        if notes or has_failed:
+            self._checked.clear()
         for name in streams.newly_used():
             notes.append(Note(Event.DREW_NUMBERS, name=name))
         return notes
@@ -158,6 +174,7 @@ class Receiver:
                 entries[new.number] = _Entry(kinds.ALL[new.kind], new.label, parts, new.leaves)
         for number in call.dropped:
             self._earlier.clear()
+            self._checked.clear()
             if (entry := entries.pop(number, None)) and entry.objects:
                 snapshots.changeable.pop(id(entry.objects[0]), None)
                 for key in entry.identities:
@@ -180,7 +197,7 @@ class Receiver:
 
     def _value(self, value: Value) -> Any:
         if type(value) is bytes:
-            return pickle.loads(value)
+            return pickling.unpickled_atom(value)
         return UNBOUND if value is None else self._resolve(value)
 
     def _resolve(self, reference: Any) -> Any:

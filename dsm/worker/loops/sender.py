@@ -48,7 +48,7 @@ class _Scope:
         for variable in reach.variables:
             holders.get(variable.holder, {})[variable.name] = variable.value
         self.guard = guards.Guard([self._holder(entry, before) for entry, before in holders.items()])
-        self.watched = [entry.number for entry in (*holders, *self.caches, *self.copies)]
+        self.watched = _encode([entry.number for entry in (*holders, *self.caches, *self.copies)])
 
     def _holder(self, entry: Entry, before: dict[str, Any]) -> guards.Holder:
         contents, self.reach.entries[entry] = self.reach.entries[entry], {}
@@ -155,7 +155,7 @@ class Sender:
             self._scopes[self._key] = None
         self._catalog.calls += 1
         reach = Reach(self._catalog)
-        call = Call(list(map(reach.reference, given, labels)), [])
+        call = Call(list(map(reach.reference, given, labels)), b"")
         reach.expand()
         if self._items:
             call.items = pickling.dumps(self._items.stage(reach))

@@ -34,7 +34,8 @@ Refer: TypeAlias = Callable[[Any], Any]
 NUMBERS = frozenset({type(None), bool, int, float, complex, range, np.float64, np.int64})
 _NANS = {id(np.nan): "numpy", id(math.nan): "math"}
 _LONG_TEXT = 4096
-_CALL_WITH_ONE = pickle.TUPLE1 + pickle.REDUCE + pickle.STOP
+#: No pickle begins with this mark.
+_FLOAT64, _FLOAT64_MARK = struct.Struct("=Bd"), 0
 
 
 def is_atom(value: object) -> bool:
@@ -48,8 +49,14 @@ def pickled_atom(value: Any) -> bytes:
     if value is np.nan or value is math.nan:  # programs look for these with ``is`` and ``in``
         return f"c{_NANS[id(value)]}\nnan\n.".encode()
     if type(value) is np.float64:
-        return b"cnumpy\nfloat64\n" + pickle.BINFLOAT + struct.pack(">d", value) + _CALL_WITH_ONE
+        return _FLOAT64.pack(_FLOAT64_MARK, value)
     return pickle.dumps(value)
+
+
+@functools.lru_cache
+def unpickled_atom(data: bytes) -> Any:
+    """Undo `pickled_atom`."""
+    return np.float64(_FLOAT64.unpack(data)[1]) if data[0] == _FLOAT64_MARK else pickle.loads(data)
 
 
 @functools.lru_cache(4096)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import hashlib
+import operator
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -24,24 +25,24 @@ _Twister = ctypes.c_char * (_WORD_BYTES + 4)
 
 
 class _Generator(NamedTuple):
-    #: This must be fast.
-    fingerprint: Callable[[Any], bytes]
     seed: Callable[[Any, bytes], object]
     save: Callable[[Any], Any]
     restore: Callable[[Any, Any], object]
     #: For each Mersenne Twister: its address, and the offset of its words there.
-    twisters: Callable[[Any], list[tuple[int, int]]] = lambda _: []
+    twisters: Callable[[Any], list[tuple[int, int]]]
+    #: Returns the state of a generator that has none.
+    other_state: Callable[[Any], bytes] = lambda _: b""
+
+    def probe(self, module: Any) -> Callable[[], bytes]:
+        """Return a fast function for the fingerprint: a twister's position, and a sample of its words."""
+        samples = [_memory_at(address).cast("I")[::78].tobytes for address, _ in self.twisters(module)]
+        if not samples:
+            return lambda: self.other_state(module)
+        return samples[0] if len(samples) == 1 else lambda: b"".join(map(operator.call, samples))
 
 
-def _twister_at(address: int) -> bytes:
-    return _Twister.from_address(address).raw
-
-
-def _numpy_fingerprint(random: Any) -> bytes:
-    bits = random.get_bit_generator()
-    return (
-        _twister_at(bits.ctypes.state_address) if type(bits) is random.MT19937 else repr(bits.state).encode()
-    )
+def _memory_at(address: int) -> memoryview:
+    return memoryview(_Twister.from_address(address)).cast("B")
 
 
 def _numba_states(helper: Any) -> tuple[int, int]:
@@ -55,29 +56,28 @@ def _seed_numba(helper: Any, seed: bytes) -> None:
 
 _GENERATORS = {
     "random": _Generator(
-        lambda it: _twister_at(id(it._inst) + object.__basicsize__),  # getstate() takes as long as a barrier
         lambda it, seed: it.seed(int.from_bytes(seed)),
         lambda it: it.getstate(),
         lambda it, state: it.setstate(state),
         lambda it: [(id(it._inst) + object.__basicsize__, 4)],
     ),
     "numpy.random": _Generator(
-        _numpy_fingerprint,
         lambda it, seed: it.seed(np.frombuffer(seed, np.uint32)),
         lambda it: it.get_state(legacy=False),
         lambda it, state: it.set_state(state),
         lambda it: (
             [(bits.ctypes.state_address, 0)] if type(bits := it.get_bit_generator()) is it.MT19937 else []
         ),
+        lambda it: repr(it.get_bit_generator().state).encode(),
     ),
     "torch": _Generator(
-        lambda it: it.get_rng_state().numpy().tobytes(),
         lambda it, seed: it.default_generator.manual_seed(int.from_bytes(seed[-8:]) >> 1),
         lambda it: it.get_rng_state(),
         lambda it, state: it.set_rng_state(state),
+        lambda _: [],
+        lambda it: it.get_rng_state().numpy().tobytes(),
     ),
     "numba._helperlib": _Generator(
-        lambda it: b"".join(map(_twister_at, _numba_states(it))),
         _seed_numba,
         lambda it: list(map(it.rnd_get_state, _numba_states(it))),
         lambda it, states: list(map(it.rnd_set_state, _numba_states(it), states)),
@@ -93,16 +93,36 @@ _fresh: dict[str, bytes] = {}
 _saved: list[dict[str, Any]] = []
 
 
-def fingerprints() -> dict[str, bytes]:
-    """Return the state of each imported generator."""
-    found, modules = {}, sys.modules
-    for name, generator in _GENERATORS.items():
-        if name in modules:
+class _Probes:
+    """Reads the generators' states.  Their own methods would take as long as ten barriers in each call."""
+
+    def __init__(self) -> None:
+        self._probes: dict[str, Callable[[], bytes]] = {}
+        #: What the probes are valid for: the number of modules, and numpy's bit generator.
+        self._modules, self._bits = 0, None
+        self._get_bits: Callable[[], Any] = type(None)
+
+    def read(self) -> dict[str, bytes]:
+        """Return the fingerprint of each imported generator."""
+        if len(sys.modules) != self._modules or self._get_bits() is not self._bits:
+            self._renew()
+        return dict(zip(self._probes, map(operator.call, self._probes.values()), strict=True))
+
+    def _renew(self) -> None:
+        self._modules, self._probes = len(sys.modules), {}
+        for name in filter(sys.modules.__contains__, _GENERATORS):
             try:
-                found[name] = generator.fingerprint(modules[name])
+                probe = _GENERATORS[name].probe(sys.modules[name])
+                probe()
+                self._probes[name] = probe
             except AttributeError:  # it is still being imported
-                continue
-    return found
+                self._modules = 0
+        if "numpy.random" in self._probes:
+            self._get_bits = sys.modules["numpy.random"].get_bit_generator
+        self._bits = self._get_bits()
+
+
+fingerprints = _Probes().read
 
 
 def keys(states: dict[str, bytes], known: dict[str, bytes]) -> dict[str, bytes]:
@@ -118,7 +138,7 @@ def advance(names: Iterable[str]) -> None:
     """Change the state of generators, because other ranks have used their streams."""
     for name in names:
         generator, module = _GENERATORS[name], sys.modules[name]
-        generator.seed(module, _hash(b"next" + generator.fingerprint(module)))
+        generator.seed(module, _hash(b"next" + fingerprints()[name]))
 
 
 def follow() -> None:
@@ -143,18 +163,20 @@ def seed(keys: dict[str, bytes], stream: str) -> None:
 def _seed(name: str, seed: bytes) -> None:
     if module := sys.modules.get(name):
         _GENERATORS[name].seed(module, seed)
-        _fresh[name] = _GENERATORS[name].fingerprint(module)
+        _fresh[name] = fingerprints()[name]
     else:
         _waiting[name] = seed
 
 
 def _has_drawn(name: str) -> bool:
-    return name in _fresh and _GENERATORS[name].fingerprint(sys.modules[name]) != _fresh[name]
+    return name in _fresh and fingerprints()[name] != _fresh[name]
 
 
 def newly_used() -> list[str]:
     """Return the generators from which this rank has drawn for the first time since `seed`."""
-    used = list(filter(_has_drawn, _fresh))
+    if not _fresh or (now := fingerprints()) == _fresh:
+        return []
+    used = [name for name, state in _fresh.items() if now[name] != state]
     for name in used:
         del _fresh[name]
     return used
@@ -208,7 +230,7 @@ class _Twisters:
 
     def __init__(self, key: bytes, places: list[tuple[int, int]]) -> None:
         self.places = places
-        self.views = [memoryview(_Twister.from_address(address)).cast("B") for address, _ in places]
+        self.views = [_memory_at(address) for address, _ in places]
         self.expected: list[bytearray] = []
         self._source, self._next = np.random.PCG64(int.from_bytes(key)), 0
 

@@ -43,7 +43,7 @@ class Guard:
 
     def assigned(self) -> list[tuple[int, str]]:
         """Return the holder's number and the name of each variable that has another value."""
-        if self._objects is not None and self.is_intact():
+        if self.is_intact():
             return []
         return [(each.number, name) for each in self.holders for name in _assigned(each)]
 
@@ -63,8 +63,10 @@ class Guard:
     def is_intact(self) -> bool:
         """Return whether everything is as it was in `arm`."""
         try:
-            return self._values == list(map(_call, self._equal)) and all(
-                map(_is, self._objects or (), map(_call, self._same))
+            return (
+                self._objects is not None
+                and self._values == list(map(_call, self._equal))
+                and all(map(_is, self._objects, map(_call, self._same)))
             )
         except ValueError:  # a cell is empty
             return False

@@ -12,6 +12,7 @@ import contextlib
 import copyreg
 import functools
 import marshal
+import operator
 import sys
 import types
 from collections.abc import Callable, Iterable
@@ -75,8 +76,7 @@ def same(obj: Any) -> Any:
 
 
 class _Array(Kind):
-    def stamp(self, obj: Any) -> object:
-        return obj.shape, obj.dtype
+    stamp = staticmethod(operator.attrgetter("shape", "dtype"))  # type: ignore[assignment]
 
 
 class _Code(Kind):

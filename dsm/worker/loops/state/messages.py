@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
@@ -45,19 +46,19 @@ class Assignment(msgspec.Struct, array_like=True, gc=False):
     fallback: Fallback
 
 
-class Call(msgspec.Struct, array_like=True, gc=False):
+class Call(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     """The function and its arguments, and all changes since the last call."""
 
     given: list[Value]
-    #: The entries that the function must not change, and those with caches.
-    watched: list[int]
-    assignments: list[Assignment] = []
-    definitions: list[Definition] = []
-    dropped: list[int] = []
+    #: The encoded numbers of the entries that the function must not change, and of those with caches.
+    watched: bytes
+    assignments: Sequence[Assignment] = ()
+    definitions: Sequence[Definition] = ()
+    dropped: Sequence[int] = ()
     #: The pickle of the arguments for `settings.receive`.
     settings: bytes = b""
     #: See `streams`.
-    keys: dict[str, bytes] = {}
+    keys: dict[str, bytes] | None = None
     #: The pickle of an `items.Layout`.
     items: bytes = b""
 

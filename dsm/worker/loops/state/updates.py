@@ -36,6 +36,7 @@ class Update:
             for it in catalog.unbound
             if it.holder.number in catalog.by_number
         ] + [Assignment(it.holder.number, it.name, it.reference, how) for it, how in self._assigned.items()]
+        call.definitions = definitions = list[Definition]()
         for entry in self._entries:
             origin, parts = entry.origin, list(map(self._part, entry.parts))
             leaves = (
@@ -43,7 +44,7 @@ class Update:
                 if origin
                 else None
             )
-            call.definitions.append(
+            definitions.append(
                 Definition(entry.number, _KIND_NUMBERS[entry.kind], entry.label, parts, leaves)
             )
 
