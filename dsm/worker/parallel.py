@@ -20,7 +20,7 @@ _ONCE, _PARTS = ("the function", ""), ("the body", "the array", "", "")
 def _labels(first: tuple[str, ...], count: int, keywords: str) -> tuple[str, ...]:
     """Name the function and its arguments for errors."""
     positional = (f"argument {position + 1}" for position in range(count))
-    return (*first, *positional, *(f"the argument {name!r}" for name in keywords.split("\0")[1:]))
+    return (*first, *positional, *(f"the argument {name!r}" for name in runners.decoded(keywords)))
 
 
 class ParallelCalls:
@@ -117,7 +117,7 @@ class ParallelCalls:
         >>> node.parallel(socket.gethostname)  # doctest: +SKIP
         ['alpha', 'alpha', 'beta', 'beta']
         """
-        keywords = "\0".join(("", *kwargs))
+        keywords = runners.encoded(kwargs) if kwargs else ""
         given = function, keywords, *args, *kwargs.values()
         return self._dispatch("parallel()", runners.ONCE, given, _labels(_ONCE, len(args), keywords))
 
@@ -143,7 +143,7 @@ class ParallelCalls:
         --------
         >>> total = sum(node.parallel_for(a, lambda rows: a[rows].sum()))  # doctest: +SKIP
         """
-        keywords = "\0".join(("", *kwargs))
+        keywords = runners.encoded(kwargs) if kwargs else ""
         given = body, *runners.extent(n_or_array, axis), keywords, *args, *kwargs.values()
         return self._dispatch("parallel_for()", runners.PARTS, given, _labels(_PARTS, len(args), keywords))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -54,9 +54,19 @@ def columns(iterables: Sequence[Any]) -> list[Sequence[Any]]:
     return [[row[position] for row in rows] for position in range(len(iterables))]
 
 
+def encoded(names: Iterable[str]) -> str:
+    """Join the names of keyword arguments, because a string travels faster than a tuple."""
+    return "\0".join(("", *names))
+
+
+def decoded(keywords: str) -> list[str]:
+    """Undo `encoded`."""
+    return keywords.split("\0")[1:]
+
+
 def _call(function: Callable[..., Any], keywords: str, args: tuple[Any, ...]) -> Any:
-    """`keywords` has the names of the last arguments, each after a null character."""
-    names = keywords.split("\0")[1:]
+    """`keywords` has the names of the last arguments."""
+    names = decoded(keywords)
     return function(*args[: -len(names)], **dict(zip(names, args[-len(names) :], strict=True)))
 
 

@@ -34,14 +34,15 @@ _SWEEP_S, _SWEEP_SCOPES = 1.0, 64
 
 
 class _Scope:
-    """What a call has reached, and what to check after it.  `given` has the references to its arguments."""
+    """What a call has reached, and what to check after it.  `given` has the references to `values`."""
 
-    def __init__(self, reach: Reach, given: list[Any]) -> None:
+    def __init__(self, reach: Reach, given: list[Any], values: Sequence[Any]) -> None:
         self.reach, self.given = reach, given
-        self.atoms = [position for position, each in enumerate(given) if type(each) is bytes]
+        self.numbers = [(at, each) for at, each in enumerate(values) if type(each) in pickling.NUMBERS]
         entries = reach.entries
         self.copies = [it for it in entries if it.snapshot and it.kind is kinds.COPY]
         self.changeable = [it for it in entries if it.snapshot and it.kind is kinds.CHANGEABLE]
+        self._mutable = self.copies + self.changeable
         self.caches = {it: entries[it] for it in entries if it.kind.has_cache}
         self.per_rank = [it for it in reach.variables if it.per_rank]
         holders = {it: dict[str, Any]() for it in entries if it.kind.is_holder and not it.kind.has_cache}
@@ -71,7 +72,7 @@ class _Scope:
         """Return whether a new scope would be the same, and would have nothing to send."""
         if not self.guard.is_intact():
             return False
-        for entry in self.copies + self.changeable:
+        for entry in self._mutable:
             if not (entry.snapshot and entry.snapshot.is_current()):
                 return False
         for entry, before in self.caches.items():
@@ -134,8 +135,9 @@ class Sender:
         scope = self._scopes.get(self._key)
         if scope and not (items or self._catalog.dropped) and scope.is_current():
             call = Call(scope.given[:], scope.watched)
-            for position in scope.atoms:
-                call.given[position] = pickling.pickled_atom(given[position])
+            for position, last in scope.numbers:
+                if given[position] is not last:
+                    call.given[position] = pickling.pickled_atom(given[position])
         else:
             scope, call = self._new_scope(given, labels)
         self._scope = scope
@@ -162,7 +164,7 @@ class Sender:
         changes.refuse_early(reach, given[0])
         if self._catalog.dropped:
             self._scopes.clear()
-        self._update, scope = Update(reach, call), _Scope(reach, call.given)
+        self._update, scope = Update(reach, call), _Scope(reach, call.given, given)
         call.watched = scope.watched
         return scope, call
 
@@ -181,7 +183,6 @@ class Sender:
             if entry.snapshot.has_changed():
                 notes.append(Note(Event.CHANGED_COPY, entry.number))
         self._states = streams.fingerprints()
-        self._reader.read()  # warms the processor's caches for `pack`, while other ranks are still busy
         return notes
 
     def settle(self, notes: list[Note], is_setup: bool, has_failed: bool) -> None:
