@@ -57,3 +57,11 @@ def test_an_item_shares_objects_with_the_variables_that_only_it_reaches(run):
         STEEL = object()
         assert node.map(lambda cell: cell.is_steel(), [Cell(STEEL), Cell(None)] * 20) == [True, False] * 20
     """)
+
+
+def test_the_items_may_exceed_the_memory_of_the_nodes(run):
+    source = """
+        a = node.array(10**5, fill=1)
+        assert node.map(np.max, [np.full(2**17, it) for it in range(50)]) == list(range(50)) and a.all()
+    """
+    run(source, "workers=2, nodes=2, memory='16M'")

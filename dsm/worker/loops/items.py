@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dsm.errors import DSMError, UsageError
+from dsm.errors import DSMError, LimitError, UsageError
 from dsm.worker.collectives.encoding import Parts
 from dsm.worker.loops.pickles import pickling
 from dsm.worker.loops.pickles.snapshots import Snapshot
@@ -128,20 +128,22 @@ class RootItems(Items):
                 list(itertools.accumulate(map(len, each), initial=offsets[-1][-1] if offsets else 0))
             )
             parts += [np.frombuffer(part, "u1") for part in each]
-        data = self._allocate(sum(map(len, parts)))
-        if parts:
-            np.concatenate(parts, out=data)
-        self.layout = Layout(starts, offsets, data, streams.keys(streams.fingerprints(), {}))
+        self.layout = Layout(starts, offsets, self._store(parts), streams.keys(streams.fingerprints(), {}))
         return self.layout
 
-    def _allocate(self, size: int) -> Any:
-        if size <= _INLINE_BYTES:
-            return np.empty(size, "u1")
-        self._array = self._node.array(
-            None, size, "u1", consistency="sequential", page_size=_PAGE_BYTES, replicas=0
-        )
-        self._node.prefetch(self._array, write=True)
-        return self._array
+    def _store(self, parts: list[Any]) -> Any:
+        """Join the parts in a shared array or, if they are small or the nodes lack room, in the message."""
+        if (size := sum(map(len, parts))) > _INLINE_BYTES:
+            with contextlib.suppress(LimitError):
+                self._array = self._node.array(
+                    None, size, "u1", consistency="sequential", page_size=_PAGE_BYTES, replicas=0
+                )
+                self._node.prefetch(self._array, write=True)
+                np.concatenate(parts, out=self._array)
+                self._node.check()
+                return self._array
+            self.close()
+        return np.concatenate([np.empty(0, "u1"), *parts])
 
     def _divide(self, reach: Reach) -> tuple[list[int], list[Parts]]:
         count, size = min(map(len, self._columns)), 16
@@ -214,6 +216,7 @@ class RootItems(Items):
         if self._array is not None:
             with contextlib.suppress(DSMError):
                 self._node.destroy(self._array)
+            self._array = None
 
 
 class ReceivedItems(Items):

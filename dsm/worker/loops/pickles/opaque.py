@@ -48,7 +48,7 @@ def leaves_of(value: Any) -> list[Any]:
 
 
 def describe(leaf: Any) -> str:
-    """Return a text that tells whether another rank's leaf is the same.  Raise an error if there is none."""
+    """Return a text that tells whether another rank's leaf is the same, or raise `PicklingError`."""
     cls = type(leaf)
     package = cls.__module__.partition(".")[0]
     if str(cls) in _LOCKS or (package in ("threading", "concurrent") and cls is not threading.local):
