@@ -13,6 +13,7 @@ from typing import Any
 
 from dsm._native import lib
 from dsm.errors import NodeLostError, UsageError
+from dsm.starter import slurm
 from dsm.system.capacity import processor_count
 from dsm.system.processes import cpu_binding
 from dsm.system.processes.interpreter import module_command
@@ -52,11 +53,12 @@ def start(placement: dict[str, Any], undo: contextlib.ExitStack) -> None:
     """Start a job, and make `dsm.attach` join it as rank 0.  `undo` ends it."""
     environment = child_environment()
     if not placement.keys() & {"nodes", "hosts", "hostfile"}:
-        if allocated := _slurm_hosts("workers" not in placement):
-            placement = placement | {"hosts": allocated}
+        hosts = slurm.hosts(placement.get("workers"))
+        if len(hosts) > 1:
+            placement = placement | {"hosts": hosts}
             environment.setdefault("DSM_SSH", "srun")
         else:
-            placement = {"workers": processor_count()} | placement
+            placement = {"workers": sum(hosts.values()) or processor_count()} | placement
     elif "nodes" in placement:
         placement = {"workers": max(processor_count(), placement["nodes"])} | placement
     launcher = _Launcher(_flags(placement), environment)
@@ -80,28 +82,6 @@ def _flags(placement: dict[str, Any]) -> list[str]:
             f"--{name.replace('_', '-')}={it}" for it in (texts if name == "export" else [",".join(texts)])
         ]
     return flags
-
-
-def _slurm_hosts(with_counts: bool) -> list[str]:
-    """Return the hosts of this process's Slurm allocation, if it has one."""
-    if not (nodes := os.environ.get("SLURM_JOB_NODELIST")):
-        return []
-    try:
-        command = ["scontrol", "show", "hostnames", nodes]
-        names = subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout.split()
-    except (OSError, subprocess.SubprocessError) as error:
-        raise NodeLostError(
-            f"cannot list the hosts of this Slurm allocation: {error}. Pass hosts=, or nodes=1 to stay here"
-        ) from None
-    names = ["localhost" if name == os.environ.get("SLURMD_NODENAME") else name for name in names]
-    has_tasks = os.environ.get("SLURM_NTASKS", "1") != "1"
-    text = os.environ.get("SLURM_TASKS_PER_NODE" if has_tasks else "SLURM_JOB_CPUS_PER_NODE", "")
-    counts = [
-        count for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", text) for _ in range(int(times or 1))
-    ]
-    if with_counts and len(counts) == len(names):
-        return [f"{name}:{count}" for name, count in zip(names, counts, strict=True)]
-    return names
 
 
 class _Launcher:

@@ -107,7 +107,7 @@ class RemoteNode(ExitRecord):
             stdin=pipe,
             stdout=pipe,
             stderr=pipe,
-            env={key: value for key, value in os.environ.items() if key != "DSM_SECRET"},
+            env=ssh.agent_environment(),
             start_new_session=True,  # Ctrl-C must not end ssh
             preexec_fn=before_exec(),
         )

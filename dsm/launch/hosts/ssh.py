@@ -22,7 +22,12 @@ _FORWARDED = re.compile(r"PYTHON(?!HOME)\w+|\w+_NUM_THREADS")
 #: but must not create one, which would end with the job.
 _OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=15", "-o", "ControlMaster=no")
 #: The agent is one task, which may use all of the allocation's processors on its host.
-_SRUN_OPTIONS = ("--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--overlap", "--whole")
+_SRUN_OPTIONS = ("--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--overlap", "--whole", "--export=ALL")
+#: Defaults for the user's own steps.  srun would give the agent only one task's share, or change its streams.
+_STEP_DEFAULTS = re.compile(
+    r"SRUN_CPUS_PER_TASK|SLURM_(\w+_PER_TASK|CPUS_PER_GPU|NTASKS_PER_(CORE|GPU|SOCKET)|\w+_BIND\w*|EXACT"
+    r"|EXCLUSIVE|DISTRIBUTION|LABELIO|STD\w+MODE)"
+)
 
 
 def remote_shell() -> list[str]:
@@ -32,6 +37,15 @@ def remote_shell() -> list[str]:
         return [os.path.expanduser(program), *arguments]
     except ValueError as error:
         raise UsageError(f"cannot parse DSM_SSH: {error}. Write a command, like ssh -p 2222") from None
+
+
+def _uses_srun() -> bool:
+    return os.path.basename(remote_shell()[0]) == "srun"
+
+
+def _step_defaults() -> dict[str, str]:
+    """Return the variables that srun must not see.  The agent sets them again for its workers."""
+    return {name: it for name, it in os.environ.items() if _STEP_DEFAULTS.fullmatch(name) and _uses_srun()}
 
 
 def _python() -> str:
@@ -55,9 +69,15 @@ def agent_command(host: str) -> list[str]:
         return [os.path.expanduser(word) for word in command]
     words = ("~/" + shlex.quote(word[2:]) if word.startswith("~/") else shlex.quote(word) for word in command)
     shell, script = remote_shell(), f"exec {' '.join(words)}"
-    if os.path.basename(shell[0]) == "srun":
+    if _uses_srun():
         return [*shell, *_SRUN_OPTIONS, f"--nodelist={host}", "sh", "-c", script]
     return [*shell, *_OPTIONS, host, script]
+
+
+def agent_environment() -> dict[str, str]:
+    """Return the environment for `agent_command`."""
+    hidden = {"DSM_SECRET", *_step_defaults()}
+    return {name: value for name, value in os.environ.items() if name not in hidden}
 
 
 def forwarded_environment(exported: Sequence[str]) -> dict[str, str]:
@@ -66,7 +86,7 @@ def forwarded_environment(exported: Sequence[str]) -> dict[str, str]:
         name: value for name, value in os.environ.items() if name in exported or _FORWARDED.fullmatch(name)
     }
     variables["DSM_PROGRESS"] = "on" if settings.shows_progress else "off"
-    return variables
+    return variables | _step_defaults()
 
 
 def explain_exit(host: str, status: int | None) -> str:

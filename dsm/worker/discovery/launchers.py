@@ -77,6 +77,8 @@ _SINGLE_PROCESS = {
     "JSM_NAMESPACE_SIZE": 1, "HOROVOD_SIZE": 1, "MPI_LOCALNRANKS": 1,
     "PMI_RANK": 0, "PMI_ID": 0, "PMIX_RANK": 0, "ALPS_APP_PE": 0, "SLURM_PROCID": 0,
 }  # fmt: skip
+#: Slurm's own steps, such as the shell of salloc, stand for the whole allocation.
+_FIRST_SPECIAL_STEP = 0xFFFFFFF0
 _SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "csh", "tcsh", "fish")
 
 
@@ -124,6 +126,20 @@ def find_job(lineage: list[proc.Origin]) -> LaunchedJob | None:
             if each.has_started(process, parent):
                 return None if _is_interactive(process.pid) else _describe(each, process.parent)
     return _describe(present[0], None)
+
+
+def is_in_slurm_step(lineage: list[proc.Origin]) -> bool:
+    """Return whether this process belongs to a task that srun has started, even if that is no job."""
+    step = os.environ.get("SLURM_STEP_ID", "")
+    if not _SLURM.is_present() or not step.isdecimal() or int(step) >= _FIRST_SPECIAL_STEP:
+        return False
+    for process in lineage:  # a new allocation inherits the variables of the step that has requested it
+        parent = proc.origin(process.parent)
+        if process.name == "salloc" or _is_batch_script(process, parent):
+            return False
+        if _SLURM.has_started(process, parent):
+            break
+    return True
 
 
 def _is_batch_script(process: proc.Origin, parent: proc.Origin | None) -> bool:
