@@ -132,7 +132,8 @@ class Settings:
         "DSM_JOIN_TIMEOUT",
         parsers.join_timeout,
         limits.RENDEZVOUS_TIMEOUT_S,
-        "How long `dsm.attach()` waits for all hosts; 0 means the maximum of one day.",
+        "How long `dsm.attach()` waits for all hosts, and `dsm.start` for the workers of Dask or Ray; 0 "
+        "means the maximum of one day.",
     )
 
     # Network and security

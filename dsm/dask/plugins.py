@@ -65,8 +65,7 @@ async def _enroll(client: Any) -> None:
         if client_token := await _fetch_pass(scheduler):
             await asyncio.to_thread(elastic.join, client.id, client_token, is_client=True)
         else:
-            address = (await scheduler.identity())["address"]
-            loopback = address.startswith("inproc:") or "://127." in address or "://[::1]" in address
+            loopback = elastic.is_loopback((await scheduler.identity())["address"])
             client_token = await asyncio.to_thread(elastic.found, client.id, loopback)
             await scheduler.dsm_open(client=client.id, client_token=ToPickle(client_token))
     except BaseException:

@@ -18,7 +18,7 @@ from dsm.base import arguments
 from dsm.base.public import public
 from dsm.base.settings import VARIABLES, settings
 from dsm.errors import UsageError
-from dsm.starter import engines, launcher, serving
+from dsm.starter import engines, launcher, serving, versions
 from dsm.system.processes.manager_process import is_of_outer_job
 from dsm.worker.attach import attach, end_checkpoints
 from dsm.worker.discovery import launchers, process_tree
@@ -54,7 +54,8 @@ def start(
         of its cluster's processors.
     workers
         The number of ranks, including this process.  The default is one for each processor of this machine
-        or, inside a Slurm allocation, one for each of its tasks or processors.
+        or, under Slurm, one for each task or processor of the current step or allocation.  With an `engine`,
+        the call waits until that has room for this many.
     nodes
         Divide the ranks among this many nodes on this machine.
     hosts
@@ -72,7 +73,8 @@ def start(
     Raises
     ------
     UsageError
-        An argument is invalid, this is not the main thread, or the process has called `attach`.
+        An argument is invalid, this is not the main thread, or the process has called `attach`.  Or the
+        engine has too few workers, or a rank runs another minor version of Python.
     NodeLostError
         The job did not start.
 
@@ -113,6 +115,8 @@ def start(
             engines.start(engine, placement, undo)
         node = attach()
         undo.callback(node.close)
+        if reason := versions.mismatch(node):
+            raise UsageError(f"cannot start the job: {reason}")
         dispatcher = Dispatcher(node, loop_settings.of_new_ranks(before, is_launched))
         atexit.register(node.close)
         undo.callback(atexit.unregister, node.close)

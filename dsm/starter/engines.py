@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import pickle
+import socket
 import subprocess
 import sys
 import time
@@ -29,11 +30,14 @@ _ERROR_LINES = 5
 
 
 class _Engine(Protocol):
-    #: True if no other host can take part.
-    is_local: bool
+    #: What the engine needs for each rank, for messages.
+    unit: str
 
     def places(self) -> list[tuple[str, Any]]:
         """Return the host, and the engine's name for it or its worker, of each possible rank."""
+
+    def are_local(self, places: list[Any]) -> bool:
+        """Return True only if all these ranks can reach this process through its loopback interface."""
 
     def submit(self, place: Any, *arguments: Any) -> Any:
         """Start `_run_rank` there."""
@@ -49,13 +53,19 @@ class _Engine(Protocol):
 
 
 class _Dask:
+    unit = "Dask worker"
+
     def __init__(self, client: Any) -> None:
         self._client, self._distributed = client, sys.modules["distributed"]
-        address = client.scheduler.address
-        self.is_local = address.startswith("inproc:") or "://127." in address or "://[::1]" in address
 
     def places(self) -> list[tuple[str, Any]]:
         return [(address.rpartition(":")[0], address) for address in self._client.nthreads()]
+
+    def are_local(self, places: list[Any]) -> bool:
+        if not all(map(elastic.is_loopback, places)):
+            return False
+        # Through a tunnel, the client also sees the loopback addresses of another host.
+        return set(self._client.run(socket.gethostname, workers=places).values()) <= {socket.gethostname()}
 
     def submit(self, place: Any, *arguments: Any) -> Any:
         return self._client.submit(_run_on_dask, *arguments, workers=[place], pure=False)
@@ -73,7 +83,7 @@ class _Dask:
 
 
 class _Ray:
-    is_local = False
+    unit = "Ray processor"
 
     def __init__(self, ray: Any) -> None:
         if not ray.is_initialized():
@@ -89,9 +99,13 @@ class _Ray:
             for _ in range(count)
         ]
 
+    def are_local(self, places: list[Any]) -> bool:
+        return False
+
     def submit(self, place: Any, *arguments: Any) -> Any:
         there = self._ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(place, soft=False)
-        options = {"num_cpus": 1, "max_retries": 0, "scheduling_strategy": there}
+        # A rank lasts as long as the job, so a reserved processor would block the program's own tasks.
+        options = {"num_cpus": 0, "max_retries": 0, "scheduling_strategy": there}
         return self._ray.remote(**options)(_run_rank).remote(*arguments)
 
     def wait(self, tasks: list[Any], count: int, timeout_s: float) -> list[Any]:
@@ -121,21 +135,36 @@ def start(given: Any, placement: dict[str, Any], undo: contextlib.ExitStack) -> 
     engine = _adapter(given)
     for name in placement.keys() - {"workers"}:
         raise UsageError(f"cannot use the option {name!r} with Dask or Ray, which place the ranks. Omit it")
-    places = sorted(engine.places())
-    size = placement.get("workers", len(places) + 1)
-    if size > len(places) + 1:
-        raise UsageError(
-            f"cannot start {size} workers: the engine has room for {len(places)} besides this process. Wait "
-            "until more of its workers have started, or pass a smaller number"
-        )
-    places, tasks = places[: size - 1], list[Any]()
-    hosts = [host for host, _ in places]
-    token, seed = elastic.found(_ROLE, engine.is_local, size), job_hash_seed()
+    places, tasks = _choose_places(engine, placement.get("workers")), list[Any]()
+    size, hosts = len(places) + 1, [host for host, _ in places]
+    is_local = not places or engine.are_local([place for _, place in places])
+    token, seed = elastic.found(_ROLE, is_local, size), job_hash_seed()
     undo.callback(_end, engine, tasks)
     undo.callback(elastic.leave, _ROLE)
     for rank, (host, place) in enumerate(places, 1):
         tasks.append(engine.submit(place, token, rank, size, hosts.count(host), seed))
     _await_ranks(engine, tasks, size)
+
+
+def _choose_places(engine: _Engine, size: int | None) -> list[tuple[str, Any]]:
+    """Return a place for each rank but the first.  Only a `size` tells how many are worth waiting for."""
+    deadline = time.monotonic() + settings.join_timeout
+    places = engine.places()
+    if size is None and not places:
+        raise UsageError(
+            f"cannot start the job: the cluster has no {engine.unit} yet. Pass workers=N to wait for N - 1 "
+            "of them, or wait for them before this call"
+        )
+    while size and len(places) < size - 1:
+        if time.monotonic() > deadline:
+            raise UsageError(
+                f"cannot start {size} ranks: each but the first needs a {engine.unit}, and the cluster has "
+                f"{len(places)} after {settings.join_timeout:g} s. Add more, pass a smaller number of "
+                "workers, or raise DSM_JOIN_TIMEOUT"
+            )
+        time.sleep(_POLL_S)
+        places = engine.places()
+    return sorted(places)[: size and size - 1]
 
 
 def _await_ranks(engine: _Engine, tasks: list[Any], size: int) -> None:

@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 
+from dsm.starter import versions
 from dsm.worker import elastic
 from dsm.worker.attach import attach
 from dsm.worker.loops import calls
@@ -16,6 +17,8 @@ from dsm.worker.loops import calls
 def serve(holds_output: bool) -> None:
     """Run the calls of rank 0 until it ends the job."""
     node = attach()
+    if versions.mismatch(node):  # rank 0 reports it
+        return
     node._lead(None)
     calls.serve(node, holds_output)
 

@@ -120,6 +120,11 @@ def found(role: str, loopback: bool = False, size: int = 0) -> ClientJoinToken:
         return _enrollment.client_token
 
 
+def is_loopback(address: str) -> bool:
+    """Return whether other hosts cannot connect to an address of Dask."""
+    return address.startswith("inproc:") or "://127." in address or "://[::1]" in address
+
+
 def _start_cluster(defaults: dict[str, str], loopback: bool, size: int) -> _Enrollment:
     if settings.checkpoints:
         raise UsageError(

@@ -9,6 +9,7 @@ import pytest
 
 from helpers.documentation import ROOT
 from helpers.hosts import engines_only, private_hosts
+from helpers.other_python import other_python
 
 pytestmark = pytest.mark.timeout(175)
 both = pytest.mark.parametrize("engine", ["dask", "ray"])
@@ -150,3 +151,18 @@ def test_the_client_prints_the_profile_of_all_workers(engine, capfd):
 @both
 def test_a_serial_script_gets_a_rank_on_each_worker(engine):
     run(engine, "serial_script")
+
+
+@both
+def test_a_serial_script_reports_or_awaits_missing_workers_and_leaves_them_free(engine):
+    run(engine, "serial_script_with_late_workers")
+
+
+def test_a_serial_script_reaches_other_hosts_through_a_scheduler_on_localhost():
+    run("dask", "serial_script_beside_the_scheduler")
+
+
+@both
+def test_a_serial_script_refuses_another_version_of_python(engine):
+    other_python()
+    run(engine, "serial_script_with_other_python")

@@ -66,11 +66,15 @@ class DaskEngine(TaskEngine):
     def connect(self):
         self.connect_plainly().register_plugin(dsm.dask.Plugin())
 
-    def connect_plainly(self):
+    def connect_plainly(self, awaits_workers=True, setup=None):
+        """Connect without dsm.  The workers call `setup` before their tasks."""
         import distributed
 
         self.client = self.enter_context(distributed.Client(self.address, timeout=TIMEOUT_S))
-        self.client.wait_for_workers(self._workers or 1, TIMEOUT_S)
+        if awaits_workers:
+            self.client.wait_for_workers(self._workers or 1, TIMEOUT_S)
+        if setup:
+            self.client.run(setup)
         return self.client
 
     def disconnect(self):
@@ -131,11 +135,12 @@ class RayEngine(TaskEngine):
         self.callback(ray.shutdown)
         ray.init(self.address, runtime_env={"worker_process_setup_hook": hook or dsm.ray.Hook()})
 
-    def connect_plainly(self):
+    def connect_plainly(self, awaits_workers=True, setup=None):
         import ray
 
+        self.ray = ray
         self.callback(ray.shutdown)
-        ray.init(self.address)
+        ray.init(self.address, runtime_env=setup and {"worker_process_setup_hook": setup})
         return ray
 
     def submit(self, host, function, *args):

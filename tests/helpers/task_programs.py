@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +23,7 @@ from dsm.system.processes import proc
 from dsm.system.processes.pidfd import open_pidfd
 from dsm.worker import elastic
 from helpers import documentation, engine_programs
+from helpers.other_python import OWN_VERSION, other_python
 from helpers.processes import all_processes_marked
 from helpers.task_engines import TIMEOUT_S, DaskEngine, RayEngine, managers
 from helpers.waiting import wait_until
@@ -474,6 +476,50 @@ def serial_script(engine):
             ["serial", "4", "alpha", "beta", "beta", "gamma", *["hello"] * 4]
         )
         wait_for_managers(0)
+
+
+def serial_script_with_late_workers(engine):
+    engine.start()
+    given = engine.connect_plainly(awaits_workers=False)
+    with pytest.raises(dsm.UsageError, match=r"has no (Dask worker|Ray processor) yet"):
+        dsm.start(given)
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(dsm.UsageError, match=r"has 0 after 0\.2 s"):
+        patch.setenv("DSM_JOIN_TIMEOUT", "0.2")
+        dsm.start(given, workers=2)
+    os.environ["DSM_JOIN_TIMEOUT"] = str(TIMEOUT_S)
+    with ThreadPoolExecutor() as pool:
+        adding = pool.submit(engine.add_host, "gamma", 1)
+        with dsm.start(given, workers=2) as node:
+            assert engine.call("gamma", abs, -1) == 1
+            assert node.parallel(socket.gethostname) == ["alpha", "gamma"]
+        adding.result()
+
+
+def serial_script_beside_the_scheduler(engine):
+    import distributed
+
+    engine.spawn("alpha", "-m", "distributed.cli.dask_scheduler", "--host=0.0.0.0", "--no-dashboard")
+    with distributed.Client("127.0.0.1:8786", timeout=TIMEOUT_S) as client:
+        engine.spawn(
+            "alpha", "-m", "distributed.cli.dask_worker", "127.0.0.1:8786", "--no-dashboard", "--no-nanny"
+        )
+        client.wait_for_workers(1, TIMEOUT_S)
+        with dsm.start(client):
+            assert "127.0.0.1:0" in proc.command_line(*managers())
+        engine.address = "alpha:8786"
+        engine.add_host("beta", 1)
+        client.wait_for_workers(2, TIMEOUT_S)
+        with dsm.start(client) as node:
+            assert sorted(node.parallel(socket.gethostname)) == ["alpha", "alpha", "beta"]
+
+
+def serial_script_with_other_python(engine):
+    python, version = other_python()
+    engine.start(beta=1)
+    given = engine.connect_plainly(setup=lambda: setattr(sys, "executable", python))
+    with pytest.raises(dsm.UsageError, match=f"beta runs Python {version}, .* runs Python {OWN_VERSION}"):
+        dsm.start(given)
+    wait_for_managers(0)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,18 @@
+"""Another minor version of Python that has dsm.  `make newer` and `make versions` install them."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from helpers.documentation import ROOT
+
+OWN_VERSION = "{}.{}".format(*sys.version_info)
+
+
+def other_python():
+    """Return its path and its version, or skip the test."""
+    for marker in sorted(Path(ROOT, ".venv").glob("python3.*/installed")):
+        if (version := marker.parent.name.removeprefix("python")) != OWN_VERSION:
+            return str(marker.parent / "bin" / "python"), version
+    pytest.skip("needs another version of Python: run `make newer`")
