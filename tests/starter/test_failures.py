@@ -27,7 +27,7 @@ def test_an_exception_reaches_the_caller_and_frees_the_other_ranks(run):
 
         waits = [
             node.barrier, lambda: node.barrier("named"), lambda: node.allreduce(1), wait_for_the_lock,
-            lambda: list(node.tasks(3)), lambda: time.sleep(1000), lambda: node.split(0),
+            lambda: list(map(int, node.tasks(3))), lambda: time.sleep(1000), lambda: node.split(0),
         ]
         for number, wait in enumerate(waits):
             rank = number % 3
@@ -88,7 +88,7 @@ KEPT_GROUP = """
 
         waits = [
             lambda: kept_group().allreduce(1), lambda: kept_group().barrier(),
-            lambda: list(kept_group().tasks(3)), lambda: node.barrier("named"),
+            lambda: list(map(int, kept_group().tasks(3))), lambda: node.barrier("named"),
             lambda: node.barrier(f"pair {node.rank // 2}", 2),
         ]
         assert node.parallel(use_everything) == [12] * 4
@@ -486,6 +486,16 @@ def test_the_views_and_handles_of_a_closed_job_do_not_reach_the_next_one(run, op
             with pytest.raises(dsm.ClosedError):
                 use(), node.check()
         assert (new[0].any(), new[1].load(), new[2].is_set(), new[3].acquire(timeout=0)) == (0, 0, 0, 1)
+    """
+    run(source, None)
+
+
+def test_a_new_job_avoids_the_addresses_of_large_views_of_a_closed_one(run):
+    source = """
+        views = []
+        for _ in range(3):
+            with dsm.start(workers=1) as node:
+                views += [node.array(2**37, "u1", page_size="2M") for _ in range(6)]
     """
     run(source, None)
 
