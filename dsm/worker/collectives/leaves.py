@@ -21,7 +21,14 @@ import numpy as np
 from dsm.base import arguments, masks
 from dsm.errors import UsageError
 from dsm.worker.collectives.encoding import Stacked, is_shared
-from dsm.worker.collectives.reductions import UNSUPPORTED, Reduction, fold, is_reorderable, operand_dtype
+from dsm.worker.collectives.reductions import (
+    UNSUPPORTED,
+    Reduction,
+    fold,
+    is_reorderable,
+    operand_dtype,
+    widened,
+)
 from dsm.worker.compat import numpy_allocator, tensors
 from dsm.worker.synchronization.contributions import LargeArray, disagreement
 
@@ -195,13 +202,15 @@ class Combiner:
         if not large.shape or not all(self._keeps_dtype(each, dtype) for each in leaves):
             return fold(self.reduction, self.allgather(own))
         with numpy_allocator.private():
-            array = np.full(large.shape, own, dtype) if _is_number(own) else own
+            wide = widened(self.reduction, dtype)
+            array = np.full(large.shape, own, wide) if _is_number(own) else own.astype(wide, copy=False)
         return self.reduce_array(array)
 
     def _keeps_dtype(self, leaf: Any, dtype: np.dtype[Any]) -> bool:
         if type(leaf) is LargeArray:
             return bool(_dtype_of(leaf.dtype) == dtype)
-        return _is_number(leaf) and bool(fold(self.reduction, [np.empty(0, dtype), leaf]).dtype == dtype)
+        wide = widened(self.reduction, dtype)
+        return _is_number(leaf) and bool(fold(self.reduction, [np.empty(0, dtype), leaf]).dtype == wide)
 
     def _mismatch(self, outlines: list[Any], path: str) -> UsageError:
         ranks: dict[str, list[int]] = {}

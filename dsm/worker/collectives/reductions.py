@@ -115,10 +115,48 @@ def is_reorderable(ufunc: np.ufunc, dtype: np.dtype[Any]) -> bool:
     return bool(ufunc(empty, empty).dtype == dtype and not dtype.hasobject)
 
 
+def widened(reduction: Reduction, dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Return the dtype in which `numpy.sum` or `numpy.prod` would accumulate, if that is the op."""
+    is_narrow = dtype.kind in "biu" and dtype.itemsize < 8 and reduction.ufunc in (np.add, np.multiply)
+    return np.dtype("u8" if dtype.kind == "u" else "i8") if is_narrow else dtype
+
+
+def _without_overflow(reduction: Reduction, operands: list[Any]) -> list[Any]:
+    """Widen the narrow integers in arrays, and in objects such as masked arrays and frames."""
+    dtypes = [it.dtype for it in operands if isinstance(getattr(it, "dtype", None), np.dtype)]
+    common = np.result_type(*dtypes) if dtypes and all(it.kind in "biufc" for it in dtypes) else None
+
+    def wider(dtype: Any) -> Any:
+        plain = getattr(dtype, "numpy_dtype", dtype)  # of a nullable column
+        if not isinstance(plain, np.dtype) or (wide := widened(reduction, plain)) == plain:
+            return None
+        if plain is not dtype:
+            return "UInt64" if wide.kind == "u" else "Int64"
+        return wide if common is None else widened(reduction, common)
+
+    def convert(operand: Any) -> Any:
+        if hasattr(getattr(operand, "dtypes", None), "items"):  # a frame or a dataset
+            columns = {name: dtype for name, it in operand.dtypes.items() if (dtype := wider(it)) is not None}
+            if hasattr(operand, "data_vars"):
+                return operand.assign({name: operand[name].astype(it) for name, it in columns.items()})
+            return operand.astype(columns) if columns else operand
+        dtype = wider(getattr(operand, "dtype", None))
+        return operand.astype(dtype) if dtype is not None and hasattr(operand, "astype") else operand
+
+    return list(map(convert, operands))
+
+
+def _may_overflow(operand: Any) -> bool:
+    kind = type(operand)
+    return kind not in (float, int) and (kind is not np.ndarray or operand.dtype.kind != "f")
+
+
 def fold(reduction: Reduction, operands: list[Any]) -> Any:
     """Combine the operands from left to right."""
-    result = operands[0]
     try:
+        if reduction.ufunc in (np.add, np.multiply) and any(map(_may_overflow, operands)):
+            operands = _without_overflow(reduction, operands)
+        result = operands[0]
         if len(operands) == 1:
             return _alone(reduction, result)
         for operand in operands[1:]:

@@ -61,7 +61,11 @@ def test_allreduce_of_arrays(job, shape, dtypes, op, data):
     given = for_each_rank(
         job, data, st.tuples(st.just(shape), st.sampled_from(dtypes), LAYOUTS, st.integers(0))
     )
-    expected = functools.reduce(UFUNCS.get(op, op), [programs.operand(*each) for each in given])
+    operands = [programs.operand(*each) for each in given]
+    if op in ("sum", "prod"):  # integers accumulate as in np.sum
+        common = np.empty(0, np.result_type(*operands)).sum().dtype
+        operands = [it.astype(common) if it.dtype.kind in "iu" and it.itemsize < 8 else it for it in operands]
+    expected = functools.reduce(UFUNCS.get(op, op), operands)
     for found in job.all(programs.call_with_arrays, "allreduce", given, op):
         assert_same(found, expected.astype(bool) if op is np.logical_xor else expected)
 

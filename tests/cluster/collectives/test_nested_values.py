@@ -44,7 +44,7 @@ SUMS = {
     "a named tuple": ([Point(ones(1), 5)], Point(ones(4), 20)),
     "large leaves": (
         [{"a": [ones(1, LARGE), ones(2, LARGE + 1, "i2")], "b": 1}],
-        {"a": [ones(4, LARGE), ones(8, LARGE + 1, "i2")], "b": 4},
+        {"a": [ones(4, LARGE), ones(8, LARGE + 1, "i8")], "b": 4},
     ),
     "large leaves of different dtypes": (
         [{"a": ones(1, LARGE, "f8")}, {"a": ones(1, LARGE)}],
