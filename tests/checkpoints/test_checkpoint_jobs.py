@@ -175,7 +175,6 @@ def test_sparse_and_loaded_arrays_need_not_fit_into_memory(python, tmp_path):
     assert python(*RUN, "--memory", "16M", program=program).stdout == "9 5000002.0 7\n"
     resumed = python(*TWO_NODES, "--memory", "16M", program=program)
     assert resumed.stdout == "18 5000003.0 7\n"
-    assert "was not loaded" not in resumed.stderr
 
 
 def test_missing_and_overlapping_assignments_are_reported_while_the_job_runs(python):

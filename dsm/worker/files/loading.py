@@ -7,7 +7,6 @@ touched.  Otherwise the worker that creates the region copies the whole file int
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable
 from contextlib import closing
 
@@ -64,11 +63,10 @@ def load_region(
         region, created = regions.create(options, ready=False)
         if not created:
             if contents := _other_contents(region, origin):
-                warnings.warn(
-                    f"{path!r} was not loaded: the array {region.name!r} already exists, and keeps its "
-                    f"values from {contents}. Use another name, or call node.destroy({region.name!r}) first",
-                    RuntimeWarning,
-                    stacklevel=3,
+                raise UsageError(
+                    f"cannot load {path!r}: the array {region.name!r} exists, with values from {contents}. "
+                    f"Use another name, call node.destroy({region.name!r}) first, or call "
+                    f"node.open({region.name!r}) for those values"
                 )
             return region
         try:

@@ -238,29 +238,30 @@ def _warnings_of(node, method, *arguments):
 
 
 @pytest.mark.parametrize("values", [VALUES, VALUES[:4]], ids=["on demand", "copied"])
-def test_loading_another_file_under_an_existing_name_warns(workers, tmp_path, values):
+def test_loading_another_file_under_an_existing_name_is_refused(workers, tmp_path, values):
     jan, feb, link = (str(tmp_path / f"{name}.npy") for name in ("jan", "feb", "link"))
     np.save(jan, values)
     np.save(feb, -values)
     os.symlink(jan, link)
     assert workers[0].call(_warnings_of, "load", jan, jan) == ""
     assert workers[1].call(_warnings_of, "load", link, jan) == ""
-    warning = workers[1].call(_warnings_of, "load", feb, jan)
-    assert f"{feb!r} was not loaded" in warning
-    assert f"values from {jan!r}" in warning
+    with pytest.raises(dsm.UsageError, match=f"cannot load {feb!r}.*values from {jan!r}"):
+        workers[1].call(_warnings_of, "load", feb, jan)
     assert np.array_equal(workers[1].call(read_array, jan), values)
 
 
-def test_loading_a_changed_file_warns_unless_it_is_on_another_host(workers, path):
+def test_loading_a_changed_file_is_refused_unless_it_is_on_another_host(workers, path):
     workers[0].call(load_array, path)
     os.utime(path, (1, 1))
-    assert "an earlier version" in workers[1].call(_warnings_of, "load", path, path)
+    with pytest.raises(dsm.UsageError, match="an earlier version"):
+        workers[1].call(_warnings_of, "load", path, path)
     assert workers[1].call(_patched, _another_host, _warnings_of, "load", path, path) == ""
 
 
-def test_loading_under_the_name_of_a_created_array_warns(workers, path):
+def test_loading_under_the_name_of_a_created_array_is_refused(workers, path):
     workers[0].call(_warnings_of, "array", path, VALUES.shape, VALUES.dtype)
-    assert "values from node.array()" in workers[1].call(_warnings_of, "load", path, path)
+    with pytest.raises(dsm.UsageError, match=r"values from node\.array"):
+        workers[1].call(_warnings_of, "load", path, path)
 
 
 @pytest.mark.parametrize(
