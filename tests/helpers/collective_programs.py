@@ -22,7 +22,7 @@ def sum_noise(node, items):
 
 
 def draw_tasks(node, count):
-    return list(node.tasks(count))
+    return list(map(int, node.tasks(count)))
 
 
 def divide(node, shape, dtype, index, axis):

@@ -42,6 +42,23 @@ _REPORT_INTERVAL_S = 0.25
 #: With these limits, the counter cannot overflow.
 _MAX_TASKS, _MAX_CHUNK = 2**62, 2**32
 _REASON_CHARACTERS = 1000
+_HIDDEN_REASON = "an exception, or that rank has left the loop early without the iterator's close()"
+#: These packages take items long before they run them.
+_POOLS = {
+    "concurrent",
+    "multiprocessing",
+    "multiprocess",
+    "pathos",
+    "joblib",
+    "loky",
+    "dask",
+    "distributed",
+    "mpi4py",
+}
+_TAKEN_AHEAD = (
+    "cannot pass tasks() to {}: a task counts as done when the next one is taken, so other ranks would "
+    "continue without its result. Run each task inside `for i in node.tasks(n):`, or divide with node.part(n)"
+)
 
 
 def next_chunk(last: int, seconds: float, remaining: int, ranks: int) -> int:
@@ -73,6 +90,10 @@ class Tasks(itertools.chain[int]):
     #: Ends the loop like ``break``, for a program that keeps the iterator in a variable.
     close: Callable[[], None]
 
+    def __length_hint__(self) -> int:
+        """Python calls this before it collects all items, as in `list`, `tuple` and `sorted`."""
+        raise UsageError(_TAKEN_AHEAD.format("list() or a similar function"))
+
 
 def tasks(
     group: Collectives, atomic: Callable[..., Atomic], n: SupportsIndex, chunk: SupportsIndex | None,
@@ -99,7 +120,12 @@ def _generate(
     timeout: Duration | None, consumer: unwinding.Consumer,
 ) -> Generator[int, None, None]:  # fmt: skip
     consumer.begins(sys._getframe(1))
+    packages = {
+        it.f_globals.get("__name__", "").partition(".")[0] for it in unwinding.frames_of(sys._getframe(1))
+    }
     try:
+        for pool in packages & _POOLS:
+            raise UsageError(_TAKEN_AHEAD.format(f"a pool of {pool}"))
         count = arguments.check_count(n, "the number of tasks", 0, _MAX_TASKS)
         size = (
             None if chunk is None else min(arguments.check_count(chunk, "chunk", 1, _MAX_TASKS), _MAX_CHUNK)
@@ -214,7 +240,8 @@ class _Loop:
             if isinstance(cause, KeyboardInterrupt):
                 self._timeout = 0
             reason = traceback.format_exception_only(cause)[0].strip()[:_REASON_CHARACTERS]
-            self._end(_Ending(self._finished, True, reason))
+            is_hidden = isinstance(cause, unwinding.HiddenError)
+            self._end(_Ending(self._finished, True, _HIDDEN_REASON if is_hidden else reason))
 
     def _end(self, own: _Ending) -> None:
         shared = self._group.share(f"{self._call} and reached the end of its loop", tuple(own), self._timeout)

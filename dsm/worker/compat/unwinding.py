@@ -1,49 +1,73 @@
-"""Tells whether Python frees an object because an exception is leaving its loop or function.
+"""Tells whether Python frees an iterator because the program has left its loop, or because of an exception.
 
 Python hides that exception from ``__del__`` and from generators, but not from the destructor of a capsule.
-
-A comprehension or generator expression keeps its iterator in a variable, which a traceback keeps alive.
-Python then frees the iterator later, without an exception.  After a normal end, it does so in the instruction
-that has run the expression.
+Even that sees none if a generator wraps the iterator, or if a variable or a traceback keeps it until later.
+So a loop counts as left on purpose only if one of its own frames frees the iterator, in one of the
+instructions that do so after a normal end.
 """
 
 from __future__ import annotations
 
 import ctypes
+import inspect
 import opcode
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import FrameType
 
 from dsm._native import ffi, lib
 from dsm.worker.compat import c_api
 
-_FOR_ITER = opcode.opmap["FOR_ITER"]
+#: ``break`` and ``return`` drop a loop's iterator with these instructions, which cannot fail.
+_POPS = {opcode.opmap[it] for it in ("POP_TOP", "POP_ITER", "END_FOR") if it in opcode.opmap}
+_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _new_capsule = c_api.function("PyCapsule_New", ctypes.py_object, *[ctypes.c_void_p] * 3)
 _DESTRUCTOR = int(ffi.cast("uintptr_t", ffi.addressof(lib, "dsm_capsule_freed")))
+
+
+class HiddenError(Exception):
+    """Stands for an exception that may have ended a loop."""
 
 
 class Consumer:
     """The code that iterates over a watched object."""
 
     def __init__(self) -> None:
-        #: The instruction that runs it, if it is a comprehension or generator expression.
-        self._instruction: tuple[int, int] | None = None
+        #: Identifies the frames from `frames_of`, without keeping them alive.
+        self._frames: set[tuple[int, object]] = set()
+        #: The last one's instruction, such as a call of `any`, if a normal end frees the object there.
+        self._instruction: tuple[int, object, int] | None = None
 
     def begins(self, frame: FrameType) -> None:
         """Take the frame that has asked for the first item."""
-        outer = frame.f_back
-        # A loop, which from Python 3.14 on includes `any`, frees a generator in another instruction.
-        if ".0" in frame.f_code.co_varnames and outer and outer.f_code.co_code[outer.f_lasti] != _FOR_ITER:
-            self._instruction = _instruction_of(outer)
+        *wrappers, outer = frames = list(frames_of(frame))
+        self._frames = set(map(_identity, frames))
+        # An expression's traceback keeps the object alive.  Any other generator would hide the exception.
+        if not wrappers or _is_expression(wrappers[-1]):
+            self._instruction = *_identity(outer), outer.f_lasti
 
-    def has_failed(self, frame: FrameType | None) -> bool:
-        """Return whether a traceback has kept the object alive until `frame` has freed it."""
-        return self._instruction not in (None, _instruction_of(frame))
+    def has_left(self, frame: FrameType | None) -> bool:
+        """Return whether `frame` frees the object because the loop has ended without an exception."""
+        return any(
+            (*_identity(it), it.f_lasti) == self._instruction
+            or (_identity(it) in self._frames and it.f_code.co_code[it.f_lasti] in _POPS)
+            for it in frames_of(frame)
+        )
 
 
-def _instruction_of(frame: FrameType | None) -> tuple[int, int]:
-    return id(frame), frame.f_lasti if frame else 0
+def frames_of(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and its callers, up to the first that is neither a generator nor a comprehension."""
+    while frame:
+        yield frame
+        frame = frame.f_back if frame.f_code.co_flags & _GENERATOR or _is_expression(frame) else None
+
+
+def _is_expression(frame: FrameType) -> bool:
+    return ".0" in frame.f_code.co_varnames
+
+
+def _identity(frame: FrameType) -> tuple[int, object]:
+    return id(frame), frame.f_code
 
 
 def watch(on_freed: Callable[[BaseException | None], None], consumer: Consumer) -> object:
@@ -53,10 +77,8 @@ def watch(on_freed: Callable[[BaseException | None], None], consumer: Consumer) 
     """
 
     def call(cause: BaseException | None) -> type | None:
-        if isinstance(cause, GeneratorExit):
-            cause = None
-        elif cause is None and consumer.has_failed(sys._getframe().f_back):
-            cause = Exception("an error inside a comprehension or generator expression")
+        if cause is None or isinstance(cause, GeneratorExit):
+            cause = None if consumer.has_left(sys._getframe().f_back) else HiddenError()
         try:
             on_freed(cause)
         except BaseException as error:

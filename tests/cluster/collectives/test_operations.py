@@ -87,7 +87,7 @@ def test_each_operation_orders_memory(options):
             cluster.all(write_between, f"node.{call}")
         for call in "alltoall([bytes(LARGE)] * 4)", "gather(1)", "scatter(range(4))", "split(0).allreduce(1)":
             cluster.all(write_between, f"node.{call}")
-        cluster.all(write_between, "list(node.tasks(9))")
+        cluster.all(write_between, "list(map(int, node.tasks(9)))")
 
 
 MISMATCHES = [
@@ -107,12 +107,12 @@ MISMATCHES = [
     ("node.alltoall([threading.Lock()] * node.size)", "node.alltoall(range(node.size))", "cannot pickle"),
     ("node.split([1])", "node.split(1)", "color is [1]"),
     ("node.split(1, np.nan)", "node.split(1)", "key is nan"),
-    ("list(node.tasks(4, chunk=0))", "list(node.tasks(4))", "chunk is 0"),
+    ("list(map(int, node.tasks(4, chunk=0)))", "list(map(int, node.tasks(4)))", "chunk is 0"),
     ("node.broadcast(1, 1)", "node.broadcast(1)", "rank 0 called broadcast(root=1)"),
     ("node.barrier()", "node.allgather(1)", "rank 0 called barrier()"),
     ("node.allgather(bytes(LARGE))", "node.barrier()", "rank 0 called allgather()"),
-    ("list(node.tasks(3))", "list(node.tasks(4))", "rank 0 called tasks(3)"),
-    ("list(node.tasks(-1))", "list(node.tasks(4))", "the number of tasks is -1"),
+    ("list(map(int, node.tasks(3)))", "list(map(int, node.tasks(4)))", "rank 0 called tasks(3)"),
+    ("list(map(int, node.tasks(-1)))", "list(map(int, node.tasks(4)))", "the number of tasks is -1"),
     ("node.allreduce(1, 'mean')", "node.allreduce(1)", "op is 'mean'"),
     ("node.allreduce(['a'])", "node.allreduce(1)", "cannot compute the sum of values of dtype"),
     ("node.allreduce(None)", "node.allreduce(1)", "cannot combine values of type NoneType and int"),

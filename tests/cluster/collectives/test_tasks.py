@@ -2,6 +2,7 @@
 
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
@@ -43,7 +44,7 @@ def test_a_slow_rank_gets_fewer_tasks_and_one_bar_counts_those_of_all_ranks(two)
 
 
 def draw(node, count, chunk=None):
-    return list(node.tasks(count, chunk=chunk))
+    return list(map(int, node.tasks(count, chunk=chunk)))
 
 
 def test_a_chunk_stays_on_one_rank(four):
@@ -140,6 +141,59 @@ def fail_in_an_expression(node, expression):
 def test_an_exception_in_a_comprehension_is_no_break(two, form):
     errors = two.all(fail_in_an_expression, form.format("1 / (task - 20) for task in node.tasks(1000)"))
     assert set(errors) == {ZeroDivisionError, dsm.BrokenBarrierError}
+
+
+def progress_of(items):
+    for item in items:  # noqa: UP028, as tqdm does it
+        yield item
+
+
+def behind_a_generator(tasks):
+    for task in progress_of(enumerate(progress_of(tasks()))):
+        1 / (task[1] - 20)
+
+
+def in_a_map(tasks):
+    all(map(lambda task: 1 / (task - 20), progress_of(tasks())))
+
+
+def in_a_variable(tasks):
+    iterator = tasks()
+    for task in iterator:
+        1 / (task - 20)
+
+
+def in_the_consumer_of_results(tasks):
+    def results():
+        for task in tasks():
+            yield task - 20
+
+    for result in results():
+        1 / result
+
+
+def fail_unseen(node, loop):
+    try:
+        loop(lambda: node.tasks(1000))
+    except (ZeroDivisionError, dsm.BrokenBarrierError) as error:
+        return type(error)
+    return None
+
+
+@pytest.mark.parametrize("loop", [behind_a_generator, in_a_map, in_a_variable, in_the_consumer_of_results])
+def test_an_exception_that_the_iterator_cannot_see_is_no_break(two, loop):
+    assert set(two.all(fail_unseen, loop)) == {ZeroDivisionError, dsm.BrokenBarrierError}
+
+
+def take_ahead(node, source):
+    with ThreadPoolExecutor(1) as pool, pytest.raises(dsm.UsageError, match="counts as done"):
+        eval(source, {"tasks": node.tasks(9), "pool": pool})
+
+
+@pytest.mark.parametrize("source", ["list(tasks)", "sorted(tasks)", "[*tasks]", "pool.map(abs, tasks)"])
+def test_taking_the_tasks_before_running_them_is_refused(two, source):
+    two.all(take_ahead, source)
+    assert sum(map(sum, two.all(draw, 50))) == sum(range(50))
 
 
 def break_or_fail(node):
