@@ -28,6 +28,7 @@ from dsm.protocol.wire import control
 from dsm.worker.arrays import layouts, paging
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
+from dsm.worker.compat.cleanup import always_runs
 from dsm.worker.group import Group
 from dsm.worker.names import SerialNames, optional_name
 from dsm.worker.parallel import ParallelCalls
@@ -109,6 +110,7 @@ class _ProfileSection(ContextDecorator):
     def __enter__(self) -> None:
         self._count(1)
 
+    @always_runs
     def __exit__(self, *_: object) -> None:
         self._count(-1)
 
@@ -535,7 +537,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         If every node can keep the file open, pages are read when they are first touched.  Otherwise this call
         copies the whole file.  Stores never change the file, and you may delete or replace it afterwards.  An
         existing array keeps its values, and must have the file's shape and dtype.  Unless it came from this
-        file or from a checkpoint, the call issues a `RuntimeWarning`.
+        file or from a checkpoint, the call raises `UsageError`.
 
         Parameters
         ----------
@@ -1448,6 +1450,7 @@ class Node(StoreCalls, ParallelCalls, Group):
     def __enter__(self) -> Node:
         return self
 
+    @always_runs
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._close(failed=kind is not None and not issubclass(kind, SystemExit))
 

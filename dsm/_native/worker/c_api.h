@@ -24,6 +24,7 @@ struct dsm_python {
   int (*PyGILState_Ensure)(void);
   void *(*PyGILState_GetThisThreadState)(void);
   void (*PyGILState_Release)(int);
+  void *(*PyObject_Call)(void *, void *, void *);
   void *(*PyObject_CallFunctionObjArgs)(void *, ...);
   void *(*PyObject_CallNoArgs)(void *);
   void *(*PyObject_GetAttrString)(void *, const char *);
@@ -33,6 +34,7 @@ struct dsm_python {
   void (*PyThreadState_LeaveTracing)(void *);
   int (*PyThreadState_SetAsyncExc)(unsigned long, void *);
   int (*PyTraceBack_Here)(void *);
+  void *(*PyTuple_GetItem)(void *, intptr_t);
   intptr_t (*PyUnicode_GetLength)(void *);
   uint32_t (*PyUnicode_ReadChar)(void *, intptr_t);
   void *none;

@@ -20,6 +20,7 @@ from dsm.base.public import public
 from dsm.errors import ClosedError, DSMError, LimitError, PeerError, Status, UsageError
 from dsm.protocol.wire.calls import Op
 from dsm.worker.arrays.regions import Region, RegionTable
+from dsm.worker.compat.cleanup import always_runs
 from dsm.worker.runtime import calls, os_limits, region_labels
 from dsm.worker.runtime.region_labels import label, lease_over, name_of, store_refused
 
@@ -346,6 +347,7 @@ class Pin:
         self._holding = True
         return self._array
 
+    @always_runs
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._holding = False
         self._thread_pins -= {self}

@@ -33,6 +33,7 @@ from dsm.errors import (
     WaitTimeoutError,
 )
 from dsm.protocol.wire.calls import NOTIFY_ALL, Op, notify_word
+from dsm.worker.compat.cleanup import always_runs
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization import owners
 from dsm.worker.synchronization.handle import SyncHandle
@@ -241,6 +242,7 @@ class RobustLock(SyncHandle):
             )
         self._held.add(self._number, token, LockHold.REPAIRED)
 
+    @always_runs
     def release(self) -> None:
         """Release the lock.
 
@@ -431,10 +433,12 @@ class Lock(RobustLock):
             )
         return self
 
+    @always_runs
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._release(owners.plain_token()):
             self._exit(error)
 
+    @always_runs
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self._exit_async(error)
 
@@ -563,9 +567,11 @@ class RWLockSection:
             )
         return self._lock
 
+    @always_runs
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._lock._exit(error)
 
+    @always_runs
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self._lock._exit_async(error)
 
@@ -609,6 +615,7 @@ class Condition(SyncHandle):
         """Acquire the lock, as `Lock.acquire_async` does."""
         return await self._lock.acquire_async(timeout)
 
+    @always_runs
     def release(self) -> None:
         """Release the lock, as `Lock.release` does."""
         self._lock.release()
@@ -817,9 +824,11 @@ class Condition(SyncHandle):
         await self._lock.__aenter__()
         return self
 
+    @always_runs
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._lock._exit(error)
 
+    @always_runs
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self._lock._exit_async(error)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import sys
 import threading
 import traceback
@@ -18,6 +19,7 @@ from dsm.base.types import MAX_UNITS, SyncObject
 from dsm.base.units import Duration
 from dsm.errors import DSMError, UsageError, WaitTimeoutError
 from dsm.protocol.wire.calls import WORD_MASK, Op, to_signed
+from dsm.worker.compat.cleanup import always_runs
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization.handle import DestroyableHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
@@ -186,6 +188,7 @@ class Semaphore(DestroyableHandle):
             raise
         return True
 
+    @always_runs
     def release(self, n: SupportsIndex = 1) -> None:
         """Release `n` units; an unbounded semaphore may exceed its initial value.
 
@@ -211,6 +214,7 @@ class Semaphore(DestroyableHandle):
     def _release(self, units: int) -> None:
         _call_briefly(self, _RELEASE_UNITS, thread_token(), units, 0)
 
+    @always_runs
     async def release_async(self, n: SupportsIndex = 1) -> None:
         """Like `release`, for coroutines.  The units are released even if the task is cancelled meanwhile."""
         from dsm.worker.synchronization import coroutines
@@ -234,9 +238,11 @@ class Semaphore(DestroyableHandle):
             )
         return self
 
+    @always_runs
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self.release()
 
+    @always_runs
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         await self.release_async()
 
@@ -247,7 +253,7 @@ class Semaphore(DestroyableHandle):
         return self._reference(self._timeout)
 
 
-_RELEASING = Semaphore.release.__code__, Semaphore.__exit__.__code__
+_RELEASING = [inspect.unwrap(it).__code__ for it in (Semaphore.release, Semaphore.__exit__)]
 
 
 def postpone(error: BaseException, stack: list[FrameType]) -> bool:

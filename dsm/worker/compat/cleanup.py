@@ -1,0 +1,66 @@
+"""Lets a method release a lock even if an exception is pending when it is called.
+
+Python raises the exception of a failed access, or of Ctrl-C, at the start of the next Python function.  After
+the last statement in ``with lock:``, that function would be ``__exit__``, which would then never run.  So
+such methods begin in C (``capsule.c``), which takes the exception first.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any, NoReturn, TypeVar, cast
+
+from dsm._native import ffi, lib
+from dsm.worker.compat import c_api
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_METH_VARARGS_AND_KEYWORDS = 3
+_name = ffi.new("char[]", b"always_runs")
+_definition = ffi.new("void *[4]", [_name, ffi.addressof(lib, "dsm_call_cleanup")])
+_definition[2] = ffi.cast("void *", _METH_VARARGS_AND_KEYWORDS)
+c_api.keep((_name, _definition))
+_new_function = c_api.function(
+    "PyCFunction_NewEx", ctypes.py_object, ctypes.c_void_p, ctypes.py_object, ctypes.c_void_p
+)
+_new_method = c_api.function("PyInstanceMethod_New", ctypes.py_object, ctypes.py_object)
+
+
+def always_runs(method: F) -> F:
+    """Decorate a method or coroutine, so that a pending exception is raised only after it has run."""
+
+    def after_error(error: BaseException, arguments: tuple[Any, ...], keywords: dict[str, Any] | None) -> Any:
+        run = functools.partial(method, *_with_error(method, arguments, error), **keywords or {})
+        return (_await_and_raise if inspect.iscoroutinefunction(method) else _run_and_raise)(run, error)
+
+    function = _new_function(
+        int(ffi.cast("uintptr_t", _definition)), (_safe_point, method, after_error), None
+    )
+    return cast(F, _new_method(functools.update_wrapper(functools.partial(function), method)))
+
+
+def _safe_point() -> None:
+    """Do nothing: the start of a function raises a pending exception."""
+
+
+def _with_error(method: Any, arguments: tuple[Any, ...], error: BaseException) -> tuple[Any, ...]:
+    """A ``with`` block has failed if its last access has."""
+    is_exit = method.__name__ in ("__exit__", "__aexit__")
+    return (arguments[0], type(error), error, error.__traceback__) if is_exit else arguments
+
+
+def _run_and_raise(run: Callable[[], object], error: BaseException) -> NoReturn:
+    try:
+        run()
+    finally:
+        raise error
+
+
+async def _await_and_raise(run: Callable[[], Any], error: BaseException) -> NoReturn:
+    try:
+        await run()
+    finally:
+        raise error
