@@ -24,6 +24,7 @@ HEADERS = (
     "common/barriers.h",
     "shim.h",
     "worker/numpy.h",
+    "worker/elements.h",
     "worker/c_api.h",
     "manager/diffs/diff.h",
     "manager/fast_path/fast.h",

@@ -195,6 +195,8 @@ void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);
 /* Make the faults on some pages of an arena fail, or work again.  Mapped pages stay mapped until dsm_revoke. */
 void dsm_set_retired(struct dsm_tables *tables, uint64_t page, uint64_t count, _Bool is_retired);
+/* Make the workers that map the region later note their elements' widths.  Returns one of the two tables. */
+uint8_t *dsm_ask_widths(struct dsm_tables *tables, _Bool of_zones);
 /* Tell the workers which file has a slab, before opening its section. */
 void dsm_set_on_disk(struct dsm_tables *tables, uint64_t slab, _Bool is_on_disk);
 _Bool dsm_is_open(struct dsm_tables *tables, uint64_t page);
@@ -397,6 +399,9 @@ int dsm_take_interrupt(void);
 /* Call the function that a capsule owns with the exception in flight or None, and keep that exception.  If the function
  * returns a class, make it pending (capsule.c). */
 void dsm_capsule_freed(void *capsule);
+/* A built-in function of Python.  `functions` has three: call the first one, and then the second with the arguments.
+ * If the first raises an exception, call the third instead, with the exception, the arguments and the keywords. */
+void *dsm_call_cleanup(void *functions, void *arguments, void *keywords);
 
 /* ---- the worker: source lines of faults (samples.c) ------------------------------------------------- */
 

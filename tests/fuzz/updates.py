@@ -97,7 +97,7 @@ def change(block: int, changed: bytes, region: int = 1) -> bytes:
     aligned = Memory(_PROGRAM, 0)
     frame, twin, entry = (ffi.from_buffer("uint8_t[]", aligned.page(page)) for page in range(3))
     ffi.memmove(frame, changed, len(changed))
-    size = lib.dsm_diff_block((frame, twin), (frame, twin), block, entry)
+    size = lib.dsm_diff_block((frame, twin), (frame, twin), [ffi.new("uint8_t *")] * 2, block, entry)
     return struct.pack("<Q", region) + bytes(ffi.buffer(entry, size))
 
 

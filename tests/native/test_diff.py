@@ -206,3 +206,13 @@ def test_bytes_with_later_changes_are_kept(step):
     target, twins = before.copy(), before.copy()
     SHIM.patch(target, space.diff(), twins, kept)
     assert (target == np.where(kept, before, space.frames)).all() and (twins == target).all()
+
+
+@pytest.mark.parametrize("width", [2, 4, 8])
+@pytest.mark.parametrize("changes", [1, 100, 1500, 4000])
+def test_a_diff_has_whole_elements(width, changes):
+    space = Space(pages=1, seed=changes)
+    space.frames[np.random.default_rng(width).choice(PAGE, changes, replace=False)] += 1
+    is_changed = (space.frames != space.twins).reshape(-1, width).any(axis=1).repeat(width)
+    [(_, _, values)] = reference.parse(SHIM.diff(space.frames, space.twins, width | 8))
+    assert values == {at: space.frames[at] for at in np.flatnonzero(is_changed)}

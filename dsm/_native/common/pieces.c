@@ -52,6 +52,15 @@ static inline uint64_t locate(const struct dsm_piece *pieces, uint64_t count, ui
   return frames + pieces[i].offset;
 }
 
+void dsm_pieces_note_widths(const struct dsm_piece *pieces, uint64_t count, uint64_t item_bytes, uint8_t *widths,
+                            uint32_t page_shift) {
+  for (const struct dsm_piece *piece = pieces; piece < pieces + count; piece++) {
+    uint64_t offsets = piece->offset | piece->count * item_bytes | 8;
+    uint8_t width = (uint8_t)(offsets & -offsets), *noted = &widths[piece->offset >> page_shift];
+    if (!(__atomic_load_n(noted, __ATOMIC_RELAXED) & (2 * width - 1))) __atomic_fetch_or(noted, width, __ATOMIC_SEQ_CST);
+  }
+}
+
 /* An aligned load or store of a vector tears none of its words. */
 typedef uint64_t vector __attribute__((vector_size(16)));
 typedef vector unaligned_vector __attribute__((aligned(1)));

@@ -124,13 +124,15 @@ struct dsm_gate {
   _Atomic uint8_t allows_huge; /* scans may ask for huge pages (huge.c) */
   _Atomic uint8_t has_retired; /* true once a page has been retired */
   _Atomic uint8_t paths_off;   /* enum dsm_fast_path */
+  _Atomic uint8_t has_widths;  /* the manager needs the element widths */
   _Atomic uint8_t open[];
 };
 #define DSM_GATE_AT(pages, expires) ((DSM_ZONES_AT(pages, expires) + DSM_ZONES(pages) + 7) / 8 * 8)
-/* `open` has four tables of `pages` bytes each: sections, retired pages, slabs on disk, and slabs with huge pages. */
+/* `open` has six tables of `pages` bytes each: sections, retired pages, slabs on disk, slabs with huge pages, and the
+ * element widths of pages and of zones. */
 #define DSM_OPEN_AT(pages, expires) (DSM_GATE_AT(pages, expires) + offsetof(struct dsm_gate, open))
 #define DSM_SLAB_FLAGS_AT(pages, expires) (DSM_OPEN_AT(pages, expires) + 3 * (pages))
-#define DSM_WANTED_BYTES(pages, expires) (DSM_OPEN_AT(pages, expires) + 4 * (pages))
+#define DSM_WANTED_BYTES(pages, expires) (DSM_OPEN_AT(pages, expires) + 6 * (pages))
 
 SIGNAL_SAFE static inline bool dsm_is_off(const struct dsm_gate *gate, enum dsm_fast_path path) {
   return load_ordered(&gate->paths_off) & path;
@@ -158,6 +160,11 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_disk_flags(struct dsm_gate *gate,
 SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate, uint64_t pages) {
   return load_relaxed(&gate->allows_huge) && !dsm_is_off(gate, DSM_PATH_HUGE_PAGES) ? &gate->open[3 * pages] : NULL;
 }
+
+/* The widths of the elements that this node's workers may store to a page, as a set of the bits 1, 2, 4 and 8.  The
+ * entries for the page and for its zone both count, so that a large array costs little (elements.c). */
+static inline _Atomic uint8_t *dsm_page_widths(struct dsm_gate *gate, uint64_t pages) { return &gate->open[4 * pages]; }
+static inline _Atomic uint8_t *dsm_zone_widths(struct dsm_gate *gate, uint64_t pages) { return &gate->open[5 * pages]; }
 
 /* ---- slots: questions of threads ---- */
 

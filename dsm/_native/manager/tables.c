@@ -149,7 +149,15 @@ void dsm_set_section(struct dsm_tables *tables, uint64_t section, bool open) {
 void dsm_set_retired(struct dsm_tables *tables, uint64_t page, uint64_t count, bool is_retired) {
   _Atomic uint8_t *flags = dsm_retired_flags(tables->gate, tables->pages);
   if (is_retired) store_ordered(&tables->gate->has_retired, true);
-  for (; count && page < tables->pages; count--) store_ordered(&flags[page++], is_retired);
+  for (; count && page < tables->pages; count--, page++) {
+    store_ordered(&flags[page], is_retired);
+    if (is_retired && tables->gate->has_widths) store_ordered(&dsm_page_widths(tables->gate, tables->pages)[page], 0);
+  }
+}
+
+uint8_t *dsm_ask_widths(struct dsm_tables *tables, bool of_zones) {
+  store_ordered(&tables->gate->has_widths, true);
+  return (uint8_t *)(of_zones ? dsm_zone_widths : dsm_page_widths)(tables->gate, tables->pages);
 }
 
 void dsm_set_on_disk(struct dsm_tables *tables, uint64_t slab, bool is_on_disk) {

@@ -27,6 +27,7 @@
 #include "common/signal_safe/os.h"
 #include "shim.h"
 #include "worker/c_api.h"
+#include "worker/elements.h"
 #include "worker/numpy.h"
 
 #define TIMEOUT_S 60              /* an allocation fails if its job takes longer */
@@ -178,6 +179,14 @@ static bool request_block(struct block *block) {
   return !block->abandoned;
 }
 
+/* The width of a new array's elements.  Complex numbers and records count as bytes, because they have parts. */
+static uint8_t width_of(const struct array_fields *array) {
+  if (!array || !array->nd || !strchr("iufmM", array->dtype[hook.abi.object_bytes + sizeof(void *)])) return 1;
+  const intptr_t *strides = array->strides;
+  intptr_t offsets = strides[0] | strides[array->nd - 1] | 8; /* one of them is the item's size, or a multiple */
+  return (uint8_t)(offsets & -offsets);
+}
+
 static void *allocate_shared(struct array_fields *array, size_t nbytes, bool zero) {
   if (!nbytes) nbytes = 1;
   lock_hook();
@@ -201,6 +210,7 @@ static void *allocate_shared(struct array_fields *array, size_t nbytes, bool zer
     }
   }
   unlock_hook();
+  if (data) dsm_note_width((uint64_t)data, (uint64_t)data + nbytes, width_of(array));
   return data && zero && !block->job.zeroed ? memset(data, 0, nbytes) : data;
 }
 

@@ -98,6 +98,7 @@ static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, 
   if (!region->wanted) return -errno;
   if (region->expiry_guard_ns) region->expiries = (void *)(region->wanted + DSM_EXPIRIES_AT(region->pages));
   region->gate = (void *)(region->wanted + DSM_GATE_AT(region->pages, region->expiry_guard_ns));
+  region->has_widths = load_ordered(&region->gate->has_widths);
   region->applied = dsm_map_file(applied_fd, region->pages, true);
   if (!region->applied) return -errno;
   void *shadow = mmap(NULL, bytes, PROT_NONE, MAP_SHARED | MAP_NORESERVE, frames_fd, 0);

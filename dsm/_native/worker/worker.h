@@ -101,6 +101,8 @@ struct dsm_region {
   uint64_t shadow;            /* another map of the frames, always inaccessible, to restore poisoned pages from */
   _Atomic uint32_t refusal;   /* not 0: no page is writable, whatever its level, and a store fails with this status */
 
+  bool has_widths; /* the gate's flag, which elements.c reads without entering the region */
+
   /* spill.c */
   uint64_t spill_shadow; /* like `shadow`, of the spill file; 0: none */
   _Atomic bool has_strays;

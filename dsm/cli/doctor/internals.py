@@ -18,6 +18,7 @@ def check() -> Iterator[Finding]:
             exit_status,
             numpy_allocator,
             numpy_subscripts,
+            numpy_views,
             safepoints,
             source_lines,
             unread_futures,
@@ -44,6 +45,7 @@ def check() -> Iterator[Finding]:
             "a failed access goes unnoticed if its future is never read",
         ),
         "array subscripts": (numpy_subscripts.find_slots, "fancy indices fetch one page at a time"),
+        "array views": (numpy_views.find_functions, "racing stores to a release array can mix their bytes"),
         "array allocation": (numpy_allocator.knows_numpy, "node.numpy_memory() raises UsageError"),
         "OpenSSL": (_knows_openssl, "encrypted messages pass through Python, which is slower"),
     }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -130,9 +130,15 @@ class RowDriver:
         engine = self._pages.engine
         if batch.operation.adds:
             self._release.take_changes()
+        region = engine.regions[batch.region]
+        native = region.native if isinstance(region, UpdateRegion) else None
+        if native and batch.operation.writes:
+            widths = ffi.cast("uint8_t *", native.page_widths)
+            lib.dsm_pieces_note_widths(
+                *_native(pieces), batch.operation.item_bytes, widths, native.page_shift
+            )
         if batch.operation is STORE and batch.region in engine.fence.checked:
-            region = cast(UpdateRegion, engine.regions[batch.region]).native
-            lib.dsm_store_pieces(self._pages.updates.native, region, *_native(pieces), data)
+            lib.dsm_store_pieces(self._pages.updates.native, native, *_native(pieces), data)
         elif not batch.operation.adds:
             lib.dsm_pieces_copy(*_native(pieces), frames.address, data, batch.operation.writes)
         elif not lib.dsm_pieces_add(*_native(pieces), frames.address, data, batch.operation.name.encode()):

@@ -38,7 +38,7 @@ from dsm.manager.events import Event
 from dsm.manager.pages.fast_path import FastPages
 from dsm.manager.pages.payloads import Payloads, padded, trimmed
 from dsm.manager.pages.reclaimer import Reclaimer
-from dsm.manager.pages.updates import STALE, start_updates
+from dsm.manager.pages.updates import RACED, STALE, start_updates
 from dsm.manager.pages.waiters import NO_WAITER, SLOT_BITS, SLOT_MASK, Waiters
 from dsm.manager.peers import validation
 from dsm.manager.peers.link import Link
@@ -148,6 +148,7 @@ class PageDriver:
         self._backup_batch_bytes = _MAX_BACKUP_BATCH_BYTES
         new_contents = self.backups.backup_store_contents if self.backups else None
         self._call_later, self._shut_down = core.loop.call_later, core.members.shut_down
+        self._warn = core.sessions.warn
         #: Epoch of the cluster, which goes into every header.
         self.epoch = 0
         self.links = links
@@ -471,6 +472,9 @@ class PageDriver:
             self._shut_down(STALE)
         elif status.has_dropped or (status.has_news and status.is_watched):
             self.run(lambda: self._due.extend(self.updates.poll()))
+        if status.has_raced:
+            for region, offset in self.updates.take_races().items():
+                self._warn(RACED, self.frames[region].region.address + offset)
         deadline = engine.deadline
         if deadline is not None and deadline <= now:
             self.poll_applied()

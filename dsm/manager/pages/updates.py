@@ -17,6 +17,12 @@ STALE = (
     "another node died while its changes were on their way, so this node's copies of release arrays are out "
     "of date. Use replicas to survive that"
 )
+#: The warning for the first race in a region.
+RACED = (
+    "two nodes have stored to one element without synchronization, and only one of their values remains. "
+    "If they are meant to add up, use node.add_at or a lock. If compiled code stores parts of elements, "
+    "pass it a view with the dtype of those parts"
+)
 #: ``prepare(frames, page, count, is_untouched)`` does the work of `dsm_prepare_frames`.
 Prepare = Callable[[Frames, int, int, bool], None]
 
@@ -49,6 +55,7 @@ def start_updates(
         bound = frames[info.region]
         native.context = bound.handle = ffi.new_handle(_Context(bound, prepare))
         native.frames = ffi.cast("uint8_t *", bound.address)
-        native.tables = access.tables[info.region].native
+        native.tables = tables = access.tables[info.region].native
+        native.page_widths, native.zone_widths = (lib.dsm_ask_widths(tables, it) for it in (False, True))
 
     return Updates(lib.dsm_update_driver_state(driver), lib.dsm_links_round(links), bind)

@@ -111,10 +111,12 @@ class WorkerSession:
             self.unsent.append((replace(answer, withheld=shortage(error)), []))
         self._changed(self)
 
-    def warn(self, text: str) -> bool:
+    def warn(self, text: str, address: int = 0) -> bool:
         """Have the worker print a warning; return False if its socket does not accept it."""
         try:
-            return control_socket.send_answer(self.sock, control.Answer(0, control.NodeWarning(text)))
+            return control_socket.send_answer(
+                self.sock, control.Answer(0, control.NodeWarning(text, address))
+            )
         except OSError:
             return False
 
@@ -254,10 +256,10 @@ class Sessions:
         """Register the handler for a type of request."""
         self._handlers[request] = handler
 
-    def warn(self, text: str) -> None:
-        """Have one worker print a warning."""
+    def warn(self, text: str, address: int = 0) -> None:
+        """Have one worker print a warning, with the name of the array at `address`."""
         for session in self.workers.values():
-            if session.warn(text):
+            if session.warn(text, address):
                 return
 
     def accept_workers(self, alias: str) -> None:

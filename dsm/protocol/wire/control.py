@@ -418,6 +418,8 @@ class NodeWarning(msgspec.Struct, frozen=True, tag=True):
     """A line for the worker's standard error.  Under srun, for example, the manager's own is not visible."""
 
     text: str
+    #: Of the shared memory that it is about, if any.
+    address: int = 0
 
 
 Request = (

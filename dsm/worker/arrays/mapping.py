@@ -15,6 +15,7 @@ from dsm.errors import (
     LimitError,
 )
 from dsm.system.processes import proc
+from dsm.worker.arrays import elements
 from dsm.worker.runtime import os_limits
 from dsm.worker.runtime.region_labels import label
 from dsm.worker.runtime.session import Descriptors
@@ -52,8 +53,10 @@ def map_region(info: types.RegionInfo, received: Descriptors) -> None:
             frames_fd=frames, wanted_fd=wanted, applied_fd=applied, spill_fd=spill[0] if spill else -1,
             expiry_guard_ns=info.options.max_staleness_ns // EXPIRY_GUARD_PART,
         )  # fmt: skip
-        if info.options.consistency == "release" and _native.lib.dsm_worker_checks_races():
-            _native.lib.dsm_region_log_writes(info.region)
+        if info.options.consistency == "release":
+            elements.start()
+            if _native.lib.dsm_worker_checks_races():
+                _native.lib.dsm_region_log_writes(info.region)
     except OSError as error:
         what = f"cannot map {label(info.region)} ({info.size} bytes at {info.address:#x})"
         if error.errno == errno.EEXIST:

@@ -19,6 +19,7 @@ import numpy as np
 
 from dsm._native import ffi
 from dsm.worker.arrays.readonly import ReadOnlyArray
+from dsm.worker.compat import tensors
 
 Array = np.ndarray[Any, Any]
 
@@ -45,6 +46,11 @@ def _storage(memory: Array, dtype: Any) -> Any:
     torch = sys.modules["torch"]  # unpickling `dtype` has imported it
     untyped = torch.from_numpy(memory).untyped_storage()
     return torch.storage.TypedStorage(wrap_storage=untyped, dtype=dtype, _internal=True)
+
+
+def _noted_storage(widths: dict[int, int], memory: Array, dtype: Any) -> Any:
+    widths[id(memory)] = tensors.width_of(dtype)
+    return _storage(memory, dtype)
 
 
 #: These have persistent ids too, so that pickles do not depend on the name of this module.
@@ -144,6 +150,8 @@ class ArrayUnpickler(pickle.Unpickler):
     def __init__(self, file: IO[bytes], arrays: list[Array]) -> None:
         super().__init__(file)
         self._arrays = arrays
+        #: For each array of bytes that has become a tensor's storage: its id -> the width of the elements.
+        self.storage_widths: dict[int, int] = {}
 
     def objects(self) -> Iterable[object]:
         """Return the objects that `load` has created, at any depth."""
@@ -151,4 +159,6 @@ class ArrayUnpickler(pickle.Unpickler):
 
     def persistent_load(self, pid: int | str) -> Any:
         """Return the array or function with that id."""
+        if pid == "storage":
+            return functools.partial(_noted_storage, self.storage_widths)
         return _FUNCTIONS[pid] if isinstance(pid, str) else self._arrays[pid]

@@ -7,6 +7,7 @@ which is the right choice for files.
 
 from __future__ import annotations
 
+import math
 import sys
 import uuid
 import warnings
@@ -21,7 +22,7 @@ from dsm.protocol.wire.store.objects import HEAP_PREFIX
 from dsm.worker.arrays.paging import check_not_stale, region_of
 from dsm.worker.arrays.readonly import ReadOnlyArray
 from dsm.worker.arrays.regions import Region, array_in
-from dsm.worker.compat import numpy_allocator
+from dsm.worker.compat import numpy_allocator, tensors
 from dsm.worker.heaps.block import Block, BlockRef
 from dsm.worker.leases.held import HeldLease
 from dsm.worker.leases.lease import Lease, LeaseRef
@@ -231,8 +232,10 @@ def _reduce_storage(storage: Any) -> Any:
     region = node._regions.get(found[0]) if found else None
     if found is None or region is None or _holds_objects(region):
         return NotImplemented
-    memory = region.array(untyped.nbytes(), "u1", found[1])
-    return _rebuild_storage, (type(storage), ref(memory), None if untyped is storage else storage.dtype)
+    dtype = None if untyped is storage else storage.dtype
+    width = math.gcd(tensors.width_of(dtype), untyped.nbytes()) if dtype else 1
+    memory = region.array(untyped.nbytes() // width, f"i{width}", found[1])
+    return _rebuild_storage, (type(storage), ref(memory), dtype)
 
 
 def _rebuild_storage(cls: type, reference: ArrayRef, dtype: Any) -> Any:

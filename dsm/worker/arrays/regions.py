@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pickle import PickleBuffer
@@ -43,7 +44,7 @@ from dsm.errors import (
 )
 from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import mapped_leases
-from dsm.worker.arrays import layouts
+from dsm.worker.arrays import elements, layouts
 from dsm.worker.arrays.mapping import map_region
 from dsm.worker.arrays.readonly import ReadOnlyArray
 from dsm.worker.arrays.views import ViewTracker
@@ -144,12 +145,14 @@ class Region:
     @property
     def __array_interface__(self) -> dict[str, Any]:
         """Lets numpy use the region as an array of bytes.  The array keeps this object alive."""
+        elements.note_bytes(self.address, self.size, sys._getframe().f_back)
         data = self.address, not self._writable
         return {"version": 3, "shape": (self.size,), "typestr": "|u1", "data": data}
 
     @property
     def buffer(self) -> memoryview:
         """The region as a memoryview of bytes, which is read-only unless the region is `writable`."""
+        elements.note_bytes(self.address, self.size, sys._getframe().f_back)
         everything: Any = np.asarray(self)
         return memoryview(everything)
 
@@ -257,6 +260,15 @@ class _ArrayBase(np.ndarray[Any, Any]):
 
 
 def array_in(
+    memory: Any, shape: tuple[int, ...], dtype: np.dtype[Any], offset: int, **layout: Any
+) -> np.ndarray[Any, Any]:
+    """Return an array for the program, as from `unnoted_array_in`, and note the width of its elements."""
+    array = unnoted_array_in(memory, shape, dtype, offset, **layout)
+    elements.note(array)
+    return array
+
+
+def unnoted_array_in(
     memory: Any, shape: tuple[int, ...], dtype: np.dtype[Any], offset: int, **layout: Any
 ) -> np.ndarray[Any, Any]:
     """Return an array backed by `memory`.  Like a new numpy array, it is the ``base`` of its own views.

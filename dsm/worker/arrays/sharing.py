@@ -24,10 +24,10 @@ from dsm.base.limits import MIN_PAGE_BYTES
 from dsm.base.types import PickledObject, RegionOptions
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.races import ObjectMembers
-from dsm.worker.arrays import data_frames, layouts
+from dsm.worker.arrays import data_frames, elements, layouts
 from dsm.worker.arrays.paging import byte_bounds  # type: ignore[attr-defined]
 from dsm.worker.arrays.pickling import PROTOCOL, Array, ArrayPickler, ArrayUnpickler, bytes_at
-from dsm.worker.arrays.regions import Region, array_in
+from dsm.worker.arrays.regions import Region, unnoted_array_in
 from dsm.worker.compat import numpy_allocator
 
 #: Alignment of arrays that are smaller than a page.  The others start on a new page.
@@ -94,7 +94,7 @@ class PackedObject:
         """Copy the object into a new region, and check that it can be rebuilt around that memory."""
         memory = np.asarray(region)
         for offset, array in self._contents:
-            array_in(memory, array.shape, array.dtype, offset)[...] = array
+            unnoted_array_in(memory, array.shape, array.dtype, offset)[...] = array
         copied = _load(region)[1] + self._pickler.opaque_bytes
         if copied > MIN_PAGE_BYTES:  # small state, such as a random generator's, is often pickled as an array
             warnings.warn(
@@ -168,6 +168,8 @@ def _load(region: Region) -> tuple[Any, int]:
 def _unpickle(file: io.BytesIO, arrays: list[Array], region: Region) -> Any:
     unpickler = ArrayUnpickler(file, list(map(region._guard, arrays)))
     obj = unpickler.load()
+    for array in arrays:
+        elements.note(array, unpickler.storage_widths.get(id(array)))
     if region.writable:
         data_frames.prepare(unpickler.objects, region.name)
     return obj
@@ -175,7 +177,7 @@ def _unpickle(file: io.BytesIO, arrays: list[Array], region: Region) -> Any:
 
 def _array_at(memory: Array, place: _Place) -> Array:
     offset, shape, strides, dtype, is_writable = place
-    array = array_in(memory, shape, dtype, offset, strides=strides)
+    array = unnoted_array_in(memory, shape, dtype, offset, strides=strides)
     if not is_writable:
         array.flags.writeable = False
     return array

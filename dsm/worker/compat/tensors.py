@@ -20,6 +20,11 @@ def has_numpy_dtype(tensor: Any) -> bool:
     return not tensor.is_floating_point() or tensor.dtype in (torch.float16, torch.float32, torch.float64)
 
 
+def width_of(dtype: Any) -> int:
+    """Return the size of a PyTorch dtype in bytes; for a complex one, that of its real part."""
+    return int(dtype.itemsize) // (2 if dtype.is_complex else 1)
+
+
 def values_of(value: Any) -> Any:
     """Return a tensor's values, as float32 if numpy lacks their dtype.  Return other objects as they are."""
     if not is_tensor(value):

@@ -33,8 +33,9 @@ from dsm.protocol.memory.lease_token import ID_BYTES, KEY_BYTES, parse_token, ra
 from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import mapped_leases
 from dsm.system.callbacks import check_callback
-from dsm.worker.arrays import paging
+from dsm.worker.arrays import elements, paging
 from dsm.worker.arrays.regions import Region
+from dsm.worker.compat.cleanup import always_runs
 from dsm.worker.leases.held import HeldLease, HeldLeases
 from dsm.worker.runtime import current, threads
 from dsm.worker.runtime.attachment import Attachment
@@ -128,6 +129,7 @@ class Lease(LeaseHandle):
         """The lease's memory as a memoryview of bytes, which is read-only without the write key."""
         self._check()
         memory: Any = self._memory
+        elements.note(memory)
         return memoryview(memory)
 
     def array(
@@ -228,6 +230,7 @@ class Lease(LeaseHandle):
         self._need_write_key("written to")
 
         def write(part: np.ndarray[Any, Any]) -> None:
+            elements.note(part)
             part[:] = source
 
         self._guarded(first, count, True, write)
@@ -347,6 +350,7 @@ class Lease(LeaseHandle):
         self._check()
         return self
 
+    @always_runs
     def __exit__(self, *_: object) -> None:
         """Release the lease, unless it has already ended or was opened with the read key."""
         if self.key is not None and not self._held.ended and not self._attachment.closed:

@@ -37,7 +37,7 @@ from dsm.errors import (
 )
 from dsm.protocol.wire import control
 from dsm.system.network import control_socket
-from dsm.worker.runtime import os_limits
+from dsm.worker.runtime import os_limits, region_labels
 from dsm.worker.runtime.threads import check_may_wait
 from dsm.worker.runtime.timer import Timed
 
@@ -282,8 +282,10 @@ class ManagerSession:
 
     def _accept(self, answer: control.Answer, descriptors: Descriptors) -> None:
         if isinstance(answer.body, control.NodeWarning):
+            found = region_labels.find(answer.body.address)
+            where = f"{region_labels.label(found[0])}, byte {found[1]}: " if found else ""
             with contextlib.suppress(OSError):  # not `sys.stderr`: a faulting thread may hold its lock
-                os.write(2, f"dsm: {answer.body.text}\n".encode())
+                os.write(2, f"dsm: {where}{answer.body.text}\n".encode())
         waiting = self._waiting.pop(answer.number, None)
         if waiting is None:
             return

@@ -12,14 +12,15 @@
  *   FULL            4096 bytes, all of which changed
  *   DENSE           512 bytes as in MASK; then all 4096 bytes
  *
- * Numbers are little-endian.  An unchanged byte is never stored, because the receiver may have another writer's value
- * there.
+ * Numbers are little-endian.  All bytes of a changed element count as changed, so that racing stores never mix.  An
+ * unchanged element is never stored, because the receiver may have another writer's value there.
  *
  * Workers may write while a diff is made or stored:
  *
  *   - To make a diff, each byte of a frame is loaded once.  The loaded value is compared, sent, and stored in the new
  *     twin.  A byte that changes later differs from that twin, so the next diff contains it.
  *   - To store a diff, only the changed bytes of a writable frame are written, never a wider word that was read before.
+ *     No move splits an element.
  */
 #include "manager/diffs/diff.h"
 #include "manager/diffs/lines.h"
@@ -98,10 +99,33 @@ static uint8_t *write_block(const struct dsm_changes *changes, const uint8_t *tw
   return out + DSM_BLOCK;
 }
 
-uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, uint64_t block, uint8_t *out) {
+/* A worker notes a width before it stores, so load the widths after the frame. */
+static uint32_t narrowest(struct dsm_widths widths) {
+  __atomic_thread_fence(__ATOMIC_ACQUIRE);
+  uint32_t bits = __atomic_load_n(widths.of_page, __ATOMIC_RELAXED) | __atomic_load_n(widths.of_zone, __ATOMIC_RELAXED);
+  return bits & 15 ? bits & -bits : 1;
+}
+
+/* Extend the changes to whole elements. */
+static void widen(struct dsm_changes *changes, uint32_t width) {
+  if (width == 1) return;
+  uint64_t ones = (1u << width) - 1, firsts = UINT64_MAX / ones;
+  for (uint32_t i = 0; i < DSM_WORDS; i++) {
+    uint64_t mask = changes->masks[i];
+    mask |= mask >> 1;
+    mask |= mask >> (width >= 4 ? 2 : 0);
+    mask = (mask | mask >> (width == 8 ? 4 : 0)) & firsts;
+    changes->masks[i] = (mask << width) - mask;
+  }
+  changes->bytes = dsm_mask_bits((const uint8_t *)changes->masks);
+}
+
+uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, struct dsm_widths widths, uint64_t block,
+                        uint8_t *out) {
   struct dsm_changes changes;
   dsm_take_lines(at, next, &changes);
   if (!changes.bytes) return 0;
+  widen(&changes, narrowest(widths));
   bool is_dense = changes.bytes >= DENSE_BYTES;
   uint32_t most_runs = is_dense ? FEW_RUNS : MOST_RUNS, count;
   uint8_t *body = out + sizeof(struct entry), *end;
@@ -240,6 +264,26 @@ void dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *mask, uint8
   *block = part.entry.block;
   changed_bytes(&part, mask);
   if (values) store(values, &part, false);
+}
+
+int dsm_find_race(const uint8_t *entry, const uint64_t *mask, const uint64_t *kept, const uint8_t *frame,
+                  const uint8_t *twin) {
+  uint8_t values[DSM_BLOCK];
+  bool has_values = false;
+  for (uint32_t i = 0; i < DSM_WORDS; i++) {
+    if (!mask[i]) continue;
+    uint64_t own = (kept ? kept[i] : 0) | (twin ? dsm_differing(frame + 64 * i, twin + 64 * i) : 0);
+    for (uint64_t both = own & mask[i]; both; both &= both - 1) {
+      if (!has_values) {
+        struct part part = part_at(entry);
+        store(memset(values, 0, DSM_BLOCK), &part, false);
+        has_values = true;
+      }
+      uint32_t at = 64 * i + (uint32_t)__builtin_ctzll(both);
+      if (values[at] != frame[at]) return (int)at;
+    }
+  }
+  return -1;
 }
 
 void dsm_store_entry(const uint8_t *entry, const uint64_t *kept, uint8_t *frame, uint8_t *twin, bool is_writable) {

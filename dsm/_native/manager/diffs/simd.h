@@ -66,6 +66,17 @@ static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *sn
   for (int i = 0; i < 4; i++) ((__m128i *)(void *)snapshot)[i] = ((__m128i *)(void *)twin)[i] = now[i];
   return ~same;
 }
+
+/* Like dsm_take, but only compare. */
+static inline uint64_t dsm_differing(const uint8_t *frame, const uint8_t *twin) {
+  uint64_t same = 0;
+#pragma GCC unroll 4
+  for (int i = 0; i < 4; i++) {
+    __m128i equal = _mm_cmpeq_epi8(((const __m128i *)(const void *)frame)[i], ((const __m128i *)(const void *)twin)[i]);
+    same |= (uint64_t)(uint32_t)_mm_movemask_epi8(equal) << 16 * i;
+  }
+  return ~same;
+}
 #else
 /* Return a mask of the bytes of `word` that are not zero. */
 static inline uint64_t dsm_nonzero(uint64_t word) {
@@ -89,13 +100,21 @@ static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *sn
   memcpy(twin, now, sizeof now);
   return changed;
 }
+
+static inline uint64_t dsm_differing(const uint8_t *frame, const uint8_t *twin) {
+  uint64_t now[8], old[8], changed = 0;
+  memcpy(now, frame, sizeof now);
+  memcpy(old, twin, sizeof old);
+  for (int i = 0; i < 8; i++) changed |= dsm_nonzero(now[i] ^ old[i]) << 8 * i;
+  return changed;
+}
 #endif
 
 /* How to copy the selected bytes of an 8-byte word: with 8 / width moves of `width` bytes, which may overlap or repeat.
- * The number of changed bytes varies at random between floating-point numbers, but the width rarely does.  So unlike a
+ * They are as wide as possible, so they never split an element.  The width rarely varies within an array, so unlike a
  * loop over runs, these moves cause few mispredicted branches. */
 struct dsm_moves {
-  _Alignas(32) uint8_t width; /* 4, 2 or 1; 0 if no byte is selected */
+  _Alignas(32) uint8_t width; /* 8, 4, 2 or 1; 0 if no byte is selected */
   uint8_t bytes;              /* number of selected bytes */
   uint8_t spread[8];          /* offset of each move in the word ... */
   uint8_t packed[8];          /* ... and among the selected bytes */
@@ -121,13 +140,15 @@ static bool dsm_choose_moves(uint32_t mask, uint32_t width, struct dsm_moves *mo
 
 __attribute__((constructor)) static void dsm_choose_all_moves(void) {
   for (uint32_t mask = 1; mask < 256; mask++) {
-    for (uint32_t width = 4; !dsm_choose_moves(mask, width, &dsm_moves_by_mask[mask]);) width /= 2;
+    for (uint32_t width = 8; !dsm_choose_moves(mask, width, &dsm_moves_by_mask[mask]);) width /= 2;
   }
 }
 
 __attribute__((always_inline)) static inline void dsm_move(uint32_t width, uint8_t *to, const uint8_t *to_offsets,
                                                            const uint8_t *from, const uint8_t *from_offsets) {
-  if (__builtin_expect(width == 4, 1)) {
+  if (width == 8) {
+    memcpy(to, from, 8);
+  } else if (width == 4) {
 #pragma GCC unroll 2
     for (int i = 0; i < 2; i++) memcpy(to + to_offsets[i], from + from_offsets[i], 4);
   } else if (width == 2) {

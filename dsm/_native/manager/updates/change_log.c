@@ -40,9 +40,11 @@ static struct change *log_change(updates_t *updates, region_t *region, uint64_t 
   return &added->change;
 }
 
-void dsm_log_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp) {
+const uint64_t *dsm_log_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp) {
   uint32_t block = dsm_entry_block(entry);
-  dsm_read_entry(entry, &block, log_change(updates, region, block, stamp)->mask, NULL);
+  uint64_t *mask = log_change(updates, region, block, stamp)->mask;
+  dsm_read_entry(entry, &block, mask, NULL);
+  return mask;
 }
 
 bool dsm_find_later_changes(const updates_t *updates, const region_t *region, uint64_t block, uint64_t stamp,

@@ -177,7 +177,7 @@ static uint64_t on_pass(struct dsm_path *path) {
     EACH(uint32_t, it, driver->withheld) dsm_answer_again(path->control_block, *it / DSM_SLOTS, *it % DSM_SLOTS);
     driver->withheld.count = 0;
   }
-  if (updates->status.has_news && updates->status.is_watched) dsm_path_alert(path);
+  if ((updates->status.has_news && updates->status.is_watched) || updates->status.has_raced) dsm_path_alert(path);
   if (updates->status.has_dropped && !has_dropped_much(updates)) updates->status.has_dropped = false;
   if (updates->status.has_dropped || updates->found.changes.count >= MANY_CHANGES) dsm_path_alert(path);
   return progress == DSM_IDLE ? 0 : dsm_now() + (progress == DSM_HAS_MORE ? 0 : RECHECK_NS);

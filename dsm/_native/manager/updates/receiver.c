@@ -3,18 +3,31 @@
 
 #include <stdlib.h>
 
+/* If compiled code stores parts of elements, a race for one element drops a part.  So Python reports the first race. */
+static bool reports_races(const region_t *region, uint64_t page) {
+  struct dsm_widths widths = widths_of(region, page);
+  uint8_t bits = *widths.of_page | *widths.of_zone;
+  return bits && !(bits & 1) && !region->has_raced && !region->is_checked;
+}
+
 static void store_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp) {
   uint64_t block = dsm_entry_block(entry), page = page_of_block(region, block), later[MASK_WORDS];
   const uint64_t *kept = dsm_find_later_changes(updates, region, block, stamp, later) ? later : NULL;
-  dsm_log_entry(updates, region, entry, stamp);
+  const uint64_t *mask = dsm_log_entry(updates, region, entry, stamp);
   dsm_prepare(updates, (struct run){region, page, page + 1});
   const struct dsm_twin *twin = region->copies[page].twin;
+  uint8_t *frame = region->frames + block * DSM_BLOCK;
+  uint8_t *original = twin ? twin->bytes + block * DSM_BLOCK % page_bytes(region) : NULL;
+  int raced = (kept || twin) && reports_races(region, page) ? dsm_find_race(entry, mask, kept, frame, original) : -1;
+  if (raced >= 0) {
+    region->race_offset = block * DSM_BLOCK + (uint64_t)raced;
+    region->has_raced = updates->status.has_raced = true;
+  }
   bool is_writable = twin || region->states[page] == EXCLUSIVE; /* a twin outlives the revocation (rule 60) */
   if (twin && region->is_checked) {
     dsm_store_checked(updates, region, entry, kept);
   } else {
-    dsm_store_entry(entry, kept, region->frames + block * DSM_BLOCK,
-                    twin ? twin->bytes + block * DSM_BLOCK % page_bytes(region) : NULL, is_writable);
+    dsm_store_entry(entry, kept, frame, original, is_writable);
   }
   region->copies[page].version++;
   region->copies[page].flags |= DSM_HAS_RECEIVED;

@@ -240,6 +240,12 @@ static inline bool has_access(const region_t *region, uint64_t page, bool write)
   return region->states[page] == EXCLUSIVE || (region->states[page] == SHARED && !write);
 }
 
+static inline struct dsm_widths widths_of(const region_t *region, uint64_t page) {
+  static const uint8_t none;
+  if (!region->page_widths) return (struct dsm_widths){&none, &none};
+  return (struct dsm_widths){&region->page_widths[page], &region->zone_widths[page / DSM_ZONE_PAGES]};
+}
+
 static inline bool has_replicas(const region_t *region) { return region->savers; }
 /* True if even a private page is writable only while it has a twin. */
 static inline bool tracks_changes(const region_t *region) { return region->is_checked || has_replicas(region); }
@@ -337,7 +343,8 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint3
 /* ---- change_log.c ---- */
 
 handler_t dsm_on_changes;
-void dsm_log_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp);
+/* Returns the entry's mask. */
+const uint64_t *dsm_log_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp);
 void dsm_send_changes(updates_t *updates, uint32_t node, struct run run, uint64_t time);
 /* True if the log has changes of a block with higher stamps.  `mask` then gets their bytes. */
 bool dsm_find_later_changes(const updates_t *updates, const region_t *region, uint64_t block, uint64_t stamp,

@@ -77,6 +77,7 @@ struct dsm_update_region {
   _Bool has_failed;    /* frames could not be filled */
   uint16_t paths_off;  /* enum dsm_fast_path */
   struct dsm_tables *tables;
+  const uint8_t *page_widths, *zone_widths; /* of the elements (shared.h); NULL: all are bytes */
   int frames_fd;
   /* With replicas (backups.c); otherwise NULL. */
   uint64_t *savers;    /* for each page in this directory, the nodes that may have saved it */
@@ -90,6 +91,8 @@ struct dsm_update_region {
   uint64_t twin_count;
   uint64_t dropped; /* pages whose frames have become obsolete, until Python resets it */
   uint64_t invalidations;
+  _Bool has_raced;      /* two nodes have stored different values in one element of several bytes ... */
+  uint64_t race_offset; /* ... first at this byte */
 };
 
 /* Levels are those of shared.h.  Offsets are relative to the region. */
@@ -127,6 +130,7 @@ struct dsm_update_status {
   _Bool has_news;           /* a waiting call may be able to continue */
   _Bool is_watched;         /* Python has waiting calls */
   _Bool has_dropped;        /* some region's `dropped` has grown */
+  _Bool has_raced;          /* some region's `has_raced` has become true */
   _Bool is_in_round;
   _Bool is_stale;  /* a node has died before its updates for a completed round arrived, so this node must end */
   _Bool is_saving; /* the current release waits until Python has saved its pages, and has cleared this */

@@ -99,7 +99,8 @@ static void compare_block(updates_t *updates, struct slice *slice, struct dsm_tw
   region_t *region = twin->region;
   uint64_t block = (twin->page << (region->page_shift - DSM_BLOCK_SHIFT)) + index;
   uint8_t *out = updates->release.slice + slice->starts[slice->count], *entry = out + sizeof(struct entry_prefix);
-  uint64_t bytes = dsm_diff_block(block_of(twin, index), next_block(updates, twin, index), block, entry);
+  struct dsm_widths widths = widths_of(region, twin->page);
+  uint64_t bytes = dsm_diff_block(block_of(twin, index), next_block(updates, twin, index), widths, block, entry);
   if (!bytes) return;
   twin->idle = 0;
   if (region->is_checked) dsm_note_entry(updates, region, entry);

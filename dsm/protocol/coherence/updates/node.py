@@ -42,6 +42,9 @@ class Polled(Protocol):
     def discard_dropped(self) -> None:
         """Report its obsolete frames."""
 
+    def take_race(self) -> int | None:
+        """Return the offset of its first race, once."""
+
 
 class Updates:
     """One node's state of the update protocol.
@@ -80,6 +83,11 @@ class Updates:
         """Handle a message of the family UPDATES; raise `WireError` if it is invalid."""
         if lib.dsm_updates_receive(self.native, sender, header, ffi.from_buffer("uint8_t[]", payload)):
             raise WireError(f"invalid message of the update protocol: kind {header[4]}, {len(payload)} bytes")
+
+    def take_races(self) -> dict[int, int]:
+        """Return the offset of the first race in each region that has had one since the last call."""
+        self.status.has_raced = False
+        return {number: at for number, it in self.regions.items() if (at := it.take_race()) is not None}
 
     # -- waiting -----------------------------------------------------------------------------------------
 

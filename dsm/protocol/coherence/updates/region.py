@@ -31,7 +31,7 @@ _KINDS = frozenset(map(int, (Kind.EVICT, Kind.PROBE, Kind.ABSENT)))
 class UpdateRegion(RegionBase):
     """A `release` region whose writers send their changes to its subscribers."""
 
-    __slots__ = ("_asked", "_evictions", "_updates", "members", "native", "requester")
+    __slots__ = ("_asked", "_evictions", "_has_reported_race", "_updates", "members", "native", "requester")
 
     has_one_writer = False
     needs_releases = True
@@ -40,6 +40,7 @@ class UpdateRegion(RegionBase):
     def __init__(self, engine: EngineBase, info: RegionInfo, updates: Updates) -> None:
         super().__init__(engine, info, Placement(info), UpdateTable(info.pages))
         self._updates = updates
+        self._has_reported_race = False
         table, home = self.table, info.options.home
         #: The nodes that have taken turns as the directory since the region was created.
         self.members = members = (self.placement.directory(0),) if isinstance(home, int) else info.members
@@ -244,6 +245,13 @@ class UpdateRegion(RegionBase):
         self.requester.poll()
 
     # -- reports -----------------------------------------------------------------------------------------
+
+    def take_race(self) -> int | None:
+        """Return the offset of the first element that two nodes have raced for, once."""
+        if self._has_reported_race or not self.native.has_raced:
+            return None
+        self._has_reported_race = True
+        return int(self.native.race_offset)
 
     def blocked_by(self, page: int) -> int:
         """Return the node whose answer `page` is waiting for; -1 if none is known."""
