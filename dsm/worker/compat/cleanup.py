@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn, TypeVar, cast
 
 from dsm._native import ffi, lib
+from dsm.errors import DSMError
 from dsm.worker.compat import c_api
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -33,7 +34,11 @@ def always_runs(method: F) -> F:
     """Decorate a method or coroutine, so that a pending exception is raised only after it has run."""
 
     def after_error(error: BaseException, arguments: tuple[Any, ...], keywords: dict[str, Any] | None) -> Any:
-        run = functools.partial(method, *_with_error(method, arguments, error), **keywords or {})
+        if method.__name__ in ("__exit__", "__aexit__"):  # the block has failed
+            arguments = arguments[0], type(error), error, error.__traceback__
+        elif not isinstance(error, DSMError):  # a program may repeat a release that Ctrl-C has interrupted
+            raise error
+        run = functools.partial(method, *arguments, **keywords or {})
         return (_await_and_raise if inspect.iscoroutinefunction(method) else _run_and_raise)(run, error)
 
     function = _new_function(
@@ -44,12 +49,6 @@ def always_runs(method: F) -> F:
 
 def _safe_point() -> None:
     """Do nothing: the start of a function raises a pending exception."""
-
-
-def _with_error(method: Any, arguments: tuple[Any, ...], error: BaseException) -> tuple[Any, ...]:
-    """A ``with`` block has failed if its last access has."""
-    is_exit = method.__name__ in ("__exit__", "__aexit__")
-    return (arguments[0], type(error), error, error.__traceback__) if is_exit else arguments
 
 
 def _run_and_raise(run: Callable[[], object], error: BaseException) -> NoReturn:
