@@ -131,7 +131,7 @@ engines: setup $(VENV)/.engines  ## test jobs of Slurm, MPI and other engines on
 # pip reads the extras from the installed dsm, so it does not rebuild the shim while tests are using it.
 $(VENV)/.engines: $(VENV)/.tools
 	@$(BIN)/python -m pip install -qq --prefix $(VENV)/mpich mpich
-	@$(BIN)/python -m pip show -q dsm && $(BIN)/python -m pip install -qq --no-compile 'dsm[dask,ray,mpi,tls]'
+	@$(BIN)/python -m pip show -q dsm && $(BIN)/python -m pip install -qq --no-compile 'dsm[dask,ray,mpi]'
 	@touch $@
 
 matrix: setup  ## run the quick and slow tests with all seeds, generated inputs and combinations of options

@@ -10,8 +10,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import socket
-import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -21,8 +19,10 @@ import msgspec
 from dsm.base.settings import settings
 from dsm.errors import DSMError, LimitError, NodeLostError, PageTimeoutError, WireError, error_for
 from dsm.protocol.wire import control
+from dsm.protocol.wire.address import parse_address
 from dsm.protocol.wire.monitoring.status import STOPPED, ClusterStatus, SilentNode
 from dsm.system.network import control_socket
+from dsm.system.network.tcp_owners import find_in_proc
 from dsm.system.processes.manager_process import peer_of
 from dsm.system.processes.proc import descriptors, manager_sockets, process_state
 
@@ -272,38 +272,8 @@ def _identify_silent(found: LocalClusters) -> None:
 
 
 def _with_process(node: SilentNode, candidates: Sequence[SilentManager]) -> SilentNode:
-    for silent in candidates:
-        inode = _connection_inode(silent.pid, node.remote, node.local)
-        if inode and f"socket:[{inode}]" in descriptors(silent.pid):
+    for silent in candidates if node.remote and node.local else ():
+        found = find_in_proc(silent.pid, parse_address(node.remote), parse_address(node.local))
+        if found and f"socket:[{found.inode}]" in descriptors(silent.pid):
             return SilentNode(node.node, node.remote, node.local, silent.pid, silent.state, silent.socket)
     return node
-
-
-def _connection_inode(pid: int, local: str, remote: str) -> str:
-    """Return the inode of a TCP connection in a process's network namespace, or "" if there is none."""
-    if not local or not remote:
-        return ""
-    wanted = (_as_in_proc(local), _as_in_proc(remote))
-    for name in ("tcp", "tcp6"):
-        for fields in _rows(f"/proc/{pid}/net/{name}"):
-            if len(fields) > 9 and (fields[1], fields[2]) == wanted:
-                return fields[9]
-    return ""
-
-
-def _rows(path: str) -> Iterator[list[str]]:
-    try:
-        with open(path, encoding="ascii") as file:
-            next(file, None)
-            yield from (line.split() for line in file)
-    except OSError:
-        return
-
-
-def _as_in_proc(address: str) -> str:
-    """Convert ``host:port`` to the format of /proc/net/tcp: 4-byte words in the machine's byte order."""
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
-    packed = socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
-    words = struct.unpack(f"={len(packed) // 4}I", packed)
-    return "".join(f"{word:08X}" for word in words) + f":{int(port):04X}"

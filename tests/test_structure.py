@@ -33,7 +33,7 @@ def test_the_simulator_drives_only_the_protocols(imports):
 
 
 def test_only_commands_and_plugins_import_extras(imports):
-    exempt = ("dsm.cli", "dsm.dashboard", "dsm.bench", "dsm.dask", "dsm.ray", "dsm.system.tls.certificates")
+    exempt = ("dsm.cli", "dsm.dashboard", "dsm.bench", "dsm.dask", "dsm.ray")
     exempt += ("dsm.worker.compat.numba_groups",)  # numba loads it
     packages = {
         imported.partition(".")[0]
@@ -41,4 +41,11 @@ def test_only_commands_and_plugins_import_extras(imports):
         if module.startswith("dsm") and not module.startswith(exempt)
         for imported in imports[module]
     }
-    assert packages - sys.stdlib_module_names == {"dsm", "cffi", "cloudpickle", "msgspec", "numpy"}
+    assert packages - sys.stdlib_module_names == {
+        "dsm",
+        "cffi",
+        "cloudpickle",
+        "cryptography",
+        "msgspec",
+        "numpy",
+    }

@@ -30,7 +30,7 @@ LAUNCHER_SOCKET = "DSM_RUN_SOCKET"
 #: Where the memory of a program that starts a cluster ends, if some of it is in the range for arrays.
 ADDRESSES_IN_USE = "DSM_ADDRESSES_IN_USE"
 #: Prefixes of the variables that dsm's own processes and tests pass to each other.
-_INTERNAL = (LAUNCHER_PRINTS_PROFILE, LAUNCHER_SOCKET, ADDRESSES_IN_USE, "DSM_SECRET_PEM", "DSM_TEST_")
+_INTERNAL = (LAUNCHER_PRINTS_PROFILE, LAUNCHER_SOCKET, ADDRESSES_IN_USE, "DSM_TEST_")
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
 #: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000
@@ -151,6 +151,13 @@ class Settings:
     )
     python = Variable("DSM_PYTHON", parsers.text, "", "The Python on the hosts; by default, the same path.")
     server = Variable("DSM_SERVER", parsers.text, "", "The lease server; by default, `127.0.0.1:7412`.")
+    lease_token = Variable(
+        "DSM_LEASE_TOKEN",
+        parsers.text,
+        "",
+        "The lease for `dsm get`, `set`, `renew` and `release`.",
+        reach=HOST,
+    )
     secret = Variable("DSM_SECRET", parsers.text, "", "The secret of a cluster or lease server.", reach=HOST)
     secret_file = Variable(
         "DSM_SECRET_FILE", parsers.path, None, "A file with the secret (mode 0600).", reach=HOST
@@ -159,7 +166,8 @@ class Settings:
         "DSM_TLS",
         parsers.switch,
         None,
-        "Encrypt the traffic between nodes. Setting a TLS file turns this on by default.",
+        "With `off`, send plain text between hosts; with `on`, use TLS even within a host. By default, "
+        "connections between hosts use TLS.",
         flag="--tls",
         reach=JOB,
     )
@@ -167,7 +175,7 @@ class Settings:
         "DSM_TLS_CERT",
         parsers.path,
         None,
-        "This host's PEM certificate; by default, a new one for each job.",
+        "This host's PEM certificate from your site, which all peers then need too.",
         reach=JOB,
     )
     tls_key = Variable("DSM_TLS_KEY", parsers.path, None, "Its private key, if in another file.", reach=JOB)
@@ -394,11 +402,6 @@ class Settings:
     def shows_progress(self) -> bool:
         """True if long work shows a progress bar."""
         return os.isatty(2) or is_notebook() if self.progress is None else self.progress
-
-    @property
-    def tls(self) -> bool:
-        """True if the traffic between nodes is encrypted."""
-        return bool(self.tls_files) if self.tls_switch is None else self.tls_switch
 
     @property
     def tls_files(self) -> dict[str, str]:

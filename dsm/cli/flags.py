@@ -52,7 +52,7 @@ def apply_node_flags(options: argparse.Namespace, is_local: bool = True) -> None
     """
     settings.warn_of_unknown()
     export_flags(options, NODE_FLAGS)
-    _ = settings.metadata, settings.tls, settings.memory_limit
+    _ = settings.metadata, settings.tls_switch, settings.memory_limit
     _ = settings.check_races
     if options.page_timeout is not None:
         Settings.page_timeout.parse(options.page_timeout, "--page-timeout")

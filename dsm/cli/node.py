@@ -15,13 +15,11 @@ from dsm.launch import node
 from dsm.protocol.wire.address import parse_address
 from dsm.system import log
 from dsm.system.secret import read_secret
-from dsm.system.tls.settings import file_variables
 
 _EPILOG = """\
 The nodes of a cluster share a secret.  Set DSM_SECRET, or name a file with --secret-file or DSM_SECRET_FILE.
 The first node, which you start without --join, creates the file if it does not exist.  Copy the file to the
-other hosts and set its mode to 0600.  Nodes authenticate each other, but encrypt their traffic only with
---tls.  Unless DSM_TLS_CERT is set, the first node then also creates F.pem; copy it with the secret file.
+other hosts and set its mode to 0600.  Nodes authenticate each other, and use TLS between hosts.
 
 Jobs of `dsm run --hosts`, srun, mpirun and mpiexec start their own nodes and do not need this command.
 
@@ -106,7 +104,6 @@ def main(arguments: Sequence[str]) -> int:
         log.configure(os.environ)
         node.check_reachable(options.listen, options.join)
         secret = _secret_file(options.secret_file, options.join is not None)
-        os.environ.update(file_variables(os.environ, str(secret) if secret else None, not options.join))
         return node.run(options.listen, options.join, options.name, secret)
     except DSMError as error:
         parser.error(str(error))

@@ -17,7 +17,6 @@ from dsm.protocol.wire.address import DEFAULT_PORT
 from dsm.server.server import Server
 from dsm.system import log
 from dsm.system.secret import find_secret, read_secret
-from dsm.system.tls.settings import file_variables
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -45,21 +44,23 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--tls",
         action="store_true",
         default=None,
-        help="require TLS, with DSM_TLS_CERT or else F.pem, which is created if missing",
+        help="with off, send plain text to other hosts; with on, use TLS even on this host (DSM_TLS)",
     )
     parser.add_argument("--json", action="store_true", help="print the address as one line of JSON")
 
 
 _EPILOG = """\
-Without a secret, only clients on this host can connect.  With a secret and no host in --listen, clients
-on other hosts can also connect.  Set DSM_NODE to let the server join that node's cluster.  Workers of the
-cluster can then map the server's leases, and the server's clients can use the cluster's leases.
+Without a secret, the server accepts only your own processes on this host.  With a secret, it accepts every
+client that knows the secret.  If --listen names no host, that includes clients on other hosts, which use TLS.
+
+Set DSM_NODE to let the server join that node's cluster.  Workers of the cluster can then map the server's
+leases, and the server's clients can use the cluster's leases.
 
 example:
   $ dsm serve --size 64M &
-  $ id=$(dsm lease 1K 60s)
-  $ dsm set $id hello
-  $ dsm get $id --length 5
+  $ export DSM_LEASE_TOKEN=$(dsm lease 1K 60s)
+  $ dsm set hello
+  $ dsm get --length 5
 """
 
 
@@ -79,9 +80,6 @@ def run(options: argparse.Namespace) -> int:
         secret = find_secret(os.environ) if given is None else read_secret(given, create=True)
         if options.tls is not None:
             os.environ["DSM_TLS"] = "on" if options.tls else "off"
-        secret_file = given or settings.secret_file
-        if options.tls or secret_file:
-            os.environ.update(file_variables(os.environ, secret_file, create=True))
         server = Server(options.listen, bytes_of(options.size, "--size"), secret)
         with server:
             print(_as_json(server) if options.json else _as_text(server, options), flush=True)
@@ -109,8 +107,8 @@ def _as_json(server: Server) -> str:
 def _as_text(server: Server, options: argparse.Namespace) -> str:
     secret = f" --secret-file {options.secret_file}" if options.secret_file else ""
     node = settings.node
-    files = settings.tls_files if settings.tls else {}
-    tls = "".join(f"{name}={shlex.quote(path)} " for name, path in files.items())
+    variables = {"DSM_TLS": "off"} if settings.tls_switch is False else settings.tls_files
+    tls = "".join(f"{name}={shlex.quote(value)} " for name, value in variables.items())
     return (
         f"leasing {show_bytes(server.size)} at {', '.join(server.addresses)}\n"
         f"lease some:             {tls}dsm lease 1K 60s --server {server.address}{secret}\n"

@@ -21,7 +21,7 @@ def main(arguments: Sequence[str]) -> int:
 def versions() -> Iterator[str]:
     """Yield a line for dsm, each library, Python and the kernel."""
     yield f"dsm {__version__}"
-    for name in ("numpy", "cffi", "msgspec", "cloudpickle"):
+    for name in ("numpy", "cffi", "msgspec", "cloudpickle", "cryptography"):
         try:
             yield f"{name} {metadata.version(name)}"
         except metadata.PackageNotFoundError:

@@ -16,7 +16,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from dsm.base.public import public
 from dsm.base.units import Duration
@@ -24,10 +24,9 @@ from dsm.client import lease as leases
 from dsm.client.connection import Secret, ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
 from dsm.client.lease import ClientLease, ServerLeaseInfo, ignoring_release_errors
-from dsm.client.protocol import Buffer, ClientProtocol, Reply, closed_error, connect_failure, fixed
+from dsm.client.protocol import Buffer, ClientProtocol, Reply, closed_error, fixed
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.address import show_address
-from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake
 from dsm.protocol.wire.memory.lease_service import LeaseOp, unpack_figures
 from dsm.store.asynchronous import AsyncStoreClient
 from dsm.store.objects.async_calls import AsyncObjectCalls
@@ -35,9 +34,7 @@ from dsm.store.pages.asynchronous import AsyncPageCalls
 from dsm.store.session import StoreClient
 from dsm.system.callbacks import Callback, check_callback
 from dsm.system.log import logger
-
-if TYPE_CHECKING:
-    from dsm.system.tls.identity import TlsIdentity
+from dsm.system.tls.policy import TlsPolicy
 
 #: Requests up to this size are passed to the transport together with their header.
 _JOIN_BYTES = 64 * 1024
@@ -46,18 +43,9 @@ _PROGRESS_CHECKS = 8
 
 
 class Transport(asyncio.Protocol):
-    """One socket.  After the handshake, it passes replies to the futures of their requests.
+    """One authenticated socket, which passes replies to the futures of their requests."""
 
-    Parameters
-    ----------
-    secret
-        The server's secret, or None.
-    loop
-        The running loop.
-    """
-
-    def __init__(self, secret: bytes | None, loop: asyncio.AbstractEventLoop) -> None:
-        self._handshake: LeaseHandshake | None = LeaseHandshake(secret, os.urandom(NONCE_BYTES))
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._protocol = ClientProtocol()
         self._loop = loop
         #: The process that connected.  Forked children inherit the socket and the loop's epoll.
@@ -67,8 +55,6 @@ class Transport(asyncio.Protocol):
         self._waiting: deque[asyncio.Future[Reply]] = deque()
         #: While the transport's buffer is full, a future that completes when there is room again.
         self.room: asyncio.Future[None] | None = None
-        #: Done when the handshake is complete.
-        self.ready: asyncio.Future[None] = loop.create_future()
         #: Why the connection broke.
         self.lost: Exception | None = None
         #: When the server last sent or accepted any bytes, as far as this side can tell.
@@ -80,16 +66,8 @@ class Transport(asyncio.Protocol):
     # -- called by asyncio -------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport) and self._handshake is not None
+        assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        sock = transport.get_extra_info("socket")
-        if sock.family == socket.AF_UNIX:  # a TLS bridge, which is already authenticated
-            self._handshake = None
-            self.ready.set_result(None)
-            return
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        self._write(self._handshake.start())
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.close(exc or ConnectionResetError("the server closed the connection"))
@@ -106,8 +84,6 @@ class Transport(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._active_at = time.monotonic()
         try:
-            if self._handshake is not None:
-                data = self._authenticate(self._handshake, data)
             for reply in self._protocol.receive(data):
                 future = self._waiting.popleft()
                 if future.done():  # its task was cancelled
@@ -118,16 +94,6 @@ class Transport(asyncio.Protocol):
                     future.set_result(reply)
         except Exception as error:
             self.close(error)
-
-    def _authenticate(self, handshake: LeaseHandshake, data: bytes) -> bytes:
-        """Continue the handshake; return any bytes that follow it."""
-        if out := handshake.feed(data):
-            self._write(out)
-        if handshake.done:
-            self._handshake = None
-            if not self.ready.done():
-                self.ready.set_result(None)
-        return handshake.leftover
 
     def _write(self, data: Buffer) -> None:
         assert self._transport is not None
@@ -187,7 +153,7 @@ class Transport(asyncio.Protocol):
         if own is not None:
             own.abort()
         self.resume_writing()
-        waiting: list[asyncio.Future[Any]] = [self.ready, *self._waiting]
+        waiting = list(self._waiting)
         self._waiting.clear()
         for future in waiting:
             if not future.done():
@@ -213,7 +179,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
         address: tuple[str, int],
         secret: bytes | None,
         timeout: float | None,
-        tls: TlsIdentity | None = None,
+        tls: TlsPolicy | None = None,
     ) -> None:
         #: Has the server's address and the options, but never connects itself.
         server = self._server = ServerConnection(address, secret, timeout, tls)
@@ -371,8 +337,8 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
             self._transport = transport
             return transport
 
-    async def _connect_with_tls(self, loop: asyncio.AbstractEventLoop) -> Transport:
-        """Connect through a bridge.  asyncio's own TLS would hide the progress of a slow upload."""
+    async def _connect(self, loop: asyncio.AbstractEventLoop) -> Transport:
+        """Connect in a thread.  asyncio's own TLS would hide the progress of a slow upload."""
         blocking = self._server.clone()
 
         def connect() -> socket.socket:
@@ -384,24 +350,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
         except asyncio.CancelledError:
             loop.run_in_executor(None, blocking.close)
             raise
-        return (await loop.create_connection(lambda: Transport(None, loop), sock=sock))[1]
-
-    async def _connect(self, loop: asyncio.AbstractEventLoop) -> Transport:
-        if self._server.tls:
-            return await self._connect_with_tls(loop)
-        try:
-            async with asyncio.timeout(self._server.timeout):
-                _, transport = await loop.create_connection(
-                    lambda: Transport(self._server.secret, loop), *self._server.address
-                )
-                try:
-                    await transport.ready
-                except BaseException:
-                    transport.close(ConnectionResetError("the connection was closed"))
-                    raise
-                return transport
-        except (OSError, ValueError, DSMError) as error:
-            raise connect_failure(self.address, error, self._server.timeout) from None
+        return (await loop.create_connection(lambda: Transport(loop), sock=sock))[1]
 
     def _check_open(self) -> None:
         if self._server.closed:

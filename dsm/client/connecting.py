@@ -38,7 +38,7 @@ def connect(
     NodeLostError
         No server answers at the address.
     AuthenticationError
-        The secrets differ, or only one side has one, or TLS (DSM_TLS_CERT) fails.
+        The secrets differ, only one side has one, a server without one belongs to another user, or TLS fails.
     WaitTimeoutError
         The server did not answer in time.
     UsageError

@@ -15,7 +15,7 @@ import socket
 import threading
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, Literal, TypeVar
+from typing import Final, Literal, TypeVar
 
 from dsm.base.settings import settings
 from dsm.base.units import Duration, seconds_of
@@ -30,16 +30,22 @@ from dsm.client.protocol import (
     connect_failure,
     fixed,
 )
-from dsm.errors import ClosedError, DSMError, NodeLostError, UsageError, WaitTimeoutError, WireError
+from dsm.errors import (
+    AuthenticationError,
+    ClosedError,
+    DSMError,
+    NodeLostError,
+    UsageError,
+    WaitTimeoutError,
+    WireError,
+)
 from dsm.protocol.wire.address import DEFAULT_PORT, parse_address, show_address
-from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, bound_secret
+from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, TlsRequiredError, bound_secret
 from dsm.protocol.wire.memory.lease_service import NO_TOKEN, REPLY_BYTES, LeaseOp
-from dsm.system.network.sockets import authenticate, hang_up, limit_waits, shut_down, tune
+from dsm.system.network.sockets import authenticate, hang_up, is_local, limit_waits, shut_down, tune
+from dsm.system.network.tcp_owners import peer_user
 from dsm.system.secret import checked_secret, find_secret
-from dsm.system.tls.settings import lease_identity
-
-if TYPE_CHECKING:
-    from dsm.system.tls.identity import TlsIdentity
+from dsm.system.tls.policy import TlsPolicy, is_encrypted
 
 #: Requests and replies up to this size are sent or received with a single call.
 _AT_ONCE: Final = COPY_BYTES
@@ -70,7 +76,7 @@ class ServerConnection:
     timeout
         How many seconds to wait for an unresponsive server, or None to wait forever.
     tls
-        The client's certificate, or None for plain TCP.
+        Decides whether to use TLS; by default, the environment does.
     """
 
     def __init__(
@@ -78,12 +84,14 @@ class ServerConnection:
         address: tuple[str, int],
         secret: bytes | None,
         timeout: float | None,
-        tls: TlsIdentity | None = None,
+        tls: TlsPolicy | None = None,
     ) -> None:
         self.address = address
         self.secret = secret
         self.timeout = timeout
-        self.tls = tls
+        self.tls = tls or TlsPolicy(os.environ)
+        #: Whether the server has refused a plain connection, as it does behind a forwarded port.
+        self._is_asked_for_tls = False
         #: Held while the socket is used.  The lock knows its owner, so `ask` can refuse a call that
         #: interrupts another call in the same thread.
         self.lock = threading.RLock()
@@ -98,12 +106,10 @@ class ServerConnection:
     @classmethod
     def from_options(cls, address: str | None, secret: Secret, timeout: Duration | None) -> ServerConnection:
         """Return a connection for the arguments of `dsm.connect`."""
-        server = server_address(address)
-        tls = lease_identity(os.environ, server[0], is_server=False)
-        return cls(server, server_secret(secret), checked_timeout(timeout), tls)
+        return cls(server_address(address), server_secret(secret), checked_timeout(timeout))
 
     @property
-    def options(self) -> tuple[tuple[str, int], bytes | None, float | None, TlsIdentity | None]:
+    def options(self) -> tuple[tuple[str, int], bytes | None, float | None, TlsPolicy]:
         """The constructor's arguments for a connection like this one."""
         return self.address, self.secret, self.timeout, self.tls
 
@@ -275,14 +281,14 @@ class ServerConnection:
         self._check_open()
         address = show_address(*self.address)
         try:
-            # Store the socket right away, so that `close` can interrupt the handshake.
-            sock = self._sock = socket.create_connection(self.address, self.timeout)
-            self._check_open()
-            tune(sock)
-            if self.tls:
-                sock = self._sock = self._secure(self.tls, sock)
-            else:
-                authenticate(sock, LeaseHandshake(self.secret, os.urandom(NONCE_BYTES)))
+            try:
+                sock = self._open()
+            except TlsRequiredError as error:
+                if self.tls.is_off or self._is_asked_for_tls:
+                    raise AuthenticationError(str(error)) from None
+                self.drop()
+                self._is_asked_for_tls = True
+                sock = self._open()
             limit_waits(sock, self.timeout)
             self._check_open()
         except (OSError, ValueError, DSMError) as error:
@@ -296,16 +302,43 @@ class ServerConnection:
         self._used_ns = time.monotonic_ns()
         return sock
 
-    def _secure(self, tls: TlsIdentity, sock: socket.socket) -> socket.socket:
-        """Perform both handshakes; return a local socket that carries the plain bytes."""
-        from dsm.system.tls.bridge import bridge_in_thread
-
-        outer = self._sock = tls.wrap(sock)
+    def _open(self) -> socket.socket:
+        """Connect and perform the handshakes; return a socket that carries the plain bytes."""
+        sock, peer = self._dial()
         self._check_open()
-        next(outer.shake_hands(), None)
-        secret = self.secret and bound_secret(self.secret, outer.peer_certificate)
-        authenticate(outer, LeaseHandshake(secret, os.urandom(NONCE_BYTES)))
-        return bridge_in_thread(outer.bridge)
+        tune(sock)
+        secret, stays_here = self.secret, is_local(sock, peer)
+        if self._is_asked_for_tls or self.tls.covers(stays_here):
+            sock = self._sock = self.tls.identity.wrap(sock)
+            self._check_open()
+            next(sock.shake_hands(), None)
+            secret = secret and bound_secret(secret, sock.peer_certificate)
+        authenticate(sock, LeaseHandshake(secret, os.urandom(NONCE_BYTES)))
+        # Any user could have taken the port.  The server's socket has an owner once it has been accepted.
+        if secret is None and stays_here and (user := peer_user(sock)) not in (None, os.geteuid()):
+            raise AuthenticationError(
+                f"the server belongs to user {user}, and has no secret. Start your own on another port"
+            )
+        if is_encrypted(sock):
+            from dsm.system.tls.bridge import bridge_in_thread
+
+            self._sock = bridge_in_thread(sock.bridge)
+            return self._sock
+        return sock
+
+    def _dial(self) -> tuple[socket.socket, str]:
+        """Return a connected socket and its peer's IP.  `close` can interrupt this."""
+        for family, kind, _, _, target in socket.getaddrinfo(*self.address, type=socket.SOCK_STREAM):
+            try:
+                sock = self._sock = socket.socket(family, kind)
+                self._check_open()
+                sock.settimeout(self.timeout)
+                sock.connect(target)
+                return sock, str(target[0])
+            except OSError as error:
+                self.drop()
+                failure = error
+        raise failure
 
     def dial_store(self) -> socket.socket:
         """Return a new connection to the store of the server's cluster."""

@@ -25,7 +25,6 @@ from dsm.system.processes import proc, progress
 from dsm.system.processes.children import ChildProcess, before_exec, detach
 from dsm.system.processes.manager_process import GroupConfigReport, manager_environment, parse_ready
 from dsm.system.secret import make_secret
-from dsm.system.tls.settings import job_variables
 
 #: How many seconds a manager has to shut down.
 END_S = 2.0
@@ -283,8 +282,6 @@ class ManagerGroup:
         """
         self._environment.update(environment or {})
         try:
-            if environment is None and self._nodes > 1:
-                self._environment.update(job_variables(os.environ))
             self._etcd = provide_etcd(self._environment)
         except DSMError as error:
             self._failed(None, str(error))

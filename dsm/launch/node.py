@@ -97,9 +97,8 @@ def instructions(manager: LaunchedManager, secret: Path | None, first: str | Non
         f"node {manager.node} listens on {manager.listen}"
         + (f"; the secret is in {secret}" if secret else "")
     ]
-    if settings.tls:
-        option += " --tls"
-        lines[0] += f"; the TLS certificate is in {os.environ['DSM_TLS_CERT']}"
+    if settings.tls_switch is not None:
+        option += " --tls" if settings.tls_switch else " --tls=off"
     lines.append(f"attach a program on this host:  DSM_NODE={manager.socket} python program.py")
     if _is_loopback(host.strip("[]")):
         lines.append(f"join from this host:            dsm node --listen localhost:0 --join {first}{option}")

@@ -44,7 +44,6 @@ from dsm.system.processes.manager_process import (
 )
 from dsm.system.processes.parent_death import continue_on_parent_death
 from dsm.system.secret import load_secret
-from dsm.system.tls.settings import node_identity
 
 #: Seconds after which a private manager exits if no worker has attached.
 _PRIVATE_WAIT_S = 10.0
@@ -211,15 +210,12 @@ def main(argv: list[str]) -> int:
     try:
         has_secret = options.listen or options.join or os.environ.get(Settings.secret.name)
         secret = load_secret(os.environ) if has_secret else None
-        tls = node_identity(os.environ) if options.listen or options.join else None
         # Refuse these invalid values before joining too.
         _ = settings.memory_limit, settings.hints, settings.failure_timeout
         _ = settings.check_races
         if options.join and not options.listen:
             options.listen = "127.0.0.1:0"
-        manager = Manager(
-            Core(settings, name, secret, listener, tls), options.ranks, options.listen, options.join
-        )
+        manager = Manager(Core(settings, name, secret, listener), options.ranks, options.listen, options.join)
     except (DSMError, OSError, MemoryError) as error:
         if not isinstance(error, DSMError):
             error = LimitError(shortage(error))

@@ -6,7 +6,6 @@ import logging
 import os
 import socket
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dsm._native import ControlBlock, node_control_block_bytes
 from dsm._native.paths import FastPaths
@@ -24,9 +23,7 @@ from dsm.system import log
 from dsm.system.log import LimitedLog
 from dsm.system.loop import Loop
 from dsm.system.processes.manager_process import cluster_address
-
-if TYPE_CHECKING:
-    from dsm.system.tls.identity import TlsIdentity
+from dsm.system.tls.policy import NodePolicy
 
 
 class Core:
@@ -42,8 +39,6 @@ class Core:
         The cluster's secret; None for a node that no other node can join.
     listener
         The local socket, if it is already bound.
-    tls
-        The node's certificate, if the cluster uses TLS.
     """
 
     def __init__(
@@ -52,7 +47,6 @@ class Core:
         name: str,
         secret: bytes | None = None,
         listener: socket.socket | None = None,
-        tls: TlsIdentity | None = None,
     ) -> None:
         self.settings = settings
         self.secret = secret or os.urandom(32)
@@ -67,7 +61,8 @@ class Core:
         self.sessions = Sessions(loop, self.control_block, name, self.log, listener)
         inbox = self.inbox = Inbox()
         inbox.connect(self.control_block)
-        members = self.members = Membership(inbox, self.log, self._shut_down, settings.mesh_nodes, bool(tls))
+        members = self.members = Membership(inbox, self.log, self._shut_down, settings.mesh_nodes)
+        tls = NodePolicy(settings.environ)
         self.dialer = Dialer(loop, self.secret, members, tls)
         new_link = partial(Link, loop, None, inbox)
         self.peering = Peering(members, new_link, self.dialer.start, loop.call_later, self.sessions.warn)

@@ -55,7 +55,9 @@ class Manager:
         members = core.members
         #: The last worker has left or died, and its writes are safe.
         self.on_empty: Event[[]] = Event()
-        self.role = CoordinatorRole(core.loop, members, core.acceptor, core.coordinator, ranks, core.settings)
+        self.role = CoordinatorRole(
+            core.loop, members, core.acceptor, core.coordinator, ranks, core.settings, core.secret
+        )
         self._joining = Joining(core.loop, core.dialer, members, core.inbox)
         if listen:
             core.acceptor.listen(listen)

@@ -24,7 +24,7 @@ from dsm.server.service import Service
 from dsm.system.log import logger
 from dsm.system.processes.signal_mask import block_signals
 from dsm.system.secret import checked_secret
-from dsm.system.tls.settings import lease_identity
+from dsm.system.tls.policy import ServerPolicy
 
 if TYPE_CHECKING:
     from dsm.worker.node import Node
@@ -38,7 +38,7 @@ _NO_SUCH_FAMILY = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 class Server:
     """Leases memory over TCP.  Clients can use `dsm.connect` or ``dsm lease``, or be written in any language.
 
-    If DSM_TLS_CERT is set, the server accepts only clients that use TLS.
+    Clients on other hosts must use TLS, unless DSM_TLS is off.
 
     Parameters
     ----------
@@ -50,7 +50,7 @@ class Server:
         have been written to.
     secret : str or bytes, optional
         A shared secret of at least 16 bytes, which clients must know.  Without one, the server accepts only
-        clients on this host, and `listen` must be a loopback address.
+        processes of the same user on this host, and `listen` must be a loopback address.
     node : Node, optional
         The node that provides the memory (default: ``dsm.attach()``).
 
@@ -107,10 +107,9 @@ class Server:
                 from dsm.worker.attach import attach
 
                 self._node = attach()
-            host = self._listen[0] or ("0.0.0.0" if self._secret else "localhost")
-            tls = lease_identity(
-                os.environ, host, is_server=True, is_required=self._node._attachment.attached.tls
-            )
+            tls = ServerPolicy(os.environ)
+            if self._secret is None and not tls.files:  # DSM_TLS=on is then meant for the job's links
+                tls.is_everywhere = False
             with contextlib.ExitStack() as undo:
                 listeners = _bind(*self._listen, open_to_all=self._secret is not None)
                 for listener in listeners:

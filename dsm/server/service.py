@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from dsm.base.limits import MAX_HALF_OPEN, MAX_LEASE_CONNECTIONS, SPIN_NS
 from dsm.errors import AuthenticationError, NodeLostError
 from dsm.protocol.wire.address import show_address
-from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason, bound_secret
+from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason
 from dsm.server.channel import ServerContext
 from dsm.server.cluster_leases import ClusterLeases
 from dsm.server.connection import ClientConnection
@@ -26,9 +26,10 @@ from dsm.server.memory import Cleaner, ServerMemory
 from dsm.system.log import LimitedLog, logger
 from dsm.system.loop import Loop
 from dsm.system.network.sockets import tune
+from dsm.system.network.tcp_owners import peer_user
+from dsm.system.tls.policy import ServerPolicy
 
 if TYPE_CHECKING:
-    from dsm.system.tls.identity import TlsIdentity
     from dsm.worker.node import Node
 
 #: Maximum time to spend on ending leases in one round.
@@ -47,9 +48,9 @@ class Service:
     memory
         The memory to lease.
     secret
-        The secret that clients must know, or None.
+        The secret that clients must know.  With None, they must belong to this user.
     tls
-        If set, every connection begins with a TLS handshake.
+        Decides which connections must begin with a TLS handshake.
     """
 
     def __init__(
@@ -57,12 +58,14 @@ class Service:
         listeners: list[socket.socket],
         memory: ServerMemory,
         secret: bytes | None,
-        tls: TlsIdentity | None = None,
+        tls: ServerPolicy | None = None,
     ) -> None:
+        if uses_tls := tls and tls.covers_any(listeners):
+            _ = tls.identity  # may fail, so load it before anything needs to be closed
         self.leases = ServerLeases(memory.address, memory.nbytes)
         self.leases.on_end = self._on_end
         self.memory = memory
-        self._secret = bound_secret(secret, tls.certificate) if secret and tls else secret
+        self._secret = secret
         self._listeners = listeners
         self._loop = Loop(SPIN_NS)
         self._loop.on_round = self._on_round
@@ -74,7 +77,7 @@ class Service:
         self.context = ServerContext(self._loop, self.leases, memory)
         self._log = LimitedLog(logger.warning, self._loop.call_later)
         self._tls = None
-        if tls:
+        if tls and uses_tls:
             from dsm.system.tls.listening import TlsAcceptor
 
             self._tls = TlsAcceptor(self._loop, tls, LeaseHandshake, self._log, self._accept)
@@ -143,24 +146,32 @@ class Service:
 
     def _accept(self, sock: socket.socket) -> None:
         if len(self.context.connections) + len(self.context.gateway or ()) >= MAX_LEASE_CONNECTIONS:
-            _turn_away(sock)
+            _turn_away(sock, Reason.TOO_MANY_CONNECTIONS)
             return
         try:
             tune(sock)
             name = show_address(*sock.getpeername()[:2])
-            sock = self._tls.unwrap(sock) if self._tls else sock
-            self.begin(sock, name)
+            if self._secret is None and (user := peer_user(sock)) != os.geteuid():
+                if user is not None:  # otherwise, the client has already closed its socket
+                    self._log.warn("refused connections", f"refused {name}: it belongs to user {user}")
+                _turn_away(sock, Reason.OTHER_USER)
+                return
+            secret = self._secret
+            if self._tls:
+                secret = secret and self._tls.bind(secret, sock)
+                sock = self._tls.unwrap(sock)
+            self.begin(sock, name, secret)
         except OSError as error:  # the client has disconnected, or the system cannot watch another descriptor
             self._log.warn("refused connections", f"cannot accept a lease client: {error.strerror}")
             sock.close()
 
-    def begin(self, sock: socket.socket, name: str) -> ClientConnection:
-        """Begin the handshake with a client."""
+    def begin(self, sock: socket.socket, name: str, secret: bytes | None = None) -> ClientConnection:
+        """Begin the handshake with a client.  Inside TLS, `secret` replaces the server's own."""
         if len(self._half_open) >= MAX_HALF_OPEN:
             self._half_open = [each for each in self._half_open if each.half_open]
         if len(self._half_open) >= MAX_HALF_OPEN:
             self._half_open.pop(0).close("closed during the handshake to make room for a newer connection")
-        handshake = LeaseHandshake(self._secret, os.urandom(NONCE_BYTES))
+        handshake = LeaseHandshake(secret or self._secret, os.urandom(NONCE_BYTES))
         connection = ClientConnection(self.context, sock, name, handshake)
         self._half_open.append(connection)
         return connection
@@ -171,7 +182,7 @@ class Service:
         if sock is not None and self._tls:
             sock.close()  # a plain refusal would look like a server without TLS
         elif sock is not None:
-            _turn_away(sock)
+            _turn_away(sock, Reason.TOO_MANY_CONNECTIONS)
 
     # -- leases ------------------------------------------------------------------------------------------
 
@@ -220,7 +231,7 @@ class Service:
         return bool(receiving) and not cut
 
 
-def _turn_away(sock: socket.socket) -> None:
+def _turn_away(sock: socket.socket, reason: Reason) -> None:
     with contextlib.suppress(OSError, AuthenticationError):
-        sock.send(LeaseHandshake.refuse(Reason.TOO_MANY_CONNECTIONS))
+        sock.send(LeaseHandshake.refuse(reason))
     sock.close()

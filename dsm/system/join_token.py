@@ -26,7 +26,7 @@ from dsm.system.processes.manager_process import (
     start_detached,
 )
 from dsm.system.secret import make_secret
-from dsm.system.tls.settings import job_variables
+from dsm.system.tls.policy import NodePolicy
 
 
 class JoinToken(msgspec.Struct, frozen=True):
@@ -37,15 +37,15 @@ class JoinToken(msgspec.Struct, frozen=True):
     #: The first node's ``host:port`` on each of its networks.
     addresses: tuple[str, ...]
     secret: str
-    #: The managers' TLS variables, which may include the job's private key.
+    #: The first host's TLS variables.
     tls: tuple[tuple[str, str], ...] = ()
 
     @classmethod
     def create(cls, secret: str | None = None) -> JoinToken:
         """Return the join token to a new cluster on this host, still without addresses."""
-        return cls(
-            socket.gethostname(), (), secret or make_secret(), tuple(job_variables(os.environ).items())
-        )
+        switch = {None: "", True: "on", False: "off"}[settings.tls_switch]
+        tls = {"DSM_TLS": switch, **NodePolicy(os.environ).files}
+        return cls(socket.gethostname(), (), secret or make_secret(), tuple(tls.items()))
 
     def with_addresses(self, hosts: Sequence[str], listening: str) -> JoinToken:
         """Return a copy that offers each of `hosts`, with the port in the address `listening`."""
@@ -79,8 +79,9 @@ class JoinToken(msgspec.Struct, frozen=True):
 
     def environment(self) -> dict[str, str]:
         """Return the environment for a manager of this cluster."""
-        # A host may have a certificate of its own, but it cannot turn TLS off.
-        return manager_environment(self.secret) | dict(self.tls) | settings.tls_files
+        # A host may insist on TLS or have a certificate of its own, but only the first can turn TLS off.
+        insisting = {"DSM_TLS": "on"} if NodePolicy(os.environ).is_everywhere else {}
+        return manager_environment(self.secret) | dict(self.tls) | settings.tls_files | insisting
 
     def local_address(self) -> str:
         """Return the default local socket of this cluster's node on any host, as a value for DSM_NODE."""

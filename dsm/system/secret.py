@@ -124,7 +124,7 @@ def _read(path: str) -> bytes:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
         raise UsageError(
-            f"cannot read DSM_SECRET_FILE={path}: {error.strerror}. "
+            f"cannot read the secret file {path}: {error.strerror}. "
             f"Create it with `(umask 077; {_MAKE} > {path})`, and copy it to every host"
         ) from None
     try:
@@ -138,7 +138,7 @@ def _read(path: str) -> bytes:
 def _check_file(path: str, status: os.stat_result) -> None:
     if not stat.S_ISREG(status.st_mode):
         raise UsageError(
-            f"DSM_SECRET_FILE={path} is not a regular file. Set it to a file that contains the secret"
+            f"the secret file {path} is not a regular file. Name a file that contains the secret"
         )
     user = os.geteuid()
     if status.st_uid != user:

@@ -37,7 +37,6 @@ from dsm.errors import DSMError, NodeLostError, PageTimeoutError, UsageError
 from dsm.system.etcd.server import PrivateEtcd, provide_etcd
 from dsm.system.processes.interpreter import module_command, search_path
 from dsm.system.processes.manager_process import manager_command, manager_environment, wait_ready
-from dsm.system.tls.settings import job_variables
 from dsm.testing.network import Network
 from dsm.testing.starting import Process, start
 
@@ -229,7 +228,7 @@ class Cluster:
     spill : path, optional
         Directory for pages that do not fit in memory, as in ``dsm run --spill``; default: DSM_SPILL.
     tls : bool, optional
-        Whether the nodes use TLS, as in ``dsm run --tls``; default: DSM_TLS.
+        Whether all links use TLS or none, as in ``dsm run --tls``; default: DSM_TLS.
 
     Attributes
     ----------
@@ -269,7 +268,6 @@ class Cluster:
             self._settings["DSM_SPILL"] = os.fspath(spill)
         if tls is not None:
             self._settings["DSM_TLS"] = "on" if is_on(tls) else "off"
-        self._settings |= job_variables(os.environ | self._settings)
         self._memory = list(memory) if isinstance(memory, list | tuple) else [memory] * nodes
         if len(self._memory) != nodes:
             raise UsageError(

@@ -54,4 +54,4 @@ def test_an_empty_address_range_is_refused():
 
 def test_a_blank_does_not_turn_tls_off():
     with pytest.raises(UsageError, match="on or off"):
-        _ = Settings({"DSM_TLS": " "}).tls
+        _ = Settings({"DSM_TLS": " "}).tls_switch

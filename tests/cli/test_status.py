@@ -15,6 +15,7 @@ from dsm.base.types import RegionOptions
 from dsm.cli import status
 from dsm.diagnosis.chains import diagnose
 from dsm.manager.peers.rpc import TIMEOUT_S
+from dsm.system.network.tcp_owners import _as_in_proc
 from dsm.system.processes.proc import process_state
 from dsm.testing import Cluster
 from dsm.testing.cluster import ManagerProcess
@@ -369,5 +370,5 @@ def test_a_closed_pipe_ends_the_command_without_a_traceback():
 
 
 def test_the_address_of_a_connection_is_written_as_the_kernel_writes_it():
-    assert inspection._as_in_proc("127.0.0.1:80") == "0100007F:0050"
-    assert inspection._as_in_proc("[::1]:65535") == "00000000000000000000000001000000:FFFF"
+    assert _as_in_proc(("127.0.0.1", 80)) == "0100007F:0050"
+    assert _as_in_proc(("::1", 65535)) == "00000000000000000000000001000000:FFFF"

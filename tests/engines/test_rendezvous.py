@@ -415,7 +415,7 @@ except dsm.UsageError as error:
 """
     with engine(hosts) as launcher, contextlib.ExitStack() as stack:
         for host, options in enumerate(["--listen alpha:7000", "--listen beta:0 --join alpha:7000"]):
-            command = f"dsm node --secret-file secret --name a0 {options}".split()
+            command = f"dsm node --secret-file secret --name a0 --tls=off {options}".split()
             assert "listens" in stack.enter_context(launcher.start(*command, host=host)).stdout.readline()
 
         def job(setup):

@@ -240,7 +240,7 @@ def test_tls_on_four_hosts_keeps_its_key_private(run, hosts, tmp_path, certifica
     code = (
         SHARE + "assert node._attachment.attached.tls; assert 'PRIVATE KEY' not in str(os.environ)\n" + WAIT
     )
-    job = run("--tls", on=",".join(hosts.names), code=code, environment={"DSM_LOG": "debug", **files})
+    job = run(on=",".join(hosts.names), code=code, environment={"DSM_LOG": "debug", **files})
     job.wait_stdout("up ", 4)
     commands = [proc.command_line(pid) for pid in hosts.processes()]
     assert "PRIVATE KEY" not in f"{job.stdout} {job.stderr} {commands}"

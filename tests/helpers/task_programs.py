@@ -130,7 +130,7 @@ class AsyncDoubler(Doubler):
 
 def settings(engine):
     engine.start(alpha=1, beta=1)
-    os.environ.update(DSM_CONSISTENCY="release", DSM_MEMORY="64M", DSM_TLS="1")
+    os.environ.update(DSM_CONSISTENCY="release", DSM_MEMORY="64M")
     engine.connect()
     check_references(engine)
     a = engine.call("beta", lambda: dsm.attach().array("a", 30_000))

@@ -1,9 +1,11 @@
-"""A site's certificate authority, and a proxy that records the traffic of a test's own nodes."""
+"""A site's certificate authority, and two ways to record the traffic of a test's own nodes."""
 
 import contextlib
 import os
 import socket
 import socketserver
+import subprocess
+import sys
 import threading
 from datetime import UTC, datetime, timedelta
 
@@ -51,6 +53,30 @@ class Authority:
 
 def _subject():
     return ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string(f"CN={os.urandom(4).hex()}")
+
+
+_CAPTURE = """
+import select, socket, sys
+wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+wire.bind((sys.argv[1], 0))
+print(flush=True)
+packets = []
+while wire in select.select([wire, sys.stdin], [], [])[0]:
+    packets.append(wire.recv(1 << 17))
+sys.stdout.buffer.write(b"".join(packets))
+"""
+
+
+@contextlib.contextmanager
+def captured_packets(hosts, interface="net0"):
+    """Yield a buffer that gets the packets of a simulated host's interface when the block ends."""
+    command, packets = [*hosts.command(0), sys.executable, "-c", _CAPTURE, interface], bytearray()
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as capture:
+        try:
+            assert capture.stdout.readline(), "cannot capture packets"
+            yield packets
+        finally:
+            packets += capture.communicate()[0]
 
 
 @contextlib.contextmanager

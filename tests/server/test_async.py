@@ -492,7 +492,7 @@ def test_a_cancelled_set_does_not_use_its_buffer_later():
             return False
 
     async def main():
-        transport = Transport(None, asyncio.get_running_loop())
+        transport = Transport(asyncio.get_running_loop())
         transport._transport = Recorder()
         data = bytearray(b"a") * 100_000
         transport.ask(wire.LeaseOp.SET, bytes(32), 0, len(data), memoryview(data), 0)

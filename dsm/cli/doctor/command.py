@@ -29,7 +29,7 @@ from dsm.system.capacity import find_capacity
 from dsm.system.etcd.client import EtcdClient
 from dsm.system.files.spill import check_directory
 from dsm.system.secret import load_secret
-from dsm.system.tls.settings import job_variables, node_identity
+from dsm.system.tls.policy import NodePolicy
 
 #: The variables that have a check of their own, by the name of the check.
 _CHECKED = {
@@ -213,14 +213,13 @@ def metadata() -> Iterator[Finding]:
 
 def tls() -> Iterator[Finding]:
     """Check DSM_TLS, and that a node could use the certificate."""
-    variables = job_variables(os.environ)
-    identity = node_identity(variables)
-    if identity:
-        yield Finding(
-            OK, f"TLS is on, with {variables.get('DSM_TLS_CERT', 'a new certificate for each job')}"
-        )
-    else:
-        yield Finding(OK, "TLS is off; --tls or DSM_TLS=on encrypts the traffic between hosts")
+    policy = NodePolicy(os.environ)
+    if policy.is_off:
+        yield Finding(NOTE, "TLS is off, so the traffic between hosts is plain text", "unset DSM_TLS")
+        return
+    _ = policy.identity
+    where = "on all links" if policy.is_everywhere else "between hosts"
+    yield Finding(OK, f"TLS is on {where}, with {policy.files.get('DSM_TLS_CERT', 'new certificates')}")
 
 
 def secret() -> Iterator[Finding]:

@@ -20,7 +20,6 @@ from dsm.protocol.sync.forgetting import Forget
 from dsm.protocol.wire import membership as meta
 from dsm.system.loop import Loop
 from dsm.system.processes import proc
-from dsm.system.tls.settings import check_etcd
 
 if TYPE_CHECKING:
     from dsm.manager.coordinator.failover import Failover
@@ -42,6 +41,8 @@ class CoordinatorRole:
         Ranks of the job; 0 without a launcher.  A joining node uses the cluster's number instead.
     settings
         This node's settings.
+    secret
+        The cluster's secret.
     """
 
     def __init__(
@@ -52,7 +53,9 @@ class CoordinatorRole:
         client: CoordinatorClient,
         ranks: int,
         settings: Settings,
+        secret: bytes,
     ) -> None:
+        self._secret = secret
         self._loop = loop
         self._members = members
         self._acceptor = acceptor
@@ -108,13 +111,11 @@ class CoordinatorRole:
                 "with the same --metadata, or this one with --metadata embedded."
             )
         if url:
-            if self._members.tls:
-                check_etcd(url)
             # Importing an HTTP client would slow down the start of every other manager.
             from dsm.manager.coordinator.failover import Failover
             from dsm.manager.metadata.keyspace import Keyspace
 
-            keys = Keyspace(self._loop, url, self._members.cluster)
+            keys = Keyspace(self._loop, url, self._members.cluster, self._secret)
             self._failover = Failover(
                 self._loop.call_later, keys, self._members, lambda store: self._take_role(store).take_over()
             )

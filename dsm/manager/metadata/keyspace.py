@@ -1,7 +1,7 @@
 """One cluster's keys in etcd, and the threads that access them so that the manager's loop never blocks.
 
 The keys start with ``/dsm/CLUSTER/`` and belong to one etcd lease, which every node renews.  So etcd deletes
-them after the last node has died.
+them after the last node has died.  etcd sees their values only in encrypted form.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from dsm.base.parsers import etcd_endpoints
 from dsm.errors import NodeLostError
 from dsm.manager.metadata.election import REPORTS
 from dsm.manager.metadata.journal import HEAD, Entries, EtcdRequest, Head, head_of
+from dsm.manager.metadata.sealing import ValueSeal
 from dsm.system.etcd.client import PAGE_KEYS, EtcdClient
 from dsm.system.log import logger
 from dsm.system.loop import Loop
@@ -46,7 +47,8 @@ class Keyspace:
         etcd does not answer.
     """
 
-    def __init__(self, loop: Loop, url: str, cluster: bytes) -> None:
+    def __init__(self, loop: Loop, url: str, cluster: bytes, secret: bytes) -> None:
+        self._seal = ValueSeal(secret, cluster)
         self._loop = loop
         self.url = url
         self._prefix = f"/dsm/{cluster.hex()}/"
@@ -154,7 +156,8 @@ class Keyspace:
         if request.expected is None:
             compare = {"target": "VERSION", "result": "GREATER", "version": 0}
         elif request.expected.serial:
-            compare = {"target": "VALUE", "result": "EQUAL", "value": _text(request.expected.encode())}
+            head = self._value(HEAD, request.expected.encode())
+            compare = {"target": "VALUE", "result": "EQUAL", "value": head}
         else:
             compare = {"target": "VERSION", "result": "EQUAL", "version": 0}
             if "grantedTTL" not in client.call("lease/timetolive", {"ID": self._lease}):
@@ -170,18 +173,24 @@ class Keyspace:
         answer = client.call("kv/txn", body, timeout_s)
         first = answer["responses"][-1]["response_range"]
         found = client.read_pages(first, keys["range_end"], answer["header"]["revision"])
-        return {
-            b64decode(each["key"]).decode().removeprefix(self._prefix): b64decode(each.get("value", ""))
+        sealed = {
+            b64decode(each["key"]).decode(errors="replace").removeprefix(self._prefix): each.get("value", "")
             for each in found
         }
+        return {key: self._seal.unseal(key, b64decode(value)) for key, value in sealed.items()}
 
     def _write(self, key: str, value: bytes | None) -> dict[str, Any]:
         if value is None:
             return {"request_delete_range": {"key": self._key(key)}}
-        return {"request_put": {"key": self._key(key), "value": _text(value), "lease": self._lease}}
+        return {
+            "request_put": {"key": self._key(key), "value": self._value(key, value), "lease": self._lease}
+        }
 
     def _range(self, prefix: str) -> dict[str, str]:
         return {"key": self._key(prefix), "range_end": self._key(prefix + "\x7f")}
+
+    def _value(self, key: str, value: bytes) -> str:
+        return _text(self._seal.seal(key, value))
 
     def _key(self, key: str) -> str:
         return _text((self._prefix + key).encode())

@@ -31,14 +31,14 @@ from dsm.protocol.wire.handshake import (
     NodeHandshake,
     StoreHandshake,
     WatchdogHandshake,
-    bound_secret,
 )
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.log import LimitedLog
 from dsm.system.loop import Loop
+from dsm.system.tls.policy import NodePolicy
 
 if TYPE_CHECKING:
-    from dsm.system.tls.identity import TlsIdentity
+    from dsm.system.tls.listening import TlsAcceptor
 
 #: Every other node may dial while this one is stopped.
 _BACKLOG = MAX_HALF_OPEN + MAX_NODES
@@ -73,7 +73,7 @@ class PeerAcceptor:
     log
         For warnings about refused connections.
     tls
-        If set, every connection begins with a TLS handshake.
+        Decides which connections must begin with a TLS handshake.
     to_peering
         Takes the connections of links that open on first use; see `Peering.accepted`.
     """
@@ -85,21 +85,15 @@ class PeerAcceptor:
         members: Membership,
         inbox: Inbox,
         log: LimitedLog,
-        tls: TlsIdentity | None,
+        tls: NodePolicy,
         to_peering: Callable[[int, socket.socket, bytes], None],
     ) -> None:
         self._loop = loop
-        certificate = tls.certificate if tls else b""
-        self._secret = bound_secret(secret, certificate)
+        self._secret = secret
         #: Authenticates workers to the store.  It does not reveal the cluster's secret.
         self.store_key = hmac.digest(secret, b"dsm depot key", "sha256")
-        self._bound_store_key = bound_secret(self.store_key, certificate)
-        self._tls = None
-        if tls:
-            from dsm.system.tls.listening import TlsAcceptor
-
-            self._tls = TlsAcceptor(loop, tls, NodeHandshake, log, self._begin, self._most_half_open)
-        self._accept = self._tls.begin if self._tls else self._begin
+        self._policy = tls
+        self._tls: TlsAcceptor | None = None
         self._members = members
         self._inbox = inbox
         self._log = log
@@ -137,11 +131,21 @@ class PeerAcceptor:
             ) from None
         self._listener = listener
         self._members.set_address(show_address(host, listener.getsockname()[1]))
+        if self._policy.covers_any([listener]):
+            from dsm.system.tls.listening import TlsAcceptor
+
+            self._tls = TlsAcceptor(
+                self._loop, self._policy, NodeHandshake, self._log, self._begin, self._most_half_open
+            )
+            self._members.tls = True
 
     def start(self) -> None:
         """Start accepting connections."""
         if self._listener is not None:
             self._loop.accept(self._listener, self._accept, self._exhausted)
+
+    def _accept(self, sock: socket.socket) -> None:
+        (self._tls.begin if self._tls else self._begin)(sock)
 
     def _exhausted(self, error: OSError, sock: socket.socket | None) -> None:
         if sock is not None:
@@ -159,13 +163,16 @@ class PeerAcceptor:
         unlinked = len(self._members.nodes) - 1 - len(self._members.links) + len(self._members.unconnected)
         return MAX_HALF_OPEN + max(0, unlinked)
 
+    def _bind(self, secret: bytes, sock: socket.socket) -> bytes:
+        return self._tls.bind(secret, sock) if self._tls else secret
+
     def _begin(self, sock: socket.socket) -> None:
         if len(self._half_open) >= (most := self._most_half_open()):
             oldest = next(iter(self._half_open.values()))
             self._refuse(oldest, f"more than {most} connections are not authenticated")
         members = self._members
         engine = NodeHandshake(
-            self._secret,
+            self._bind(self._secret, sock),
             secrets.token_bytes(NONCE_BYTES),
             node=members.node,
             epoch=members.epoch,
@@ -195,7 +202,8 @@ class PeerAcceptor:
                 return
             for handshake in self.services:
                 if half.silent and data.startswith(handshake.magic):
-                    half.engine = handshake(self._bound_store_key, secrets.token_bytes(NONCE_BYTES))
+                    key = self._bind(self.store_key, half.sock)
+                    half.engine = handshake(key, secrets.token_bytes(NONCE_BYTES))
             half.silent = False
             reply = half.engine.feed(data)
             if reply:

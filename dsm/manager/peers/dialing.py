@@ -2,6 +2,7 @@
 
 A joining node blocks in `Dialer.connect`; a running node uses `Dialer.start`, which works in the event loop.
 An acceptor hangs up on handshakes that are too slow or too many, so both try again after a hang-up.
+They also dial again if the acceptor asks for TLS, as it does behind a forwarded port of this host.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S, MAX_NODES, PEER_SILENCE_S
 from dsm.errors import AuthenticationError, DSMError, LimitError
@@ -27,13 +28,12 @@ from dsm.protocol.wire.handshake import (
     Handshake,
     NodeHandshake,
     StoreHandshake,
+    TlsRequiredError,
     bound_secret,
 )
 from dsm.system.loop import IN, OUT, Loop
-
-if TYPE_CHECKING:
-    from dsm.system.tls.connection import TlsSocket
-    from dsm.system.tls.identity import TlsIdentity
+from dsm.system.network.sockets import is_local, is_loopback_ip, tune
+from dsm.system.tls.policy import NodePolicy, is_encrypted
 
 #: The pauses after successive hang-ups.
 _PAUSES_S = (0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28)
@@ -48,6 +48,11 @@ class Dialed(NamedTuple):
     sock: socket.socket
     leftover: bytes
 
+    def for_worker(self, loop: Loop) -> socket.socket:
+        """Return a socket that carries the plain bytes, and that another process can receive."""
+        tune(self.sock)
+        return self.sock.bridge(loop)[0] if is_encrypted(self.sock) else self.sock
+
 
 #: Yields the events for which it waits.
 _Steps = Generator[int, None, Dialed]
@@ -56,7 +61,7 @@ _Steps = Generator[int, None, Dialed]
 class Dialer:
     """Connects to other nodes."""
 
-    def __init__(self, loop: Loop, secret: bytes, members: ClusterView, tls: TlsIdentity | None) -> None:
+    def __init__(self, loop: Loop, secret: bytes, members: ClusterView, tls: NodePolicy) -> None:
         self._tls = tls
         self._loop = loop
         self._secret = secret
@@ -65,11 +70,13 @@ class Dialer:
     def connect(self, address: str, node: int | None, claim: int) -> Dialed:
         """Connect to a node (None: whichever is at the address), and authenticate as node `claim`."""
         name = f"the node at {address}" if node is None else f"node {node} at {address}"
-        pauses = iter(_PAUSES_S)
+        pauses, is_asked_for_tls = iter(_PAUSES_S), False
         while True:
             try:
-                sock = _open_connection(address)
-                sock = self._tls.wrap(sock) if self._tls else sock
+                sock, peer = _open_connection(address)
+                if is_asked_for_tls or self._tls.covers(is_local(sock, peer)):
+                    sock = self._tls.identity.wrap(sock)
+                    self._members.tls = True
             except OSError as error:
                 raise AuthenticationError(
                     f"host {socket.gethostname()} cannot connect to {name}: {error}. Check that its manager "
@@ -82,6 +89,11 @@ class Dialer:
             except StopIteration as end:
                 dialed: Dialed = end.value
                 return dialed
+            except TlsRequiredError as error:
+                sock.close()
+                if self._tls.is_off or is_encrypted(sock):
+                    raise AuthenticationError(str(error)) from None
+                is_asked_for_tls = True
             except _HANG_UPS:
                 sock.close()
                 if not (pause := next(pauses, 0)):
@@ -126,9 +138,8 @@ class Dialer:
 
     def _secure(self, sock: socket.socket, secret: bytes) -> Generator[int, None, bytes]:
         """Perform the TLS handshake if there is one; return the secret for this connection."""
-        if not self._tls:
+        if not is_encrypted(sock):
             return secret
-        sock = cast("TlsSocket", sock)
         yield from sock.shake_hands()
         return bound_secret(secret, sock.peer_certificate)
 
@@ -143,8 +154,8 @@ class Dialer:
         return Dialed(client.peer.node, sock, client.leftover)
 
 
-def _open_connection(address: str) -> socket.socket:
-    """Like `socket.create_connection`, which cannot set an option before it connects."""
+def _open_connection(address: str) -> tuple[socket.socket, str]:
+    """Return a socket and its peer's IP.  `socket.create_connection` cannot set an option first."""
     for family, kind, _, _, target in socket.getaddrinfo(*parse_address(address), type=socket.SOCK_STREAM):
         try:
             with contextlib.ExitStack() as stack:
@@ -153,10 +164,26 @@ def _open_connection(address: str) -> socket.socket:
                 avoid_pacing(sock)
                 sock.connect(target)
                 stack.pop_all()
-                return sock
+                return sock, str(target[0])
         except OSError as error:
             failure = error
     raise failure
+
+
+def _is_this_host(family: int, address: str) -> bool:
+    """Return what `is_local` will return for a connection to a numeric address."""
+    try:
+        target = _numeric_target(address)
+    except (DSMError, OSError, UnicodeError):  # `_Dial._connect` reports this
+        return False
+    if is_loopback_ip(target[0]):
+        return True
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        return not probe.connect_ex(target) and is_local(probe)  # finds the route and sends nothing
+
+
+def _numeric_target(address: str) -> Any:
+    return socket.getaddrinfo(*parse_address(address), flags=socket.AI_NUMERICHOST)[0][4]
 
 
 def _authenticate(sock: socket.socket, client: Handshake) -> Generator[int, None, None]:
@@ -179,7 +206,7 @@ class _Dial:
     def __init__(
         self,
         loop: Loop,
-        tls: TlsIdentity | None,
+        tls: NodePolicy,
         address: str,
         shake_hands: Callable[[socket.socket], _Steps],
         done: Callable[[Dialed | DSMError], None],
@@ -191,7 +218,7 @@ class _Dial:
         self._done = done
         self._pauses = iter(_PAUSES_S)
         self._sock: socket.socket | None = None
-        self._is_cancelled = False
+        self._is_cancelled = self._is_asked_for_tls = False
         loop.call_later(0, self._begin)
 
     def cancel(self) -> None:
@@ -208,8 +235,10 @@ class _Dial:
         if self._is_cancelled:
             return
         try:
-            sock = socket.socket(socket.AF_INET6 if "[" in self._address else socket.AF_INET)
-            sock = self._sock = self._tls.wrap(sock) if self._tls else sock
+            family = socket.AF_INET6 if "[" in self._address else socket.AF_INET
+            uses_tls = self._is_asked_for_tls or self._tls.covers(_is_this_host(family, self._address))
+            sock = socket.socket(family)
+            sock = self._sock = self._tls.identity.wrap(sock) if uses_tls else sock
         except OSError as error:
             self._done(LimitError(self._explain(error, "Raise `ulimit -n` on this host")))
             return
@@ -222,7 +251,7 @@ class _Dial:
         avoid_pacing(sock)
         notice_silence(sock)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PEER_SILENCE_S * 1000)
-        target = socket.getaddrinfo(*parse_address(self._address), flags=socket.AI_NUMERICHOST)[0][4]
+        target = _numeric_target(self._address)
         code = sock.connect_ex(target)
         while code in (errno.EINPROGRESS, errno.EALREADY):
             yield OUT
@@ -242,7 +271,10 @@ class _Dial:
             self._done(end.value)
         except (DSMError, EOFError, OSError, UnicodeError) as error:
             self._close()
-            if isinstance(error, _HANG_UPS) and (pause := next(self._pauses, 0)):
+            if isinstance(error, TlsRequiredError) and not self._tls.is_off and not is_encrypted(sock):
+                self._is_asked_for_tls = True
+                self._begin()
+            elif isinstance(error, _HANG_UPS) and (pause := next(self._pauses, 0)):
                 self._loop.call_later(pause, self._begin)
             elif isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
                 self._done(LimitError(self._explain(error, "Raise `ulimit -n` on this host")))

@@ -34,6 +34,7 @@ from dsm.protocol.wire.address import show_address
 from dsm.protocol.wire.handshake import VERSION
 from dsm.protocol.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family, Fields, check, unpack
 from dsm.system.loop import Loop
+from dsm.system.tls.policy import is_encrypted
 
 if TYPE_CHECKING:
     from dsm.system.tls.bridge import TlsBridge
@@ -166,7 +167,7 @@ class Link:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         notice_silence(sock)
-        if hasattr(sock, "bridge"):  # a `NodeSocket`; importing the class would slow down every start
+        if is_encrypted(sock):
             sock = self._secure(cast("NodeSocket", sock))
         self._plain = sock
         self.loop.watch(sock.fileno(), self._ready)

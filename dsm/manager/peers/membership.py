@@ -36,7 +36,7 @@ class Membership(Messenger):
         For warnings about connections from unknown hosts.
     shut_down
         Ends this node.  The argument is the reason, or empty if the cluster has ended normally.
-    mesh, tls
+    mesh
         See the attributes.
     """
 
@@ -46,9 +46,8 @@ class Membership(Messenger):
         log: LimitedLog,
         shut_down: Callable[[str], None],
         mesh: int = MESH_NODES,
-        tls: bool = False,
     ) -> None:
-        super().__init__(inbox, shut_down, mesh, tls)
+        super().__init__(inbox, shut_down, mesh)
         self._log = log
         self._past_traffic = Traffic()
         #: Nodes that have sent LEAVE.  They tell the coordinator themselves.

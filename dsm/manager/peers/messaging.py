@@ -42,14 +42,14 @@ class Sender(Enum):
 class ClusterView:
     """This node's identity, and what it knows about the cluster."""
 
-    def __init__(self, tls: bool) -> None:
+    def __init__(self) -> None:
         self.node = 0
         #: The node that decides about members and names.  It changes only if the metadata is in etcd.
         self.coordinator = 0
         #: The URL of the etcd that keeps the metadata; empty for the embedded store.
         self.etcd = ""
-        #: Whether the links use TLS.
-        self.tls = tls
+        #: Whether some of the node's connections may use TLS.  The acceptor and the dialer set this.
+        self.tls = False
         #: Whether the cluster checks for races.  Its first node decides.
         self.checks_races = False
         #: What to add to this host's monotonic clock to get that of the cluster's founder.
@@ -92,8 +92,8 @@ class ClusterView:
 class Messenger(ClusterView):
     """Sends metadata messages, and passes each one that arrives to the handler for its kind."""
 
-    def __init__(self, inbox: Inbox, shut_down: Callable[[str], None], mesh: int, tls: bool) -> None:
-        super().__init__(tls)
+    def __init__(self, inbox: Inbox, shut_down: Callable[[str], None], mesh: int) -> None:
+        super().__init__()
         self.shut_down = shut_down
         self._handlers: dict[int, tuple[Sender, Handler]] = {}
         self._announcements: dict[int, AnnouncementHandler] = {}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, cast
 
 from dsm.base.limits import STORE_TIMEOUT_S
 from dsm.errors import DSMError, LimitError, Status
@@ -18,9 +17,6 @@ from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.wire.control import OpenStore, StoreRoute
 from dsm.protocol.wire.handshake import StoreHandshake, StreamHandshake
 from dsm.system.loop import Loop
-
-if TYPE_CHECKING:
-    from dsm.system.tls.connection import TlsSocket
 
 
 def install_store(core: Core, pages: PageDriver, heaps: HeapRequests, join: str | None) -> StoreDriver | None:
@@ -54,9 +50,9 @@ def install_store(core: Core, pages: PageDriver, heaps: HeapRequests, join: str 
 
 
 def _bridge(loop: Loop, dialer: Dialer, session: WorkerSession, number: int, route: StoreRoute) -> None:
-    """Answer request `number` with a local socket that leads along `route`.
+    """Answer request `number` with a socket that leads along `route`.
 
-    This node encrypts the connection, so that workers need no TLS key.
+    This node encrypts the connection if it leaves the host, so that workers need no TLS key.
     """
     is_answered = False
 
@@ -67,8 +63,7 @@ def _bridge(loop: Loop, dialer: Dialer, session: WorkerSession, number: int, rou
             status = Status.LIMIT if isinstance(result, LimitError) else Status.NODE_LOST
             session.fail(number, status, f"cannot reach the store: {result}")
             return
-        plain, _ = cast("TlsSocket", result.sock).bridge(loop)
-        with plain:
+        with result.for_worker(loop) as plain:
             session.answer(number, route, (plain.fileno(),))
 
     def expire() -> None:

@@ -12,7 +12,6 @@ import select
 import socket
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, cast
 
 from dsm.errors import DSMError, LimitError, NodeLostError, Status
 from dsm.manager.core import Core
@@ -23,9 +22,6 @@ from dsm.protocol.wire.control import CHANNEL_TOKEN_BYTES, ClaimChannel, Done, O
 from dsm.protocol.wire.handshake import ChannelHandshake
 from dsm.system.loop import Loop
 from dsm.system.network.sockets import tune
-
-if TYPE_CHECKING:
-    from dsm.system.tls.connection import TlsSocket
 
 
 def install_channels(core: Core) -> None:
@@ -80,11 +76,10 @@ class _Dials:
                 number, Status.LIMIT if isinstance(result, LimitError) else Status.NODE_LOST, str(result)
             )
             return
-        tune(sock := result.sock)
         try:
-            plain = cast("TlsSocket", sock).bridge(self._core.loop)[0] if self._core.members.tls else sock
+            plain = result.for_worker(self._core.loop)
         except OSError as error:
-            sock.close()
+            result.sock.close()
             session.fail(number, Status.LIMIT, shortage(error))
             return
         _hand_over(session, number, plain)

@@ -70,7 +70,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True, rename={"store_key": "depo
     launched: bool
     #: Distinguishes a worker from a remote client at the store.
     store_key: bytes = b""
-    #: Whether the cluster uses TLS.  Workers then never connect to another node themselves.
+    #: Whether the node may need TLS.  Workers then never connect to another node themselves.
     tls: bool = False
     #: True if the worker has only inherited its rank, like a child of the process that holds it.
     shares_rank: bool = False

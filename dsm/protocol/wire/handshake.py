@@ -73,6 +73,11 @@ class Reason(IntEnum):
     IMPOSSIBLE_NODE = 5
     NODE_NOT_ADMITTED = 6
     TLS_REQUIRED = 7
+    OTHER_USER = 8
+
+
+class TlsRequiredError(AuthenticationError):
+    """The server refuses a plain connection.  Unless TLS is off, the client connects again with TLS."""
 
 
 #: The error that the client raises for each reason.
@@ -100,8 +105,13 @@ _REFUSALS: Final[dict[int, tuple[type[DSMError], str]]] = {
         "to get another number",
     ),
     Reason.TLS_REQUIRED: (
+        TlsRequiredError,
+        "it requires TLS, but this side has turned it off. Give both sides the same DSM_TLS or --tls",
+    ),
+    Reason.OTHER_USER: (
         AuthenticationError,
-        "it requires TLS. Start a node with --tls, or set DSM_TLS_CERT for a client",
+        "it serves only the user who started it. Ask that user to start it with --secret-file, and to give "
+        "you the secret",
     ),
 }
 
@@ -236,7 +246,7 @@ class Handshake:
         """Return the next message, or empty bytes if it is incomplete.  Reject invalid input early."""
         data = self._received
         if self._state is _State.HELLO and data.startswith(TLS_RECORD):
-            text = "the other side uses TLS, but this side does not. Use --tls or DSM_TLS on both sides"
+            text = "the other side uses TLS, but this side does not. Give both sides the same DSM_TLS"
             raise _RefusedError(WireError(text), Reason.OTHER_VERSION)
         if data[:4] != self.magic[: len(data)]:
             raise WireError(

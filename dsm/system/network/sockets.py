@@ -1,4 +1,4 @@
-"""Socket helpers that both the lease service and the store use."""
+"""Socket helpers that nodes, the lease service and the store use."""
 
 from __future__ import annotations
 
@@ -11,6 +11,17 @@ from dsm.protocol.wire.handshake import Handshake
 
 #: With these options, the system closes the connection to a host that has not answered for about two minutes.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
+
+
+def is_loopback_ip(ip: str) -> bool:
+    """Return whether an address, as a socket reports it, can be reached only from this host."""
+    return ip == "::1" or ip.startswith(("127.", "::ffff:127."))
+
+
+def is_local(sock: socket.socket, peer: str = "") -> bool:
+    """Return whether a connection stays on this host.  Without the `peer`'s IP, a reset raises `OSError`."""
+    peer = peer or sock.getpeername()[0]
+    return is_loopback_ip(peer) or peer == sock.getsockname()[0]
 
 
 def tune(sock: socket.socket) -> None:

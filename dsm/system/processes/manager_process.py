@@ -46,7 +46,7 @@ DRAINED_STATUS = 76
 #: How much of a private manager's error output a message quotes.
 _QUOTED_BYTES = 4000
 #: Variables that say which job and cluster a process belongs to.  A new manager must not inherit them.
-_PLACE = ("DSM_NODE", "DSM_RANK", "DSM_SIZE", "DSM_SECRET", "DSM_SECRET_FILE", "DSM_SECRET_PEM")
+_PLACE = ("DSM_NODE", "DSM_RANK", "DSM_SIZE", "DSM_SECRET", "DSM_SECRET_FILE")
 
 
 class GroupConfigReport(NamedTuple):

@@ -34,7 +34,7 @@ class TlsSocket(ssl.SSLSocket):
 
     @property
     def peer_certificate(self) -> bytes:
-        """The certificate of the other side, once the handshake has verified it."""
+        """The certificate of the other side, which has proven that it has the key."""
         certificate = self.getpeercert(binary_form=True)
         assert certificate
         return certificate
@@ -79,7 +79,7 @@ def _translate(error: ssl.SSLError) -> Exception:
     reason = reason_of(error)
     if reason in ("wrong version number", "record layer failure"):
         return AuthenticationError(
-            "this side uses TLS, but the other side does not. Use --tls or DSM_TLS on both sides"
+            "this side uses TLS, but the other side does not. Give both sides the same DSM_TLS or --tls"
         )
     if isinstance(error, ssl.SSLCertVerificationError):
         what = "cannot trust the other side's TLS certificate"

@@ -12,13 +12,13 @@ import msgspec
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S, MAX_HALF_OPEN
 from dsm.errors import AuthenticationError
 from dsm.protocol.wire.address import show_address
-from dsm.protocol.wire.handshake import TLS_RECORD, Handshake, Reason
+from dsm.protocol.wire.handshake import TLS_RECORD, Handshake, Reason, bound_secret
 from dsm.system.log import LimitedLog
 from dsm.system.loop import IN, Loop
-from dsm.system.network.sockets import tune
+from dsm.system.network.sockets import is_local, tune
 from dsm.system.tls.bridge import TlsBridge
 from dsm.system.tls.connection import TlsSocket
-from dsm.system.tls.identity import TlsIdentity
+from dsm.system.tls.policy import ServerPolicy
 
 
 class _TlsCaller:
@@ -33,17 +33,24 @@ class _TlsCaller:
 
 
 class TlsAcceptor(msgspec.Struct, eq=False):
-    """Passes connections with a trusted certificate to `accepted`.  Refuses plain clients in `protocol`."""
+    """Passes connections to `accepted`, after any TLS handshake.  Refuses plain clients that need TLS."""
 
     _loop: Loop
-    _identity: TlsIdentity
+    _policy: ServerPolicy
     _protocol: type[Handshake]
     _log: LimitedLog
-    _accepted: Callable[[TlsSocket], None]
+    _accepted: Callable[[socket.socket], None]
     _most_half_open: Callable[[], int] = lambda: MAX_HALF_OPEN
     #: The remaining steps of each connection, oldest first.
     _callers: dict[_TlsCaller, Generator[int, None, bool]] = msgspec.field(default_factory=dict)
     _bridges: weakref.WeakSet[TlsBridge] = msgspec.field(default_factory=weakref.WeakSet)
+
+    def __post_init__(self) -> None:
+        _ = self._policy.identity  # loading it later would block the loop
+
+    def bind(self, secret: bytes, sock: socket.socket) -> bytes:
+        """Return the secret for the handshake on an accepted connection."""
+        return bound_secret(secret, self._policy.identity.certificate if isinstance(sock, TlsSocket) else b"")
 
     def begin(self, sock: socket.socket) -> None:
         """Take a new, non-blocking connection."""
@@ -56,8 +63,9 @@ class TlsAcceptor(msgspec.Struct, eq=False):
         self._loop.set_timeout(HANDSHAKE_TIMEOUT_S, lambda: self._refuse(caller, late))
 
     def unwrap(self, sock: socket.socket) -> socket.socket:
-        """Return a local socket that carries the plain bytes of an accepted connection."""
-        assert isinstance(sock, TlsSocket)
+        """Return a socket that carries the plain bytes of an accepted connection."""
+        if not isinstance(sock, TlsSocket):
+            return sock
         tune(sock)
         plain, bridge = sock.bridge(self._loop)
         self._bridges.add(bridge)
@@ -68,12 +76,14 @@ class TlsAcceptor(msgspec.Struct, eq=False):
         if not first:  # a host is looking for a route; see `dsm.system.network.interfaces`
             return False
         if first.startswith(TLS_RECORD):
-            caller.sock = self._identity.wrap(caller.sock, is_server=True)
+            caller.sock = self._policy.identity.wrap(caller.sock, is_server=True)
             try:
                 yield from caller.sock.shake_hands()
                 return True
             except AuthenticationError as error:
                 self._warn(caller, str(error))
+        elif not self._policy.covers(is_local(caller.sock)):
+            return True
         else:
             caller.sock.send(self._protocol.refuse(Reason.TLS_REQUIRED))
             self._warn(caller, "it does not use TLS")
@@ -89,7 +99,7 @@ class TlsAcceptor(msgspec.Struct, eq=False):
             self._loop.modify(caller.fd, next(self._callers[caller]))
         except StopIteration as end:
             self._drop(caller)
-            if end.value and isinstance(caller.sock, TlsSocket):
+            if end.value:
                 self._accepted(caller.sock)
             else:
                 caller.sock.close()

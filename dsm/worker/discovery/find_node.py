@@ -61,8 +61,8 @@ def join(raiser: Raiser) -> Attachment:
     if wants_tls and found.place.rank is not None and not found.attached.tls and len(found.nodes()) > 1:
         found.close(failed=True)
         raise UsageError(
-            f"cannot attach rank {found.rank}: DSM_TLS is on, but its cluster runs without TLS. Set DSM_TLS "
-            "for all ranks, or pass --tls to `dsm node`"
+            f"cannot attach rank {found.rank}: DSM_TLS is on, but its cluster runs without TLS. Give all "
+            "ranks and nodes the same DSM_TLS"
         )
     return found
 

@@ -14,6 +14,7 @@ from dsm.diagnosis.chains import diagnose
 from dsm.inspection import ask_status
 from dsm.manager.metadata.journal import EtcdRequest
 from dsm.manager.metadata.keyspace import Keyspace
+from dsm.manager.metadata.sealing import ValueSeal
 from dsm.system.etcd.client import EtcdClient, _parse
 from dsm.system.etcd.server import PrivateEtcd
 from dsm.testing import Cluster
@@ -184,10 +185,30 @@ def test_an_unreachable_etcd_is_reported_at_the_start():
             Cluster(metadata=f"etcd://127.0.0.1:{unused.getsockname()[1]}")
 
 
+def test_etcd_sees_no_names(three, etcd):
+    three.workers[0].call(add, "merger_with_acme", 0)
+    assert any("/regions/" in key for key in stored(etcd.url))
+    assert "merger" not in str(stored(etcd.url))
+
+
+def test_a_value_is_valid_only_with_its_secret_cluster_and_key():
+    sealed = ValueSeal(b"secret", b"\0").seal("key", b"")
+    assert ValueSeal(b"secret", b"\0").unseal("key", sealed) == b""
+    for secret, cluster, key, value in [
+        (b"other", b"\0", "key", sealed),
+        (b"secret", b"\1", "key", sealed),
+        (b"secret", b"\0", "other", sealed),
+        (b"secret", b"\0", "key", b""),
+    ]:
+        with pytest.raises(OSError, match="another program has written"):
+            ValueSeal(secret, cluster).unseal(key, value)
+
+
 def test_a_takeover_reads_one_revision_through_a_gateway_that_limits_replies(etcd, monkeypatch):
     lease = call(etcd.url, "lease/grant", {"TTL": 60})["ID"]
 
     def put(key, value):
+        value = ValueSeal(b"secret", b"\0").seal(key, value)
         key, value = (b64encode(each).decode() for each in (f"/dsm/00/{key}".encode(), value))
         call(etcd.url, "kv/put", {"key": key, "value": value, "lease": lease})
 
@@ -201,7 +222,7 @@ def test_a_takeover_reads_one_revision_through_a_gateway_that_limits_replies(etc
     for key, value in entries.items():
         put(key, value)
     monkeypatch.setattr("dsm.system.etcd.client._parse", parse_limited)
-    keys = Keyspace(Mock(), etcd.url, b"\0")
+    keys = Keyspace(Mock(), etcd.url, b"\0", b"secret")
     with closing(EtcdClient(etcd.url)) as client:
         found = keys._execute(client, EtcdRequest("", {}))
     keys.close(set())

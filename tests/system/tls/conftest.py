@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from dsm.system.tls.settings import job_variables, node_identity
+from dsm.system.tls.policy import NodePolicy
 from helpers.links import LinkRig
 
 
@@ -17,7 +17,7 @@ def rig():
 
 @pytest.fixture
 def ends():
-    identity = node_identity(job_variables({"DSM_TLS": "on"}))
+    identity = NodePolicy({}).identity
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         identity.wrap(socket.create_connection(listener.getsockname())) as client,

@@ -12,6 +12,7 @@ import dsm
 from dsm.cli.status import render
 from dsm.inspection import find_clusters
 from dsm.protocol.wire.address import parse_address
+from dsm.system.processes import proc
 from dsm.system.tls.connection import TlsSocket
 from dsm.testing import Cluster
 from dsm.testing.cluster import ManagerProcess, Worker
@@ -108,6 +109,22 @@ def test_a_node_joins_only_with_a_certificate_of_the_site(tmp_path):
         assert start_node(cluster, site.issue(), "--join", first.listen).node == 1
 
 
+def test_a_node_switches_to_tls_if_a_local_port_asks_for_it():
+    with Cluster(workers=0, tls=False) as cluster:
+        first = start_node(cluster, {"DSM_TLS": "on"})
+        assert start_node(cluster, {"DSM_TLS": "on"}, "--join", first.listen).node == 1
+        assert start_node(cluster, {"DSM_TLS": ""}, "--join", first.listen).node == 2
+
+
+def test_nodes_on_loopback_do_not_load_tls(monkeypatch):
+    monkeypatch.delenv("DSM_TLS", raising=False)
+    with Cluster(nodes=2, metadata="embedded") as cluster:
+        cluster.all(exchange)
+        assert "TLS" not in render(find_clusters(cluster.managers[0].socket).clusters[0])
+        for manager in cluster.managers:
+            assert not any("cryptography" in path for _, _, path in proc.mappings(manager.process.pid))
+
+
 # -- lease servers ---------------------------------------------------------------------------------------
 
 
@@ -164,7 +181,8 @@ def test_remote_clients_are_encrypted(servers, site, monkeypatch, use, node):
 def test_refused_clients_learn_why(servers, site, monkeypatch, tmp_path, use):
     other = Authority(tmp_path).issue()
     for message, variables in {
-        "it requires TLS": {},
+        "it requires TLS": {"DSM_TLS": "off"},
+        "rejected .* certificate required": {"DSM_TLS": ""},
         "cannot trust the other side": other,
         "rejected .* unknown ca": other | {"DSM_TLS_CA": site.path},
         "rejected .* certificate expired": site.issue(days=-1),
@@ -172,6 +190,18 @@ def test_refused_clients_learn_why(servers, site, monkeypatch, tmp_path, use):
         export(monkeypatch, variables)
         with pytest.raises(dsm.AuthenticationError, match=message):
             use(servers[0])
+
+
+@pytest.mark.parametrize("use", [use_blocking, use_asyncio])
+def test_the_secret_alone_protects_a_client(monkeypatch, use):
+    with Cluster() as cluster:
+        cluster.workers[0].call(write_everything)
+        with recording_proxy(cluster.workers[0].call(serve, {"DSM_TLS": "on"})) as (address, streams):
+            assert use(address)
+            monkeypatch.setattr(TlsSocket, "peer_certificate", b"the certificate of a proxy")
+            with pytest.raises(dsm.AuthenticationError, match="the secrets differ"):
+                use(address)
+    assert sum(map(len, streams)) > len(DATA) and not any(PATTERN in stream for stream in streams)
 
 
 def test_the_secret_is_bound_to_the_servers_certificate(servers, site, monkeypatch):

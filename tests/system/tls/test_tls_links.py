@@ -14,7 +14,7 @@ from dsm.protocol.coherence.messages import Kind
 from dsm.protocol.wire.header import Family, pack
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.tls import native
-from dsm.system.tls.settings import job_variables, node_identity
+from dsm.system.tls.policy import NodePolicy
 
 needs_openssl = pytest.mark.skipif(not native.load_openssl(), reason="this Python hides its OpenSSL")
 NATIVE = pytest.param("native", marks=needs_openssl)
@@ -103,7 +103,7 @@ def test_a_forged_record_ends_the_link_after_the_earlier_messages(rig, ends, con
 
 @needs_openssl
 def test_a_socket_that_connects_after_it_was_wrapped_has_its_session():
-    identity = node_identity(job_variables({"DSM_TLS": "on"}))
+    identity = NodePolicy({}).identity
     with socket.create_server(("127.0.0.1", 0)) as listener, identity.wrap(socket.socket()) as client:
         assert client.connect_ex(listener.getsockname()) == 0
         with identity.wrap(listener.accept()[0], is_server=True) as server:

@@ -1,7 +1,6 @@
-"""Bad certificates and unprotected paths are refused before any connection is made."""
+"""Which connections use TLS, and how bad certificates are refused before any connection is made."""
 
 import os
-import sys
 
 import pytest
 from cryptography import x509
@@ -9,10 +8,8 @@ from cryptography import x509
 import dsm
 from dsm.cli.doctor import command as doctor
 from dsm.system.join_token import JoinToken
-from dsm.system.tls.settings import check_etcd, file_variables, job_variables, lease_identity, node_identity
+from dsm.system.tls.policy import NodePolicy
 from helpers.tls import Authority
-
-ON = {"DSM_TLS": "on"}
 
 
 def test_bad_settings_are_explained(tmp_path):
@@ -30,48 +27,44 @@ def test_bad_settings_are_explained(tmp_path):
         "DSM_TLS_KEY=.* is not a readable file": good | {"DSM_TLS_KEY": str(tmp_path)},
         "chmod o-rw": public,
         "Set DSM_TLS_CERT": {"DSM_TLS_CA": site.path},
-        "the first node does not use TLS": ON,
         "must be on or off": {"DSM_TLS": "maybe"},
     }.items():
         with pytest.raises(dsm.UsageError, match=message):
-            node_identity(variables)
+            _ = NodePolicy(variables).identity
 
 
-def test_a_jobs_certificate_is_valid_by_any_clock():
-    certificate = x509.load_der_x509_certificate(node_identity(job_variables(ON)).certificate)
+def test_a_new_certificate_is_valid_by_any_clock():
+    certificate = x509.load_der_x509_certificate(NodePolicy({}).identity.certificate)
     assert (certificate.not_valid_before_utc.year, certificate.not_valid_after_utc.year) == (1970, 9999)
 
 
-def test_a_join_token_turns_tls_on_and_hides_the_key(monkeypatch):
-    monkeypatch.setenv("DSM_TLS", "on")
-    sent = JoinToken.create()
-    monkeypatch.setenv("DSM_TLS", "off")
-    received = JoinToken.decode(sent.encode())
-    assert node_identity(received.environment()).certificate == node_identity(dict(sent.tls)).certificate
-    assert "KEY" not in f"{received} {received.__rich_repr__()}"
+@pytest.mark.parametrize(
+    ("variables", "within_a_host", "between_hosts"),
+    [
+        ({}, False, True),
+        ({"DSM_TLS": "on"}, True, True),
+        ({"DSM_TLS": "off"}, False, False),
+        ({"DSM_TLS_CERT": "site.pem"}, True, True),
+        ({"DSM_TLS_CERT": "site.pem", "DSM_TLS": "off"}, False, False),
+    ],
+)
+def test_the_connections_that_use_tls(variables, within_a_host, between_hosts):
+    policy = NodePolicy(variables)
+    assert (policy.covers(is_local=True), policy.covers(is_local=False)) == (within_a_host, between_hosts)
 
 
-def test_the_doctor_names_the_missing_extra(monkeypatch):
-    monkeypatch.setenv("DSM_TLS", "on")
-    monkeypatch.setitem(sys.modules, "cryptography", None)
-    assert "dsm[tls]" in str(list(doctor.findings("tls", doctor.tls)))
+@pytest.mark.parametrize(
+    ("first", "joining", "is_off"),
+    [("", "off", False), ("on", "off", False), ("off", "", True), ("off", "on", False)],
+)
+def test_only_the_first_host_of_a_job_can_turn_tls_off(monkeypatch, first, joining, is_off):
+    monkeypatch.setenv("DSM_TLS", first)
+    sent = JoinToken.create().encode()
+    monkeypatch.setenv("DSM_TLS", joining)
+    assert NodePolicy(JoinToken.decode(sent).environment()).is_off == is_off
 
 
-def test_only_the_first_node_creates_the_certificate_file(tmp_path):
-    secret = str(tmp_path / "secret")
-    with pytest.raises(dsm.UsageError, match="Copy it from the first node"):
-        file_variables(ON, secret, create=False)
-    first = node_identity(file_variables(ON, secret, create=True))
-    assert os.stat(secret + ".pem").st_mode & 0o777 == 0o600
-    assert node_identity(file_variables(ON, secret, create=False)).certificate == first.certificate
-
-
-def test_plain_connections_must_stay_on_this_host():
-    check_etcd("etcd://127.0.0.1:1,localhost:2")
-    assert lease_identity(ON, "::1", is_server=False) is None
-    with pytest.raises(dsm.UsageError, match="etcd at beta"):
-        check_etcd("etcd://localhost,beta")
-    with pytest.raises(dsm.UsageError, match="cannot use leases at beta"):
-        lease_identity(ON, "beta", is_server=False)
-    with pytest.raises(dsm.UsageError, match="cannot serve leases at beta"):
-        lease_identity({}, "beta", is_server=True, is_required=True)
+@pytest.mark.parametrize(("switch", "text"), [("", "on between hosts"), ("off", "plain text")])
+def test_the_doctor_reports_the_setting(monkeypatch, switch, text):
+    monkeypatch.setenv("DSM_TLS", switch)
+    assert text in str(list(doctor.findings("tls", doctor.tls)))
