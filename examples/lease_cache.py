@@ -11,14 +11,15 @@ expire after `--seconds`, the server frees the memory.
 The same on the command line:
 
     dsm serve --size 64M &
-    id=$(dsm lease 1M 60s)
-    dsm set $id --in photograph.jpg
-    dsm get $id --out copy.jpg
+    export DSM_LEASE_TOKEN=$(dsm lease 1M 60s)
+    dsm set --in photograph.jpg
+    dsm get --out copy.jpg
     dsm leases
 """
 
 import argparse
 import contextlib
+import os
 import subprocess
 import sys
 import time
@@ -57,8 +58,9 @@ def get(client, token, like):
 
 def get_by_command(address, token):
     """Return the bytes that `dsm get` prints; none if the lease has expired."""
-    command = [sys.executable, "-m", "dsm", "get", token, "--server", address]
-    return subprocess.run(command, capture_output=True, check=False).stdout
+    command = [sys.executable, "-m", "dsm", "get", "--server", address]
+    environment = os.environ | {"DSM_LEASE_TOKEN": token}  # other users can read command lines
+    return subprocess.run(command, env=environment, capture_output=True, check=False).stdout
 
 
 def map_tile(node, token):

@@ -12,8 +12,9 @@
  *   ./lease_client 127.0.0.1 7412 ping
  *   ./lease_client vectors leases.txt ...                   runs the test vectors
  *
- * Set DSM_SECRET if the server has a secret.  Exit status: 0 success, 1 the server refused the request,
- * 2 another error.
+ * If TOKEN is -, the client reads DSM_LEASE_TOKEN, which other users cannot see.  Set DSM_SECRET if the server
+ * has a secret.  This client has no TLS, so from another host it needs a tunnel, such as `ssh -L`.
+ * Exit status: 0 success, 1 the server refused the request, 2 another error.
  */
 
 #define _GNU_SOURCE
@@ -244,6 +245,8 @@ static void shake_hands(void) {
   }
   if (answer[5] == REFUSE && answer[6] == 1) die("the server has another secret");
   if (answer[5] == REFUSE && answer[6] == 3) die("the server has too many connections");
+  if (answer[5] == REFUSE && answer[6] == 7) die("the server requires TLS: connect through a tunnel to its host");
+  if (answer[5] == REFUSE && answer[6] == 8) die("the server has no secret, and serves only its own user");
   die("the server refused the connection or uses another version");
 }
 
@@ -405,7 +408,11 @@ int main(int argc, char **argv) {
   uint8_t token[32], *answer = NULL;
   uint64_t numbers[2] = {0};
   bool leases = !strcmp(verb, "lease");
-  if (!leases && argc > 4) token_of(argv[4], token);
+  if (!leases && argc > 4) {
+    const char *text = strcmp(argv[4], "-") ? argv[4] : getenv("DSM_LEASE_TOKEN");
+    if (!text) die("no token: set DSM_LEASE_TOKEN");
+    token_of(text, token);
+  }
   for (int i = 0; i < 2; i++)
     if (argc > i + 5 - leases) numbers[i] = strtoull(argv[i + 5 - leases], NULL, 10);
   open_connection(argv[1], argv[2]);

@@ -25,6 +25,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 
+from dsm.base.settings import settings
 from dsm.base.units import bytes_of, show_bytes, show_milliseconds
 from dsm.cli import Verb
 from dsm.cli.arguments import duration
@@ -38,6 +39,7 @@ from dsm.errors import (
     UnknownLeaseError,
     UsageError,
 )
+from dsm.protocol.memory.lease_token import parse_token
 from dsm.system.secret import read_secret
 
 #: Maximum number of bytes per request, so that a large lease does not have to fit in this process's memory.
@@ -120,7 +122,26 @@ def _status(error: DSMError) -> int:
 
 
 def _add_token(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("token", metavar="TOKEN", help="the token that `dsm lease` printed")
+    parser.add_argument(
+        "token",
+        nargs="?",
+        metavar="TOKEN",
+        help="the token that `dsm lease` printed (default: DSM_LEASE_TOKEN, which other users cannot see)",
+    )
+
+
+def _open(client: LeaseCalls, options: argparse.Namespace) -> RemoteLease:
+    if options.token is None and not settings.lease_token:
+        raise UsageError("cannot tell which lease to use. Set DSM_LEASE_TOKEN to the output of `dsm lease`")
+    return client.open(settings.lease_token if options.token is None else options.token)
+
+
+def _is_token(text: str) -> bool:
+    try:
+        parse_token(text)
+    except UsageError:
+        return False
+    return True
 
 
 @contextlib.contextmanager
@@ -180,7 +201,7 @@ def _add_get(parser: argparse.ArgumentParser) -> None:
 
 def _get(client: LeaseCalls, options: argparse.Namespace) -> None:
     offset = bytes_of(options.offset, "--offset")
-    lease = client.open(options.token)
+    lease = _open(client, options)
     end = lease.nbytes if options.length is None else offset + bytes_of(options.length, "--length")
     if offset > lease.nbytes or end > lease.nbytes:
         raise UsageError(
@@ -225,10 +246,17 @@ def _add_set(parser: argparse.ArgumentParser) -> None:
 
 
 def _set(client: LeaseCalls, options: argparse.Namespace) -> None:
+    if (
+        options.data is None
+        and options.token is not None
+        and not _is_token(options.token)
+        and not options.file
+    ):
+        options.token, options.data = None, options.token
     if (options.data is None) == (options.file is None):
         raise UsageError("expected one source of data: pass either DATA, --in FILE, or - for standard input")
     offset = bytes_of(options.offset, "--offset")
-    lease = client.open(options.token)
+    lease = _open(client, options)
     if options.file is not None:
         descriptor = os.open(os.path.expanduser(options.file), os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -284,11 +312,11 @@ def _add_renew(parser: argparse.ArgumentParser) -> None:
 
 
 def _renew(client: LeaseCalls, options: argparse.Namespace) -> None:
-    client.open(options.token).renew(options.duration)
+    _open(client, options).renew(options.duration)
 
 
 def _release(client: LeaseCalls, options: argparse.Namespace) -> None:
-    client.open(options.token).release()
+    _open(client, options).release()
 
 
 # -- dsm leases ------------------------------------------------------------------------------------------

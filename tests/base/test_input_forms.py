@@ -107,7 +107,7 @@ def test_a_malformed_variable_does_not_affect_the_others():
 
 
 def test_secrets_and_placement_are_not_forwarded_too_far():
-    local = ["HOME", "DSM_SECRET", "DSM_SECRET_FILE", "DSM_SECRET_PEM"]
+    local = ["HOME", "DSM_SECRET", "DSM_SECRET_FILE", "DSM_LEASE_TOKEN"]
     job, cluster = ["DSM_RANK", "DSM_TLS_KEY", "DSM_RESUME"], ["DSM_MEMORY", "DSM_OF_THE_PROGRAM"]
     found = Settings(dict.fromkeys(local + job + cluster, "1"))
     assert (list(found.forwarded(JOB)), list(found.forwarded(CLUSTER))) == (job + cluster, cluster)

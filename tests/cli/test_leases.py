@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
@@ -206,6 +207,27 @@ def test_errors_name_the_file(dsm, token, server):
         assert (done.returncode, done.stderr) == (1, message)
     assert "pass either DATA" in dsm("set", token, status=2)
     assert "the lease has 1024 bytes" in dsm("get", token, "--offset", "1K", "--length", "1", status=2)
+
+
+def test_no_command_needs_the_token_as_an_argument(dsm, tmp_path):
+    run = partial(dsm, environment={"DSM_LEASE_TOKEN": dsm("lease", "1K", "60s").decode()})
+    (tmp_path / "in").write_text("c")
+    run("set", "a")
+    run("set", "-", "--offset", "1", feed=b"b")
+    run("set", "--in", str(tmp_path / "in"), "--offset", "2")
+    assert run("get", "--length", "3") == b"abc"
+    run("renew", "5m")
+    run("release")
+    assert "released" in run("get", status=3)
+    for words in (("get",), ("set", "a"), ("renew", "1s"), ("release",)):
+        assert "Set DSM_LEASE_TOKEN" in dsm(*words, status=2)
+
+
+def test_an_argument_overrides_the_token_in_the_environment(dsm, token):
+    run = partial(dsm, environment={"DSM_LEASE_TOKEN": "nonsense"})
+    run("set", token, "a")
+    assert run("get", token, "--length", "1") == b"a"
+    assert "pass either DATA" in run("set", token, status=2)
 
 
 def test_an_expired_lease_has_its_own_exit_status(dsm):

@@ -73,6 +73,13 @@ def test_it_leases_writes_reads_and_releases(command, secret):
             assert "status 16" in gone.stderr and "was released" in gone.stderr
 
 
+def test_it_reads_the_token_from_the_environment(command, monkeypatch):
+    with dsm.attach() as node, dsm.Server(size="1M", node=node) as server:
+        where = server.address.split(":")
+        monkeypatch.setenv("DSM_LEASE_TOKEN", _run(command, *where, "lease", "8", "60000").stdout.strip())
+        assert _run(command, *where, "get", "-", "0", "1").stdout == "\0"
+
+
 def test_it_reports_a_wrong_secret(command):
     with dsm.attach() as node, dsm.Server(size="1M", secret=SECRET, node=node) as server:
         where = server.address.split(":")
