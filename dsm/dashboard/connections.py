@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import resource
 import socket
+import ssl
 from collections.abc import Callable, Iterator
 
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S, MAX_HALF_OPEN
@@ -29,23 +30,49 @@ class HttpConnections:
         #: The connections that wait for their clients, oldest first, with their deadlines.
         self._waiting: dict[asyncio.Transport, asyncio.TimerHandle] = {}
         self._answering: set[asyncio.Transport] = set()
+        #: The TLS handshakes in progress, oldest first.
+        self._handshakes: dict[asyncio.Task[None], None] = {}
 
-    async def accept(self, listener: socket.socket, protocol: Callable[[], asyncio.Protocol]) -> None:
+    async def accept(
+        self, listener: socket.socket, protocol: Callable[[], asyncio.Protocol], tls: ssl.SSLContext | None
+    ) -> None:
         """Accept connections until this task is cancelled."""
         loop = asyncio.get_running_loop()
         listener.setblocking(False)
         while True:
             try:
                 sock, _ = await loop.sock_accept(listener)
-                transport, _ = await loop.connect_accepted_socket(protocol, sock)
             except ConnectionError:
                 continue
             except OSError:  # the system is out of descriptors or memory
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
-            if transport not in self._answering and transport not in self._waiting:
-                self._await_client(transport, HANDSHAKE_TIMEOUT_S)
-            self._make_room()
+            if tls is None:
+                await self._begin(sock, protocol, None)
+                continue
+            handshake = loop.create_task(self._begin(sock, protocol, tls))
+            self._handshakes[handshake] = None
+            handshake.add_done_callback(self._handshakes.pop)
+            if len(self._handshakes) > self._limit // 2:
+                oldest = next(iter(self._handshakes))
+                oldest.cancel()
+                await asyncio.wait([oldest])
+            else:
+                await asyncio.sleep(0)  # a task that is cancelled before it starts would leak its socket
+
+    async def _begin(
+        self, sock: socket.socket, protocol: Callable[[], asyncio.Protocol], tls: ssl.SSLContext | None
+    ) -> None:
+        try:
+            transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+                protocol, sock, ssl=tls, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S if tls else None
+            )
+        except OSError:
+            sock.close()
+            return
+        if transport not in self._answering and transport not in self._waiting:
+            self._await_client(transport, HANDSHAKE_TIMEOUT_S)
+        self._make_room()
 
     @contextlib.contextmanager
     def answering(self, transport: asyncio.Transport) -> Iterator[None]:

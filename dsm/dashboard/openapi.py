@@ -60,11 +60,13 @@ def describe_api() -> dict[str, Any]:
     text = {"description": "Success", "content": {"text/plain": {"schema": {"type": "string"}}}}
     paths["/metrics"] = {"get": {"summary": "Metrics for Prometheus.", "responses": {"200": text}}}
     secret = {"type": "http", "scheme": "bearer", "description": "The cluster's secret."}
+    token = {"type": "http", "scheme": "bearer", "description": "The token in the dashboard's address."}
     return {
         "openapi": "3.1.0",
         "info": {"title": "dsm dashboard", "version": dsm.__version__},
         "paths": paths,
-        "components": {"schemas": components, "securitySchemes": {"secret": secret}},
+        "security": [{"token": []}],
+        "components": {"schemas": components, "securitySchemes": {"secret": secret, "token": token}},
     }
 
 

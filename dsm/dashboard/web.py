@@ -1,5 +1,7 @@
 """The dashboard's HTTP server.
 
+The page's own files are public, but all data needs the token (`access`).
+
 Other web sites must not reach it through the user's browser.  So it refuses requests from another origin, and
 requests for an unknown host name, which such a site could point at this machine.  The server does not store
 the cluster's secret: each administrative request brings it, and a manager checks it.
@@ -13,13 +15,14 @@ import ipaddress
 import logging
 import signal
 import socket
+import ssl
 import threading
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from functools import partial
 from importlib.resources import files
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import msgspec
 from aiohttp import web
@@ -28,6 +31,7 @@ from aiohttp.log import server_logger
 from aiohttp.typedefs import Handler
 from prometheus_client import generate_latest
 
+from dsm.dashboard.access import INVITATION_PATH, DashboardAccess
 from dsm.dashboard.connections import HttpConnections
 from dsm.dashboard.metrics import OverviewCollector
 from dsm.dashboard.model import HttpMessage, MapQuery, PageTableQuery
@@ -43,6 +47,7 @@ _HEADERS = {
     ),
     "X-Content-Type-Options": "nosniff",
     "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
 _MEDIA = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
@@ -71,15 +76,22 @@ class DashboardSite:
         Provides the data.
     hosts
         Host names that requests may use, besides IP addresses.
+    access
+        Decides who may read.
     """
 
-    def __init__(self, monitor: ClusterMonitor, hosts: Collection[str]) -> None:
+    def __init__(self, monitor: ClusterMonitor, hosts: Collection[str], access: DashboardAccess) -> None:
+        self._access = access
+        #: The paths that need no token.
+        self._public = {INVITATION_PATH}
         self._monitor = monitor
         self._hosts = {host.lower() for host in hosts}
         self._actions = asyncio.Semaphore(_MAX_ACTIONS)
         self._connections = HttpConnections()
 
-    async def serve(self, listener: socket.socket, started: Callable[[], None]) -> None:
+    async def serve(
+        self, listener: socket.socket, tls: ssl.SSLContext | None, started: Callable[[], None]
+    ) -> None:
         """Serve until SIGINT or SIGTERM."""
         stop = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
@@ -88,7 +100,7 @@ class DashboardSite:
         runner = web.AppRunner(self._application(), access_log=None, shutdown_timeout=1)
         await runner.setup()
         assert runner.server is not None
-        accepting = asyncio.create_task(self._connections.accept(listener, runner.server))
+        accepting = asyncio.create_task(self._connections.accept(listener, runner.server, tls))
         try:
             started()
             await stop.wait()
@@ -103,6 +115,8 @@ class DashboardSite:
         for file in (*files("dsm.dashboard").joinpath("static").iterdir(), *shared):
             if media := _MEDIA.get(file.name.rpartition(".")[2]):
                 get("/" + file.name.removeprefix("index.html"), partial(_constant, file.read_bytes(), media))
+                self._public.add(f"/{file.name}")
+        get(INVITATION_PATH, self._redeem)
         get("/openapi.json", partial(_constant, msgspec.json.encode(describe_api()), "application/json"))
         get("/metrics", self._metrics)
         get("/api/cluster", partial(self._overview, None))
@@ -112,12 +126,15 @@ class DashboardSite:
         get("/api/page_table", partial(_query, PageTableQuery, self._monitor.page_table))
         for name, action in ACTIONS.items():
             application.router.add_post(f"/api/admin/{name}", partial(self._administer, action))
+            self._public.add(f"/api/admin/{name}")  # it needs the cluster's secret instead
         return application
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             self._check_site(request)
+            if request.path not in self._public:
+                self._access.check(request.query.get("token") or _bearer(request))
             await request.read()  # the client's deadline also covers the body
             if request.transport is None:
                 raise ConnectionResetError("the client has disconnected")
@@ -146,6 +163,10 @@ class DashboardSite:
             return name in self._hosts or bool(ipaddress.ip_address(name))
         return False
 
+    async def _redeem(self, request: web.Request) -> web.Response:
+        token = self._access.redeem(request.query_string, request.get_extra_info("socket"))
+        return web.Response(status=303, headers={"Location": f"./?token={quote(token, safe='')}"})
+
     async def _overview(self, section: str | None, _request: web.Request) -> web.Response:
         view = await asyncio.to_thread(self._monitor.overview)
         return _json(getattr(view, section) if section else view)
@@ -155,13 +176,12 @@ class DashboardSite:
         return web.Response(body=body, headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"})
 
     async def _administer(self, kind: type[AdminAction], request: web.Request) -> web.Response:
-        scheme, _, secret = request.headers.get("Authorization", "").partition(" ")
-        if scheme.lower() != "bearer" or not secret:
+        if not (secret := _bearer(request)):
             raise AuthenticationError(
                 "cannot administer the cluster without its secret. Send `Authorization: Bearer SECRET`"
             )
         action: AdminAction = msgspec.json.decode(await request.read(), type=kind)
-        monitor, key = self._monitor, secret.encode(errors="surrogateescape").strip()
+        monitor, key = self._monitor, secret.encode(errors="surrogateescape")
         await asyncio.to_thread(monitor.overview)  # finds the cluster if this is the first request
         async with self._actions:
             message = await _in_daemon_thread(partial(monitor.contact.administer, action, key))
@@ -169,6 +189,11 @@ class DashboardSite:
             monitor.drained.add(action.node)
         monitor.expire()
         return _json(HttpMessage(message))
+
+
+def _bearer(request: web.Request) -> str:
+    scheme, _, credentials = request.headers.get("Authorization", "").partition(" ")
+    return credentials.strip() if scheme.lower() == "bearer" else ""
 
 
 def _is_own_error(record: logging.LogRecord) -> bool:

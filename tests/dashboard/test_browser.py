@@ -54,6 +54,13 @@ def test_a_job_from_its_start_to_its_end(browser):
     wait_text(browser, "#state", "disconnected")
 
 
+def test_the_links_of_the_page_carry_the_token(browser):
+    with Cluster(1) as cluster, dashboard(cluster.managers[0].socket) as site:
+        browser.get(site.url)
+        wait_text(browser, "#state", "running")
+        assert find(browser, "header a").get_attribute("href").endswith(f"/api/cluster?token={site.token}")
+
+
 def test_it_points_at_a_late_rank_and_not_at_harmless_pages(browser):
     with Cluster(2) as cluster, dashboard(cluster.managers[0].socket, 0.3) as site:
         browser.get(site.url)

@@ -19,8 +19,11 @@ class DashboardClient:
     def __init__(self, process):
         self.process = process
         self.url = process.stdout.readline().split()[-1]
+        self.token = self.url.partition("?token=")[2]
 
     def request(self, path, body=None, **headers):
+        if body is None:
+            headers.setdefault("Authorization", f"Bearer {self.token}")
         with contextlib.closing(http.client.HTTPConnection(self.url.split("/")[2], timeout=60)) as connection:
             connection.request("GET" if body is None else "POST", path, body, headers)
             response = connection.getresponse()
@@ -49,7 +52,7 @@ class DashboardClient:
 
 
 @contextlib.contextmanager
-def dashboard(socket, interval=1e-9):
+def dashboard(socket, interval=1e-9, options=()):
     """By default, every request observes the cluster again."""
     command = [
         sys.executable,
@@ -61,6 +64,7 @@ def dashboard(socket, interval=1e-9):
         ":0",
         "--interval",
         str(interval),
+        *options,
     ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import SplitResult, urlsplit
 
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
 from dsm.bench.kernels.programs import grid_rows, inner_rows, sweep
@@ -55,7 +56,7 @@ def _round(cluster: Cluster, server: subprocess.Popen[str]) -> tuple[float, floa
     line = server.stdout.readline() if server.stdout else ""
     if not line:
         raise UsageError("`dsm dashboard` did not start; see its message above")
-    address = line.split("/")[2]
+    address = urlsplit(line.split()[-1])
     cluster.all(_sweeps, 20)
     count = round(1000 * _UPDATES * _INTERVAL_S / max(cluster.all(_sweeps, 100)))
     alone = max(cluster.all(_sweeps, count))
@@ -68,12 +69,12 @@ def _round(cluster: Cluster, server: subprocess.Popen[str]) -> tuple[float, floa
     return alone, watched, 100 * (_processor_ns(pids) - used) / (time.monotonic_ns() - began)
 
 
-def _watch(address: str) -> None:
-    with contextlib.closing(http.client.HTTPConnection(address, timeout=30)) as connection:
+def _watch(address: SplitResult) -> None:
+    with contextlib.closing(http.client.HTTPConnection(address.netloc, timeout=30)) as connection:
         for _ in range(_UPDATES):
-            connection.request("GET", "/api/cluster")
+            connection.request("GET", f"/api/cluster?{address.query}")
             for region in json.load(connection.getresponse())["regions"]:
-                connection.request("GET", f"/api/map?region={region['region']}&cells=2048")
+                connection.request("GET", f"/api/map?region={region['region']}&cells=2048&{address.query}")
                 connection.getresponse().read()
             time.sleep(_INTERVAL_S)
 

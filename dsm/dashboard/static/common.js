@@ -4,7 +4,7 @@ import { element, number } from "./elements.js";
 
 const TONES = {
   running: "good", alive: "good", protected: "good",
-  dead: "bad", lost: "bad", unreachable: "bad", disconnected: "bad",
+  dead: "bad", lost: "bad", unreachable: "bad", disconnected: "bad", refused: "bad",
   waiting: "muted", ended: "muted", left: "muted", paused: "muted",
 };
 export const pill = (state) => element(`span.pill.${TONES[state] ?? "warn"}`, state);
@@ -18,9 +18,12 @@ export function duration(seconds) {
   return seconds < 7200 ? `${number(seconds / 60)} min` : `${(seconds / 3600).toFixed(1)} h`;
 }
 
+// A cookie would also go to other users' servers on this host, so the token stays in the page's address.
+const token = new URLSearchParams(location.search).get("token") ?? "";
+
 export async function request(path, options = { signal: AbortSignal.timeout(30000) }) {
-  const response = await fetch(path, options);
+  const response = await fetch(path, { headers: { Authorization: `Bearer ${token}` }, ...options });
   const body = await response.json();
-  if (!response.ok) throw new Error(body.message);
+  if (!response.ok) throw Object.assign(new Error(body.message), { status: response.status });
   return body;
 }

@@ -16,6 +16,7 @@ const NOTICES = {
   ended: () => [`The job has ended, or has no node left on this machine.${lastSeen()}`],
   unreachable: () => [`The cluster's nodes on this machine do not answer.${lastSeen()}`],
   disconnected: () => [`Cannot see the cluster, because dsm dashboard does not answer.${lastSeen()}`],
+  refused: () => [`The dashboard has a new token. Open the address that dsm dashboard has printed.${lastSeen()}`],
   running() {
     const dead = view.peers.filter((it) => it.state === "dead").map((it) => `node ${it.node}`);
     return dead.length ? [`Lost ${dead.join(", ")}. Backups have taken over, and all companies are protected again.`] : [];
@@ -47,10 +48,13 @@ function showState(state) {
 }
 
 async function update() {
-  const latest = await request("api/cluster").catch(() => null);
+  let failure = "disconnected";
+  const latest = await request("api/cluster").catch((error) => {
+    if (error.status === 401) failure = "refused";
+  });
   if (isPaused) return;
   view = latest ?? view;
-  showState(latest?.state ?? "disconnected");
+  showState(latest?.state ?? failure);
   if (!latest?.cluster) return;
   byId("identity").textContent = `cluster ${view.cluster.slice(0, 12)} · epoch ${view.term} · up ${duration(view.uptime_s)}`;
   updatePanels(view);
@@ -84,6 +88,7 @@ byId("pause").onclick = () => {
   if (isPaused) showState("paused");
   else update();
 };
+for (const link of document.querySelectorAll("header a")) link.search = location.search;
 setUpAdministration(() => view);
 applyTheme();
 poll();
