@@ -20,6 +20,7 @@ import msgspec
 
 from dsm.errors import DSMError, UsageError
 from dsm.system.processes.interpreter import module_command, search_path
+from dsm.system.secret import make_secret
 
 START_S = 20.0
 
@@ -100,8 +101,14 @@ def redis_client() -> Iterator[Any]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     options = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
-    server = subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL)
-    client = redis.Redis(port=port)
+    password = make_secret()  # any client of Redis can write files as this user
+    server = subprocess.Popen(
+        ["redis-server", "-", *options], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL
+    )
+    assert server.stdin is not None
+    with server.stdin:
+        server.stdin.write(f"requirepass {password}\n".encode())
+    client = redis.Redis(port=port, password=password)
     try:
         _wait_until_it_answers(client.ping, redis.ConnectionError)
         yield client
