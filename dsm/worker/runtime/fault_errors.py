@@ -51,7 +51,8 @@ _REASONS = {
     Status.NODE_LOST: "the manager of this node has ended, and its pages are lost. Start the program again",
     Status.PAGE_LOST: "it was lost with {peer}. Other pages can still be used",
     Status.PAGE_TIMEOUT: "{peer} did not provide it in time: it is cut off, has a stopped process, or has "
-    "pinned the page (see `dsm status`). The page is not lost. Try again, or raise DSM_PAGE_TIMEOUT",
+    "pinned the page (see `dsm status`). The page is not lost. Try again, or raise DSM_PAGE_TIMEOUT. "
+    "Restore the operation's output first, because it may be partly written",
     Status.LIMIT: "this process has no memory maps left. Raise vm.max_map_count, or use a larger page_size",
 }
 

@@ -15,10 +15,11 @@ from dsm.worker.loops.state.messages import Event, Note
 from dsm.worker.loops.state.per_rank import PerRankValue
 from dsm.worker.loops.state.reach import Reach
 
-_RETURN = (
-    "Return the new values from the function, or store them in a shared array. If several ranks add to the "
-    "same items, use node.add_at()"
+_SHARED_ITEMS = (
+    "If several ranks change the same items, += would lose updates: return each rank's sum, or use "
+    "node.add_at() or a lock"
 )
+_RETURN = f"Return the new values from the function, or store them in a shared array. {_SHARED_ITEMS}"
 
 
 def refuse_early(reach: Reach, function: Any) -> None:
@@ -85,11 +86,12 @@ def _lost_change(entry: Entry) -> str:
     )
     if isinstance(owner, np.ndarray) and not np.ma.isMaskedArray(owner):
         remedy = (
-            "Create the array with node.array() or node.from_array(), so that all ranks share it. If several "
-            "ranks add to the same items, use node.add_at()"
+            f"Create it with node.array() or node.from_array(), so that all ranks share it. {_SHARED_ITEMS}"
         )
     elif np.ma.isMaskedArray(owner):
-        remedy = "Create it with node.share(), so that all ranks share its items and its mask"
+        remedy = (
+            f"Create it with node.share(), so that all ranks share its items and its mask. {_SHARED_ITEMS}"
+        )
     elif _is_generator(owner):
         remedy = f"All ranks would also draw the same numbers. {fresh_generator}"
     else:
