@@ -256,6 +256,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
         if self._transport is not None:
             self._transport.close(ConnectionResetError("the connection was closed"))
             await asyncio.sleep(0)  # the transport closes its socket in the loop's next round
+        self._local_copies.close()
 
     async def __aenter__(self) -> AsyncLeaseClient:
         return self

@@ -80,3 +80,4 @@ class LeaseClient(LeaseCalls, PageCalls, ObjectCalls):
         """Close the connection.  Leases remain until they expire.  Calling this again has no effect."""
         self._store.close(self)
         super().close()
+        self._local_copies.close()

@@ -213,8 +213,8 @@ class CommonObjectCalls(TransferCalls[F]):
         NotPermittedError
             A remote client tried to replace a read-only object, or to protect one that it did not create.
         UsageError
-            Another object has that name, and `replace` is false.  Or a remote client has changed a new object
-            since `DataObject.handle` uploaded it, and has not pushed the changes.
+            Another object has that name, and `replace` is false.  Or this process has changed its copy of
+            an object that other processes can see, and has not pushed the changes.
         """
         from dsm.store.objects.data_object import check_object
 
@@ -222,12 +222,11 @@ class CommonObjectCalls(TransferCalls[F]):
         body = check_object(obj)._live()
         if body.unsent:
             yield from body.exchange("put")
-        elif body.uploaded_checksum is not None and body.uploaded_checksum != obj.checksum():
-            raise UsageError(  # another upload could overwrite what others have put through the handle
-                f"cannot publish {name!r}: the local copy has changed since handle() uploaded it. Call "
+        elif body.copy and body.copy.has_changed:
+            raise UsageError(  # another upload could overwrite what other processes have stored
+                f"cannot publish {name!r}: this process has changed its local copy of the object. Call "
                 "obj.push() first"
             )
-        body.uploaded_checksum = None
         body.memory.protect()
         number, proof = body.reference.record.number, self._object_session().proof
         yield wire.PublishObject(name, number, is_on(replace), is_on(remote_writes), proof)

@@ -34,6 +34,7 @@ from dsm.errors import ClosedError, LimitError, PageLostError, TooLargeError, Un
 from dsm.protocol.store.cache import Steps
 from dsm.protocol.wire.store import objects as wire
 from dsm.store.objects import fields
+from dsm.store.objects.copies import LocalCopy
 from dsm.store.objects.files import pieces, write_file
 from dsm.store.objects.handles import ObjectHandle
 from dsm.store.objects.memory import HEADER, ObjectMemory
@@ -68,13 +69,14 @@ class ObjectDifference(NamedTuple):
 class ObjectBody:
     """The reference and the memory that shallow copies share."""
 
-    def __init__(self, reference: ObjectReference, new: bool) -> None:
+    def __init__(self, runner: ObjectRunner, reference: ObjectReference, new: bool) -> None:
         self.reference = reference
         self.memory = reference.memory or _private_memory(reference.record)
         #: True for a remote client's new object until its first upload.
         self.unsent = new and reference.memory is None
-        #: The checksum of what `DataObject.handle` uploaded, until the next push, pull or publish.
-        self.uploaded_checksum: int | None = None
+        self.copy = None if reference.memory else LocalCopy(self.memory, reference.record)
+        if self.copy:
+            runner._local_copies.add(self.copy, self)
 
     def exchange(self, action: wire.Action) -> Steps[None]:
         """Upload or download a local copy."""
@@ -88,7 +90,9 @@ class ObjectBody:
                 yield from access(self.reference, action, start, source, target)
         elif action == "put":
             self.memory.protect()
-        self.unsent, self.uploaded_checksum = False, None
+        self.unsent = False
+        if self.copy:
+            self.copy.note_exchange()
 
 
 def _private_memory(record: wire.ObjectRecord) -> ObjectMemory:
@@ -314,7 +318,6 @@ class DataObject:
         """
         if self._live().unsent:
             self._runner._run_blocking(self._live().exchange("put"))
-            self._live().uploaded_checksum = self.checksum()
         self._live().memory.protect()
         record = self._record
         region = record.block.region if record.block else None
@@ -437,9 +440,15 @@ def encode_meta(value: Any, size: int | str | None) -> tuple[bytes, bool]:
 
 def opened(runner: ObjectRunner, reference: ObjectReference) -> Steps[DataObject]:
     """Return an existing object.  Download it if this process cannot reach its memory."""
-    body = ObjectBody(reference, new=False)
+    body = ObjectBody(runner, reference, new=False)
     yield from body.exchange("get")
     return DataObject(runner, body)
+
+
+def whole_object(runner: ObjectRunner, number: int) -> np.ndarray[Any, Any]:
+    """Return all bytes of an object in shared memory, as an array that keeps the object alive."""
+    body = ObjectBody(runner, runner._run_blocking(runner._object_session().hold(number)), new=False)
+    return np.asarray(_ViewAnchor(body.memory.view(0, body.reference.record.size), body))
 
 
 def _check_own(runner: ObjectRunner, pool: ObjectPool) -> None:
@@ -478,7 +487,7 @@ class ObjectPlan:
         return record
 
     def _finish(self, runner: ObjectRunner, reference: ObjectReference) -> DataObject:
-        obj = DataObject(runner, ObjectBody(reference, new=True))
+        obj = DataObject(runner, ObjectBody(runner, reference, new=True))
         obj._write_header(len(self.metadata), self.is_json, self.data_size)
         obj.metadata[:] = self.metadata
         return obj

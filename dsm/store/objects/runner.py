@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from dsm.protocol.store.cache import Steps
+from dsm.store.objects.copies import LocalCopies
 from dsm.store.objects.memory import ClusterMemory
 from dsm.store.objects.session import ObjectSession, session_of
 from dsm.store.session import StoreClient
@@ -25,6 +26,10 @@ class ObjectRunner:
     #: None in a remote client.
     _object_heaps: ClusterMemory | None = None
 
+    @functools.cached_property
+    def _local_copies(self) -> LocalCopies:
+        return LocalCopies()
+
     def _blocking_store(self) -> StoreClient:
         store: StoreClient = self._store
         return store
@@ -33,6 +38,7 @@ class ObjectRunner:
         return session_of(self._blocking_store(), self._object_heaps)
 
     def _after_releases(self, steps: Steps[T]) -> Steps[T]:
+        self._local_copies.check_dropped()
         yield from self._object_session().flush()
         return (yield from steps)
 

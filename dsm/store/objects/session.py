@@ -211,6 +211,12 @@ def _all_references() -> list[ObjectReference]:
     return [held for each in list(_sessions.values()) for weak in each.held.valuerefs() if (held := weak())]
 
 
+def object_at(address: int) -> int | None:
+    """Return the number of the object whose shared memory has this address, if this process holds it."""
+    blocks = ((it.record.number, it.record.block) for it in _all_references())
+    return next((number for number, it in blocks if it and 0 <= address - it.address < it.nbytes), None)
+
+
 ForkKeeper(_all_references).install()
 
 

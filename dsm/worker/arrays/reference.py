@@ -8,17 +8,20 @@ which is the right choice for files.
 from __future__ import annotations
 
 import math
+import operator
 import sys
 import uuid
-import warnings
 from dataclasses import dataclass
 from typing import Any, overload
 
 import numpy as np
 
+from dsm._native import region_find
 from dsm.base.public import public
-from dsm.errors import UsageError
+from dsm.errors import ClosedError, UsageError
 from dsm.protocol.wire.store.objects import HEAP_PREFIX
+from dsm.store.objects.data_object import whole_object
+from dsm.store.objects.session import object_at
 from dsm.worker.arrays.paging import check_not_stale, region_of
 from dsm.worker.arrays.readonly import ReadOnlyArray
 from dsm.worker.arrays.regions import Region, array_in
@@ -26,13 +29,8 @@ from dsm.worker.compat import numpy_allocator, tensors
 from dsm.worker.heaps.block import Block, BlockRef
 from dsm.worker.leases.held import HeldLease
 from dsm.worker.leases.lease import Lease, LeaseRef
-from dsm.worker.node import Node
 from dsm.worker.runtime import region_labels
 from dsm.worker.runtime.current import attach_to, current_node
-from dsm.worker.runtime.region_labels import label
-
-#: The subclasses of ndarray that this process has warned about.
-_copied_classes: set[type] = set()
 
 
 @public
@@ -54,6 +52,8 @@ class ArrayRef:
         False if the view is read-only for every receiver.  True does not override the array's `writer`.
     lease
         A reference to the lease that contains the array; None if it is not in a lease.
+    data_object
+        Number of the data object that contains the array, or None.
     """
 
     cluster: str
@@ -64,6 +64,7 @@ class ArrayRef:
     dtype: np.dtype[Any]
     writeable: bool = True
     lease: LeaseRef | None = None
+    data_object: int | None = None
 
     def array(self) -> np.ndarray[Any, Any]:
         """Open the array in this process, which attaches to its node first if necessary.
@@ -73,18 +74,21 @@ class ArrayRef:
         UsageError
             This process is attached to another cluster.
         ClosedError
-            The region was destroyed.  The error is also an `UnknownNameError`.
+            The region was destroyed, which is also an `UnknownNameError`, or the data object was freed.
         LeaseExpiredError
             The array is in a lease that has ended.
         """
-        node: Node = attach_to(self.cluster, "this array")
+        node = attach_to(self.cluster, "this array")
         if self.lease is not None:
             lease = self.lease.lease()
             region, memory = lease._region, lease._memory
         else:
             region = node._regions.get(self.region) or node._regions.reopen(self.region)
             memory = np.asarray(region)
-        array = array_in(memory, self.shape, self.dtype, self.offset, strides=self.strides)
+        if self.data_object is not None:  # its memory is reused once no process holds it
+            memory = whole_object(node, self.data_object)
+        offset = self.offset - (memory.ctypes.data - region.address if self.data_object is not None else 0)
+        array = array_in(memory, self.shape, self.dtype, offset, strides=self.strides)
         array.flags.writeable = self.writeable and memory.flags.writeable
         return region._guard(array)
 
@@ -140,14 +144,14 @@ def ref(what: np.ndarray[Any, Any] | Lease | Block) -> ArrayRef | LeaseRef | Blo
 
 
 def _reference(array: np.ndarray[Any, Any]) -> ArrayRef | None:
-    node: Node | None = current_node()
+    node = current_node()
     found = region_of(array, node._regions) if node is not None else None
     if node is None or found is None:
         return None
     region, _ = found
     numpy_allocator.keep(array)
     held = used.leases.find(region.number) if (used := node._used_features) else None
-    lease = None if held is None else _lease_of(node, held, array.flags.writeable)
+    lease = None if held is None else _lease_of(node.cluster, held, array.flags.writeable)
     offset = array.__array_interface__["data"][0] - region.address
     return ArrayRef(
         node.cluster,
@@ -158,87 +162,101 @@ def _reference(array: np.ndarray[Any, Any]) -> ArrayRef | None:
         array.dtype,
         array.flags.writeable or isinstance(array, ReadOnlyArray),
         lease,
+        object_at(region.address + offset) if array.size and _holds_objects(region) else None,
     )
 
 
-def _lease_of(node: Node, held: HeldLease, write: bool) -> LeaseRef:
+def _lease_of(cluster: str, held: HeldLease, write: bool) -> LeaseRef:
     """Return a reference to the lease that contains an array.
 
     For a read-only array, the reference contains the read key if this process knows it.
     """
     key = (held.write_key or held.read_key) if write else (held.read_key or held.write_key)
     assert key is not None
-    return LeaseRef(node.cluster, uuid.UUID(held.lease), key)
+    return LeaseRef(cluster, uuid.UUID(held.lease), key)
 
 
 def reduce(what: Any) -> Any:
     """Pickle a shared array or the storage of a shared tensor as a reference; see `libraries.Reducer`."""
     cls = type(what)
-    # Other subclasses have their own state.
-    if cls is np.ndarray or cls is ReadOnlyArray or cls is np.recarray or cls is np.matrix:
+    if cls is np.ndarray or cls is ReadOnlyArray:
         return _reduce_array(what)
     if cls.__name__ in ("UntypedStorage", "TypedStorage") and cls.__module__ == "torch.storage":
         return _reduce_storage(what)
-    if issubclass(cls, np.ndarray) and cls not in _copied_classes:
-        _warn_if_shared(what)
+    if issubclass(cls, np.ndarray):
+        return _reduce_subclass(what)
+    if issubclass(cls, np.void) and what.base is not None and _is_shared(whole := np.asarray(what)):
+        return operator.getitem, (whole, ())  # a record is a view
     return NotImplemented
 
 
-def _warn_if_shared(array: np.ndarray[Any, Any]) -> None:
-    node: Node | None = current_node()
-    found = region_of(np.asarray(array), node._regions) if node is not None else None
-    if found is None or _holds_objects(found[0]):
-        return
-    warnings.warn(
-        f"this {type(array).__name__} is sent as a copy, so the receiver's writes will not reach "
-        f"{label(found[0].number)}. Send np.asarray(a) and wrap it again in the task, or send a.copy() "
-        "if the task only reads",
-        RuntimeWarning,
-        stacklevel=1,  # the caller is a pickler, often in a thread of the pool
-    )
-    _copied_classes.add(type(array))
+def _is_shared(array: np.ndarray[Any, Any]) -> bool:
+    return not array.dtype.hasobject and region_find(array.ctypes.data) is not None
+
+
+def _reduce_subclass(array: Any) -> Any:
+    """Send the items and the attributes separately, because the class's own pickle would copy the items."""
+    plain, state = np.asarray(array), object.__getstate__(array)
+    if not (_is_shared(plain) or _is_shared(np.asarray(np.ma.getmask(array)))):
+        return NotImplemented
+    if type(array) is np.recarray:  # cloudpickle clones this class unless numpy.rec has been imported
+        return _as_records, (plain,)
+    return np.ndarray.view, (plain, type(array)), state, None, None, _set_attributes
+
+
+def _as_records(array: np.ndarray[Any, Any]) -> Any:
+    return array.view(np.recarray)
+
+
+def _set_attributes(array: Any, state: Any) -> None:
+    variables, slots = state if type(state) is tuple else (state, {})
+    for name, value in slots.items():
+        setattr(array, name, value)
+    if variables:
+        vars(array).update(variables)
 
 
 def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
     found = None if array.dtype.hasobject else _reference(array)
-    node: Node | None = current_node()
     if found is None:
         if array.size:  # a library would otherwise get the error later, while it writes to a socket
             check_not_stale(array, "send")
         return NotImplemented
-    if node is not None and _holds_objects(node._regions.get(found.region)):
-        return NotImplemented
-    # Send the name, because cloudpickle clones the class recarray unless numpy.rec has been imported.
-    return _rebuild, (found, "ndarray" if isinstance(array, ReadOnlyArray) else type(array).__name__)
+    return (ArrayRef.array, (found,)) if found.data_object is None else (_in_object, (found, array.copy()))
 
 
-def _holds_objects(region: Region | None) -> bool:
-    """Return whether a region holds data objects.  An array reference would not keep them alive."""
-    return region is not None and (region.options.heap or "").startswith(HEAP_PREFIX)
+def _in_object(reference: ArrayRef, copy: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    """The sender may have dropped the data object.  Then no process can miss a store to the copy."""
+    try:
+        return reference.array()
+    except ClosedError:
+        return copy
+    except UsageError:  # this process is in another cluster
+        copy.flags.writeable = False
+        return copy
 
 
-def _rebuild(reference: ArrayRef, class_name: str) -> np.ndarray[Any, Any]:
-    array = reference.array()
-    return array if class_name == "ndarray" else array.view(getattr(np, class_name))
+def _holds_objects(region: Region) -> bool:
+    return (region.options.heap or "").startswith(HEAP_PREFIX)
 
 
 def _reduce_storage(storage: Any) -> Any:
     """Pickle a tensor's storage as a reference.  PyTorch itself pickles the shape, strides and flags."""
     untyped = getattr(storage, "_untyped_storage", storage)
-    node: Node | None = current_node()
+    node = current_node()
     if node is None or untyped.device.type != "cpu" or not untyped.nbytes():
         return NotImplemented
     found = region_labels.find(untyped.data_ptr())
     region = node._regions.get(found[0]) if found else None
-    if found is None or region is None or _holds_objects(region):
+    if found is None or region is None:
         return NotImplemented
     dtype = None if untyped is storage else storage.dtype
     width = math.gcd(tensors.width_of(dtype), untyped.nbytes()) if dtype else 1
     memory = region.array(untyped.nbytes() // width, f"i{width}", found[1])
-    return _rebuild_storage, (type(storage), ref(memory), dtype)
+    return _rebuild_storage, (type(storage), memory, dtype)
 
 
-def _rebuild_storage(cls: type, reference: ArrayRef, dtype: Any) -> Any:
+def _rebuild_storage(cls: type, memory: np.ndarray[Any, Any], dtype: Any) -> Any:
     torch = sys.modules["torch"]  # unpickling `cls` has imported it
-    untyped = torch.from_numpy(reference.array()).untyped_storage()
+    untyped = torch.from_numpy(memory).untyped_storage()
     return untyped if dtype is None else cls(wrap_storage=untyped, dtype=dtype, _internal=True)

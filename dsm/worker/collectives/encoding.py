@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import io
 import pickle
-import sys
 from typing import Any, Protocol, TypeAlias
 
 import numpy as np
@@ -59,7 +58,9 @@ codec: Codec | None = None
 def reduce(what: Any, copies: bool) -> Any:
     """Like ``__reduce__`` for arrays and shared memory; NotImplemented for other objects."""
     # The test saves most programs the import of heaps and leases.
-    may_be_shared = is_shared(what) if isinstance(what, np.ndarray) else "torch" in sys.modules
+    may_be_shared = (
+        is_shared(what) if isinstance(what, np.ndarray) else type(what).__module__ == "torch.storage"
+    )
     if may_be_shared and not copies:
         return _reference.reduce(what)
     if type(what) is not np.ndarray or what.dtype.hasobject or not what.nbytes:

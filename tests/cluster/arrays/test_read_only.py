@@ -219,6 +219,7 @@ def try_remote_stores(client, name):
     obj.array[:] = 0
     for store in (
         obj.push,
+        lambda: (obj.pull(), obj.push()),  # this also discards the changes
         lambda: client.put(obj.handle(), bytes(8)).result(),
         lambda: client.fetch_add(obj.handle()).result(),
         lambda: client.compare_exchange(obj.handle(), 7, 0).result(),

@@ -74,14 +74,12 @@ def test_subclasses_and_the_writeable_flag_survive(node):
 
 
 @pytest.mark.parametrize("cls", [np.ma.MaskedArray, np.memmap])
-def test_copying_a_subclass_over_shared_memory_warns_once(node, monkeypatch, cls):
-    monkeypatch.setattr("dsm.worker.arrays.reference._copied_classes", set())
+def test_a_subclass_is_sent_by_reference_only_if_its_memory_is_shared(node, cls):
     wrapped = node.array("wrapped", 4).view(cls)
-    ForkingPickler.dumps(wrapped.copy())
-    pickle.dumps(wrapped)
-    with pytest.warns(RuntimeWarning, match=f"{cls.__name__} is sent as a copy.*'wrapped'"):
-        ForkingPickler.dumps(wrapped)
-    ForkingPickler.dumps(wrapped[1:])
+    for sent in wrapped[1:], wrapped.copy():
+        again = pickle.loads(ForkingPickler.dumps(sent))
+        assert type(again) is type(sent)
+        assert np.shares_memory(again, sent) == np.shares_memory(wrapped, sent)
 
 
 def test_plain_pickle_copies(node):
