@@ -23,6 +23,9 @@ else:
     parts = DeferredModule("dsm.worker.collectives.parts")
     tasks_module = DeferredModule("dsm.worker.collectives.tasks")
 
+#: The other ranks' error names this call.
+BARRIER_AFTER_CHANGE = "barrier() after changing a private part of a shared object"
+
 
 @public
 class Group:
@@ -79,6 +82,8 @@ class Group:
         WaitTimeoutError, BrokenBarrierError
             As in `Node.barrier`.  Once a rank has exited, the group stays broken.
         """
+        if self._own.process.attachment.check_objects:
+            self._own.check_objects(BARRIER_AFTER_CHANGE, timeout)
         return self._own.barriers.wait(None, None, arguments.check_timeout(timeout))
 
     def reset_barrier(self) -> None:

@@ -1,4 +1,4 @@
-"""The rules for names in the serial part of a job from `dsm.start`.
+"""The rules for creating a name again, and for omitting it.
 
 Ranks that all run one program need names to find the same array, so creating a name again opens it.  A serial
 program sends its objects to the ranks instead.  It needs no names, and expects each creation to be new.
@@ -9,17 +9,23 @@ from __future__ import annotations
 import functools
 import itertools
 import warnings
-from collections.abc import Callable
+import zlib
+from collections.abc import Callable, Sequence
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
+
+import numpy as np
 
 from dsm.base import arguments
 from dsm.errors import UnknownNameError, UsageError
-from dsm.worker.arrays.regions import RegionTable
+from dsm.worker.arrays.regions import Region, RegionTable
+from dsm.worker.compat import numpy_allocator
 from dsm.worker.synchronization.table import ObjectTable, OpenObject
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 
+#: Of a larger array, a checksum covers only evenly spaced items, so that it costs far less than the copy.
+_SAMPLED_BYTES = 1 << 20
 #: The methods whose results a checkpoint saves and finds again by name.
 _SAVED = ("array", "from_array", "share", "region", "atomic")
 
@@ -66,6 +72,24 @@ def _check_omission(node: Any, method: str, args: tuple[Any, ...]) -> None:
         raise UsageError(
             f"cannot call node.{method}() without a name: this job has checkpoints, and a resumed job finds "
             "its data by name. Pass a name as the first argument"
+        )
+
+
+def check_same_sources(region: Region, sources: Sequence[np.ndarray[Any, Any]], is_new: bool) -> None:
+    """Raise `UsageError` if the process that has filled a region now passes other values for its name."""
+    if region.name is None or not sources or not (is_new or region._source_checksum is not None):
+        return
+    checksum = 0
+    with numpy_allocator.private():
+        for each in (it for it in sources if it.nbytes):
+            checksum = zlib.crc32(each.flat[:: each.nbytes // _SAMPLED_BYTES | 1].tobytes(), checksum)
+    if is_new:
+        region._source_checksum = checksum
+    elif checksum != region._source_checksum:
+        raise UsageError(
+            f"cannot create {region.name!r}: this process has created it from other values, which it would "
+            f"keep. Use another name, call node.destroy({region.name!r}) first, or call "
+            f"node.open({region.name!r}) for the existing values"
         )
 
 

@@ -6,10 +6,11 @@ This module documents the methods of `Node`; other modules in this package imple
 
 from __future__ import annotations
 
+import functools
 import os
 import uuid
 import warnings
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from contextlib import AbstractContextManager, ContextDecorator, suppress
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
 
@@ -29,8 +30,8 @@ from dsm.worker.arrays import layouts, paging
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.compat.cleanup import always_runs
-from dsm.worker.group import Group
-from dsm.worker.names import SerialNames, optional_name
+from dsm.worker.group import BARRIER_AFTER_CHANGE, Group
+from dsm.worker.names import SerialNames, check_same_sources, optional_name
 from dsm.worker.parallel import ParallelCalls
 from dsm.worker.runtime import current
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
@@ -55,13 +56,13 @@ _STORE_METHODS = (
     "compare_exchange", "drop", "fetch_add", "get", "load_object", "names", "need", "new_object",
     "open_object", "pack_object", "pages", "pool", "publish", "put", "register_type", "transact",
     "transaction", "types", "unregister_type", "want", "wrap_object", "_after_releases", "_blocking_store",
-    "_object_session", "_public_future", "_run_after", "_run_blocking", "_run_steps", "_transfer",
-    "_transfer_steps",
+    "_local_copies", "_object_session", "_public_future", "_run_after", "_run_blocking", "_run_steps",
+    "_transfer", "_transfer_steps",
 )  # fmt: skip
 
 if TYPE_CHECKING:
     from dsm.store.session import StoreClient
-    from dsm.worker import features
+    from dsm.worker import features, unshared
     from dsm.worker import statistics as statistics_module
     from dsm.worker.arrays import info as array_info
     from dsm.worker.arrays import page_table, pickling, rows, sharing
@@ -87,6 +88,7 @@ else:
     rows = DeferredModule("dsm.worker.arrays.rows")
     saving = DeferredModule("dsm.worker.files.saving")
     sharing = DeferredModule("dsm.worker.arrays.sharing")
+    unshared = DeferredModule("dsm.worker.unshared")
     statistics_module = DeferredModule("dsm.worker.statistics")
     StoreCalls = type(
         "StoreCalls", (), {name: DeferredMethod(features, "StoreCalls") for name in _STORE_METHODS}
@@ -138,6 +140,8 @@ class Node(StoreCalls, ParallelCalls, Group):
         self._held = HeldLocks()
         self._names = SerialNames(self._regions, self._objects)
         self._step = 0
+        #: Created when this process first opens a shared object.
+        self._unshared: unshared.UnsharedParts | None = None
         #: `dsm.attach` sets this if the job has checkpoints.
         self._on_step: Callable[[int], None] | None = None
         #: Each gets one entry on first use.  `setdefault` picks one if threads or signal handlers race.
@@ -300,6 +304,8 @@ class Node(StoreCalls, ParallelCalls, Group):
     @step.setter
     def step(self, value: int) -> None:
         step = arguments.check_int64(value, "node.step")
+        if self._on_step and self._unshared:
+            self._unshared.check_if_due(with_sent=True)
         if self._on_step and self._is_serial:  # all ranks take part in a checkpoint
             self.parallel(setattr, self, "step", step)
         elif self._on_step:
@@ -436,7 +442,8 @@ class Node(StoreCalls, ParallelCalls, Group):
         Raises
         ------
         UsageError, LimitError, AddressRangeError
-            For the same reasons as in `array`.  An array with masked values also raises `UsageError`.
+            For the same reasons as in `array`.  `UsageError` is also raised for masked values, or if this
+            process has created the name from other values.
         """
         self._check_new(name, "the array")
         return self._copy_array(
@@ -454,7 +461,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         def copy(region: Region) -> None:
             region.whole_array()[...] = source
 
-        return self._create_filled(options, copy).whole_array()
+        return self._create_filled(options, copy, [source]).whole_array()
 
     @optional_name
     def share(
@@ -467,9 +474,10 @@ class Node(StoreCalls, ParallelCalls, Group):
         As in `from_array`, the first caller copies its object and the others wait.  Their objects must have
         the same class, and arrays with the same shapes and dtypes.  Workers without an object call `open`.
 
-        Only the items of numpy arrays and CPU tensors are shared.  Each worker has its own copy of everything
-        else, such as attributes, lists and strings.  If a class copies its arrays when it is unpickled, the
-        first caller gets a `RuntimeWarning`.  docs/sharing.md has the details for each library.
+        Only the items of numpy arrays and CPU tensors are shared.  Changing anything else, such as an
+        attribute or a list, raises `UsageError` at a later barrier or collective operation, or at the end.
+        If a class copies its arrays when it is unpickled, the first caller gets a `RuntimeWarning`.
+        docs/sharing.md has the details for each library.
 
         Parameters
         ----------
@@ -507,11 +515,31 @@ class Node(StoreCalls, ParallelCalls, Group):
         if pickling.is_plain_array(obj):
             return cast(_T, self._copy_array(name, np.asarray(obj), **given))
         packed = sharing.PackedObject(obj, layouts.region_options(name, 0, fill=0, **given))
-        return cast(_T, sharing.rebuild(self._create_filled(packed.options, packed.write)))
+        return cast(_T, self._rebuild(self._create_filled(packed.options, packed.write, packed.sources)))
 
-    def _create_filled(self, options: RegionOptions, fill: Callable[[Region], None]) -> Region:
+    def _rebuild(self, region: Region) -> Any:
+        """Return a new object from a region, and watch its private parts."""
+        if region.name is None:  # only parallel calls can send it, and they send these parts too
+            return sharing.rebuild(region, lambda obj, members: None)
+        if self._unshared is None:
+            self._unshared = unshared.UnsharedParts()
+            self._regions.on_drop.append(self._unshared.forget)
+            if not self._is_started:  # otherwise, each parallel call ends with the check
+                self._attachment.check_objects = self._unshared.check_if_due
+        self._unshared.check_sent(region)
+        return sharing.rebuild(
+            region, functools.partial(self._unshared.watch, region=region, is_sent=self._is_serial)
+        )
+
+    def _create_filled(
+        self,
+        options: RegionOptions,
+        fill: Callable[[Region], None],
+        sources: Sequence[np.ndarray[Any, Any]] = (),
+    ) -> Region:
         """Create a region and call `fill` before other workers can open it, or open the existing region."""
         region, created = self._regions.create(options, ready=False)
+        check_same_sources(region, sources, created)
         if created:
             try:
                 with region._filling():
@@ -629,7 +657,7 @@ class Node(StoreCalls, ParallelCalls, Group):
                 "cannot open an array without a name. Send an anonymous array with dsm.ref(array)"
             )
         region = self._regions.open(name, arguments.check_timeout(timeout))
-        return sharing.rebuild(region) if region.options.pickled else region.whole_array()
+        return self._rebuild(region) if region.options.pickled else region.whole_array()
 
     @optional_name
     def region(
@@ -1040,6 +1068,13 @@ class Node(StoreCalls, ParallelCalls, Group):
             timeout = arguments.check_timeout(timeout)
         if self._is_serial and parties is None:
             self._check_parallel("a barrier of all ranks")
+        if check := self._attachment.check_objects:
+            try:
+                check()
+            except UsageError as error:
+                if name is None and parties is None:  # the other ranks fail too, instead of waiting
+                    self._collectives().refuse(BARRIER_AFTER_CHANGE, error, timeout)
+                raise
         return self._barriers.wait(name, parties, timeout)
 
     async def barrier_async(
@@ -1428,6 +1463,10 @@ class Node(StoreCalls, ParallelCalls, Group):
             return
         try:
             report_races(self._attachment, failed)
+            if self._unshared:
+                self._unshared.close(checks=not failed)
+            if not failed and "_local_copies" in vars(self):
+                self._local_copies.close()
         finally:
             self._detach(failed)
 

@@ -74,25 +74,23 @@ def test_pandas_and_xarray(job):
         if node.rank:
             for column, value in row.items():
                 frame.loc[days[0], column] = value
-            with warnings.catch_warnings(action="ignore"):
-                frame.loc[days[0], "text"] = "new"
             series.iloc[1] = 2
             data["t"].loc[days[3]] = 4
             data["t"] += 1
         node.barrier()
         for column, value in row.items():
             source.loc[days[0], column] = value
-        pd.testing.assert_frame_equal(frame.drop(columns="text"), source.drop(columns="text"))
-        assert frame["text"].iloc[0] == ("new" if node.rank else "old")
+        pd.testing.assert_frame_equal(frame, source)
         assert series.sum() == 2 and data["t"].sum() == 10_008
         node.barrier()
 
-        if node.rank:  # the manual's examples of copy-on-write
-            view = frame["x"]
-            with warnings.catch_warnings(action="ignore"):
-                frame.loc[days[5], "x"] = 9
-                frame["n"] += 1
+        view = frame["x"]  # the manual's example of copy-on-write
+        frame.loc[days[5], "x"] = 9
+        try:
+            node._unshared.check()
+        except dsm.UsageError:
             frame = node.open("pandas")[0]
+        if node.rank:
             frame.loc[days[6], "x"] = 8
         node.barrier()
         fresh = node.open("pandas")[0]

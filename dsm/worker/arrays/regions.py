@@ -78,6 +78,8 @@ class Region:
         #: last of them.  Only the thread that receives the manager's answers changes this number.
         self._handles = 0
         self._writable = True
+        #: If this process has copied values into the new region: a checksum of some of them.
+        self._source_checksum: int | None = None
 
     @property
     def number(self) -> int:

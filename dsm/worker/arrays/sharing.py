@@ -13,7 +13,7 @@ import pickle
 import warnings
 import weakref
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -34,6 +34,8 @@ from dsm.worker.compat import numpy_allocator
 _CACHE_LINE_BYTES = 64
 _TRAILER_BYTES = 8
 
+#: Returns all the objects inside a rebuilt one.
+_Members = Callable[[], Iterable[object]]
 #: Offset, shape, strides and dtype of an array, and whether it is writable.
 _Place = tuple[int, tuple[int, ...], tuple[int, ...], np.dtype[Any], bool]
 
@@ -67,6 +69,11 @@ class PackedObject:
         layouts.check_options(options.consistency, options.home, self._end)
         self.options = replace(options, nbytes=self._end, pickled=PickledObject(kind, _signature(arrays)))
 
+    @property
+    def sources(self) -> list[Array]:
+        """The arrays that `write` copies."""
+        return [array for _, array in self._contents]
+
     def _place(self, arrays: list[Array]) -> Iterator[tuple[int, _Place]]:
         """Allocate room for the arrays; yield the index and place of each."""
         for low, high, members in _overlapping(arrays):
@@ -95,12 +102,13 @@ class PackedObject:
         memory = np.asarray(region)
         for offset, array in self._contents:
             unnoted_array_in(memory, array.shape, array.dtype, offset)[...] = array
-        copied = _load(region)[1] + self._pickler.opaque_bytes
+        _obj, bases = _load(region)[::2]  # without the members, only the object keeps arrays alive
+        copied = sum(nbytes for base, nbytes in bases if base() is None) + self._pickler.opaque_bytes
         if copied > MIN_PAGE_BYTES:  # small state, such as a random generator's, is often pickled as an array
             warnings.warn(
                 f"{copied} bytes of the arrays in {region.name!r} are not shared: their classes copy them "
-                "when they are pickled or unpickled. Each worker can read its own copy; to share writes, "
-                "share those arrays separately",
+                "when they are pickled or unpickled. Each worker needs memory for its own copy, and may only "
+                "read it. To avoid that, share those arrays separately",
                 RuntimeWarning,
                 stacklevel=5,
             )
@@ -130,21 +138,22 @@ def _signature(arrays: list[Array]) -> int:
     return sum(zlib.crc32(text.encode()) for text in texts) % 2**32
 
 
-def rebuild(region: Region) -> Any:
-    """Return a new object whose arrays use the region's memory."""
-    obj = _load(region)[0]
+def rebuild(region: Region, watch: Callable[[Any, Iterable[object]], None]) -> Any:
+    """Return a new object whose arrays use the region's memory.  `watch` gets it, and the objects in it."""
+    obj, members, _ = _load(region)
+    watch(obj, members())
     if lib.dsm_worker_checks_races():
         from dsm.worker.arrays.members import find_members  # other jobs start faster without it
 
         # The search runs the program's methods.  If one fails, the report names bytes instead.
         with contextlib.suppress(Exception):
-            members = find_members(obj, region.address, region.address + region._info.size)
-            region._table._attachment.session.post(ObjectMembers(region._info, members))
+            arrays = find_members(obj, region.address, region.address + region._info.size)
+            region._table._attachment.session.post(ObjectMembers(region._info, arrays))
     return obj
 
 
-def _load(region: Region) -> tuple[Any, int]:
-    """Return the object, and the size of the region's arrays that it does not use."""
+def _load(region: Region) -> tuple[Any, _Members, list[tuple[weakref.ref[Any], int]]]:
+    """Return the object, its members, and the base and size of each of the region's arrays."""
     memory = np.asarray(region)
     start = int.from_bytes(memory[-_TRAILER_BYTES:].tobytes(), "little")
     file = io.BytesIO(memory[start:].tobytes())
@@ -153,7 +162,7 @@ def _load(region: Region) -> tuple[Any, int]:
         with numpy_allocator.private():
             arrays = [_array_at(memory, place) for place in pickle.load(file)]
             bases = [(weakref.ref(array.base), array.nbytes) for array in arrays]
-            obj = _unpickle(file, arrays, region)
+            obj, members = _unpickle(file, arrays, region)
     except (DSMError, MemoryError):
         raise
     except Exception as error:
@@ -161,18 +170,17 @@ def _load(region: Region) -> tuple[Any, int]:
             f"cannot rebuild {region.name!r}: unpickling raised {error!r}. Check that this process can "
             "import the object's classes, in the versions that shared it"
         ) from error
-    arrays.clear()
-    return obj, sum(nbytes for base, nbytes in bases if base() is None)
+    return obj, members, bases
 
 
-def _unpickle(file: io.BytesIO, arrays: list[Array], region: Region) -> Any:
+def _unpickle(file: io.BytesIO, arrays: list[Array], region: Region) -> tuple[Any, _Members]:
     unpickler = ArrayUnpickler(file, list(map(region._guard, arrays)))
     obj = unpickler.load()
     for array in arrays:
         elements.note(array, unpickler.storage_widths.get(id(array)))
     if region.writable:
-        data_frames.prepare(unpickler.objects, region.name)
-    return obj
+        data_frames.prepare(unpickler.objects)
+    return obj, unpickler.objects
 
 
 def _array_at(memory: Array, place: _Place) -> Array:

@@ -149,6 +149,14 @@ class Collectives:
         self.run(self._fail, call, error, None, timeout)
         raise AssertionError
 
+    def check_objects(self, call: str, timeout: Duration | None) -> None:
+        """Refuse a call if this process has changed the private parts of a shared object."""
+        try:
+            if check := self.process.attachment.check_objects:
+                check()
+        except UsageError as error:
+            self.refuse(call, error, timeout)
+
     def _fail(self, call: str, error: Exception, _: object, deadline: float) -> None:
         self.rounds.report(call, error, deadline)
         raise error
@@ -170,6 +178,8 @@ class Collectives:
             seconds = None if timeout is None else arguments.check_timeout(timeout)
         except UsageError as error:
             self.refuse(call, error, None)
+        if self.process.attachment.check_objects and operation != self._fail:
+            self.check_objects(call, timeout)
         deadline = math.inf if seconds is None else time.monotonic() + seconds
         process = self.process
         if process.is_in_call:

@@ -100,6 +100,8 @@ class _Rank:
                     f"the function has returned without releasing {' and '.join(left)}, so other ranks could "
                     "wait forever. Acquire it in a with statement"
                 )
+            if self._node._unshared:
+                self._node._unshared.check_if_due()
         except BaseException as error:
             self._watch.end()
             is_cancelled = self._watch.is_cancelled

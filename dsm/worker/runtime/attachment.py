@@ -60,6 +60,8 @@ class Attachment:
         self.place = place
         self.address = place.address
         self.raiser = raiser
+        #: Raises `UsageError` at a barrier or collective operation if a shared object has private changes.
+        self.check_objects: Callable[[], None] | None = None
         #: Empty while the attachment is open.  `claim_close` adds an entry with `setdefault`.  Exactly one
         #: call succeeds, even if a signal handler closes the node while it is already being closed.
         self._closer: dict[str, object] = {}

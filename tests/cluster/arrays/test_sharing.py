@@ -45,6 +45,8 @@ def only_the_items_of_arrays_are_shared(node):
     shared = node.share("parts", source)
     for key in ("a", "text", "list"):
         shared[key][node.rank] = 1
+    with pytest.raises(dsm.UsageError, match="not in shared memory"):
+        node.barrier()
     node.barrier()
     assert [shared[key][1 - node.rank] for key in ("a", "text", "list")] == [1, None, 0]
     assert shared["self"] is shared and not source["a"].any()

@@ -1,11 +1,11 @@
 """The stores that docs/sharing.md recommends write only what they name.  PyTorch is in tests/libraries."""
 
 import importlib.util
-import warnings
 
 import numpy as np
 import pytest
 
+import dsm
 from helpers.stores import check_store
 
 ROWS = 20_000
@@ -227,48 +227,60 @@ def test_on_two_nodes(two, claim):
     two.all(claim)
 
 
-def warnings_of(node, statement):
-    mixed = mixed_frame().assign(text="a", other=None)
-    names = node.share("warned", {"df": mixed, "floats": float_frame(), "s": series(), "t": mixed["text"]})
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        exec(compile(statement, "program.py", "exec"), names | {"node": node})
-        names.clear()
-    assert all(each.filename == "program.py" for each in caught)
-    return [str(each.message) for each in caught]
-
-
-@needs("pandas")
-@pytest.mark.parametrize(
-    "statement, part",
-    [
-        ('view = df["x"]; df.loc[0, "x"] = 2; df.loc[1, "x"] = 2', "column 'x'"),
-        ('view = df[:5]; df.at[0, "maybe"] = 2', "column 'maybe'"),
-        ('view = df["period"]; df.at[0, "period"] = None', "column 'period'"),
-        ('view = df["day"]; df.at[0, "day"] = None', "column 'day'"),
-        ('view = df["utc"]; df.at[0, "utc"] = None', "column 'utc'"),
-        ('df["x"] += 1', "column 'x'"),
-        ('df.loc[0, "text"] = "b"; assert df.loc[0, "text"] == "b"', "column 'text'"),
-        ('df.loc[0, "other"] = 1', "column 'other'"),
-        ('view = floats["input"]; floats.loc[0, "x"] = 2', "column 'x'"),
-        ("view = s[:5]; s.iloc[0] = 2", "a series"),
-        ('t.iloc[0] = "b"', "a series"),
-    ],
-)
-def test_a_store_to_a_private_copy_warns_once(two, statement, part):
-    (message,) = two.workers[0].call(warnings_of, statement)
-    assert f"will not see this store to {part} of 'warned'" in message
+def error_after(node, statement):
+    mixed = mixed_frame()[:9].assign(text="a", other=None)
+    parts = {"df": mixed, "floats": float_frame(), "s": series(), "t": mixed["text"]}
+    names = node.share("changed", parts)
+    try:
+        exec(statement, variables := names | {"node": node})
+        variables.clear()
+        node._unshared.check()
+    except dsm.UsageError as error:
+        return str(error)
+    finally:
+        node.destroy("changed")
+    return None
 
 
 @needs("pandas")
 @pytest.mark.parametrize(
     "statement",
     [
-        'view = df["x"]; fresh = node.open("warned")["df"]; fresh.loc[3, "x"] = 7; assert view[3] == 7',
+        'view = df["x"]; df.loc[0, "x"] = 2',
+        'view = df[:5]; df.at[0, "maybe"] = 2',
+        'view = df["maybe"]; df.loc[0, "maybe"] = 2',
+        'view = df["kind"]; df.loc[0, "kind"] = "b"',
+        'view = df["period"]; df.at[0, "period"] = None',
+        'view = df["day"]; df.at[0, "day"] = None',
+        'view = df["utc"]; df.at[0, "utc"] = None',
+        'df["x"] += 1',
+        'df.loc[0, "text"] = "b"',
+        'df.loc[0, "other"] = 1',
+        'df.sort_values("n", ascending=False, inplace=True); df.loc[0, "x"] = 2',
+        'df.dropna(subset="maybe", inplace=True); df.loc[0, "x"] = 2',
+        "df.loc[99] = df.loc[0]",
+        'df.rename(columns={"x": "y"}, inplace=True)',
+        'view = floats["input"]; floats.loc[0, "x"] = 2',
+        "view = s[:5]; s.iloc[0] = 2",
+        't.iloc[0] = "b"',
+    ],
+)
+def test_a_store_to_a_private_copy_is_refused(two, statement):
+    assert "a part of the shared dict 'changed'" in two.workers[0].call(error_after, statement)
+
+
+@needs("pandas")
+@pytest.mark.parametrize(
+    "statement",
+    [
+        'view = df["x"]; fresh = node.open("changed")["df"]; fresh.loc[3, "x"] = 7; assert view[3] == 7',
         'df["x"].sum(); df.loc[0, "x"] = 2; df.loc[:, "n"] = 1; df.loc[:, "maybe"] = 1',
-        'df["new"] = 1; del df["x"]; df.pop("n"); df.columns = df.columns.str.upper()',
-        'df.loc[0, ["x", "n"]] = 2; df.loc[0, ["x", "new"]] = 2; floats[floats > 9] = 0; s[s > 9] = 0',
+        'df["new"] = 1; df.loc[0, ["x", "n"]] = 2; df.loc[0, ["x", "new"]] = 2',
+        "floats[floats > 9] = 0; s[s > 9] = 0",
+        'df.groupby("kind")["x"].mean(); df.describe(); df.to_numpy(); repr(df); df.T; df.merge(df, on="n")',
+        'df.loc[3]; df.index.is_unique; df["text"].str.upper(); df.sort_values("n"); floats.values @ [1, 2]',
         'copy = df.copy(); copy.loc[0, "text"] = "b"',
     ],
 )
-def test_other_uses_do_not_warn(two, statement):
-    assert two.workers[0].call(warnings_of, statement) == []
+def test_other_uses_are_allowed(two, statement):
+    assert two.workers[0].call(error_after, statement) is None

@@ -103,8 +103,8 @@ def test_from_array_keeps_contents_and_order(node):
 
 
 def test_from_array_of_an_existing_name_opens_it(node):
-    node.from_array("first", np.arange(5))
-    assert node.from_array("first", np.zeros(5, int))[4] == 4
+    node.from_array("first", np.arange(5))[4] = 9
+    assert node.from_array("first", np.arange(5))[4] == 9
     with pytest.raises(dsm.UsageError, match="shape"):
         node.from_array("first", np.zeros(6, int))
 

@@ -1,0 +1,143 @@
+"""Refuses changes to the parts of a shared object that are not in shared memory.
+
+Each process has its own copy of an object's dicts, attributes and text, and a library may replace a shared
+array with a private one.  Python has no hook for either.  So a process keeps a snapshot of each object that
+it has opened, in which a shared array is only an address, and compares it when it synchronizes and exits.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from dsm._native import lib
+from dsm.errors import UsageError
+from dsm.worker.arrays.regions import Region
+from dsm.worker.compat import numpy_allocator
+from dsm.worker.loops.pickles import libraries
+from dsm.worker.loops.pickles.snapshots import Snapshot
+
+#: The comparisons may take this share of a program's time.  Unused time counts for this many seconds.
+_SHARE, _SAVED_S = 0.02, 5.0
+#: A watch keeps its object alive.  So it covers only the first and so many latest results for one name.
+_LATEST = 4
+_REMEDY = (
+    "Only stores into its arrays reach other workers, as in x['a'][...] = 1 or, while no view such as "
+    "s = df['x'] exists, df.loc[0, 'x'] = 1. Use a lock if workers change the same items. "
+    "Call node.open({name!r}) to get the shared state again. To make "
+    "other changes, make them to a copy, such as copy.copy(x) or df.copy()"
+)
+
+
+def _frame(frame: Any) -> Callable[[], object]:
+    """A frame may get further columns.  Its pickle would change with the views that pandas keeps."""
+    if frame.ndim == 1:
+        return lambda: (frame.index, frame.array)
+    labels = frame.columns
+    return lambda: (frame.index, [(label, it.array) for label, it in frame.items() if label in labels])
+
+
+def _tensor(tensor: Any) -> Callable[[], object]:
+    """Each worker has its own gradients."""
+    return lambda: tensor.detach()
+
+
+def _module(module: Any) -> Callable[[], object]:
+    """Each worker chooses between training and evaluation."""
+    return lambda: list(module.state_dict().items())
+
+
+#: For the objects of these classes, a function returns the parts that must stay as they are.
+_PARTS = {"pandas.NDFrame": _frame, "torch.Tensor": _tensor, "torch.Module": _module}
+
+
+class _Opened:
+    """An object as it was opened.  `members` are all the objects in it."""
+
+    def __init__(self, obj: object, members: Iterable[object], region: Region, is_sent: bool) -> None:
+        self.obj, self.region, self.is_sent = obj, region, is_sent
+        rows = ((it, libraries.row_for(_PARTS, type(it))) for it in members if hasattr(it, "__dict__"))
+        self._parts = {id(it): row(it) for it, row in rows if row}
+        self._snapshot = Snapshot(self._state(), self._parts)
+        self._snapshot.value = None  # a view would make pandas copy the column at the next store
+
+    def _state(self) -> object:
+        return self.obj, [parts() for parts in self._parts.values()]
+
+    def has_changed(self) -> bool:
+        """Return whether a part differs from the snapshot."""
+        try:
+            self._snapshot.value = self._state()
+            return not self.region.closed and self._snapshot.has_changed()
+        finally:
+            self._snapshot.value = None
+
+
+class UnsharedParts:
+    """Watches the shared objects that this process has opened."""
+
+    def __init__(self) -> None:
+        self._opened: list[_Opened] = []
+        self._due = 0.0
+        self._pid = os.getpid()
+        atexit.register(self._check_at_exit)
+
+    def watch(self, obj: object, members: Iterable[object], region: Region, is_sent: bool) -> None:
+        """Add an object.  With `is_sent`, its changes reach parallel calls, but not `open` or checkpoints."""
+        dropped = [it for it in self._opened if it.region is region][1 : 1 - _LATEST]
+        self._check([it for it in dropped if not it.is_sent])
+        self._opened = [it for it in self._opened if it not in dropped]
+        with numpy_allocator.private():
+            self._opened.append(_Opened(obj, members, region, is_sent))
+
+    def forget(self, region: Region) -> None:
+        """Drop the objects of a region that is closed."""
+        self._opened = [it for it in self._opened if it.region is not region]
+
+    def check(self, with_sent: bool = False) -> None:
+        """Raise `UsageError` once for each object that has changed."""
+        self._check([it for it in self._opened if with_sent or not it.is_sent])
+
+    def check_if_due(self, with_sent: bool = False) -> None:
+        """Like `check`, unless the latest ones have used up their share of the time."""
+        if (start := time.monotonic()) >= self._due:
+            self.check(with_sent)
+            self._due = max(self._due, start - _SAVED_S) + (time.monotonic() - start) / _SHARE
+
+    def check_sent(self, region: Region) -> None:
+        """Raise `UsageError` if opening a region would miss the changes of the serial part."""
+        self._check([it for it in self._opened if it.is_sent and it.region is region])
+
+    def _check(self, objects: list[_Opened]) -> None:
+        with numpy_allocator.private():
+            changed = next((it for it in objects if it.has_changed()), None)
+        if changed:
+            self._opened = [it for it in self._opened if it is not changed]
+            name = changed.region.name
+            raise UsageError(
+                f"this process has changed a part of the shared {type(changed.obj).__name__} {name!r} that "
+                f"is not in shared memory, so the change is lost. {_REMEDY.format(name=name)}"
+            )
+
+    def close(self, checks: bool = True) -> None:
+        """Stop watching, after a last check."""
+        atexit.unregister(self._check_at_exit)
+        try:
+            if checks and self._pid == os.getpid():
+                self.check()
+        finally:
+            self._opened = []
+
+    def _check_at_exit(self) -> None:
+        try:
+            self.close()
+        except UsageError as error:
+            lib.dsm_fail_at_exit(1)
+            with contextlib.suppress(OSError):
+                os.write(
+                    2, f"dsm: exiting with status 1, because {error}\n".encode(errors="backslashreplace")
+                )
