@@ -70,6 +70,7 @@ void dsm_grant(updates_t *updates, struct run run) {
 #define POOLED_GATED_TWINS 4096 /* a node with room for these can spare the free blocks of a slab */
 
 void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
+  if (region->copies[page].twin) return; /* a faulty directory can grant a page twice */
   dsm_prepare(updates, (struct run){region, page, page + 1});
   struct dsm_twin *twin = region->copies[page].twin = dsm_allocate(sizeof *twin);
   bool may_pool = region->twin_count >= POOLED_TWINS && page_bytes(region) == DSM_BLOCK;
