@@ -15,7 +15,7 @@ NATIVE = Path(_native.__file__).parent
 FILES = sorted(path for path in NATIVE.rglob("*.c") if path.name != "_shim.c")
 HEADERS = sorted(NATIVE.rglob("*.h"))
 
-_DEFINITION = re.compile(r"^(\w[^;{}()]*?)\b(\w+)\(([^;{}]*)\) \{(.*?)(?:^\}| \}$)", re.MULTILINE | re.DOTALL)
+_DEFINITION = re.compile(r"(?ms)^(\w[^;{}()]*?)\b(\w+)\(([^;{}]*)\) \{([^\n]* \}$|.*?^\})")
 _CALL = re.compile(r"(?<![.>\w])(\w+)\(")
 _KEYWORDS = {"if", "for", "while", "switch", "return", "sizeof"}
 
@@ -24,6 +24,7 @@ _KEYWORDS = {"if", "for", "while", "switch", "return", "sizeof"}
 class Function:
     file: str
     name: str
+    parameters: str
     static: bool
     signal_safe: bool
     #: Names of functions and macros.
@@ -43,9 +44,10 @@ def functions(path: Path) -> list[Function]:
         Function(
             path.name,
             name,
+            parameters,
             "static" in head,
             "SIGNAL_SAFE" in head,
             frozenset(_CALL.findall(body)) - _KEYWORDS,
         )
-        for head, name, _, body in _DEFINITION.findall(_code(path))
+        for head, name, parameters, body in _DEFINITION.findall(_code(path))
     ]
