@@ -51,7 +51,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test unprivileged slow docs newer versions libraries engines matrix lint scale simulate chaos soak busy old-kernel histories large nfs arm cgroup2 rdma wheel dashboard fuzz bench compare clean stale
+.PHONY: help setup demo test unprivileged slow docs newer versions libraries engines matrix lint scale simulate chaos soak busy old-kernel histories large nfs arm cgroup2 rdma wheel dashboard sanitize fuzz bench compare clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -188,6 +188,9 @@ wheel: setup  ## build a manylinux wheel in dist/, and try it with glibc 2.28 an
 
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
 	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/dashboard/test_browser.py $(PYTEST_ARGS)
+
+sanitize: setup  ## run the C code under ASan and UBSan, with damaged messages: SEEDS=0:1000
+	@PYTHONPATH=tests $(BIN)/python -m sanitizers $(SEEDS)
 
 fuzz: setup $(VENV)/.fuzzer  ## fuzz every decoder of messages: FUZZ_SECONDS=60
 	@FUZZ_SECONDS=$(FUZZ_SECONDS) $(BIN)/python tests/fuzz/run.py

@@ -9,8 +9,9 @@ import pytest
 
 from helpers.c_source import NATIVE
 from helpers.matrix import repeats
+from sanitizers.build import SANITIZE
 
-GCC = ["gcc", "-std=c11", "-g", "-D_GNU_SOURCE", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+GCC = ["gcc", "-std=c11", "-g", "-D_GNU_SOURCE", *SANITIZE]
 GCC += ["-no-pie"]  # older sanitizers crash if the kernel loads the program at some random addresses
 
 
