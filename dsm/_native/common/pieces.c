@@ -57,7 +57,8 @@ void dsm_pieces_note_widths(const struct dsm_piece *pieces, uint64_t count, uint
   for (const struct dsm_piece *piece = pieces; piece < pieces + count; piece++) {
     uint64_t offsets = piece->offset | piece->count * item_bytes | 8;
     uint8_t width = (uint8_t)(offsets & -offsets), *noted = &widths[piece->offset >> page_shift];
-    if (!(__atomic_load_n(noted, __ATOMIC_RELAXED) & (2 * width - 1))) __atomic_fetch_or(noted, width, __ATOMIC_SEQ_CST);
+    if (!(__atomic_load_n(noted, __ATOMIC_RELAXED) & (2 * width - 1)))
+      __atomic_fetch_or(noted, width, __ATOMIC_SEQ_CST);
   }
 }
 
