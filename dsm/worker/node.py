@@ -1459,12 +1459,16 @@ class Node(StoreCalls, ParallelCalls, Group):
             with dispatcher.after_close:  # it calls this method again
                 dispatcher.dismiss(self._is_serial)
                 self._close(failed)
-        if not self._attachment.claim_close():
-            return
+        try:
+            if self._unshared:  # it recognizes shared arrays only while the node is open
+                self._unshared.close(checks=not failed)
+        finally:
+            if self._attachment.claim_close():
+                self._report_and_detach(failed)
+
+    def _report_and_detach(self, failed: bool) -> None:
         try:
             report_races(self._attachment, failed)
-            if self._unshared:
-                self._unshared.close(checks=not failed)
             if not failed and "_local_copies" in vars(self):
                 self._local_copies.close()
         finally:

@@ -90,6 +90,14 @@ def test_a_change_after_the_last_barrier_fails_the_program(end):
     assert done.returncode == 1 and "shared dict 'state'" in done.stderr
 
 
+@pytest.mark.parametrize("end", ["", "node.close()"])
+@pytest.mark.parametrize("start", ["attach()", "start(workers=2)"])
+def test_stores_into_an_objects_arrays_let_the_program_end_well(start, end):
+    program = f"import dsm, numpy; node = dsm.{start}; node.share('a', [numpy.zeros(9)])[0][1] = 1; {end}"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 class Image(np.ndarray):
     def __reduce__(self):
         return np.asarray(self).__reduce__()
