@@ -30,6 +30,7 @@ INVALID = {
     "more data than pages": message(UpdateKind.DATA, 2, bytes(4097)),
     "data after the pages": message(UpdateKind.DATA, 2, node=1),
     "a truncated change": message(UpdateKind.UPDATE, payload=change(0, b"a") + change(0, b"ab")[:-1]),
+    "elements of three bytes": message(UpdateKind.UPDATE, payload=change(0, b"a", width=3)),
     "a change after the end": message(UpdateKind.UPDATE, payload=change(0, b"a") + change(8, b"a")),
 }
 

@@ -92,13 +92,14 @@ def message(kind, page=0, payload=b"", *, sender=1, flags=0, node=0, region=1, c
     return _MESSAGE.pack(sender - 1, kind, flags, node, region, count, 1, page, time, len(payload)) + payload
 
 
-def change(block: int, changed: bytes, region: int = 1) -> bytes:
+def change(block: int, changed: bytes, region: int = 1, width: int = 0) -> bytes:
     """Return an entry of an UPDATE that stores these bytes at the start of a block."""
     aligned = Memory(_PROGRAM, 0)
     frame, twin, entry = (ffi.from_buffer("uint8_t[]", aligned.page(page)) for page in range(3))
     ffi.memmove(frame, changed, len(changed))
-    size = lib.dsm_diff_block((frame, twin), (frame, twin), [ffi.new("uint8_t *")] * 2, block, entry)
-    return struct.pack("<Q", region) + bytes(ffi.buffer(entry, size))
+    widths = ffi.new("uint8_t *"), ffi.new("uint8_t *"), ffi.NULL
+    size = lib.dsm_diff_block((frame, twin), (frame, twin), widths, block, entry)
+    return struct.pack("<IHxx", region, width) + bytes(ffi.buffer(entry, size))
 
 
 def valid_messages() -> list[bytes]:
@@ -110,6 +111,7 @@ def valid_messages() -> list[bytes]:
         message(UpdateKind.JOINED),
         message(UpdateKind.UPGRADE, node=1),
         message(UpdateKind.UPDATE, payload=change(0, b"a") + change(remote, b"b\0" * 40), flags=1),
+        message(UpdateKind.UPDATE, payload=change(0, b"b\0" * 40, width=8), flags=1),
         message(UpdateKind.MEMBERS, remote, struct.pack("<3Q", 1, 0b111, 0b011), flags=33, node=2),
         message(UpdateKind.CHANGES, remote, struct.pack("<3Q", 5000, remote, 1) + bytes(504)),
         message(UpdateKind.DATA, remote, b"contents", flags=1),

@@ -34,7 +34,7 @@ class Shim:
     def diff(self, frames, twins, width=1):
         """Return the payload of all changes, which the twins then have too."""
         out, payload = ffi.new("uint8_t[]", self.functions.dsm_entry_max()), b""
-        widths = ffi.new("uint8_t *", width), ffi.new("uint8_t *")
+        widths = ffi.new("uint8_t *", width), ffi.new("uint8_t *"), ffi.NULL
         for block in range(frames.size // PAGE):
             at = _bytes(frames[block * PAGE :]), _bytes(twins[block * PAGE :])
             payload += ffi.buffer(out, self.functions.dsm_diff_block(at, at, widths, block, out))[:]

@@ -28,6 +28,7 @@ def _exact(data, kind="uint8_t[]"):
 
 def entries(random):
     frame, twin, values = (_exact(bytes(BLOCK)) for _ in range(3))
+    whole = _exact(bytes(lib.dsm_entry_max()))
     block, mask = ffi.new("uint32_t *"), ffi.new("uint64_t[64]")
     for _ in range(_SAMPLES):
         valid = change(0, random_changes(random).tobytes())[_PREFIX_BYTES:]
@@ -37,6 +38,8 @@ def entries(random):
             if lib.dsm_check_entry(entry, len(entry)):
                 lib.dsm_read_entry(entry, block, mask, values)
                 lib.dsm_store_entry(entry, kept, frame, twin, random.randrange(2))
+                lib.dsm_complete_entry(entry, random.choice((2, 4, 8)), frame, whole)
+                assert lib.dsm_check_entry(whole, len(whole))
 
 
 def pieces(random):

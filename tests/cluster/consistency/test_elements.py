@@ -29,14 +29,18 @@ MEMORY = {
 }
 
 
+def meet_without_releasing(node):
+    arrived = node.atomic("arrived", relaxed=True)
+    turn = arrived.fetch_add() // node.size
+    wait_until(lambda: arrived.load() >= node.size * (turn + 1))
+
+
 def store_at_once(node, array, view, index, value):
     """Both nodes have the page, and neither releases before the other has stored."""
     array.copy()
     node.barrier()
     view[index] = value
-    stored = node.atomic("stored", relaxed=True)
-    turn = stored.fetch_add() // 2
-    wait_until(lambda: stored.load() >= 2 * turn + 2)
+    meet_without_releasing(node)
     node.barrier()
 
 
@@ -53,6 +57,49 @@ def race(node, kind, dtype, count):
 def test_one_of_two_racing_stores_wins(two, kind, dtype, count):
     first, second = two.all(race, kind, dtype, count)
     assert first == second and first in np.array(PAIRS[dtype]).astype(dtype)
+
+
+def race_with_the_first_author(node, late):
+    """Rank 0 changes one byte of each element, and sends only those.  The other store must not mix with it."""
+    array = node.array(f"authored {late}", 512, "i8", **RELEASE)
+    if node.rank == 0:
+        array[:] = 1 << 40
+    node.barrier()
+    array.copy()
+    node.barrier()
+    if node.rank < 2:
+        array[:: 1 + node.rank] = (1 << 40) + (5, 768)[node.rank]
+    meet_without_releasing(node)
+    if late != node.rank < 2:
+        node.release()
+    meet_without_releasing(node)
+    node.barrier()
+    return array.tolist()
+
+
+@pytest.mark.parametrize("late", [0, 1, None])
+def test_the_short_diffs_of_a_pages_only_author_do_not_mix_either(late):
+    with Cluster(nodes=3) as cluster:
+        first, *others = cluster.all(race_with_the_first_author, late)
+    assert others == [first] * 2
+    assert set(first[1::2]) == {(1 << 40) + 5} and set(first[::2]) <= {(1 << 40) + 5, (1 << 40) + 768}
+
+
+def count_up(node):
+    array = node.array("counters", 100_000, "i8", home=0, **RELEASE)
+    for step in range(12):
+        if step == 2:
+            before = node.statistics().message_bytes_out
+        if node.rank == 0:
+            array += 1
+        node.barrier()
+        assert (array == step + 1).all()
+        node.barrier()
+    return (node.statistics().message_bytes_out - before) / (10 * array.nbytes)
+
+
+def test_an_only_author_sends_just_the_changed_bytes(two):
+    assert 0.1 < two.all(count_up)[0] < 0.5
 
 
 def race_in_packed_arrays(node):

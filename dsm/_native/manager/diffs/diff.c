@@ -46,7 +46,9 @@ _Static_assert(sizeof(struct run) == 4, "the format of a payload");
 #define MOST_RUNS 127    /* with more runs, the mask is shorter */
 #define DENSE_BYTES 3072 /* packing them and unpacking them takes longer than sending the others too ... */
 #define FEW_RUNS 8       /* ... unless they are in so few runs */
-#define MOST_ENTRY_BYTES (sizeof(struct entry) + MASK_BYTES + DSM_BLOCK)
+#define OMITTED_BYTES 512 /* saving fewer is not worth the receiver's work to complete the elements */
+
+_Static_assert(DSM_ENTRY_BYTES == sizeof(struct entry) + MASK_BYTES + DSM_BLOCK, "the largest entry");
 
 static uint64_t padded(uint64_t length) { return (length + 7) & ~UINT64_C(7); }
 
@@ -106,18 +108,31 @@ static uint32_t narrowest(struct dsm_widths widths) {
   return bits & 15 ? bits & -bits : 1;
 }
 
-/* Extend the changes to whole elements. */
-static void widen(struct dsm_changes *changes, uint32_t width) {
-  if (width == 1) return;
+/* Extend a mask to whole elements. */
+static void widen(const uint64_t *changed, uint32_t width, uint64_t *whole) {
   uint64_t ones = (1u << width) - 1, firsts = UINT64_MAX / ones;
   for (uint32_t i = 0; i < DSM_WORDS; i++) {
-    uint64_t mask = changes->masks[i];
+    uint64_t mask = changed[i];
     mask |= mask >> 1;
     mask |= mask >> (width >= 4 ? 2 : 0);
     mask = (mask | mask >> (width == 8 ? 4 : 0)) & firsts;
-    changes->masks[i] = (mask << width) - mask;
+    whole[i] = (mask << width) - mask;
   }
-  changes->bytes = dsm_mask_bits((const uint8_t *)changes->masks);
+}
+
+/* Extend the changes to whole elements, or leave that to the receiver. */
+static void cover_elements(struct dsm_changes *changes, struct dsm_widths widths) {
+  uint32_t width = narrowest(widths);
+  if (width == 1) return;
+  uint64_t whole[DSM_WORDS];
+  widen(changes->masks, width, whole);
+  uint32_t bytes = dsm_mask_bits((const uint8_t *)whole);
+  if (widths.to_complete && changes->bytes < DENSE_BYTES && changes->bytes + MASK_BYTES + OMITTED_BYTES <= bytes) {
+    *widths.to_complete = (uint16_t)width;
+  } else {
+    memcpy(changes->masks, whole, sizeof whole);
+    changes->bytes = bytes;
+  }
 }
 
 uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, struct dsm_widths widths, uint64_t block,
@@ -125,7 +140,7 @@ uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, struct dsm_w
   struct dsm_changes changes;
   dsm_take_lines(at, next, &changes);
   if (!changes.bytes) return 0;
-  widen(&changes, narrowest(widths));
+  cover_elements(&changes, widths);
   bool is_dense = changes.bytes >= DENSE_BYTES;
   uint32_t most_runs = is_dense ? FEW_RUNS : MOST_RUNS, count;
   uint8_t *body = out + sizeof(struct entry), *end;
@@ -149,7 +164,7 @@ uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, struct dsm_w
   return padded(length);
 }
 
-uint64_t dsm_entry_max(void) { return MOST_ENTRY_BYTES + DSM_GATHER_EXTRA; }
+uint64_t dsm_entry_max(void) { return DSM_ENTRY_BYTES + DSM_GATHER_EXTRA; }
 
 /* ---- checking a diff ---- */
 
@@ -264,6 +279,20 @@ void dsm_read_entry(const uint8_t *entry, uint32_t *block, uint64_t *mask, uint8
   *block = part.entry.block;
   changed_bytes(&part, mask);
   if (values) store(values, &part, false);
+}
+
+void dsm_complete_entry(const uint8_t *entry, uint32_t width, const uint8_t *base, uint8_t *out) {
+  struct entry whole = {.encoding = DENSE, .length = MASK_BYTES + DSM_BLOCK};
+  uint64_t mask[DSM_WORDS];
+  dsm_read_entry(entry, &whole.block, mask, memcpy(out + sizeof whole + MASK_BYTES, base, DSM_BLOCK));
+  widen(mask, width, mask);
+  if (dsm_mask_bits((const uint8_t *)mask) == DSM_BLOCK) {
+    whole = (struct entry){whole.block, FULL, DSM_BLOCK};
+    memmove(out + sizeof whole, out + sizeof whole + MASK_BYTES, DSM_BLOCK);
+  } else {
+    memcpy(out + sizeof whole, mask, MASK_BYTES);
+  }
+  memcpy(out, &whole, sizeof whole);
 }
 
 int dsm_find_race(const uint8_t *entry, const uint64_t *mask, const uint64_t *kept, const uint8_t *frame,

@@ -10,14 +10,20 @@ static bool reports_races(const region_t *region, uint64_t page) {
   return bits && !(bits & 1) && !region->has_raced && !region->is_checked;
 }
 
-static void store_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint64_t stamp) {
+/* `width` is that of the entry's prefix. */
+static void store_entry(updates_t *updates, region_t *region, const uint8_t *entry, uint32_t width, uint64_t stamp) {
   uint64_t block = dsm_entry_block(entry), page = page_of_block(region, block), later[MASK_WORDS];
-  const uint64_t *kept = dsm_find_later_changes(updates, region, block, stamp, later) ? later : NULL;
-  const uint64_t *mask = dsm_log_entry(updates, region, entry, stamp);
   dsm_prepare(updates, (struct run){region, page, page + 1});
   const struct dsm_twin *twin = region->copies[page].twin;
-  uint8_t *frame = region->frames + block * DSM_BLOCK;
+  uint8_t *frame = region->frames + block * DSM_BLOCK, whole[DSM_ENTRY_BYTES];
   uint8_t *original = twin ? twin->bytes + block * DSM_BLOCK % page_bytes(region) : NULL;
+  if (width) stamp = 0;
+  if (width > 1) {
+    dsm_complete_entry(entry, width, twin ? original : frame, whole);
+    entry = whole;
+  }
+  const uint64_t *kept = dsm_find_later_changes(updates, region, block, stamp, later) ? later : NULL;
+  const uint64_t *mask = dsm_log_entry(updates, region, entry, stamp);
   int raced = (kept || twin) && reports_races(region, page) ? dsm_find_race(entry, mask, kept, frame, original) : -1;
   if (raced >= 0) {
     region->race_offset = block * DSM_BLOCK + (uint64_t)raced;
@@ -30,7 +36,7 @@ static void store_entry(updates_t *updates, region_t *region, const uint8_t *ent
     dsm_store_entry(entry, kept, frame, original, is_writable);
   }
   region->copies[page].version++;
-  region->copies[page].flags |= DSM_HAS_RECEIVED;
+  note_received(&region->copies[page]);
 }
 
 /* Ordering rule 63. */
@@ -47,6 +53,7 @@ bool dsm_is_valid_update(const updates_t *updates, const uint8_t *payload, uint3
   for (uint64_t at = 0, bytes; at < length; at += sizeof prefix + bytes) {
     if (length - at < sizeof prefix) return false;
     memcpy(&prefix, payload + at, sizeof prefix);
+    if (prefix.unused || prefix.width > 8 || prefix.width & (prefix.width - 1)) return false;
     const uint8_t *entry = payload + at + sizeof prefix;
     if (!(bytes = dsm_check_entry(entry, length - at - sizeof prefix))) return false;
     const region_t *region = dsm_update_region(updates, prefix.region);
@@ -71,12 +78,12 @@ void dsm_on_update(updates_t *updates, struct input in) {
     if (!region || region->states[page] == INVALID || is_lost(region, page)) continue;
     dsm_count_moved(region->tables, bytes, false);
     if (region->states[page] != READING) {
-      store_entry(updates, region, entry, stamp);
+      store_entry(updates, region, entry, prefix.width, stamp);
       if (page != counted) dsm_count_update(updates, region, counted = page, in.header->request);
     } else {
       uint8_t *copy = memcpy(dsm_allocate(bytes), entry, bytes);
       *ADD(updates->early_changes, struct early_change) =
-          (struct early_change){region, in.sender, in.header->request, stamp, copy};
+          (struct early_change){region, in.sender, in.header->request, prefix.width, stamp, copy};
       updates->peers[in.sender].early++;
     }
   }
@@ -101,7 +108,8 @@ void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner
      * perhaps later ones.  A later change of the owner can overtake them while this node is behind. */
     bool is_owners = data && it->sender == owner && it->stamp <= stamp_of(data->value, owner);
     bool is_included = is_owners || (data && precedes(it->round, data->request));
-    if (it->region->states[page] == SHARED && !is_included) store_entry(updates, it->region, it->entry, it->stamp);
+    if (it->region->states[page] == SHARED && !is_included)
+      store_entry(updates, it->region, it->entry, it->width, it->stamp);
     free(it->entry);
     updates->peers[it->sender].early--;
     acknowledge(updates, it->sender);

@@ -107,7 +107,10 @@ struct members {
 
 /* The payload of UPDATE repeats this, each time followed by an entry of a diff (diff.c). */
 struct entry_prefix {
-  uint64_t region;
+  uint32_t region;
+  /* 0, unless the sender is the page's only author (rule 71).  Then 1, or the width of the elements to complete. */
+  uint16_t width;
+  uint16_t unused;
 };
 
 /* A join that the directory has announced, until the new subscriber reports JOINED. */
@@ -139,7 +142,7 @@ struct dsm_twin {
 /* An entry for a page that has yet to arrive. */
 struct early_change {
   region_t *region;
-  uint32_t sender, round;
+  uint32_t sender, round, width;
   uint64_t stamp;
   uint8_t *entry; /* owned */
 };
@@ -242,9 +245,12 @@ static inline bool has_access(const region_t *region, uint64_t page, bool write)
 
 static inline struct dsm_widths widths_of(const region_t *region, uint64_t page) {
   static const uint8_t none;
-  if (!region->page_widths) return (struct dsm_widths){&none, &none};
-  return (struct dsm_widths){&region->page_widths[page], &region->zone_widths[page / DSM_ZONE_PAGES]};
+  if (!region->page_widths) return (struct dsm_widths){&none, &none, NULL};
+  return (struct dsm_widths){&region->page_widths[page], &region->zone_widths[page / DSM_ZONE_PAGES], NULL};
 }
+
+/* The copy now has contents from another node. */
+static inline void note_received(copy_t *copy) { copy->flags = (copy->flags | DSM_HAS_RECEIVED) & ~DSM_IS_ONLY_AUTHOR; }
 
 static inline bool has_replicas(const region_t *region) { return region->savers; }
 /* True if even a private page is writable only while it has a twin. */

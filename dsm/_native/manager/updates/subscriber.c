@@ -120,7 +120,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
     region->states[page] = SHARED;
     region->copies[page].updates = 0;
     region->copies[page].version++;
-    region->copies[page].flags |= DSM_HAS_RECEIVED;
+    note_received(&region->copies[page]);
   }
   dsm_settle_early_changes(updates, run, in.sender, in.header);
   for (uint64_t page = run.page; page < run.end; page++) {
@@ -204,7 +204,7 @@ static void claim(updates_t *updates, struct run run, bool for_writing) {
     copy_t *copy = &region->copies[page];
     if (tracks_changes(region) && for_writing) dsm_make_twin(updates, region, page);
     make_private(updates, region, page);
-    copy->flags |= DSM_IS_CLAIMED | (region->has_recovered ? DSM_HAS_RECEIVED : 0);
+    copy->flags |= DSM_IS_CLAIMED | DSM_IS_ONLY_AUTHOR | (region->has_recovered ? DSM_HAS_RECEIVED : 0);
     if (for_writing && copy->uses == NEEDED) copy->uses = GUESSED;
     if (region->has_homes) copy->uses = HOME_USES;
     copy->version++;

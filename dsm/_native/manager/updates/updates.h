@@ -34,8 +34,9 @@ enum dsm_copy_flag {
   DSM_HAS_MOVED = 128,        /* the page has moved from here to its first reader */
   DSM_AWAITS_DIRECTORY = 256, /* requests wait for RETRY or MEMBERS */
   DSM_MUST_LEAVE = 512,       /* the page is being reset, so a fault does not keep it here (recovery.c) */
-  DSM_IS_FROZEN = 1024,   /* copies may differ and no directory can reset them, so workers may only read (recovery.c) */
-  DSM_HAS_RECEIVED = 2048 /* another company may have an older backup; cleared when this node saves the page */
+  DSM_IS_FROZEN = 1024,    /* copies may differ and no directory can reset them, so workers only read (recovery.c) */
+  DSM_HAS_RECEIVED = 2048, /* another company may have an older backup; cleared when this node saves the page */
+  DSM_IS_ONLY_AUTHOR = 4096 /* it got the page untouched, and has had no other node's change to it since */
 };
 
 /* A node's record of its own copy of a page.  All zeros for a page that it has never used. */

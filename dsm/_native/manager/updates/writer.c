@@ -95,18 +95,25 @@ static struct dsm_block next_block(const updates_t *updates, const struct dsm_tw
   return left && at[1]->bytes ? block_of(at[1], 0) : block_of(twin, index);
 }
 
+/* Ordering rule 71.  A dead node's last changes may have reached only other subscribers. */
+static bool is_only_author(const updates_t *updates, const region_t *region, uint64_t page) {
+  return region->copies[page].flags & DSM_IS_ONLY_AUTHOR && !tracks_changes(region) && is_empty(&updates->dead);
+}
+
 static void compare_block(updates_t *updates, struct slice *slice, struct dsm_twin *twin, uint32_t index) {
   region_t *region = twin->region;
   uint64_t block = (twin->page << (region->page_shift - DSM_BLOCK_SHIFT)) + index;
   uint8_t *out = updates->release.slice + slice->starts[slice->count], *entry = out + sizeof(struct entry_prefix);
+  struct entry_prefix prefix = {.region = region->number, .width = is_only_author(updates, region, twin->page)};
   struct dsm_widths widths = widths_of(region, twin->page);
+  if (prefix.width) widths.to_complete = &prefix.width;
   uint64_t bytes = dsm_diff_block(block_of(twin, index), next_block(updates, twin, index), widths, block, entry);
   if (!bytes) return;
   twin->idle = 0;
   if (region->is_checked) dsm_note_entry(updates, region, entry);
   if (region->copies[twin->page].flags & DSM_IS_PRIVATE) return;
-  memcpy(out, &(struct entry_prefix){region->number}, sizeof(struct entry_prefix));
-  dsm_log_entry(updates, region, entry, stamp_of(updates->time, updates->node));
+  memcpy(out, &prefix, sizeof prefix);
+  dsm_log_entry(updates, region, entry, prefix.width ? 0 : stamp_of(updates->time, updates->node));
   nodes_t receivers = set_at(&region->receivers, twin->page);
   add_nodes(&slice->receivers, &receivers);
   slice->places[slice->count].region = region;
