@@ -23,7 +23,7 @@ PYTEST_ARGS ?=
 BENCH_ARGS ?= basic
 REVISION ?= HEAD
 MACHINE ?= arm64
-VERSIONS ?= 3.15 3.14 3.13 3.12 3.11
+VERSIONS ?= 3.15 3.14
 
 SHIM_SOURCES := $(shell find dsm/_native -name '*.[ch]' ! -name _shim.c -o -name build_shim.py 2>/dev/null)
 LINTED := dsm tests examples setup.py
@@ -71,8 +71,8 @@ lacking = $(shell sh .ci/prerequisites.sh '$(PYTHON)')
 $(VENV)/.packages: $(VENV)/.identity pyproject.toml setup.py
 	$(if $(lacking),$(error $(lacking)))
 	@echo "building dsm and installing it into $(VENV) ..."
-	@$(BIN)/python -m pip install -qq 'setuptools>=77' 'cffi>=1.16' wheel
-	@$(BIN)/python -m pip install -qq --no-build-isolation --editable . 'matplotlib>=3.8'
+	@$(BIN)/python -m pip install -qq setuptools cffi wheel
+	@$(BIN)/python -m pip install -qq --no-build-isolation --editable . matplotlib
 	@touch $@ $(VENV)/.fresh
 
 $(VENV)/.shim: $(VENV)/.packages $(SHIM_SOURCES)
@@ -112,7 +112,7 @@ docs: setup  ## build the manual as a website in site/
 newer: setup  ## run the tests that depend on the interpreter with the newest Python
 	@.ci/with-python $(firstword $(VERSIONS)) test -q $(VERSION_SENSITIVE) $(PYTEST_ARGS)
 
-versions: setup  ## run the test suite with every version of Python: VERSIONS="3.13 3.12"
+versions: setup  ## run the test suite with every version of Python: VERSIONS=3.15
 	@failed=; for version in $(VERSIONS); do \
 		.ci/with-python $$version 'test examples bench dashboard' $(PYTEST_ARGS) || failed="$$failed $$version"; \
 	done; [ -z "$$failed" ] || { echo "failed with Python$$failed"; exit 1; }

@@ -43,5 +43,5 @@ setup(
     cmdclass={"build_ext": BuildForAllVersions, "build_py": BuildWithManual},
     cffi_modules=["dsm/_native/build_shim.py:ffibuilder"],
     # The shim uses the stable ABI, so one wheel serves this and every later CPython.
-    options={"bdist_wheel": {"py_limited_api": "cp311"}},
+    options={"bdist_wheel": {"py_limited_api": "cp314"}},
 )

@@ -12,8 +12,8 @@ need() { # need PACKAGE DESCRIPTION
 
 if ! command -v "$python" >/dev/null 2>&1 || ! version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null); then
     need "python3 python3-venv python3-dev" "$python"
-elif ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
-    echo "dsm needs Python 3.11 or newer, but $python is $version. Install a newer one, or choose it with: make PYTHON=/path/to/python3"
+elif ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
+    echo "dsm needs Python 3.14 or newer, but $python is $version. Install a newer one, or choose it with: make PYTHON=/path/to/python3"
     exit 0
 else
     "$python" -c 'import venv, ensurepip' 2>/dev/null || need python3-venv "the venv module of $python"

@@ -373,14 +373,13 @@ int dsm_error_raised(const struct dsm_error *error);
 /* The objects that pending.c uses, from dsm/worker/compat/safepoints.py.  The error is queued in any case. */
 struct dsm_error_objects {
   void *exception;
-  void *check;      /* a Python function that raises the calling thread's error */
-  void *safe_point; /* an empty Python function; NULL if safe points cannot be added */
+  void *check; /* a Python function that raises the calling thread's error */
 
-  /* Python 3.12 and later, if set_events is not NULL */
+  /* The others are 0 if safe points cannot be added. */
+  void *safe_point;                               /* an empty Python function */
   void *(*set_events)(void *, void **, intptr_t); /* sys.monitoring.set_events */
   void *monitoring, *tool, *events, *no_events;   /* its arguments */
-
-  uint8_t keyword_call; /* Python 3.14 and later: the opcode CALL_KW */
+  uint8_t keyword_call;                           /* the opcode CALL_KW */
 };
 /* Call these three with the interpreter's lock. */
 int dsm_make_pending(unsigned long ident);          /* returns 1 if the thread exists */
@@ -407,7 +406,7 @@ void *dsm_call_cleanup(void *functions, void *arguments, void *keywords);
 
 struct dsm_frame_layout {
   void *code_type;
-  uint32_t steps, path[2];              /* offsets that lead from a thread's state to its innermost frame */
+  uint32_t frame;                       /* offset of the innermost frame in a thread's state */
   uint32_t code, previous, instruction; /* offsets in a frame */
   uint32_t type, file, bytecode;        /* offsets in a code object */
 };

@@ -15,8 +15,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-#: `mmap` lacks this constant before Python 3.13.  It is the same on all supported architectures.
-MAP_NORESERVE = 0x4000
 #: Smaller tables come from the heap.
 _MAPPED_BYTES = 128 * 1024
 #: An entry of /proc/self/pagemap is at least this large if its page is swapped out (bit 62) or present (63).
@@ -31,7 +29,7 @@ def allocate(length: int, dtype: npt.DTypeLike) -> npt.NDArray[Any]:
     if nbytes < _MAPPED_BYTES:
         return np.zeros(length, dtype)
     try:
-        memory = mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
+        memory = mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_NORESERVE)
     except OSError as error:
         raise MemoryError(f"cannot map a table of {nbytes} bytes: {error.strerror}") from None
     with contextlib.suppress(OSError):  # a system without huge pages

@@ -5,14 +5,10 @@ from __future__ import annotations
 import math
 import operator
 import re
-from typing import TYPE_CHECKING, Any
+from datetime import timedelta
+from typing import Any
 
 from dsm.errors import TooLargeError, UsageError
-
-if TYPE_CHECKING:
-    from datetime import timedelta
-else:
-    from _datetime import timedelta  # the same class; Python 3.11 is slow to import datetime
 
 #: Seconds, text such as ``"1h30m"``, or a `timedelta`.
 Duration = float | str | timedelta
@@ -101,7 +97,7 @@ def seconds_of(duration: Any, what: str) -> float:
         return math.nan if isinstance(duration, bool) else float(duration)
     except OverflowError:
         return math.inf if duration > 0 else -math.inf
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         if isinstance(duration, timedelta):
             return duration.total_seconds()
     if not isinstance(duration, str) or len(duration) > _MAX_TEXT:

@@ -158,7 +158,7 @@ class StoreLink:
     """One session at the store, from its first connection until it breaks or is closed."""
 
     def __init__(self, client: StoreClient) -> None:
-        if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start
+        if sys.is_finalizing():
             raise _no_thread("Python is exiting")
         # The thread must not keep the client alive, so copy what it needs.
         self.dial, self.timeout = client.dial, client.timeout
@@ -216,7 +216,7 @@ class StoreLink:
                         sock.sendall(frame(0, reply), socket.MSG_NOSIGNAL)
             if self._closing:
                 sock.send(frame(0, wire.EndSession()), socket.MSG_NOSIGNAL | socket.MSG_DONTWAIT)
-        except (OSError, DSMError):
+        except OSError, DSMError:
             pass  # the calls in progress report the failure
         finally:
             self._end()

@@ -50,7 +50,7 @@ class Callbacks:
         self._queue.append((callback, argument))
         if self._closed:
             self._queue.clear()
-        elif not self._running and not sys.is_finalizing():  # Python 3.11 would hang in Thread.start
+        elif not self._running and not sys.is_finalizing():  # no thread could start
             try:
                 self._start()
             except RuntimeError as error:

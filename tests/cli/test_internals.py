@@ -20,7 +20,7 @@ def test_a_supported_python_passes_all_checks():
 @pytest.mark.parametrize(
     ("name", "target", "value"),
     [
-        ("frames", "dsm.worker.compat.source_lines._LAYOUTS", {}),
+        ("frames", "dsm.worker.compat.source_lines._VERSIONS", ()),
         ("multiprocessing", "multiprocessing.process.BaseProcess._bootstrap", lambda self: 0),
         ("thread pools", "concurrent.futures.thread.__name__", "renamed"),
         ("futures", "multiprocessing.pool.ApplyResult", object),

@@ -335,7 +335,7 @@ with dsm.attach() as node:
 
 def test_the_lease_verbs_import_no_large_library():
     loaded = (
-        # Since Python 3.14, logging itself imports dataclasses.
+        # logging itself imports dataclasses.
         "import sys, logging; sys.modules.pop('dataclasses', None); import dsm.cli.leases; "
         "print([name for name in ('numpy', 'cffi', 'msgspec', 'asyncio', 'dataclasses') if name in "
         "sys.modules])"

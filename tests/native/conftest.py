@@ -73,7 +73,7 @@ def run(helper: Path) -> Run:
             "PYTHONPATH": f"{ROOT}:{HERE}:{HERE.parent}",
             "DSM_TEST_HELPER": str(helper),
             "OPENBLAS_NUM_THREADS": "1",
-            "PYTHONWARNINGS": "ignore:This process:DeprecationWarning",  # fork with threads, since 3.12
+            "PYTHONWARNINGS": "ignore:This process:DeprecationWarning",  # fork with threads
         }
         if preload:
             environment["LD_PRELOAD"] = str(helper)

@@ -143,8 +143,8 @@ def test_a_wheel_builds_from_the_sdist_alone(sources, python, use_compiler, tmp_
         python, "wheel", "--no-deps", "--no-cache-dir", "--wheel-dir", tmp_path / "dist", sdist, cwd=tmp_path
     )
     (wheel,) = (tmp_path / "dist").glob("dsm-*.whl")
-    assert wheel.name.endswith(f"-cp311-abi3-linux_{platform.machine()}.whl"), (
-        "one wheel serves every CPython from 3.11 on"
+    assert wheel.name.endswith(f"-cp314-abi3-linux_{platform.machine()}.whl"), (
+        "one wheel serves every CPython from 3.14 on"
     )
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()

@@ -47,12 +47,12 @@ def bare(tmp_path):
     return make
 
 
-def _python(include, ensurepip=True, version="3.12"):
+def _python(include, ensurepip=True, version="3.14"):
     return f"""case "$*" in
 *ensurepip*) exit {0 if ensurepip else 1};;
 *get_path*) echo {include};;
 *print*) echo {version};;
-*version_info*) exit {int(version == "3.9")};;
+*version_info*) exit {int(version == "3.13")};;
 esac"""
 
 
@@ -82,8 +82,8 @@ def test_no_c_library(bare):
 
 
 def test_python_too_old(bare):
-    error = bare(python3=_python(bare.headers, version="3.9"), gcc="cat >/dev/null")
-    assert "dsm needs Python 3.11 or newer, but python3 is 3.9" in error
+    error = bare(python3=_python(bare.headers, version="3.13"), gcc="cat >/dev/null")
+    assert "dsm needs Python 3.14 or newer, but python3 is 3.13" in error
 
 
 def test_no_file_depends_on_this_machine():

@@ -10,7 +10,7 @@ if [ ! -e "$cache/ready" ]; then
     hash micromamba 2>/dev/null || { echo "cannot download glibc 2.28: micromamba is missing. Install it" >&2 && exit 1; }
     rm -rf "$cache"
     micromamba create -q -y -p "$cache/python" --override-channels -c conda-forge \
-        "sysroot_linux-${cpu#x86_}=2.28" python=3.11 pip libstdcxx bash
+        "sysroot_linux-${cpu#x86_}=2.28" python=3.14 pip libstdcxx bash
     "$cache/python/bin/python" -m venv "$cache/tools"
     "$cache/tools/bin/pip" install -qq auditwheel patchelf 'setuptools>=77' cffi
     "$cache/tools/bin/pip" download -qq -d "$cache/wheels" --only-binary :all: \

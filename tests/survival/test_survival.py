@@ -5,7 +5,6 @@ import shutil
 import subprocess
 import sys
 
-import numpy as np
 import pytest
 
 from dsm.system.processes.interpreter import search_path
@@ -19,7 +18,6 @@ def test_a_job_loses_nothing_when_its_nodes_die_one_after_another(etcd):
     assert len(list(SurvivalJob(1, 4, KILLS, etcd).run())) >= 2
 
 
-@pytest.mark.skipif(np.__version__.startswith("1."), reason="numpy 1 always imports numpy.ma")
 def test_recovery_does_not_wait_for_numpy_to_import_masked_arrays(monkeypatch):
     monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
     monkeypatch.setenv("PYTHONPATH", search_path())

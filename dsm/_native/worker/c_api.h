@@ -29,11 +29,8 @@ struct dsm_python {
   void *(*PyObject_CallNoArgs)(void *);
   void *(*PyObject_GetAttrString)(void *, const char *);
   unsigned long (*PyThread_get_thread_ident)(void);
-  void (*PyThreadState_EnterTracing)(void *);
   void *(*PyThreadState_GetUnchecked)(void);
-  void (*PyThreadState_LeaveTracing)(void *);
   int (*PyThreadState_SetAsyncExc)(unsigned long, void *);
-  int (*PyTraceBack_Here)(void *);
   void *(*PyTuple_GetItem)(void *, intptr_t);
   intptr_t (*PyUnicode_GetLength)(void *);
   uint32_t (*PyUnicode_ReadChar)(void *, intptr_t);

@@ -93,21 +93,6 @@ def check_staleness(consistency: str, max_staleness: Duration | None) -> int:
     return round(seconds * 1e9)
 
 
-def _check_integers(fill: Any, dtype: np.dtype[Any]) -> None:
-    """Raise `OverflowError` for Python numbers outside an integer dtype's range, which numpy 1 would wrap."""
-    if isinstance(fill, list) or (isinstance(fill, tuple) and not dtype.names):
-        for value in fill:
-            _check_integers(value, dtype)
-    elif dtype.names:
-        values = fill if isinstance(fill, tuple) else (fill,) * len(dtype.names)
-        for value, name in zip(values, dtype.names, strict=False):
-            _check_integers(value, dtype[name].base)
-    elif dtype.kind in "iu" and isinstance(fill, (int, float)):
-        bounds = np.iinfo(dtype)
-        if not bounds.min <= int(fill) <= bounds.max:
-            raise OverflowError(f"{fill} is outside {bounds.min} to {bounds.max}. Use another dtype or fill")
-
-
 def encode_fill(fill: Any, dtype: np.dtype[Any], order: str) -> bytes:
     """Return the bytes of one item with the value `fill`, or b"" if they are all zero.
 
@@ -118,7 +103,6 @@ def encode_fill(fill: Any, dtype: np.dtype[Any], order: str) -> bytes:
     check_unmasked(fill, "use this fill")
     item = np.zeros((), dtype)
     try:
-        _check_integers(fill, dtype.base)
         with np.errstate(all="ignore"):
             item[...] = fill
     except (TypeError, ValueError, OverflowError) as error:

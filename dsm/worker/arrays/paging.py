@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.lib.array_utils import byte_bounds
 
 from dsm import _native
 from dsm.base import limits
@@ -23,12 +24,6 @@ from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat.cleanup import always_runs
 from dsm.worker.runtime import calls, os_limits, region_labels
 from dsm.worker.runtime.region_labels import label, lease_over, name_of, store_refused
-
-try:
-    from numpy.lib.array_utils import byte_bounds
-except ImportError:  # numpy 1
-    from numpy import byte_bounds  # type: ignore[no-redef, attr-defined, unused-ignore]
-
 
 _PAGE_ERRORS = {
     Status.PAGE_LOST: "some were lost with node {peer}. The others can still be used",

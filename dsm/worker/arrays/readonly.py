@@ -105,6 +105,4 @@ class ReadOnlyArray(np.ndarray[Any, Any]):
     def __array_function__(self, function: Any, types: Any, args: Any, options: Any) -> Any:
         if function in _IN_PLACE:
             _check_store(args[0] if args else options.get(_IN_PLACE[function]))
-        elif not hasattr(function, "_implementation"):  # with ``like=``, on which numpy 1's own method fails
-            return function(*args, **options)
         return super().__array_function__(function, types, tuple(map(_plain, args)), _plain_options(options))

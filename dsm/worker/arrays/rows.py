@@ -157,7 +157,7 @@ def _convert(dtype: np.dtype[Any], values: Array) -> tuple[Array, str]:
         values = (np.zeros(1, dtype).astype(object) + values).astype(dtype).reshape(values.shape)
     if values.dtype != dtype or dtype.kind not in "biufc":
         item = np.zeros(1, dtype)
-        sample = np.zeros(1, values.dtype) if values.ndim else values  # numpy 1 looks at a scalar's value
+        sample = np.zeros(1, values.dtype)
         np.add.at(item.copy(), _FIRST, sample)
         if dtype.kind not in "mMSU":
             values = values.astype(np.add(item, sample).dtype, copy=False)

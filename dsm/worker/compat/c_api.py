@@ -1,16 +1,9 @@
 """Calls CPython's C functions, and passes their addresses to the shim, which does not link to Python."""
 
 import ctypes
-import sys
 from typing import Any
 
 from dsm._native import ffi, lib
-
-#: The names of two functions before Python 3.13.
-_OLD_NAMES = {
-    "Py_IsFinalizing": "_Py_IsFinalizing",
-    "PyThreadState_GetUnchecked": "_PyThreadState_UncheckedGet",
-}
 
 
 def function(name: str, *signature: Any) -> Any:
@@ -26,10 +19,9 @@ def keep(value: object) -> Any:
 
 def _fill_table() -> None:
     """Fill `struct dsm_python`, whose fields have the names of the functions."""
-    renamed = _OLD_NAMES if sys.version_info < (3, 13) else {}
     for name, field in ffi.typeof("struct dsm_python").fields:
         if field.type.kind == "function":
-            address = ctypes.cast(ctypes.pythonapi[renamed.get(name, name)], ctypes.c_void_p).value
+            address = ctypes.cast(ctypes.pythonapi[name], ctypes.c_void_p).value
             setattr(lib.dsm_python, name, ffi.cast("void *", address))
     lib.dsm_python.none = keep(None)
 

@@ -38,7 +38,7 @@ _NOTE = (
 #: These libraries log the exceptions that they cannot deliver.
 _LOGGERS = (logging.getLogger("asyncio"), logging.getLogger("concurrent.futures"))
 #: Instructions that use or drop the result of a call.
-_USES = ("CALL", "PRECALL", "STORE_", "POP_TOP")
+_USES = ("CALL", "STORE_", "POP_TOP")
 #: How long the end of a program waits for daemon threads to handle their errors, and how often it looks.
 _HANDLING_S, _POLL_S = 10.0, 0.01
 
@@ -65,8 +65,7 @@ def watch(error: BaseException) -> BaseException:
         _wrap(logger, "error", _on_log)
         _wrap(logger, "critical", _on_log)
     _unread.watch_futures()
-    if sys.version_info >= (3, 12):  # 3.11 does not even create an exception that C clears
-        DSMError.__del__ = _on_free  # type: ignore[attr-defined]
+    DSMError.__del__ = _on_free  # type: ignore[attr-defined]
     return error
 
 
@@ -121,8 +120,7 @@ def _being_handled() -> set[BaseException]:
     """Return the failed accesses for which other threads are in an `except` or `finally` clause."""
     current: dict[int, Any] = sys._current_exceptions()
     current.pop(threading.get_ident(), None)
-    handled = (each[1] if isinstance(each, tuple) else each for each in current.values())  # 3.11 has tuples
-    return set(filter(None, map(_failed_task, handled)))
+    return set(filter(None, map(_failed_task, current.values())))
 
 
 def check_at_end() -> None:
@@ -193,7 +191,6 @@ def _raise_in_main_thread(error: BaseException) -> None:
     if main.ident is None or not main.is_alive():
         exit_process(error)
     if _due.setdefault(main.ident, error) is error:
-        # Not a pending exception: in Python 3.11, traced threads would spin until the main thread raised it.
         safepoints.check_in_main_thread()
 
 

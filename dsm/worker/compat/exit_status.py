@@ -111,7 +111,7 @@ def _at_exit() -> None:
     c_api.keep(node._attachment.session)
     if used := node._used_features:
         used.stop()
-    has_raised = hasattr(sys, "last_exc" if sys.version_info >= (3, 12) else "last_value")
+    has_raised = hasattr(sys, "last_exc")
     failed = _is_failed_child() or (has_raised and not hasattr(sys, "ps1"))
     try:
         report_races(node._attachment, failed)

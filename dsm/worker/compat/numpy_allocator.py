@@ -1,4 +1,4 @@
-"""Connects the hook in ``dsm/_native/worker/numpy.c`` to the binary interface of numpy 1 and 2."""
+"""Connects the hook in ``dsm/_native/worker/numpy.c`` to the binary interface of numpy 2."""
 
 from __future__ import annotations
 
@@ -16,11 +16,10 @@ from dsm.errors import UsageError
 from dsm.protocol.memory.size_classes import BY_STEP, MAX_SMALL_BYTES
 from dsm.worker.compat import c_api
 
-_MAJOR = int(np.__version__.partition(".")[0])
 #: Index of PyDataMem_SetHandler in numpy's table of C functions.
 _SET_HANDLER = 304
-#: Offset of a dtype's flags after its object header, by numpy's major version.
-_FLAGS_AT = {1: 11, 2: 16}
+#: Offset of a dtype's flags after its object header.
+_FLAGS_AT = 16
 #: Positions of tp_dealloc and tp_alloc after the object header of a type, in words.
 _TP_DEALLOC, _TP_ALLOC = 4, 36
 #: Their numbers for PyType_GetSlot.
@@ -52,10 +51,10 @@ def keep(array: np.ndarray[Any, Any]) -> None:
 
 def knows_numpy() -> bool:
     """Return whether the fields that the hook uses are in their expected places."""
-    if _MAJOR not in _FLAGS_AT:
+    if not np.__version__.startswith("2."):
         return False
     header, dtype = object.__basicsize__, np.dtype(object)
-    if ffi.cast("uint8_t *", id(dtype) + header)[_FLAGS_AT[_MAJOR]] != dtype.flags & 0xFF:
+    if ffi.cast("uint8_t *", id(dtype) + header)[_FLAGS_AT] != dtype.flags & 0xFF:
         return False
     slots = ffi.cast("uintptr_t *", id(np.ndarray) + header)
     return all(slots[at] == c_api.type_slot(np.ndarray, number) for at, number in _SLOT_NUMBERS.items())
@@ -68,13 +67,13 @@ def shared_handler() -> object:
     if not knows_numpy():
         raise UsageError(
             f"cannot place new arrays in shared memory: numpy {np.__version__} has an unknown binary "
-            "interface. Use numpy 1.26 or 2.x, or node.from_array()"
+            "interface. Use numpy 2, or node.from_array()"
         )
     has_hook = True
     header, name = object.__basicsize__, b"mem_handler"
     c_api.keep((name, BY_STEP))  # arrays can outlive this module
     classes = ffi.from_buffer("uint8_t[]", BY_STEP)
-    abi = ffi.new("struct dsm_numpy_abi *", (header, header + _FLAGS_AT[_MAJOR], MAX_SMALL_BYTES, classes))
+    abi = ffi.new("struct dsm_numpy_abi *", (header, header + _FLAGS_AT, MAX_SMALL_BYTES, classes))
     slots = ffi.cast("void **", id(np.ndarray) + header)
     handler = lib.dsm_numpy_install(abi, slots + _TP_ALLOC, slots + _TP_DEALLOC)
     new = c_api.function("PyCapsule_New", ctypes.py_object, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p)
@@ -83,7 +82,7 @@ def shared_handler() -> object:
 
 @functools.cache
 def _setter() -> Any:
-    core = importlib.import_module(f"numpy.{'core' if _MAJOR == 1 else '_core'}._multiarray_umath")
+    core = importlib.import_module("numpy._core._multiarray_umath")
     signature = ctypes.POINTER(ctypes.c_void_p), ctypes.py_object, ctypes.c_char_p
     table = c_api.function("PyCapsule_GetPointer", *signature)(core._ARRAY_API, None)
     return ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object)(table[_SET_HANDLER])

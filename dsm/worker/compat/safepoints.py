@@ -12,7 +12,6 @@ from __future__ import annotations
 import ctypes
 import opcode
 import sys
-import threading
 from collections.abc import Callable
 from types import BuiltinFunctionType
 from typing import Any
@@ -24,10 +23,6 @@ from dsm.worker.compat import c_api
 _TOOLS = (3, 4)
 #: The calling convention that the shim uses for `sys.monitoring.set_events`.
 _METH_FASTCALL = 0x80
-#: Offset of `ident`, the last field of ``struct thread_state`` in ``pending.c``.
-_IDENT_AT = 152
-#: From this version on, the instruction ``CALL_KW`` has no safe point until Python specializes it.
-_KEYWORD_CALLS_ARE_UNSAFE = sys.version_info >= (3, 14)
 
 
 def _holding_lock(name: str, *signature: Any) -> Callable[..., Any]:
@@ -53,39 +48,28 @@ def _raise_failed_access(*event: object) -> None:
 
 def can_watch_returns() -> bool:
     """Return whether the internals with which the shim adds safe points have the expected form."""
-    if not hasattr(sys, "monitoring"):
-        return ctypes.c_ulong.from_address(c_api.thread_state() + _IDENT_AT).value == threading.get_ident()
     function = sys.monitoring.set_events
     flags_of = c_api.function("PyCFunction_GetFlags", ctypes.c_int, ctypes.py_object)
     return isinstance(function, BuiltinFunctionType) and flags_of(function) == _METH_FASTCALL
 
 
 def install(exception: type[BaseException], check: Callable[[], None]) -> None:
-    """Enable the shim to make `exception` pending, or to call `check`.  The class must define ``__new__``."""
-    objects = {"exception": c_api.keep(exception), "check": c_api.keep(check), **_prepare_returns(exception)}
+    """Enable the shim to make `exception` pending, or to call `check`."""
+    objects = {"exception": c_api.keep(exception), "check": c_api.keep(check), **_register_tool()}
     _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_error_objects *", objects))
 
 
-def _prepare_returns(exception: type[BaseException]) -> dict[str, Any]:
-    """Return the fields with which the shim adds safe points to returns, if it can."""
-    if not can_watch_returns():
-        return {}
-    if hasattr(sys, "monitoring"):
-        return _register_tool(sys.monitoring)
-    _skip_first_safe_point(exception.__new__)
-    return {"safe_point": c_api.keep(_raise_failed_access)}
-
-
-def _register_tool(monitoring: Any) -> dict[str, Any]:
+def _register_tool() -> dict[str, Any]:
     """Register callbacks for returns and calls, and return the fields with which the shim turns them on."""
+    monitoring: Any = sys.monitoring
     tool = next((each for each in _TOOLS if monitoring.get_tool(each) is None), None)
-    if tool is None:
+    if tool is None or not can_watch_returns():
         return {}
     monitoring.use_tool_id(tool, "dsm")
     returns = (monitoring.events.PY_RETURN, monitoring.events.PY_YIELD, monitoring.events.PY_UNWIND)
     callbacks: dict[int, Callable[..., None]] = dict.fromkeys(returns, _raise_failed_access)
-    if _KEYWORD_CALLS_ARE_UNSAFE:  # C_RETURN would be too late for a call that is already running
-        callbacks[monitoring.events.INSTRUCTION] = _raise_after_call
+    # For calls with keywords.  C_RETURN would be too late for a call that is already running.
+    callbacks[monitoring.events.INSTRUCTION] = _raise_after_call
     for event, callback in callbacks.items():
         monitoring.register_callback(tool, event, callback)
     # A normal call would check the stack's depth, which fails on a signal handler's alternate stack.
@@ -97,16 +81,5 @@ def _register_tool(monitoring: Any) -> dict[str, Any]:
         "events": c_api.keep(sum(callbacks)),
         "no_events": c_api.keep(0),
         "safe_point": c_api.keep(_raise_failed_access),
-        "keyword_call": opcode.opmap.get("CALL_KW", 0),
+        "keyword_call": opcode.opmap["CALL_KW"],
     }
-
-
-def _skip_first_safe_point(function: Any) -> None:
-    """Start a function as Python 3.11 resumes a generator after ``yield from``: without a safe point.
-
-    A profiled thread spins at the start of a function while an exception is pending in another thread, which
-    may be waiting for it.  The constructor of the exception is the only function that starts after the
-    exception was raised and before the shim's profile function has removed itself.
-    """
-    resume, code = opcode.opmap["RESUME"], function.__code__
-    function.__code__ = code.replace(co_code=code.co_code.replace(bytes([resume, 0]), bytes([resume, 2]), 1))

@@ -19,7 +19,7 @@ from dsm._native import ffi, lib
 from dsm.worker.compat import c_api
 
 #: ``break`` and ``return`` drop a loop's iterator with these instructions, which cannot fail.
-_POPS = {opcode.opmap[it] for it in ("POP_TOP", "POP_ITER", "END_FOR") if it in opcode.opmap}
+_POPS = {opcode.opmap[it] for it in ("POP_TOP", "POP_ITER", "END_FOR")}
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _new_capsule = c_api.function("PyCapsule_New", ctypes.py_object, *[ctypes.c_void_p] * 3)
 _DESTRUCTOR = int(ffi.cast("uintptr_t", ffi.addressof(lib, "dsm_capsule_freed")))

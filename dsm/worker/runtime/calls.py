@@ -377,7 +377,7 @@ def _undo(call: _Call, undo: Callable[[int], Request | None] | None) -> None:
 
 def _in_thread(work: Callable[[], T]) -> T:
     """Run `work` in a new thread, which continues if the caller is interrupted; return the result."""
-    if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start
+    if sys.is_finalizing():  # no thread can start
         return work()
     outcome: list[T] = []
     failed: list[BaseException] = []

@@ -82,10 +82,8 @@ def _discard_pending() -> None:
     """Discard the exception that is pending in the calling thread.
 
     This function replaces it with a placeholder, waits until Python raises the placeholder, and catches it.
-    `PyThreadState_SetAsyncExc` could instead clear the exception with NULL, but CPython 3.11 would then check
-    for pending exceptions at every instruction, and a traced function would never get past its first
-    instruction.  If a Python signal handler runs at the same moment, the placeholder may interrupt it.  A
-    KeyboardInterrupt is still raised.
+    If a Python signal handler runs at the same moment, the placeholder may interrupt it.  A KeyboardInterrupt
+    is still raised.
     """
     interrupted: BaseException | None = None
     try:
@@ -113,7 +111,7 @@ class _PageFault(DSMError):
     raiser: ClassVar[Raiser]
 
     def __new__(cls, *raised: object) -> Any:
-        # CPython 3.11 may call the class a second time and pass the exception that the first call returned.
+        # CPython may call the class a second time and pass the exception that the first call returned.
         return raised[0] if raised and isinstance(raised[0], BaseException) else cls.raiser.collect()
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import itertools
 import os
 import random
@@ -84,19 +83,11 @@ class WorkerProfile:
 
 
 def _sample_main_thread() -> bytes:
-    # In Python 3.11, a collection inside `_current_frames` can deadlock (python/cpython#106883).
-    pauses_gc = sys.version_info < (3, 12) and gc.isenabled()
-    if pauses_gc:
-        gc.disable()
-    try:
-        innermost = sys._current_frames().get(threading.main_thread().ident or 0)
-        if innermost is None:
-            return b""
-        frames = itertools.islice(traceback.walk_stack(innermost), _MAX_DEPTH)
-        return _encode(*program_frame((frame.f_code.co_filename, line or 0) for frame, line in frames))
-    finally:
-        if pauses_gc:
-            gc.enable()
+    innermost = sys._current_frames().get(threading.main_thread().ident or 0)
+    if innermost is None:
+        return b""
+    frames = itertools.islice(traceback.walk_stack(innermost), _MAX_DEPTH)
+    return _encode(*program_frame((frame.f_code.co_filename, line or 0) for frame, line in frames))
 
 
 @functools.lru_cache(1024)

@@ -118,9 +118,8 @@ def _pool_call() -> Any:
         return None
     item: Any = called.f_locals.get("self")
     try:
-        function = item.task[0] if hasattr(item, "task") else item.fn  # `task` since Python 3.14
-        future = item.future
-    except (AttributeError, LookupError, TypeError):  # see `knows_thread_pools`
+        function, future = item.task[0], item.future
+    except AttributeError, LookupError, TypeError:  # see `knows_thread_pools`
         return None
     # `to_thread` submits partial(context.run, ...); `run_in_executor(None, ...)` is recognized by the
     # thread's name.

@@ -76,7 +76,7 @@ ROWS = np.arange(3)
         np.array([1.0]),
         np.array([], int),
         np.array(["a"]),
-        *([np.zeros((1,) * 33, int)] if np.__version__ >= "2" else []),
+        np.zeros((1,) * 33, int),
         [],
         [2**70],
         [[1], [2, 3]],

@@ -218,6 +218,6 @@ def test_a_daemon_thread_may_end_because_the_node_has_closed(run_worker):
 
 
 def test_an_unknown_interpreter_still_raises_the_error(run_worker):
-    unknown = "from dsm.worker.compat import safepoints; safepoints._METH_FASTCALL = safepoints._IDENT_AT = 0"
+    unknown = "from dsm.worker.compat import safepoints; safepoints._METH_FASTCALL = 0"
     ending = "assert not safepoints.can_watch_returns(); run(); save()"
     assert_fails_unsaved(run_worker(unknown + program(["pool"], ending)))

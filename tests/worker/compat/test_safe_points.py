@@ -91,7 +91,6 @@ def test_a_profiler_stays_installed(lost):
     assert any("divmod" in str(entry.code) for entry in profiler.getstats())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
 def test_monitoring_ends_when_the_error_is_raised(lost):
     with pytest.raises(dsm.PageLostError):
         lost.fill(1)
@@ -157,8 +156,6 @@ def compiled(source):
 
 @pytest.mark.parametrize("state", ["first run", "specialized", "profiled"])
 def test_no_call_returns_poison(lost, state):
-    if state == "profiled" and sys.version_info < (3, 12):
-        pytest.skip("dsm needs the profile function to watch returns")
     private, escaped = np.ones(2), []
     for call in CALLS:
         step = compiled(STEP.format(call))

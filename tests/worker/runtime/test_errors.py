@@ -208,9 +208,8 @@ def touch(*_):
 SITUATIONS = {
     "in a finalizer at exit": "results = type('Results', (), {'__del__': touch})()",
     "after a subinterpreter": """
-import sys
-interpreters = __import__("_interpreters" if sys.version_info >= (3, 13) else "_xxsubinterpreters")
-interpreters.destroy(interpreters.create())
+from concurrent import interpreters
+interpreters.create().close()
 touch()
 """,
 }
@@ -251,19 +250,18 @@ print(called())
 
 
 def test_tracing_continues_after_a_check(run_worker):
-    """CPython 3.11 looks for an exception for ever at a traced function once one was cleared."""
     done = run_worker(TRACED)
     assert (done.returncode, done.stdout) == (0, "1\n"), done.stderr
 
 
 def _wait_for_signal():
-    """A separate function: in CPython 3.13.0, an interrupt at the end of a `while` loop escapes its `try`."""
+    """A separate function: an interrupt at the end of a `while` loop can escape its `try`."""
     until = time.monotonic() + 10
     while time.monotonic() < until:
         signal.pthread_sigmask(signal.SIG_BLOCK, [])  # CPython looks for signals here, too
 
 
-@pytest.fixture(params=["plain", "monitored"] if sys.version_info >= (3, 12) else ["plain"])
+@pytest.fixture(params=["plain", "monitored"])
 def line_monitor(request):
     """Run Python code before each line of `_discard_pending`, as debuggers and coverage tools do."""
     if request.param == "monitored":

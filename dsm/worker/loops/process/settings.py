@@ -147,11 +147,6 @@ def _read_numpy(numpy: Any) -> Values:
     return {"errors": numpy.geterr(), "call": numpy.geterrcall(), "print": numpy.get_printoptions()}
 
 
-def _numpy_probes(numpy: Any) -> list[Callable[[], Any]]:
-    has_context = numpy.lib.NumpyVersion(numpy.__version__) >= "2.1.0"
-    return [contextvars.copy_context if has_context else functools.partial(_read_numpy, numpy)]
-
-
 def _write_numpy(numpy: Any, values: Values) -> None:
     numpy.seterr(**values.get("errors", {}))
     numpy.seterrcall(values.get("call", numpy.geterrcall()))
@@ -226,7 +221,7 @@ _ROWS = {
     "logging": _Row(
         _read_levels, _write_levels, lambda _: [functools.partial(vars(logging.root)["_cache"].get, __name__)]
     ),
-    "numpy": _Row(_read_numpy, _write_numpy, _numpy_probes),
+    "numpy": _Row(_read_numpy, _write_numpy, lambda _: [contextvars.copy_context]),
     "decimal": _Row(
         _read_decimal,
         lambda it, values: it.setcontext(it.Context(*values["context"])),
@@ -280,7 +275,7 @@ class Reader:
             try:
                 if list(map(operator.call, self._probes)) == self._values:
                     return self._settings
-            except (OSError, ValueError):  # the directory is gone, or an array has no truth value
+            except OSError, ValueError:  # the directory is gone, or an array has no truth value
                 pass
         self._values, self._settings, self._umask = None, read(), umask
         self._probes = [sys.modules.__len__]

@@ -178,7 +178,7 @@ class _Function(Kind):
 
     def skeleton(self, obj: Any) -> Skeleton:
         annotations = None
-        with contextlib.suppress(NameError):  # Python 3.14 evaluates them now
+        with contextlib.suppress(NameError):  # this evaluates them
             annotations = obj.__annotations__ or None
         names = obj.__name__, obj.__qualname__, obj.__module__, obj.__doc__
         return _function, (

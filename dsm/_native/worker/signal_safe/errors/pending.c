@@ -3,10 +3,10 @@
  * Python checks for a pending exception after calls and in loops, but not when a function returns.  The error of a
  * last statement would be raised in the code that ran the function, such as a thread pool or the interpreter's
  * shutdown, which would lose it or hang.  So while an exception is pending, every return calls an empty Python
- * function, which raises it.  This uses sys.monitoring or, in Python 3.11, the thread's profile function.
+ * function, which raises it.  This uses sys.monitoring.
  *
- * Python 3.14 does not check after a call with keywords either, until it has specialized that call.  So there, the
- * instruction after such a call raises the exception in the same way.
+ * Python does not check after a call with keywords either, until it has specialized that call.  So the instruction
+ * after such a call raises the exception in the same way.
  *
  * Most signal handlers must not call Python's functions.  Ours may: it runs only for an access to a region, and the
  * interpreter never accesses a region while it holds its allocator or its list of threads.  None of these calls runs
@@ -14,47 +14,9 @@
  */
 #include "worker/worker.h"
 
-#define EVENT_RETURN 3 /* PyTrace_RETURN, which includes yields and exceptions */
-
-/* The start of PyThreadState in Python 3.11.  PyEval_SetProfile cannot replace it: that function runs audit hooks,
- * removes the program's profiler, and works only for the calling thread.  safepoints.py checks the layout. */
-struct thread_state {
-  struct thread_state *previous, *next;
-  void *before_profile[6];
-  int (*profile)(void *object, void *frame, int event, void *value);
-  void *after_profile[9];
-  void *pending;
-  unsigned long ident;
-};
-
 static struct dsm_error_objects hook; /* all NULL until dsm_error_hook */
 
 void dsm_error_hook(const struct dsm_error_objects *objects) { hook = *objects; }
-
-/* The profile function.  It removes itself as soon as the exception is raised. */
-static int raise_at_return(void *object, void *frame, int event, void *value) {
-  (void)object;
-  (void)value;
-  struct thread_state *thread = dsm_python.PyThreadState_GetUnchecked();
-  if (thread->pending && event != EVENT_RETURN) return 0;
-  thread->profile = NULL;
-  if (!thread->pending) return 0;
-  void *result = dsm_python.PyObject_CallNoArgs(hook.safe_point);
-  dsm_python.Py_DecRef(result);
-  if (result) return 0;
-  dsm_python.PyTraceBack_Here(frame);
-  return -1;
-}
-
-SIGNAL_SAFE static void profile_returns(unsigned long ident) {
-  struct thread_state *thread = dsm_python.PyThreadState_GetUnchecked();
-  while (thread->ident != ident && thread->previous) thread = thread->previous;
-  while (thread && thread->ident != ident) thread = thread->next;
-  if (!thread || thread->profile) return;
-  dsm_python.PyThreadState_EnterTracing(thread);
-  thread->profile = raise_at_return;
-  dsm_python.PyThreadState_LeaveTracing(thread); /* makes the running frame notice the function */
-}
 
 struct bytes {
   void *object;
@@ -110,7 +72,6 @@ SIGNAL_SAFE void dsm_add_safe_points(bool on) {
 }
 
 SIGNAL_SAFE int dsm_make_pending(unsigned long ident) {
-  if (hook.safe_point && !hook.set_events && !dsm_python.Py_IsFinalizing()) profile_returns(ident);
   dsm_add_safe_points(true);
   return dsm_python.PyThreadState_SetAsyncExc(ident, hook.exception);
 }

@@ -10,7 +10,7 @@
 #include "worker/worker.h"
 
 #define MAX_DEPTH 128
-#define TAG_BITS ((uintptr_t)3) /* Python 3.14 keeps flags in the low bits of a frame's references */
+#define TAG_BITS ((uintptr_t)3) /* Python keeps flags in the low bits of a frame's references */
 
 static struct dsm_frame_layout layout; /* all zero until dsm_samples_hook */
 
@@ -20,8 +20,7 @@ SIGNAL_SAFE static char *pointer_at(const char *object, uint32_t offset) { retur
 
 SIGNAL_SAFE static char *innermost_frame(void) {
   char *at = layout.code_type && !dsm_python.Py_IsFinalizing() ? dsm_python.PyGILState_GetThisThreadState() : NULL;
-  for (uint32_t i = 0; at && i < layout.steps; i++) at = pointer_at(at, layout.path[i]);
-  return at;
+  return at ? pointer_at(at, layout.frame) : NULL;
 }
 
 SIGNAL_SAFE static bool contains(const uint32_t *text, uint32_t length, const char *part) {
@@ -50,7 +49,7 @@ SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample) {
     if (file == inner_file) continue; /* only the innermost line of a file is ever chosen */
     int offset = (int)(pointer_at(frame, layout.instruction) - (code + layout.bytecode));
     int line = dsm_python.PyCode_Addr2Line(code, offset);
-    if (line <= 0) continue; /* no source line, as in the "<shim>" frame with which Python 3.12 marks a call from C */
+    if (line <= 0) continue; /* no source line, as in the "<shim>" frame with which Python marks a call from C */
     inner_file = file;
     intptr_t length = dsm_python.PyUnicode_GetLength(file);
     if (used + 2 + length > DSM_STACK_WORDS) break;
