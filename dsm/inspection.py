@@ -12,7 +12,6 @@ import itertools
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 
@@ -28,7 +27,6 @@ from dsm.system.processes.proc import descriptors, manager_sockets, process_stat
 
 #: How many seconds a manager has to answer.  The manager uses a shorter timeout to query other nodes.
 ANSWER_S = 3.0
-R = TypeVar("R")
 _decode = msgspec.msgpack.Decoder(ClusterStatus).decode
 
 
@@ -90,7 +88,7 @@ def find_clusters(address: str | None = None) -> LocalClusters:
             break
         try:
             answer = ask_status(name)
-        except (OSError, DSMError):
+        except OSError, DSMError:
             if name == address:
                 raise
             continue  # the manager has just exited, or it belongs to another user
@@ -223,7 +221,7 @@ class ManagerConnection:
         with self._exchange(body) as (answer, _):
             return answer
 
-    def ask(self, body: control.Request, expect: type[R]) -> tuple[R, int]:
+    def ask[R](self, body: control.Request, expect: type[R]) -> tuple[R, int]:
         """Send a request; return the answer and the descriptor sent with it, which the caller must close.
 
         Raises

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from enum import IntFlag
 from functools import reduce
 from operator import or_
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from dsm.base.text import join_words
 from dsm.base.types import RegionOptions
@@ -53,7 +53,7 @@ _PREFETCHING = FastPath.PLANS | FastPath.ANNOUNCEMENTS
 _READ_AHEAD = FastPath.READ_AHEAD | FastPath.LONG_WINDOWS
 _ALL_C = FastPath.FAULTS | _PREFETCHING
 
-Obstacle: TypeAlias = Literal[
+type Obstacle = Literal[
     "disabled", "replicas", "bounded", "release replicas", "checked", "node number", "evicting", "spilled",
     "shed", "large fill", "oversized", "small limit", "loaded", "registered",
 ]  # fmt: skip

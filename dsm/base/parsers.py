@@ -9,14 +9,12 @@ import codecs
 import os
 import re
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from dsm.base import limits
 from dsm.base.arguments import short_repr
 from dsm.base.units import bytes_of, milliseconds_of, seconds_of
 from dsm.errors import TooLargeError, UsageError
-
-_T = TypeVar("_T")
 
 _ON = ("1", "on", "true", "yes")
 _OFF = ("0", "off", "false", "no")
@@ -65,7 +63,7 @@ def is_switch_word(value: str) -> bool:
     return _word(value) in _ON + _OFF
 
 
-def spelled(value: _T, words: Iterable[str]) -> _T | str:
+def spelled[T](value: T, words: Iterable[str]) -> T | str:
     """Return the word that `value` stands for, or else `value` itself, for the caller to check.
 
     >>> [spelled(value, ["first-touch", "C"]) for value in ("First_Touch ", "c", "last", 2)]

@@ -9,9 +9,7 @@ from __future__ import annotations
 import importlib
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import TypeVar, get_type_hints
-
-_T = TypeVar("_T")
+from typing import get_type_hints
 
 #: Each old path, and the module that has its names now.
 _MOVED = {
@@ -39,7 +37,7 @@ _MOVED = {
 }
 
 
-def public(exported: _T) -> _T:
+def public[T](exported: T) -> T:
     """Name `dsm` as the module of a class or function that it exports."""
     if hasattr(exported, "__dataclass_fields__"):  # `dsm` lacks the names that its annotations use
         exported.__annotations__ = get_type_hints(exported)

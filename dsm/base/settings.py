@@ -13,13 +13,10 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, Generic, NamedTuple, Self, TypeVar, overload
+from typing import Any, NamedTuple, Self, overload
 
 from dsm.base import limits, parsers
 from dsm.errors import UsageError
-
-T = TypeVar("T")
-D = TypeVar("D")
 
 #: How far dsm forwards a variable: not at all, over ssh, or also from a client of Dask or Ray to its workers.
 HOST, JOB, CLUSTER = range(3)
@@ -42,7 +39,7 @@ def is_notebook() -> bool:
     return type(sys.stderr).__module__.startswith("ipykernel.")
 
 
-class Variable(Generic[T, D]):
+class Variable[T, D]:
     """A row of the table.  The first sentence of `meaning` is also the help of the `flag`."""
 
     def __init__(

@@ -202,5 +202,5 @@ def _secrets() -> list[str]:
 def _user() -> str:
     try:
         return getpass.getuser()
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return ""

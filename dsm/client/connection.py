@@ -15,7 +15,7 @@ import socket
 import threading
 import time
 from collections.abc import Sequence
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from dsm.base.settings import settings
 from dsm.base.units import Duration, seconds_of
@@ -59,7 +59,6 @@ _CLOSE_S: Final = 1.0
 #: A socket always accepts this number of bytes, even if the server is not reading.
 _SURE_BYTES: Final = 8 * 1024
 
-T = TypeVar("T")
 
 Secret = str | bytes | Literal[False] | None
 

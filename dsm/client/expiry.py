@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dsm.client.lease import ClientLease
 from dsm.client.protocol import Reply, Request
@@ -20,10 +20,8 @@ from dsm.system.callbacks import Callback
 #: How many seconds to pause all requests after the server has failed to answer one.
 _RETRY_S = 1.0
 
-L = TypeVar("L", bound=ClientLease)
 
-
-class DueLease(NamedTuple, Generic[L]):
+class DueLease[L: ClientLease](NamedTuple):
     """A lease that has ended, as far as its handle knows."""
 
     lease: L
@@ -39,7 +37,7 @@ class DueLease(NamedTuple, Generic[L]):
         return LeaseOp.INFO, self.lease._credentials, 0, 0, b"", ROW.size
 
 
-class ExpirySchedule(Generic[L]):
+class ExpirySchedule[L: ClientLease]:
     """Leases with expiry callbacks, in order of expiry."""
 
     def __init__(self) -> None:

@@ -6,7 +6,7 @@ This module collects the requests, divides them into batches, and distributes th
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from dsm.client.connection import ServerConnection
 from dsm.client.lease import ClientLease
@@ -14,14 +14,12 @@ from dsm.client.protocol import Buffer, Reply, Request
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.memory.lease_service import REPLY_BYTES, REQUEST_BYTES, LeaseOp
 
-T = TypeVar("T")
-
 _GET = LeaseOp.GET
 #: Maximum size of a batch in bytes, in either direction.  A larger request is sent on its own.
 _BATCH_BYTES: Final = 1024 * 1024
 
 
-class Result(Generic[T]):
+class Result[T]:
     """The result of a request in a pipeline."""
 
     __slots__ = ("_error", "_value", "done")

@@ -77,9 +77,9 @@ class ClusterContact:
         for name in self._sockets:
             try:
                 seen = _observe(name, question)
-            except (TimeoutError, PageTimeoutError):
+            except TimeoutError, PageTimeoutError:
                 failure = PageTimeoutError("no node on this machine answers. See `dsm status`")
-            except (OSError, DSMError):
+            except OSError, DSMError:
                 continue
             else:
                 if seen.cluster == self.cluster:  # a later cluster can reuse a socket's name
@@ -101,7 +101,7 @@ class ClusterContact:
         for name in self._sockets:
             try:
                 return _connect(name, timeout_s)
-            except (OSError, DSMError):
+            except OSError, DSMError:
                 continue
         raise NodeLostError("no node of the cluster is running on this machine. See `dsm status`")
 

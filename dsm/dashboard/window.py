@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -18,7 +17,6 @@ _SUMS = {
     RankRecording: ("seconds", "runnable_s"),
     SiteTotal: ("seconds", "count", "write_s", "indexed_s", "jump_s", "backward_s", "hot_s", "moved_bytes"),
 }
-_Sums = TypeVar("_Sums", RankRecording, SiteTotal)
 
 
 class RecordingWindow:
@@ -70,7 +68,7 @@ def _new_rounds(states: Sequence[Recording]) -> dict[tuple[int, int], dict[int, 
     return rounds
 
 
-def _subtract(latest: _Sums, earlier: _Sums | None) -> _Sums:
+def _subtract[Sums: (RankRecording, SiteTotal)](latest: Sums, earlier: Sums | None) -> Sums:
     if earlier is None:
         return latest
     # An estimate such as `hot_s` can shrink.

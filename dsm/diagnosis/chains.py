@@ -8,7 +8,6 @@ worker.  A chain that forms a cycle is a deadlock.  `diagnose` turns culprits an
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
-from typing import TypeVar
 
 from dsm.base.text import join_numbers, join_words, seconds
 from dsm.diagnosis.blockers import (
@@ -30,7 +29,6 @@ _UNKNOWN = {
     "condition": "no thread has notified it",
     "semaphore": "it has too few free units, and it is unknown which thread will release some",
 }
-V = TypeVar("V", bound=Hashable)
 
 
 def diagnose(cluster: ClusterStatus, min_wait_s: float = MIN_WAIT_S) -> list[str]:
@@ -193,7 +191,7 @@ def _asked(nodes: Sequence[int]) -> str:
     return f" (asked node {join_numbers(nodes)})" if nodes else ""
 
 
-def find_cycles(edges: Mapping[V, Sequence[V]]) -> list[list[V]]:
+def find_cycles[V: Hashable](edges: Mapping[V, Sequence[V]]) -> list[list[V]]:
     """Return disjoint cycles of a graph, each without its repeated first vertex.
 
     Every strongly connected component that has a cycle contributes at least one cycle.
@@ -210,7 +208,7 @@ def find_cycles(edges: Mapping[V, Sequence[V]]) -> list[list[V]]:
     return found
 
 
-def _shortest_cycle(start: V, edges: Mapping[V, Sequence[V]]) -> list[V]:
+def _shortest_cycle[V: Hashable](start: V, edges: Mapping[V, Sequence[V]]) -> list[V]:
     """Return a shortest cycle through `start`, or an empty list."""
     previous: dict[V, V] = {}
     queue = [start]

@@ -12,7 +12,6 @@ import select
 import signal
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from dsm.base.limits import MESH_NODES
 from dsm.base.settings import settings
@@ -33,10 +32,8 @@ _READY_BYTES = 1 << 16
 _PREFIX = b"manager of node %d: "
 _LOCAL = "127.0.0.1:0"
 
-_Node = TypeVar("_Node")
 
-
-def shutdown_order(nodes: Sequence[_Node]) -> tuple[Sequence[_Node], Sequence[_Node]]:
+def shutdown_order[Node](nodes: Sequence[Node]) -> tuple[Sequence[Node], Sequence[Node]]:
     """Divide a job's nodes into two groups that shut down one after the other.
 
     The coordinator normally comes last.  In a large cluster, every node would then recover from the departure

@@ -187,7 +187,7 @@ class _Foreground:
     def _print_loss(self) -> None:
         try:
             cluster = ask_status(self._manager.socket, _STATUS_S, is_local=True)
-        except (OSError, DSMError):
+        except OSError, DSMError:
             return
         if isinstance(cluster, SilentManager):
             text = "any pages that only this node had are lost"

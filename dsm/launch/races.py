@@ -37,7 +37,7 @@ def request_verdict(
     try:
         connection = control_socket.connect(address, 0)
         control_socket.send_call(connection, 1, ReportRaces(timeout_s=timeout_s))
-    except (DSMError, OSError):
+    except DSMError, OSError:
         then(*no_answer())
     else:
         loop.watch(connection.fileno(), receive)

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, ParamSpec
-
-P = ParamSpec("P")
 
 
-class Event(Generic[P]):
+class Event[**P]:
     """Calling an event calls its subscribers, in the order of subscription."""
 
     def __init__(self) -> None:

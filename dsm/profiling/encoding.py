@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
-_Item = TypeVar("_Item")
 _MAX_TEXT = 500
 
 
@@ -17,7 +16,7 @@ def encode(value: object) -> str:
     return json.dumps(_shorten(msgspec.to_builtins(value)), separators=(",", ":")).replace("<", "\\u003c")
 
 
-def first_within(max_bytes: int, items: Iterable[_Item]) -> Iterator[_Item]:
+def first_within[Item](max_bytes: int, items: Iterable[Item]) -> Iterator[Item]:
     """Yield items for as long as their JSON fits into `max_bytes`."""
     for item in items:
         max_bytes -= len(encode(item))

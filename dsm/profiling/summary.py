@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 from dsm.base import text
 from dsm.profiling.costs import JobCosts, no_time
 from dsm.profiling.findings import find_causes
 from dsm.profiling.model import ACTIVITY_LABELS, ArrayTimes, Finding, LineTimes, RankTimes, Summary
 from dsm.protocol.wire.monitoring.profile import ACTIVITIES, ACTIVITY_OF, Activity, Recording
-
-T = TypeVar("T", LineTimes, ArrayTimes)
 
 #: dsm's share is small if the ranks wait for less than this share of their time, or this long on average.
 SMALL_SHARE, SMALL_S = 0.1, 0.05
@@ -149,5 +146,5 @@ def _arrays(job: JobCosts) -> list[ArrayTimes]:
     return _costliest(arrays.values())
 
 
-def _costliest(rows: Iterable[T]) -> list[T]:
+def _costliest[T: (LineTimes, ArrayTimes)](rows: Iterable[T]) -> list[T]:
     return sorted(rows, key=lambda it: (-sum(it.seconds.values()), -it.moved_bytes))[:_MAX_ROWS]

@@ -9,10 +9,9 @@ from __future__ import annotations
 import functools
 import itertools
 import operator
-from typing import TypeAlias
 
 #: The element at index n is the number of intervals of node n.  Missing elements count as 0.
-Time: TypeAlias = tuple[int, ...]
+type Time = tuple[int, ...]
 #: Number of elements in each of the pieces that long times share.
 _PIECE = 32
 

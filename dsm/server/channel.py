@@ -207,7 +207,7 @@ class Channel:
             elif not (events or self.closed or self._waiting or self._queue):
                 self._handle_rest()
                 self._watch()
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except Exception as error:
             if isinstance(error, OSError) and not isinstance(error, DSMError):

@@ -17,7 +17,7 @@ import time
 import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from dsm.base.limits import (
     LEASE_LINGER_S,
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from dsm.worker.leases.lease import Lease
     from dsm.worker.node import Node
 
-T = TypeVar("T")
 #: Maximum number of threads that wait for other nodes.
 _THREADS: Final = 4
 #: Number of bytes to copy before other threads get a turn.
@@ -116,7 +115,7 @@ class ClusterLeases:
 
     # -- threads -----------------------------------------------------------------------------------------
 
-    def run(self, name: str, function: Callable[[], T], done: Callable[[T | DSMError], None]) -> None:
+    def run[T](self, name: str, function: Callable[[], T], done: Callable[[T | DSMError], None]) -> None:
         """Run a function in a thread, then call ``done(result or error)`` in the loop's thread.
 
         Only the loop's thread may call this.  `name` describes the request in error messages.
@@ -178,7 +177,7 @@ class ClusterLeases:
         )  # another server in this process might have the lease
         try:
             lease = self._node._open_lease(token[:ID_BYTES], token[ID_BYTES:], other_servers)
-        except (NotPermittedError, UnknownLeaseError):
+        except NotPermittedError, UnknownLeaseError:
             raise unknown_lease(token[:ID_BYTES]) from None
         weakref.finalize(lease, self._unused.append, lease._held).atexit = False
         with self._mutex:
@@ -212,7 +211,7 @@ class ClusterLeases:
             self._node.release()
         return [wire.reply(LeaseOp.SET, number, b"", len(data), _remaining_ms(lease))]
 
-    def _pinned(self, lease: Lease, offset: int, count: int, write: bool, use: Callable[[], T]) -> T:
+    def _pinned[T](self, lease: Lease, offset: int, count: int, write: bool, use: Callable[[], T]) -> T:
         if not count:
             return use()
         with self._node.pin(lease.array(count, "u1", offset), write=write):

@@ -179,7 +179,7 @@ class ServerLeases:
         identity, key = token[:ID_BYTES], token[ID_BYTES:]
         try:
             record = self.table.find(identity, key, now_ms)
-        except (NotPermittedError, UnknownLeaseError):
+        except NotPermittedError, UnknownLeaseError:
             raise unknown_lease(identity) from None
         allocation: Allocation = record.place
         if allocation.moving:

@@ -7,12 +7,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TypeVar
 
 from dsm.errors import ClosedError
 from dsm.system.loop import Loop
-
-T = TypeVar("T")
 
 
 def now_ms() -> int:
@@ -46,7 +43,7 @@ class LoopCalls:
             if self._wake >= 0:
                 os.eventfd_write(self._wake, 1)
 
-    def ask(self, function: Callable[[], T]) -> T:
+    def ask[T](self, function: Callable[[], T]) -> T:
         """Run a function in the loop's thread; return its result or raise its exception.
 
         Raises

@@ -6,12 +6,9 @@ This module only counts bytes.  It does not allocate buffers or know about conne
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-H = TypeVar("H", bound=Hashable)
 
 
-class BufferQuota(Generic[H]):
+class BufferQuota[H: Hashable]:
     """Bytes that holders reserve and release.  Each holder has at most one reservation.
 
     Parameters

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from typing import Any, TypeVar
+from typing import Any
 
 from dsm.base.limits import OBJECT_PIECES_IN_FLIGHT
 from dsm.errors import ClosedError, DSMError
@@ -15,8 +15,6 @@ from dsm.protocol.store.cache import Steps
 from dsm.protocol.wire.store.framing import AnswerBody, StoreRequest, Withdraw, frame, value_of
 from dsm.protocol.wire.store.objects import AccessObject
 from dsm.store.session import SILENCE_STEP_S, StoreClient, StoreConnection, has_timed_out
-
-T = TypeVar("T")
 
 
 class AsyncStoreConnection(asyncio.Protocol):
@@ -85,7 +83,7 @@ class AsyncStoreConnection(asyncio.Protocol):
             raise link.failure(ConnectionResetError())
         return value_of(answer)
 
-    async def run(self, steps: Steps[T]) -> T:
+    async def run[T](self, steps: Steps[T]) -> T:
         """Run an operation."""
         try:
             request = next(steps)
@@ -131,7 +129,7 @@ class AsyncStoreClient:
         if self._closed:
             self._connection.close()
 
-    async def run(self, steps: Steps[T]) -> T:
+    async def run[T](self, steps: Steps[T]) -> T:
         """Run an operation."""
         return await (await self.connection()).run(steps)
 

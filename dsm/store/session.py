@@ -17,7 +17,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from dsm.errors import ClosedError, DSMError, LimitError, NodeLostError, PageTimeoutError
 from dsm.protocol.store.cache import PageCache, Steps
@@ -28,7 +28,6 @@ from dsm.system.network.sockets import hang_up, limit_waits, shut_down
 from dsm.system.processes import fork_hooks
 from dsm.system.processes.signal_mask import block_signals
 
-T = TypeVar("T")
 #: Called with the arguments of a notice, in the thread for notices.  It must not wait.  It can return a
 #: request, which is sent without waiting for an answer.
 NoticeHandler = Callable[..., StoreRequest | None]
@@ -126,7 +125,7 @@ class StoreConnection:
             raise
         return value_of(answer[1])
 
-    def run(self, steps: Steps[T], request: StoreRequest | None = None) -> T:
+    def run[T](self, steps: Steps[T], request: StoreRequest | None = None) -> T:
         """Run an operation.  If it has already been started, pass the first `request` that it yielded."""
         try:
             request = request or next(steps)
@@ -316,7 +315,7 @@ class StoreClient:
             link = self.link()
         return link.borrow()
 
-    def run(self, steps: Steps[T]) -> T:
+    def run[T](self, steps: Steps[T]) -> T:
         """Run an operation, and wait for its result."""
         try:
             request = next(steps)

@@ -71,7 +71,7 @@ class JoinToken(msgspec.Struct, frozen=True):
         """Parse the result of `encode`, or raise `UsageError`."""
         try:
             return msgspec.json.decode(text, type=cls)
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             raise UsageError(
                 "cannot join the cluster: its join token is malformed. Install the same version of dsm on "
                 "all hosts"

@@ -137,7 +137,7 @@ class Worker:
             )
         try:
             data = self._pipe.recv_bytes()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             status = _wait(self.process)
             raise NodeLostError(f"worker {self.rank} (process {self.pid}) ended with {status}") from None
         future = self._unanswered.popleft()

@@ -36,7 +36,7 @@ def _serve(pipe: Connection) -> None:
     while True:
         try:
             function, arguments = pipe.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             break
         except Exception as error:
             pipe.send((False, WorkerFailed(f"the worker cannot import the function: {error!r}")))

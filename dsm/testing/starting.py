@@ -20,7 +20,7 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Self, TypeAlias
+from typing import Self
 
 from dsm.errors import NodeLostError
 from dsm.system.processes.children import become_subreaper
@@ -93,7 +93,7 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
 
-Process: TypeAlias = subprocess.Popen[bytes] | Forked
+type Process = subprocess.Popen[bytes] | Forked
 
 
 class ForkServer:

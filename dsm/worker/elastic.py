@@ -272,7 +272,7 @@ def _answers(address: str, timeout_s: float) -> bool:
     try:
         with ManagerConnection(address, timeout_s) as manager:
             manager.call(control.FindAncestor())  # the cheapest request that needs no attachment
-    except (ConnectionError, TimeoutError, NodeLostError, PageTimeoutError):
+    except ConnectionError, TimeoutError, NodeLostError, PageTimeoutError:
         return False
     return True
 
@@ -327,7 +327,7 @@ def check_engine(extra: str, internals: Iterable[str]) -> None:
             ) from None
         try:
             pkgutil.resolve_name(name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             raise UsageError(
                 f"cannot use dsm.{extra} on host {socket.gethostname()}: it needs {name}, which version "
                 f"{package.__version__} does not have. Upgrade dsm, or install {extra.title()} "

@@ -11,7 +11,7 @@ import itertools
 import warnings
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Protocol, Self, cast, overload
 
 import numpy as np
 
@@ -21,33 +21,30 @@ from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.synchronization.table import ObjectTable, OpenObject
 
-P = ParamSpec("P")
-R_co = TypeVar("R_co", covariant=True)
-
 #: Of a larger array, a checksum covers only evenly spaced items, so that it costs far less than the copy.
 _SAMPLED_BYTES = 1 << 20
 #: The methods whose results a checkpoint saves and finds again by name.
 _SAVED = ("array", "from_array", "share", "region", "atomic")
 
 
-class NameOptional(Protocol[P, R_co]):
+class NameOptional[**P, R](Protocol):
     """A method of `Node`, with or without its first argument."""
 
     @overload
-    def __call__(self, name: str | None, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def __call__(self, name: str | None, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def __get__(self, node: None, owner: Any) -> Callable[..., R_co]: ...
+    def __get__(self, node: None, owner: Any) -> Callable[..., R]: ...
     @overload
     def __get__(self, node: object, owner: Any) -> Self: ...
 
 
-def optional_name(method: Callable[Concatenate[Any, str | None, P], R_co]) -> NameOptional[P, R_co]:
+def optional_name[**P, R](method: Callable[Concatenate[Any, str | None, P], R]) -> NameOptional[P, R]:
     """Let the serial part omit the first argument of a method of `Node`, which then gets None."""
 
     @functools.wraps(method)
-    def call(node: Any, /, *args: Any, **kwargs: Any) -> R_co:
+    def call(node: Any, /, *args: Any, **kwargs: Any) -> R:
         if not (args and isinstance(args[0], str | None)):
             if "name" not in kwargs:
                 _check_omission(node, method.__name__, args)
@@ -56,7 +53,7 @@ def optional_name(method: Callable[Concatenate[Any, str | None, P], R_co]) -> Na
             _check_omission(node, "atomic", ())
         return method(node, *args, **kwargs)
 
-    return cast(NameOptional[P, R_co], call)
+    return cast(NameOptional[P, R], call)
 
 
 def _check_omission(node: Any, method: str, args: tuple[Any, ...]) -> None:

@@ -12,7 +12,7 @@ import uuid
 import warnings
 from collections.abc import Callable, Container, Sequence
 from contextlib import AbstractContextManager, ContextDecorator, suppress
-from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
+from typing import TYPE_CHECKING, Any, SupportsIndex, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -46,8 +46,6 @@ from dsm.worker.synchronization.locks import HeldLocks
 from dsm.worker.synchronization.objects import acquire_memory, release_memory, return_units
 from dsm.worker.synchronization.owners import has_finished, thread_token
 from dsm.worker.synchronization.table import ObjectTable, OpenObject
-
-_T = TypeVar("_T")
 
 _USE_SHARE = ". node.share() accepts masked arrays, sparse matrices, tables and other objects"
 
@@ -464,11 +462,11 @@ class Node(StoreCalls, ParallelCalls, Group):
         return self._create_filled(options, copy, [source]).whole_array()
 
     @optional_name
-    def share(
-        self, name: str | None, obj: _T, *, consistency: str | None = None, page_size: int | str = 4096,
+    def share[T](
+        self, name: str | None, obj: T, *, consistency: str | None = None, page_size: int | str = 4096,
         home: str | int = "first-touch", max_staleness: Duration | None = None, replicas: int | None = None,
         writer: int | None = None,
-    ) -> _T:  # fmt: skip
+    ) -> T:  # fmt: skip
         """Create a copy of an object with its arrays in shared memory, or open the object with that name.
 
         As in `from_array`, the first caller copies its object and the others wait.  Their objects must have
@@ -513,9 +511,9 @@ class Node(StoreCalls, ParallelCalls, Group):
             **_choices(consistency=consistency, home=home),
         }  # fmt: skip
         if pickling.is_plain_array(obj):
-            return cast(_T, self._copy_array(name, np.asarray(obj), **given))
+            return cast(T, self._copy_array(name, np.asarray(obj), **given))
         packed = sharing.PackedObject(obj, layouts.region_options(name, 0, fill=0, **given))
-        return cast(_T, self._rebuild(self._create_filled(packed.options, packed.write, packed.sources)))
+        return cast(T, self._rebuild(self._create_filled(packed.options, packed.write, packed.sources)))
 
     def _rebuild(self, region: Region) -> Any:
         """Return a new object from a region, and watch its private parts."""

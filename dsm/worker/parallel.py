@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, SupportsIndex, TypeVar
+from typing import Any, SupportsIndex
 
 from dsm.base import arguments
 from dsm.errors import ClosedError, UsageError
 from dsm.worker.loops import runners
-
-T = TypeVar("T")
 
 #: The labels of the values that each runner takes before the function's arguments.
 _ONCE, _PARTS = ("the function", ""), ("the body", "the array", "", "")
@@ -76,7 +74,7 @@ class ParallelCalls:
             self._is_serial = True
         return results
 
-    def allow_changes(self, value: T) -> T:
+    def allow_changes[T](self, value: T) -> T:
         """Let the functions of parallel calls change their copies of an object, and return the object.
 
         Use this for a cache or a scratch buffer of your own.  For a module, class or function, it applies to
@@ -90,7 +88,7 @@ class ParallelCalls:
         self._serial_dispatcher("allow_changes()").sender.allow_changes(value)
         return value
 
-    def parallel(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> list[T]:
+    def parallel[T](self, function: Callable[..., T], *args: Any, **kwargs: Any) -> list[T]:
         """Call ``function(*args, **kwargs)`` once on each rank, and return the results by rank.
 
         The job must come from `dsm.start`.  The call begins and ends like a barrier.  Inside it, barriers,
@@ -121,7 +119,7 @@ class ParallelCalls:
         given = function, keywords, *args, *kwargs.values()
         return self._dispatch("parallel()", runners.ONCE, given, _labels(_ONCE, len(args), keywords))
 
-    def parallel_for(
+    def parallel_for[T](
         self, n_or_array: Any, body: Callable[..., T], *args: Any, axis: SupportsIndex = 0, **kwargs: Any
     ) -> list[T]:
         """Call ``body(node.part(n_or_array, axis), *args, **kwargs)`` on each rank; return the results.
@@ -147,7 +145,7 @@ class ParallelCalls:
         given = body, *runners.extent(n_or_array, axis), keywords, *args, *kwargs.values()
         return self._dispatch("parallel_for()", runners.PARTS, given, _labels(_PARTS, len(args), keywords))
 
-    def map(self, function: Callable[..., T], items: Iterable[Any], *more: Iterable[Any]) -> list[T]:
+    def map[T](self, function: Callable[..., T], items: Iterable[Any], *more: Iterable[Any]) -> list[T]:
         """Return ``list(map(function, items, *more))``; a rank that is faster gets more items.
 
         An item travels only to the rank that runs it, and has its own stream of the global random generators.

@@ -107,7 +107,7 @@ class StoreBench:
         sock, reader = self._clients[client]
         try:
             sock.send(data, socket.MSG_NOSIGNAL)
-        except (ConnectionError, BlockingIOError):
+        except ConnectionError, BlockingIOError:
             self.disconnect(client)
             return []
         self._turn()

@@ -83,7 +83,7 @@ class Handshakes(RuleBasedStateMachine):
         self.fed[engine] += data
         try:
             out = engine.feed(data)
-        except (AuthenticationError, LimitError, WireError):
+        except AuthenticationError, LimitError, WireError:
             self.dead.add(engine)
             out = engine.refusal
         if out:

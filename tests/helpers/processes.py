@@ -60,7 +60,7 @@ def waits_in_futex(pid: int) -> bool:
     """
     try:
         number, _, operation, *_ = Path(f"/proc/{pid}/task/{pid}/syscall").read_text().split()
-    except (OSError, ValueError):  # the process has ended, or is running
+    except OSError, ValueError:  # the process has ended, or is running
         return False
     return number == {"x86_64": "202", "aarch64": "98"}[os.uname().machine] and not int(operation, 16) & 0x80
 

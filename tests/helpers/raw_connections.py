@@ -179,7 +179,7 @@ class RawPeer:
         try:
             while True:
                 said = self.message() or said
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             return said or True
 
     def close(self):

@@ -26,7 +26,7 @@ def _parameters(function):
     """Return name, kind and default of each parameter; None where there is no signature to read."""
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return [
         [each.name, each.kind.name, None if each.default is each.empty else repr(each.default)]

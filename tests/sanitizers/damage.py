@@ -68,7 +68,7 @@ def _damaged_payload(random: Random, old: bytes, most: int) -> bytes:
     """Keep MessagePack decodable, so that the damage gets past Python's decoder."""
     try:
         tree = msgspec.msgpack.decode(old)
-    except (msgspec.DecodeError, UnicodeError, TypeError):
+    except msgspec.DecodeError, UnicodeError, TypeError:
         tree = None
     leaves = list(_leaves(tree)) if isinstance(tree, list | dict) else []
     if not leaves:

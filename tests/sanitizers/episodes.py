@@ -93,7 +93,7 @@ class Episode:
                 continue
             try:
                 waits[chosen] = programs[chosen].send(waits[chosen] and chosen in ready)
-            except (StopIteration, BrokenPipeError):
+            except StopIteration, BrokenPipeError:
                 del waits[chosen]
             self.cluster.step(chosen.node)
             if self._random.random() < 0.5:

@@ -110,7 +110,7 @@ def test_a_skipped_invalidation_shows_a_forbidden_outcome(name):
                         name, placement, seed, same_page=False, parts=UNCHECKED, check=False
                     ):
                         yield is_forbidden(name, outcome)
-                except (Violation, InternalError):
+                except Violation, InternalError:
                     pass  # the bug may also confuse the engine, which is not tested here
 
     with mutants["skipped-invalidation"].active():

@@ -236,7 +236,7 @@ class FileRequests:
             self._loop.watch(done_fd, finish)
             descriptors.callback(self._loop.unwatch, done_fd)
             threading.Thread(target=write, name="dsm-save", daemon=True).start()
-        except (OSError, RuntimeError):  # no descriptor or thread is left
+        except OSError, RuntimeError:  # no descriptor or thread is left
             finish(0)
 
 

@@ -16,7 +16,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -41,7 +40,6 @@ from dsm.system.log import logger
 from dsm.system.loop import CallLater, Loop
 from dsm.system.processes import proc
 
-_Body = TypeVar("_Body", meta.Welcome, meta.Members)
 #: How long a new node pauses before it asks for the coordinator again during an election.
 _ELECTION_S = 0.1
 
@@ -148,7 +146,9 @@ class Joining:
         for link in list(self._members.links.values()):
             link.read()
 
-    def _wait_for(self, link: Link, expected: type[_Body], seconds: float) -> _Body:
+    def _wait_for[Body: (meta.Welcome, meta.Members)](
+        self, link: Link, expected: type[Body], seconds: float
+    ) -> Body:
         """Return the coordinator's next message of type `expected`; keep earlier messages for `replay`."""
         deadline = time.monotonic() + seconds
         while True:

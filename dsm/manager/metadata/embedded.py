@@ -13,7 +13,6 @@ import sqlite3
 import zlib
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
-from typing import TypeVar
 
 import msgspec
 
@@ -99,9 +98,6 @@ _decode_options = msgspec.msgpack.Decoder(RegionOptions).decode
 _decode_heap = msgspec.msgpack.Decoder(HeapOptions).decode
 _decode_members = msgspec.msgpack.Decoder(tuple[int, ...]).decode
 
-Key = TypeVar("Key")
-Value = TypeVar("Value")
-
 
 class MemberRecord(msgspec.Struct, frozen=True):
     """A live node."""
@@ -151,7 +147,7 @@ class MetadataStore:
         """
         then()
 
-    def records(self, name: str, kind: type[dict[Key, Value]]) -> MutableMapping[Key, Value]:
+    def records[Key, Value](self, name: str, kind: type[dict[Key, Value]]) -> MutableMapping[Key, Value]:
         """Return a mapping that a later coordinator inherits.  Call this once for each name.
 
         Values must not be None or be changed in place, and the order of the keys is not preserved.

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import json, msgpack
 
 from dsm.base.limits import ADDRESS_HIGH, ADDRESS_LOW
-from dsm.manager.metadata.embedded import Key, MetadataStore, Value
+from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.metadata.journal import Changes, EtcdJournal, below
 from dsm.protocol.memory.addresses import AddressRange
 from dsm.protocol.wire.companies import GroupConfig
@@ -63,7 +63,7 @@ class EtcdStore(MetadataStore):
         """Call `then` once etcd has all changes so far; see `MetadataStore.when_durable`."""
         self._journal.when_durable(then)
 
-    def records(self, name: str, kind: type[dict[Key, Value]]) -> MutableMapping[Key, Value]:
+    def records[Key, Value](self, name: str, kind: type[dict[Key, Value]]) -> MutableMapping[Key, Value]:
         """Return a mapping that is kept in etcd; see `MetadataStore.records`."""
         key_type, value_type = kind.__args__  # type: ignore[attr-defined]
         keys, values = json.Decoder(key_type), msgpack.Decoder(value_type)
@@ -120,7 +120,7 @@ class EtcdStore(MetadataStore):
                 self._addresses.place(address, size)
 
 
-class _WatchedMapping(MutableMapping[Key, Value]):
+class _WatchedMapping[Key, Value](MutableMapping[Key, Value]):
     """A dictionary that reports each key that is set or deleted."""
 
     def __init__(self, items: dict[Key, Value], changed: Callable[[Key], None]) -> None:

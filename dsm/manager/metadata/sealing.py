@@ -28,5 +28,5 @@ class ValueSeal:
         """Return the value, or raise `OSError` if no node of this cluster has written it."""
         try:
             return AESSIV(self._key).decrypt(sealed, [key.encode()]).removeprefix(_PADDING)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise OSError(f"another program has written the key {key!r}. Restrict access to etcd") from None

@@ -174,7 +174,7 @@ def _is_this_host(family: int, address: str) -> bool:
     """Return what `is_local` will return for a connection to a numeric address."""
     try:
         target = _numeric_target(address)
-    except (DSMError, OSError, UnicodeError):  # `_Dial._connect` reports this
+    except DSMError, OSError, UnicodeError:  # `_Dial._connect` reports this
         return False
     if is_loopback_ip(target[0]):
         return True
@@ -186,7 +186,7 @@ def _numeric_target(address: str) -> Any:
     return socket.getaddrinfo(*parse_address(address), flags=socket.AI_NUMERICHOST)[0][4]
 
 
-def _authenticate(sock: socket.socket, client: Handshake) -> Generator[int, None, None]:
+def _authenticate(sock: socket.socket, client: Handshake) -> Generator[int]:
     output = client.start()
     while not client.done:
         try:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Container, Iterable
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from dsm.errors import DSMError, Status, WireError
 from dsm.manager.metadata.embedded import MetadataStore
@@ -27,7 +27,6 @@ from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.monitoring.status import SilentNode
 from dsm.system.loop import CallLater
 
-T = TypeVar("T")
 _Ask = Callable[[int, meta.WorkerQuestion, Callable[[meta.Reply], None]], None]
 
 
@@ -141,10 +140,10 @@ class CoordinatorClient:
 TIMEOUT_S = 1.5
 
 #: Called with the answers by node, and with what is known about the nodes that did not answer.
-Gathered = Callable[[dict[int, T], tuple[SilentNode, ...]], None]
+type Gathered[T] = Callable[[dict[int, T], tuple[SilentNode, ...]], None]
 
 
-class _Question(Generic[T]):
+class _Question[T]:
     """A question that is waiting for answers."""
 
     def __init__(
@@ -157,7 +156,7 @@ class _Question(Generic[T]):
         self.check = check
 
 
-class Fanout(Generic[T]):
+class Fanout[T]:
     """Sends questions of one kind to several nodes.
 
     Parameters

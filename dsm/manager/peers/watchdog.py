@@ -119,7 +119,7 @@ class Watchdog:
                         _hand_over(node, sock)
             except BlockingIOError:
                 return
-            except (DSMError, OSError, struct.error):
+            except DSMError, OSError, struct.error:
                 pass  # it was a probe, or the peer dials again
             close()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TypeVar
 
 from dsm.base.fast_paths import by_cost
 from dsm.base.types import FENCE, GROUP_PREFIX, JOB_BARRIER, RegionInfo, SyncObject
@@ -11,7 +10,6 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.sync.router import Sync
 from dsm.protocol.wire.monitoring.profile import ArrayRecording
 
-T = TypeVar("T")
 _MAX_REMEMBERED = 4096
 
 
@@ -76,7 +74,7 @@ class Targets:
         )
 
 
-def _remember(table: OrderedDict[int, T], number: int, value: T) -> None:
+def _remember[T](table: OrderedDict[int, T], number: int, value: T) -> None:
     table[number] = value
     if len(table) > _MAX_REMEMBERED:
         table.popitem(last=False)

@@ -42,7 +42,7 @@ from dsm.protocol.wire.races import (
 _NODE_LOST = "a node died or left"
 _Reply = Callable[[RaceReport], None]
 #: Yields each question with the nodes to ask.  Receives the answers, and the live nodes that gave none.
-_Steps = Generator[tuple[RaceQuestion, set[int]], tuple[list[RaceReport], set[int]], None]
+_Steps = Generator[tuple[RaceQuestion, set[int]], tuple[list[RaceReport], set[int]]]
 
 
 class _JobResults:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import numpy as np
 
@@ -58,8 +57,6 @@ from dsm.protocol.wire.monitoring.status import (
     with_lent,
 )
 from dsm.system.processes.proc import process_state
-
-T = TypeVar("T")
 
 #: Maximum number of pages whose states are counted.  Counting this many takes 10 ms, during which the node
 #: serves no page faults.
@@ -188,7 +185,7 @@ class _Lists:
         self._fenced |= sync.barriers.waiting_for_memory()
         self.left_out = 0
 
-    def limited(self, entries: Iterable[T]) -> tuple[T, ...]:
+    def limited[T](self, entries: Iterable[T]) -> tuple[T, ...]:
         """Return the first `MAX_ENTRIES` entries, and count the rest in `left_out`."""
         entries = list(entries)
         self.left_out += max(0, len(entries) - MAX_ENTRIES)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import abc
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -29,7 +29,7 @@ from dsm.protocol.coherence.page_table.table import PageTable
 from dsm.protocol.coherence.prefetch.read_ahead import ReadAhead
 
 #: Kind of a message -> the method that handles it.
-Handlers: TypeAlias = dict[int, Callable[[Message], None]]
+type Handlers = dict[int, Callable[[Message], None]]
 
 
 class NodeQueries(NamedTuple):

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Container, Iterable
-from typing import TypeAlias
 
 from dsm.base.types import RegionInfo
 from dsm.errors import InternalError, Status
@@ -34,7 +33,7 @@ from dsm.protocol.coherence.updates.region import UpdateRegion
 _HISTORY_LENGTH = 64
 
 #: A region of any consistency model; a `BoundedRegion` is a `SequentialRegion`.
-AnyRegion: TypeAlias = SequentialRegion | UpdateRegion
+type AnyRegion = SequentialRegion | UpdateRegion
 
 
 class Engine(EngineBase):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum, IntFlag
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 import numpy as np
@@ -19,7 +19,7 @@ from dsm.protocol.vector_time import Time
 
 #: Runs of pages as an array of shape (n, 2).  Each row is (page, count).  The rows are in ascending order,
 #: with gaps between the runs.
-Runs: TypeAlias = npt.NDArray[np.int64]
+type Runs = npt.NDArray[np.int64]
 
 
 class Kind(IntEnum):

@@ -16,14 +16,14 @@ from __future__ import annotations
 
 import struct
 from enum import StrEnum
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
 from dsm.errors import UsageError
 
 #: Bytes read from memory.
-Loaded: TypeAlias = bytes | bytearray | memoryview
+type Loaded = bytes | bytearray | memoryview
 
 #: Fill bytes for new blocks (unless zeroed memory was requested) and for freed blocks.
 NEW: Final = 0xCD

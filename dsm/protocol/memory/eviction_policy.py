@@ -16,10 +16,10 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import IntEnum
 from itertools import accumulate
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 #: A region's number, and the index of a section in it.
-SectionKey: TypeAlias = tuple[int, int]
+type SectionKey = tuple[int, int]
 
 #: Limits on the number of bytes that the budget keeps free, and evicts in one batch.
 MIN_BATCH_BYTES, MAX_BATCH_BYTES = 2 << 20, 16 << 20

@@ -43,7 +43,7 @@ def parse_token(token: str) -> tuple[bytes, bytes]:
     identity, dot, key = token.strip().partition(".") if isinstance(token, str) else ("", "", "")
     try:
         found = binascii.unhexlify(identity.replace("-", "")), binascii.unhexlify(key)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         found = b"", b""
     if not dot or len(found[0]) != ID_BYTES or len(found[1]) != KEY_BYTES:
         # A mistyped token contains most of a key, so the message must not show it.

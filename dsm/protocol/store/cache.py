@@ -18,16 +18,15 @@ import contextlib
 import itertools
 from collections import OrderedDict
 from collections.abc import Generator, Mapping
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from dsm.errors import LeaseExpiredError
 from dsm.protocol.wire.store.framing import StoreRequest
 from dsm.protocol.wire.store.pages import CommitPages, LockPage, PageKey, ReadPage
 
-T = TypeVar("T")
-Steps: TypeAlias = Generator[StoreRequest, Any, T]
+type Steps[T] = Generator[StoreRequest, Any, T]
 #: The contents of a page and its version.
-Versioned: TypeAlias = tuple[bytes, int]
+type Versioned = tuple[bytes, int]
 
 _timestamps = itertools.count()
 

@@ -9,7 +9,7 @@ has not acknowledged.  A new leader can therefore continue each node's stream
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -64,7 +64,7 @@ class NodeOutlived(msgspec.Struct, frozen=True, array_like=True, tag=2):
     worker: int
 
 
-Input: TypeAlias = HomeCall | Casualties | NodeOutlived
+type Input = HomeCall | Casualties | NodeOutlived
 
 
 class NumberedReply(msgspec.Struct, frozen=True, array_like=True, gc=False):

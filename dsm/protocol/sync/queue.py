@@ -15,12 +15,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Generic, TypeAlias, TypeVar
 
 import msgspec
 
 #: Identifies a thread on its node: number of the worker, and token of the thread.
-Owner: TypeAlias = tuple[int, int]
+type Owner = tuple[int, int]
 
 #: Maximum number of handovers in a row within one node while other nodes are waiting.
 LOCAL_HANDOVERS = 16
@@ -70,10 +69,7 @@ class Waiter(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=True):
         return Party(self.node, *self.owner, self.since)
 
 
-W = TypeVar("W", bound=Waiter)
-
-
-class WaitQueue(Generic[W]):
+class WaitQueue[W: Waiter]:
     """Threads that are waiting for one object.
 
     Parameters

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from itertools import chain
 from types import GenericAlias
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import msgspec
 from msgspec.structs import replace
@@ -81,7 +81,7 @@ class Description(msgspec.Struct, frozen=True):
 
 
 #: Handles one operation: ``handler(caller, a, b)`` with the operands of the call.
-Handler: TypeAlias = Callable[[Waiter, int, int], list[Reply]]
+type Handler = Callable[[Waiter, int, int], list[Reply]]
 
 
 class SyncState:

@@ -477,7 +477,7 @@ def number_of(data: bytes) -> int | None:
     """Return the number of a request that `decode_call` refused, or None if it has no number."""
     try:
         number = msgspec.msgpack.decode(data)["number"]
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, LookupError, TypeError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, LookupError, TypeError:
         return None
     return number if isinstance(number, int) else None
 

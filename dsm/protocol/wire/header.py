@@ -18,7 +18,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from enum import IntEnum
-from typing import TypeAlias
 
 from dsm.base.limits import (
     MAX_CHANGE_BYTES,
@@ -46,7 +45,7 @@ HEADER_BYTES = _HEADER.size
 assert HEADER_BYTES == 48
 
 #: magic, version, family, kind, flags, node, epoch, length, region, count, request, page, value.
-Fields: TypeAlias = tuple[int, int, int, int, int, int, int, int, int, int, int, int, int]
+type Fields = tuple[int, int, int, int, int, int, int, int, int, int, int, int, int]
 
 
 class Family(IntEnum):

@@ -6,7 +6,7 @@ Their payloads are encoded with MessagePack.
 import functools
 import sys
 from enum import IntEnum
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -441,7 +441,7 @@ def _decoder(kind: int) -> msgspec.msgpack.Decoder[object] | None:
     return None if payload is None else msgspec.msgpack.Decoder(payload)
 
 
-WithData: TypeAlias = RowRequest | RowAnswer
+type WithData = RowRequest | RowAnswer
 
 
 def encode_before_data(body: WithData) -> bytes:

@@ -1,13 +1,13 @@
 """The changes that a leader makes to its backup store, and the reports between nodes."""
 
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 
 #: The only kind of message in the family BACKUP_BATCHES.  Its payload is a `PageReport`.
 REPORT_KIND = 1
 
-_Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+type _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
 class StagePages(msgspec.Struct, array_like=True, tag=1):
@@ -67,8 +67,8 @@ class Superseded(msgspec.Struct, array_like=True, tag=3):
     runs: bytes
 
 
-BackupStoreChange: TypeAlias = StagePages | EndBackupBatch | StorePages | FreePages
-PageReport: TypeAlias = Holdings | HoldingsEnd | Superseded
+type BackupStoreChange = StagePages | EndBackupBatch | StorePages | FreePages
+type PageReport = Holdings | HoldingsEnd | Superseded
 
 encode = msgspec.msgpack.encode
 decode_change = msgspec.msgpack.Decoder(BackupStoreChange).decode

@@ -27,7 +27,7 @@ from dsm.store.objects.pools import DEFAULT_POOL, ObjectPool, RegistrationFuncti
 from dsm.store.objects.runner import operation
 from dsm.store.objects.scheduler import settle
 from dsm.store.objects.session import ObjectReference
-from dsm.store.objects.transfers import F, TransferCalls
+from dsm.store.objects.transfers import TransferCalls
 from dsm.system.callbacks import Callback, check_callback
 from dsm.system.log import logger
 
@@ -43,7 +43,7 @@ def _check_plain_function(callback: object) -> None:
         )
 
 
-class CommonObjectCalls(TransferCalls[F]):
+class CommonObjectCalls[F](TransferCalls[F]):
     """The data object methods that nodes, blocking clients and asyncio clients share."""
 
     @operation

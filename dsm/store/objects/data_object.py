@@ -215,7 +215,7 @@ class DataObject:
         data = bytes(self.metadata)
         try:
             return json.loads(data.rstrip(b"\0") or b"null") if self._is_json else data
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise UsageError(
                 "the metadata is no longer JSON. Assign to obj.meta, or read the raw bytes from obj.metadata"
             ) from None
@@ -426,7 +426,7 @@ def encode_meta(value: Any, size: int | str | None) -> tuple[bytes, bool]:
     try:
         if is_json and value is not None:
             value = json.dumps(value, separators=(",", ":"), default=lambda array: array.tolist()).encode()
-    except (TypeError, ValueError, AttributeError, RecursionError):
+    except TypeError, ValueError, AttributeError, RecursionError:
         raise UsageError(f"meta is {short_repr(value)}. Pass bytes, or a value that JSON can store") from None
     data = bytes(value or b"")
     most = MAX_OBJECT_META_BYTES if size is None else _check_size(size, "meta_size", MAX_OBJECT_META_BYTES)

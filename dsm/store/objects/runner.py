@@ -6,17 +6,13 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Protocol, overload
 
 from dsm.protocol.store.cache import Steps
 from dsm.store.objects.copies import LocalCopies
 from dsm.store.objects.memory import ClusterMemory
 from dsm.store.objects.session import ObjectSession, session_of
 from dsm.store.session import StoreClient
-
-P = ParamSpec("P")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 
 class ObjectRunner:
@@ -37,7 +33,7 @@ class ObjectRunner:
     def _object_session(self) -> ObjectSession:
         return session_of(self._blocking_store(), self._object_heaps)
 
-    def _after_releases(self, steps: Steps[T]) -> Steps[T]:
+    def _after_releases[T](self, steps: Steps[T]) -> Steps[T]:
         self._local_copies.check_dropped()
         yield from self._object_session().flush()
         return (yield from steps)
@@ -51,7 +47,7 @@ class ObjectRunner:
         earlier.result()
         return self._run_steps(steps)
 
-    def _run_blocking(self, steps: Steps[T]) -> T:
+    def _run_blocking[T](self, steps: Steps[T]) -> T:
         return self._blocking_store().run(self._after_releases(steps))
 
 
@@ -63,18 +59,18 @@ class AsyncObjectRunner(ObjectRunner):
         return store
 
 
-class ObjectOperation(Protocol[P, T_co]):
+class ObjectOperation[**P, T](Protocol):
     """Tells type checkers what `operation` returns."""
 
     @overload
-    def __get__(self, it: AsyncObjectRunner, owner: Any) -> Callable[P, Coroutine[Any, Any, T_co]]: ...
+    def __get__(self, it: AsyncObjectRunner, owner: Any) -> Callable[P, Coroutine[Any, Any, T]]: ...
     @overload
-    def __get__(self, it: ObjectRunner, owner: Any) -> Callable[P, T_co]: ...
+    def __get__(self, it: ObjectRunner, owner: Any) -> Callable[P, T]: ...
     @overload
     def __get__(self, it: object, owner: Any) -> Callable[P, Any]: ...
 
 
-def operation(method: Callable[Concatenate[Any, P], Steps[T]]) -> ObjectOperation[P, T]:
+def operation[**P, T](method: Callable[Concatenate[Any, P], Steps[T]]) -> ObjectOperation[P, T]:
     """Decorate a generator method of a runner, or of an object that has a `_runner`."""
 
     def run(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:

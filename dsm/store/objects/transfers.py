@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import struct
 from concurrent.futures import Future
-from typing import Any, Generic, SupportsIndex, TypeVar
+from typing import Any, SupportsIndex
 
 from dsm.base.arguments import check_int64
 from dsm.base.limits import OBJECT_PIECE_BYTES
@@ -20,7 +20,6 @@ from dsm.store.objects.runner import ObjectRunner
 from dsm.store.objects.scheduler import scheduler
 from dsm.store.objects.session import ObjectReference, references_to
 
-F = TypeVar("F")
 NOTHING = memoryview(bytearray())
 
 
@@ -50,7 +49,7 @@ def _sized(buffer: Any, what: str, handle: ObjectHandle) -> memoryview:
     return view
 
 
-class TransferCalls(ObjectRunner, Generic[F]):
+class TransferCalls[F](ObjectRunner):
     """The one-sided methods of nodes and clients.  `F` is the type of future that they return."""
 
     def get(self, handle: ObjectHandle | str, into: Any = None) -> F:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from dsm.base.limits import PAGE_LOCK_DURATION_S as DURATION
 from dsm.base.limits import PAGE_LOCK_TIMEOUT_S as TIMEOUT
@@ -15,8 +15,6 @@ from dsm.errors import ConflictError
 from dsm.protocol.store.cache import PageCache
 from dsm.store.asynchronous import AsyncStoreClient
 from dsm.store.pages.steps import LockSteps, TableInfo, TableSteps, TransactionSteps, backoffs, open_table
-
-T = TypeVar("T")
 
 
 def _task() -> int:
@@ -40,7 +38,7 @@ class AsyncPageCalls:
         """Return a transaction for ``async with``; see `dsm.Node.transaction`."""
         return AsyncTransaction(self._store, timeout)
 
-    async def transact(
+    async def transact[T](
         self, function: Callable[[AsyncTransaction], Awaitable[T]], *, attempts: int = TRANSACTION_ATTEMPTS,
         timeout: Duration | None = TIMEOUT,
     ) -> T:  # fmt: skip
@@ -113,7 +111,7 @@ class AsyncVersionedPages(TableSteps):
 
 
 @public
-class AsyncPageLock(LockSteps, Generic[T]):
+class AsyncPageLock[T](LockSteps):
     """A `dsm.PageLock` for ``async with``."""
 
     async def __aenter__(self) -> T:

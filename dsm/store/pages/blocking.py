@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from time import monotonic, sleep
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from dsm.base.limits import PAGE_LOCK_DURATION_S as DURATION
 from dsm.base.limits import PAGE_LOCK_TIMEOUT_S as TIMEOUT
@@ -15,8 +15,6 @@ from dsm.base.units import Duration
 from dsm.errors import ConflictError, UsageError
 from dsm.store.pages.steps import LockSteps, TableInfo, TableSteps, TransactionSteps, backoffs, open_table
 from dsm.store.session import StoreClient, this_thread
-
-T = TypeVar("T")
 
 
 class PageCalls:
@@ -66,7 +64,7 @@ class PageCalls:
         """
         return Transaction(self._store, timeout)
 
-    def transact(
+    def transact[T](
         self, function: Callable[[Transaction], T], *, attempts: int = TRANSACTION_ATTEMPTS,
         timeout: Duration | None = TIMEOUT,
     ) -> T:  # fmt: skip
@@ -117,7 +115,7 @@ class VersionedPages(TableSteps):
             entry = self._entries[index]
             if monotonic() < entry.expiry:
                 return entry.page  # type: ignore[no-any-return]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             pass
         return self._client.run(self._read(index))
 
@@ -205,7 +203,7 @@ class VersionedPages(TableSteps):
 
 
 @public
-class PageLock(LockSteps, Generic[T]):
+class PageLock[T](LockSteps):
     """A context manager that locks a page; see `VersionedPages.edit`.
 
     Attributes

@@ -80,7 +80,7 @@ def _speed(interface: str) -> int:
     try:
         with open(f"/sys/class/net/{interface}/speed") as file:
             return max(0, int(file.read()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -21,7 +21,7 @@ def usable_processors() -> list[int]:
             package, core = (
                 int((topology / name).read_text()) for name in ("physical_package_id", "core_id")
             )
-        except (OSError, ValueError):
+        except OSError, ValueError:
             package = core = 0
         return package, core, processor
 

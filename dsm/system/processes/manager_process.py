@@ -229,7 +229,7 @@ def parse_ready(line: bytes) -> Ready:
         if "error" not in message:
             return Ready(int(message["node"]), str(message["socket"]), str(message["listen"] or ""))
         error: DSMError = error_for(int(message["status"]), str(message["error"]))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise NodeLostError(f"its ready line is malformed: {line[:200]!r}") from None
     raise error
 

@@ -46,7 +46,7 @@ def runnable_ns(pid: int) -> int:
     """Return how long a process's main thread has waited for a processor; 0 if that is unknown."""
     try:
         return int(_read(pid, "schedstat").split()[1])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 

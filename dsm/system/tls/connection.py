@@ -18,7 +18,7 @@ class TlsSocket(ssl.SSLSocket):
 
     _pair: tuple[socket.socket, ...] = ()
 
-    def shake_hands(self) -> Generator[int, None, None]:
+    def shake_hands(self) -> Generator[int]:
         """Perform the TLS handshake.  A non-blocking socket yields the events for which it waits."""
         while True:
             try:

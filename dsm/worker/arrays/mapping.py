@@ -38,7 +38,7 @@ def _occupant(info: types.RegionInfo) -> str:
                     return f"{label(ours[0])}, which is open, at {at:#x}"
                 begins = low if at == max(low, first) else at
                 return f"{name or 'anonymous memory'} at {begins:#x} to {high:#x}"
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
     return "other memory"
 

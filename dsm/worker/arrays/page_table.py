@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -41,7 +41,7 @@ COLUMNS: Final = np.dtype(
 )
 #: Sends a request, and returns the answer and the descriptor of a file that contains the rows.  The caller
 #: must close the descriptor.
-Ask: TypeAlias = Callable[[GetPages], tuple[PageTableRows, int]]
+type Ask = Callable[[GetPages], tuple[PageTableRows, int]]
 
 _PERMISSIONS = np.array(["---", "r--", "rw-"])
 _STATES = np.array([state.name for state in State])

@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pickle import PickleBuffer
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -52,8 +52,6 @@ from dsm.worker.runtime import current, region_labels, threads
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.region_labels import LEASE_IS_OVER, label, lease_over
 from dsm.worker.runtime.session import Descriptors, ManagerSession
-
-R = TypeVar("R", control.Opened, mapped_leases.LeaseOpened)
 
 #: How long after its timeout `RegionTable.open` still waits for the coordinator, which may be stopped.
 _ANSWER_S = 1.0
@@ -431,7 +429,7 @@ class RegionTable:
         request, limit_s = control.OpenRegion(key, timeout_s), timeout_s + _ANSWER_S if timeout_s else None
         try:
             return self._found(self._ask(request, control.Opened, self._arrived, timeout_s=limit_s))
-        except (UnknownNameError, TimeoutError):
+        except UnknownNameError, TimeoutError:
             if not timeout_s:
                 raise
         raise WaitTimeoutError(
@@ -446,7 +444,7 @@ class RegionTable:
         except UnknownNameError as error:
             raise region_labels.ClosedError(str(error)) from None
 
-    def _ask(
+    def _ask[R: (control.Opened, mapped_leases.LeaseOpened)](
         self,
         request: Any,
         expect: type[R],
@@ -655,7 +653,7 @@ class RegionTable:
             try:
                 opened, received = _open_again(session, region._opening)
                 map_region(opened.region, received)
-            except (ClosedError, UsageError):  # it was destroyed, so its arrays must raise ClosedError
+            except ClosedError, UsageError:  # it was destroyed, so its arrays must raise ClosedError
                 self.drop(number)
             else:
                 region._info = opened.region

@@ -88,6 +88,6 @@ def _convert(values: Any, array: Array, shape: tuple[int, ...]) -> Array | None:
     data = np.empty(shape, array.dtype)
     try:
         data[...] = values
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return None
     return data

@@ -11,13 +11,13 @@ import itertools
 import operator
 from collections.abc import Iterator
 from types import EllipsisType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 
-Array: TypeAlias = np.ndarray[Any, Any]
+type Array = np.ndarray[Any, Any]
 #: A length, and a stride in bytes.
-Axis: TypeAlias = tuple[int, int]
+type Axis = tuple[int, int]
 
 _BASIC = slice | EllipsisType | None
 
@@ -73,7 +73,7 @@ def locate(array: Array, index: Any) -> Selection | None:
     """Return the items of ``array[index]``; None for an invalid index, and for some empty ones."""
     try:
         return _locate(array, index if isinstance(index, tuple) else (index,))
-    except (IndexError, ValueError, TypeError, OverflowError):
+    except IndexError, ValueError, TypeError, OverflowError:
         return None
 
 

@@ -49,7 +49,7 @@ class PackedObject:
         try:
             with numpy_allocator.private():
                 self._pickler.dump(obj)
-        except (DSMError, MemoryError):
+        except DSMError, MemoryError:
             raise
         except Exception as error:
             raise UsageError(
@@ -163,7 +163,7 @@ def _load(region: Region) -> tuple[Any, _Members, list[tuple[weakref.ref[Any], i
             arrays = [_array_at(memory, place) for place in pickle.load(file)]
             bases = [(weakref.ref(array.base), array.nbytes) for array in arrays]
             obj, members = _unpickle(file, arrays, region)
-    except (DSMError, MemoryError):
+    except DSMError, MemoryError:
         raise
     except Exception as error:
         raise UsageError(

@@ -15,7 +15,7 @@ def check_progress(address: str, timeout_s: float) -> None:
     """
     try:
         cluster = ask_status(address)
-    except (OSError, DSMError):  # the barrier reports a dead manager
+    except OSError, DSMError:  # the barrier reports a dead manager
         return
     if isinstance(cluster, SilentManager) or cluster.silent:
         return

@@ -8,7 +8,7 @@ import select
 import socket
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from dsm.errors import WaitTimeoutError
 from dsm.protocol.sync.schedules import place_of
@@ -16,7 +16,7 @@ from dsm.protocol.wire import control
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.synchronization.contributions import show_ranks
 
-Buffers: TypeAlias = Iterable[Any]
+type Buffers = Iterable[Any]
 
 #: A token consists of the dialing rank's nonce and the other rank.
 _RANK_BYTES = 4

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import io
 import pickle
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -24,7 +24,7 @@ from dsm.worker.synchronization.contributions import (
 _reference = DeferredModule("dsm.worker.arrays.reference")
 
 #: A pickle, followed by its out-of-band buffers.
-Parts: TypeAlias = list[Any]
+type Parts = list[Any]
 
 #: Copying a smaller array into the pickle takes less time than sending it separately.
 _SEPARATE_BYTES = 32 * 1024

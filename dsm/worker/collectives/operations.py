@@ -13,7 +13,7 @@ import math
 import pickle
 import time
 from collections.abc import Callable, Iterator, Mapping, Set, Sized
-from typing import Any, NoReturn, SupportsIndex, TypeVar
+from typing import Any, NoReturn, SupportsIndex
 
 import numpy as np
 
@@ -31,8 +31,6 @@ from dsm.worker.runtime.calls import PeriodicCheck
 from dsm.worker.synchronization import Atomic
 from dsm.worker.synchronization.barriers import Barriers
 from dsm.worker.synchronization.contributions import LargeObject, Parcels, Value, WholeObject
-
-T = TypeVar("T")
 
 _NUMBERS = frozenset({float, int, np.float64, np.int64})
 _ALL_PAIRS = Pattern(is_direct=True)
@@ -170,7 +168,7 @@ class Collectives:
             self.rounds.report(call, error, deadline)
             raise
 
-    def run(
+    def run[T](
         self, operation: Callable[..., T], call: str, obj: Any, option: object, timeout: Duration | None
     ) -> T:
         """Call ``operation(call, obj, option, deadline)``, and again whenever it loses ranks."""
@@ -279,7 +277,7 @@ def _encode_copy(obj: Any, room: int) -> tuple[Value, Parts]:
     return encode(obj, room) if type(obj) in _NUMBERS else _copied(encode, obj, room)
 
 
-def _copied(encoder: Callable[..., T], *given: Any) -> T:
+def _copied[T](encoder: Callable[..., T], *given: Any) -> T:
     try:
         return encoder(*given, copies=True)
     except DSMError:

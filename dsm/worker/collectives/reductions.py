@@ -110,7 +110,7 @@ def is_reorderable(ufunc: np.ufunc, dtype: np.dtype[Any]) -> bool:
     empty = np.empty((0, 2, 2), dtype)
     try:
         ufunc.reduce(empty, axis=(1, 2))  # numpy refuses this unless the ufunc is reorderable
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return bool(ufunc(empty, empty).dtype == dtype and not dtype.hasobject)
 

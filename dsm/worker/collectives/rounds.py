@@ -13,7 +13,7 @@ import operator
 import os
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -33,8 +33,6 @@ from dsm.worker.synchronization.contributions import (
     Value,
     mismatch,
 )
-
-T = TypeVar("T")
 
 #: The most bytes of a contribution that are not its value's contents.
 _OVERHEAD_BYTES = 128
@@ -158,7 +156,7 @@ class Rounds:
         self._barriers.of_thread.barriers.pop(None, None)  # only Python code resets the count
         self.disconnect()  # other ranks may be waiting at the channels
 
-    def transfer(self, work: Callable[[Channels], T], deadline: float, pattern: Pattern = _SCHEDULE) -> T:
+    def transfer[T](self, work: Callable[[Channels], T], deadline: float, pattern: Pattern = _SCHEDULE) -> T:
         """Run `work` on all ranks of the last round, and return its result once all have succeeded."""
         nodes = {each.rank: each.node for each in self._last}
         channels = self._channels
@@ -176,7 +174,7 @@ class Rounds:
         with numpy_allocator.private():
             return self._together(channels, work, None)
 
-    def _together(self, channels: Channels, work: Callable[[Channels], T], value: Value) -> T:
+    def _together[T](self, channels: Channels, work: Callable[[Channels], T], value: Value) -> T:
         """Run `work`, then pass a round with `value`; return the result of the first."""
         try:
             with Timed("collective"):

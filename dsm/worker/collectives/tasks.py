@@ -118,7 +118,7 @@ def _leave(generator: Any, cause: BaseException | None) -> None:
 def _generate(
     group: Collectives, atomic: Callable[..., Atomic], n: SupportsIndex, chunk: SupportsIndex | None,
     timeout: Duration | None, consumer: unwinding.Consumer,
-) -> Generator[int, None, None]:  # fmt: skip
+) -> Generator[int]:  # fmt: skip
     consumer.begins(sys._getframe(1))
     packages = {
         it.f_globals.get("__name__", "").partition(".")[0] for it in unwinding.frames_of(sys._getframe(1))
@@ -168,7 +168,7 @@ class _Loop:
         self._serial, self._calls = group.barriers.serial, group.calls
         self._thread = os.getpid(), threading.get_ident()
 
-    def run(self) -> Generator[int, None, None]:
+    def run(self) -> Generator[int]:
         """Yield the tasks, and then wait for the other ranks."""
         with contextlib.ExitStack() as stack:
             if self._bar_rank == self._group.rank:

@@ -11,13 +11,11 @@ import ctypes
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, cast
 
 from dsm._native import ffi, lib
 from dsm.errors import DSMError
 from dsm.worker.compat import c_api
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _METH_VARARGS_AND_KEYWORDS = 3
 _name = ffi.new("char[]", b"always_runs")
@@ -30,7 +28,7 @@ _new_function = c_api.function(
 _new_method = c_api.function("PyInstanceMethod_New", ctypes.py_object, ctypes.py_object)
 
 
-def always_runs(method: F) -> F:
+def always_runs[F: Callable[..., Any]](method: F) -> F:
     """Decorate a method or coroutine, so that a pending exception is raised only after it has run."""
 
     def after_error(error: BaseException, arguments: tuple[Any, ...], keywords: dict[str, Any] | None) -> Any:

@@ -94,7 +94,7 @@ class _NodeSearch:
         for place in places:
             try:
                 found = Attachment(place, self._raiser)
-            except (ConnectionError, FileNotFoundError):  # includes NodeLostError
+            except ConnectionError, FileNotFoundError:  # includes NodeLostError
                 continue
             if not place.private or self._cluster in ("", found.cluster):
                 return found

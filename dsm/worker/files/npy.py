@@ -109,7 +109,7 @@ def read_header(fd: int, path: str) -> NpyHeader:
         header = _parse(os.pread(fd, length, 8 + width).decode(encoding), offset)
     except MissingExtensionError:
         raise
-    except (ValueError, TypeError, SyntaxError, LookupError, OverflowError, RecursionError, MemoryError):
+    except ValueError, TypeError, SyntaxError, LookupError, OverflowError, RecursionError, MemoryError:
         raise invalid("its header is malformed") from None
     if header.dtype.hasobject:
         raise invalid("it contains pickled Python objects", "Save the array with a dtype of fixed size")

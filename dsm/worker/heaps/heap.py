@@ -160,7 +160,7 @@ class Heap:
         if align == 16 and manager is None and type(nbytes) is int:
             try:
                 address = self._take(self._handle, nbytes, zero)
-            except (TypeError, OverflowError):  # `_alloc` raises an error that explains the problem
+            except TypeError, OverflowError:  # `_alloc` raises an error that explains the problem
                 address = 0
             if address:
                 block = self._live[address] = Block(self, address, nbytes, BY_STEP[(nbytes + 15) >> 4])
@@ -649,7 +649,7 @@ class HeapTable:
         for number, heap in list(self._open.items()):
             try:
                 heap._renew(*self._context.attachment.session.call(heaps.FindHeap(number), heaps.HeapOpened))
-            except (ClosedError, UsageError):  # the heap has been destroyed
+            except ClosedError, UsageError:  # the heap has been destroyed
                 heap._memory.close()
 
     def close(self) -> None:

@@ -305,7 +305,7 @@ class HeapMemory:
             for number in sorted(self._unmapped):
                 try:
                     self.extents[number] = regions.get(number) or regions.open(number)
-                except (ClosedError, UnknownNameError):
+                except ClosedError, UnknownNameError:
                     self.check_exists()  # if the heap exists, the pool has dropped an extent without blocks
                 self._unmapped.discard(number)
 

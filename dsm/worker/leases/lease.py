@@ -17,7 +17,7 @@ import time
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -41,7 +41,6 @@ from dsm.worker.runtime import current, threads
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.region_labels import LEASE_IS_OVER
 
-R = TypeVar("R")
 #: If a copy is longer than this, one request fetches all its pages in advance.
 _BULK_BYTES = 64 * 1024
 
@@ -235,7 +234,7 @@ class Lease(LeaseHandle):
 
         self._guarded(first, count, True, write)
 
-    def _guarded(self, first: int, count: int, write: bool, use: Callable[[np.ndarray[Any, Any]], R]) -> R:
+    def _guarded[R](self, first: int, count: int, write: bool, use: Callable[[np.ndarray[Any, Any]], R]) -> R:
         """Call `use` with a part of the memory, and make sure that the lease was alive during the call."""
         part = self._memory[first : first + count]
         try:
@@ -243,7 +242,7 @@ class Lease(LeaseHandle):
                 paging.prefetch(part, self._leases.regions, write)
             result = use(part)
             self._attachment.raiser.check()
-        except (ClosedError, UsageError):
+        except ClosedError, UsageError:
             self._check()
             raise
         if not self._held.known_alive:
@@ -322,7 +321,7 @@ class Lease(LeaseHandle):
         answer = self._call(request, mapped_leases.LeaseTime)
         self._held.update(answer.remaining_ns, requested_ns, mark)
 
-    def _call(self, request: mapped_leases.Request, expect: type[R]) -> R:
+    def _call[R](self, request: mapped_leases.Request, expect: type[R]) -> R:
         """Send a request to the coordinator.  If it answers that the lease has ended, close the lease."""
         try:
             return self._attachment.session.call(request, expect)[0]
@@ -538,7 +537,7 @@ def identity_of(what: Any, key: Any) -> tuple[bytes, bytes]:
     else:
         try:
             identity = uuid.UUID(what).bytes
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             given = what.partition(".")[0] if isinstance(what, str) else what  # never show a key
             raise UsageError(
                 f"{arguments.short_repr(given)} is not a lease id; pass Lease.id, or a token without a key"

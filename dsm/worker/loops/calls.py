@@ -21,7 +21,7 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from types import FrameType
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -55,9 +55,9 @@ _encode = msgspec.msgpack.Encoder().encode
 _LARGE_CALL, _END_OF_JOB = 1, 2
 #: In the second round, a rank brings None if that is its result.  Otherwise, it brings its rank, the kind
 #: of its outcome, and any number that it has returned.
-_Outcome: TypeAlias = tuple[int, int, Any]
+type _Outcome = tuple[int, int, Any]
 #: Rank 0's result, exception and notes, the outcomes of all ranks, and any reports.
-_Ending: TypeAlias = tuple[Any, BaseException | None, list[Note], list[_Outcome], list[Any]]
+type _Ending = tuple[Any, BaseException | None, list[Note], list[_Outcome], list[Any]]
 _NUMBER_TYPES = (float, int, bool, np.float64, np.int64)
 _REPORT, _FAILURE = len(_NUMBER_TYPES), len(_NUMBER_TYPES) + 1
 #: Seconds for which the end of the job waits for the other ranks.

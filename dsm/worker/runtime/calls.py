@@ -23,15 +23,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from dsm import _native
 from dsm.base import limits
 from dsm.errors import ClosedError, DSMError, LimitError, Status, UsageError, WaitTimeoutError, error_for
 from dsm.protocol.wire.calls import ACQUIRING, WAITING, Op
 from dsm.worker.runtime import blocked, threads
-
-T = TypeVar("T")
 
 #: A waiting thread returns to Python at least this often, because the kernel may have delivered a signal to
 #: another thread.
@@ -375,7 +372,7 @@ def _undo(call: _Call, undo: Callable[[int], Request | None] | None) -> None:
             ask(Op(op), number, a, b, c, what=f"undoing {call.what}", brief=True)
 
 
-def _in_thread(work: Callable[[], T]) -> T:
+def _in_thread[T](work: Callable[[], T]) -> T:
     """Run `work` in a new thread, which continues if the caller is interrupted; return the result."""
     if sys.is_finalizing():  # no thread can start
         return work()

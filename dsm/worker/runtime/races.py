@@ -47,7 +47,7 @@ def report_races(attachment: Attachment, failed: bool) -> None:
     timeout_s = race_report.answer_timeout_s(node_timeout_s)
     try:
         report, _ = attachment.session.call(request, RaceReport, timeout_s=timeout_s)
-    except (DSMError, TimeoutError):
+    except DSMError, TimeoutError:
         report = race_report.unanswered()
     if race_report.has_failed(report):
         check(lib.dsm_fail_at_exit(race_report.RACE_STATUS), "set the exit status")

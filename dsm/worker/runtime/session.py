@@ -23,7 +23,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from dsm._native import lib
 from dsm.errors import (
@@ -40,8 +40,6 @@ from dsm.system.network import control_socket
 from dsm.worker.runtime import os_limits, region_labels
 from dsm.worker.runtime.threads import check_may_wait
 from dsm.worker.runtime.timer import Timed
-
-R = TypeVar("R")
 
 #: If a signal arrives just before a thread blocks on a lock, Python runs its handler only after the wait.
 _SIGNAL_CHECK_S = 1.0
@@ -147,7 +145,7 @@ class ManagerSession:
         """Return the descriptor to watch."""
         return self._socket.fileno()
 
-    def call(
+    def call[R](
         self,
         body: Any,
         expect: type[R],
@@ -273,7 +271,7 @@ class ManagerSession:
         except WireError as error:
             self.lose(InternalError(f"the manager sent a {error}"))
             return False
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self.lose(NodeLostError(f"the manager of this node ({self.address}) has ended. {_AFTER_LOSS}"))
             return False
         # If this process has too many open files, only this call fails; the session continues.

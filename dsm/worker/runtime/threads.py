@@ -33,13 +33,11 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from typing import Any, ParamSpec
+from typing import Any
 
 from dsm.errors import UsageError
 from dsm.system.log import logger
 from dsm.system.processes.signal_mask import block_signals
-
-P = ParamSpec("P")
 
 
 class _ThisThread(threading.local):
@@ -64,7 +62,7 @@ def check_may_wait() -> None:
         )
 
 
-def finishes_elsewhere(function: Callable[P, None]) -> Callable[P, None]:
+def finishes_elsewhere[**P](function: Callable[P, None]) -> Callable[P, None]:
     """Decorate a function that frees something, so that it runs in a new thread if a service thread calls it.
 
     The service thread does not wait for the function, and any exception that it raises is logged.

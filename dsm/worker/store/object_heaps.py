@@ -151,7 +151,7 @@ class ObjectHeaps:
                 allocated = found._memory.allocate(nbytes, ALIGNMENT)
                 address, fresh = allocated.address, allocated.fresh
             region, _ = found._memory.region_of(address)
-        except (ClosedError, UnknownNameError):
+        except ClosedError, UnknownNameError:
             raise ClosedError("cannot use the pool: it was closed. Start it again with pool(name)") from None
         return ObjectBlock(heap, self._attachment.node_id, region.number, address, nbytes, direct), fresh
 

@@ -135,7 +135,7 @@ class Barriers:
         """
         try:
             last_parties, barrier, party, pins = self.of_thread.barriers[name]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             pass
         else:
             if parties is last_parties and (timeout is None or timeout >= LONG_TIMEOUT_S) and not pins:

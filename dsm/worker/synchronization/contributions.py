@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -75,7 +75,7 @@ class Failure(msgspec.Struct, array_like=True, tag=4, gc=False):
     kind: FailureKind
 
 
-Value: TypeAlias = (
+type Value = (
     float | int | bytes | NumpyNumber | SmallArray | WholeObject | LargeArray | LargeObject | Parcels
     | Failure | None
 )  # fmt: skip

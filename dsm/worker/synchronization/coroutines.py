@@ -21,7 +21,6 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from dsm.errors import DSMError
@@ -29,7 +28,6 @@ from dsm.protocol.wire.calls import Op
 from dsm.system.processes.signal_mask import block_signals
 from dsm.worker.runtime.calls import Cancellation
 
-T = TypeVar("T")
 #: A blocking wait with a timeout in seconds; it returns False if it timed out or was cancelled.
 Attempt = Callable[[float | None, Cancellation], bool]
 
@@ -153,7 +151,7 @@ async def despite_cancellation(step: Callable[[], Awaitable[object]]) -> None:
             raise cancelled
 
 
-async def in_thread(
+async def in_thread[T](
     work: Callable[[], T], stop: Cancellation, undo: Callable[[bool], None] | None = None
 ) -> T:
     """Run `work` in a helper thread and return its result.

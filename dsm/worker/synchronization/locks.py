@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from enum import Enum
 from itertools import starmap
-from typing import Any, ClassVar, SupportsIndex, TypeVar
+from typing import Any, ClassVar, SupportsIndex
 
 from dsm import _native
 from dsm.base import arguments
@@ -38,8 +38,6 @@ from dsm.worker.runtime import calls
 from dsm.worker.synchronization import owners
 from dsm.worker.synchronization.handle import SyncHandle
 from dsm.worker.synchronization.table import OpenObject
-
-T = TypeVar("T")
 
 #: After these errors, the lock of a condition cannot be acquired again.
 _LOCK_LOST = (ClosedError, NodeLostError, PageLostError, NotOwnerError)
@@ -755,7 +753,7 @@ class Condition(SyncHandle):
         except UsageError:
             lock._held.add(lock._number, token, LockHold.NORMAL)
 
-    def wait_for(self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
+    def wait_for[T](self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
         """Wait until `predicate()` is true.
 
         Parameters
@@ -780,7 +778,7 @@ class Condition(SyncHandle):
             self.wait(left)
         return result
 
-    async def wait_for_async(self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
+    async def wait_for_async[T](self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
         """Like `wait_for`, for coroutines.  `predicate` is an ordinary function."""
         remaining = self._countdown(timeout)
         while not (result := predicate()) and (left := remaining()) != 0:

@@ -104,7 +104,7 @@ class ObjectTable:
         try:
             recent.move_to_end(name)
             known = recent[name]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             pass
         else:
             if self._is_usable(known, value, bounded):

@@ -60,7 +60,7 @@ def test_one_of_two_racing_stores_wins(two, kind, dtype, count):
 
 
 def race_with_the_first_author(node, late):
-    """Rank 0 changes one byte of each element, and sends only those.  The other store must not mix with it."""
+    """Rank 0 changes one byte of each element, and sends only those.  The other store must not mix in."""
     array = node.array(f"authored {late}", 512, "i8", **RELEASE)
     if node.rank == 0:
         array[:] = 1 << 40

@@ -119,7 +119,7 @@ def _extent(node):
 def _is_there(node, number):
     try:
         node._regions.open(number)
-    except (UnknownNameError, ClosedError):  # destroyed before or during the call
+    except UnknownNameError, ClosedError:  # destroyed before or during the call
         return False
     return True
 

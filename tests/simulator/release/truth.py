@@ -18,13 +18,11 @@ Sources: Lamport, "Time, clocks, and the ordering of events", 1978; the epochs f
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from simulator.truth import READ, WRITE, Truth
 from simulator.world import Violation
 
 #: At position t, the latest epoch of thread t that has happened before.
-Clock: TypeAlias = tuple[int, ...]
+type Clock = tuple[int, ...]
 
 
 class Epoch:

@@ -8,7 +8,7 @@ bit 63 set.  Either way, equal sets have equal words, and the empty set is store
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -23,7 +23,7 @@ _INTERNED: Final = 1 << INLINE_NODES
 _MAX_UNSWEPT: Final = 1 << 16
 _BITS = np.array([number.bit_count() for number in range(256)], np.uint8)
 
-_Selection: TypeAlias = slice | npt.NDArray[np.int64]
+type _Selection = slice | npt.NDArray[np.int64]
 
 
 def nodes_in(nodes: int) -> Iterator[int]:

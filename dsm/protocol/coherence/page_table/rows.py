@@ -6,7 +6,7 @@ machine.  A consistency model calls `rows_of`, then fills in the columns that de
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -44,7 +44,7 @@ ROW: Final = np.dtype(
 )
 assert ROW.itemsize == 29
 #: An array of `ROW`.
-Rows: TypeAlias = npt.NDArray[Any]
+type Rows = npt.NDArray[Any]
 
 _LEVELS = np.array([2 if s in WRITABLE else 1 if s in READABLE else 0 for s in map(int, State)], np.uint8)
 _DIRTY = np.array([s in WRITABLE or s == State.DOWNGRADING for s in State], np.uint8)

@@ -10,7 +10,7 @@ they cover the whole table, and searches give the same results.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -25,10 +25,9 @@ PART_PAGES: Final = 1 << 20
 #: Reading a table up to this length is faster than finding its parts.
 _SHORT_PAGES: Final = 1 << 16
 
-Table: TypeAlias = npt.NDArray[Any]
+type Table = npt.NDArray[Any]
 #: Long work, which yields a number of pages after handling them.
-Work: TypeAlias = Iterator[int]
-_Entry = TypeVar("_Entry", bound=np.generic)
+type Work = Iterator[int]
 
 
 def _whole(table: Table) -> Runs:
@@ -45,7 +44,7 @@ def use_memory(allocate: Callable[[int, Any], Table], accessed: Callable[[Table]
     _allocate, _accessed = allocate, accessed
 
 
-def zeros(length: int, dtype: type[_Entry]) -> npt.NDArray[_Entry]:
+def zeros[Entry: np.generic](length: int, dtype: type[Entry]) -> npt.NDArray[Entry]:
     """Return a new table."""
     return _allocate(length, dtype)
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from dsm._native import lib
 from dsm.protocol.coherence.prefetch.access_sets import GAP_PAGES, NOTHING, AccessSet
@@ -39,8 +39,8 @@ _RELAY_SHARE = 4
 _MAX_SPANS = 8
 
 #: (period, phase): the steps for which ``step % period == phase``.
-Timing: TypeAlias = tuple[int, int]
-Schedule: TypeAlias = dict[Timing, AccessSet]
+type Timing = tuple[int, int]
+type Schedule = dict[Timing, AccessSet]
 
 
 class RunKind(IntEnum):

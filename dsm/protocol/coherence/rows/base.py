@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Generator
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 import msgspec
 import numpy as np
@@ -18,11 +18,11 @@ import numpy.typing as npt
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
 from dsm.protocol.vector_time import Time
 
-Numbers: TypeAlias = npt.NDArray[np.int64]
-Flags: TypeAlias = npt.NDArray[np.bool_]
-Pieces: TypeAlias = npt.NDArray[np.void]
-Condition: TypeAlias = Callable[[], object]
-Steps: TypeAlias = Generator[Condition, None, None]
+type Numbers = npt.NDArray[np.int64]
+type Flags = npt.NDArray[np.bool_]
+type Pieces = npt.NDArray[np.void]
+type Condition = Callable[[], object]
+type Steps = Generator[Condition]
 
 #: A *piece* is the part of a row that lies on one page of 4 KiB; see `struct dsm_piece`.
 PIECE = np.dtype([("offset", "<i8"), ("at", "<u4"), ("count", "<u2"), ("is_final", "<u2")])
@@ -66,7 +66,7 @@ def parse_operation(name: str) -> Operation | None:
     try:
         item, value = (np.zeros(1, dtype) for dtype in name.split())
         np.add.at(item, [0], value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
     return Operation(name, item.itemsize, value.itemsize, writes=True, adds=True)
 

@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from dsm.errors import InternalError
 from dsm.protocol.coherence.messages import Kind, Message
 from dsm.protocol.coherence.page_table.copysets import nodes_in
@@ -16,9 +14,9 @@ _PRESENT = int(Kind.PRESENT)
 #: The source of a transaction until a node is asked to send the pages.
 NO_SOURCE = -1
 #: A request that is waiting for its turn, as (message, page, count).
-Queued: TypeAlias = tuple[Message, int, int]
+type Queued = tuple[Message, int, int]
 #: Runs of pages as (page, count), in ascending order.
-RunList: TypeAlias = list[tuple[int, int]]
+type RunList = list[tuple[int, int]]
 
 
 class DirectoryTransaction:

@@ -7,7 +7,6 @@ the node sends, so newer contents of a page always have a higher timestamp (orde
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -16,7 +15,7 @@ from dsm.base.limits import MAX_REPORT_BYTES
 from dsm.errors import WireError
 from dsm.protocol.coherence.runs import Pages, pages_of
 
-Timestamps: TypeAlias = npt.NDArray[np.int64]
+type Timestamps = npt.NDArray[np.int64]
 
 _ROW_BYTES = 24
 #: This many pages fit into one message, even if no two of them are adjacent.

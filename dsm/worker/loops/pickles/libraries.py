@@ -14,7 +14,7 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -22,16 +22,14 @@ from dsm.worker.arrays import reference
 from dsm.worker.loops.pickles import instances
 from dsm.worker.loops.process import program
 
-T = TypeVar("T")
 
-
-def row_for(table: Mapping[str, T], cls: type) -> T | None:
+def row_for[T](table: Mapping[str, T], cls: type) -> T | None:
     """Return a table's row for a class."""
     names = (f"{str(each.__module__).partition('.')[0]}.{each.__name__}" for each in cls.__mro__)
     return next((table[name] for name in names if name in table), None)
 
 
-def call(function: Callable[..., T], args: tuple[Any, ...], keywords: dict[str, Any]) -> T:
+def call[T](function: Callable[..., T], args: tuple[Any, ...], keywords: dict[str, Any]) -> T:
     """Let a pickle pass keyword arguments."""
     return function(*args, **keywords)
 

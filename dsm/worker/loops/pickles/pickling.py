@@ -17,7 +17,7 @@ import struct
 import sys
 import types
 from collections.abc import Callable, Container, Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 import cloudpickle
 import numpy as np
@@ -27,9 +27,9 @@ from dsm.worker.collectives.encoding import Parts
 from dsm.worker.loops.pickles import instances, libraries, mapped, sets
 from dsm.worker.loops.process import imports, program
 
-Reference: TypeAlias = int | tuple[int, int]
+type Reference = int | tuple[int, int]
 #: Returns a reference for an object, or None to pickle it.
-Refer: TypeAlias = Callable[[Any], Any]
+type Refer = Callable[[Any], Any]
 
 NUMBERS = frozenset({type(None), bool, int, float, complex, range, np.float64, np.int64})
 _NANS = {id(np.nan): "numpy", id(math.nan): "math"}

@@ -14,7 +14,7 @@ import sys
 import threading
 import traceback
 import warnings
-from typing import Any, TextIO, TypeAlias
+from typing import Any, TextIO
 
 import numpy as np
 
@@ -23,7 +23,7 @@ from dsm.errors import DSMError, WaitTimeoutError
 from dsm.worker.loops.process import imports, program
 
 #: A stream's name and its text, or `_RECORD` or `_WARNING` and a pickle.
-Piece: TypeAlias = tuple[str, Any]
+type Piece = tuple[str, Any]
 _STREAMS, _RECORD, _WARNING, _POSTED = ("stdout", "stderr"), "record", "warning", "posted"
 _MAILBOX = f"{JOB_BARRIER}.log"
 #: Seconds for which rank 0 waits for an array that has been counted.

@@ -18,13 +18,13 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeAlias, cast
+from typing import Any, NamedTuple, cast
 
 from dsm.system.processes import proc
 from dsm.worker.compat.import_hooks import when_imported
 from dsm.worker.loops.process import program
 
-Values: TypeAlias = dict[Any, Any]
+type Values = dict[Any, Any]
 
 
 class _Row(NamedTuple):

@@ -7,10 +7,9 @@ import functools
 import re
 import types
 from collections.abc import Iterator
-from typing import TypeAlias
 
 #: The attributes that code looks up in a variable, one after the other, as in ``package.config.size``.
-Path: TypeAlias = tuple[str, ...]
+type Path = tuple[str, ...]
 #: Ends a path whose last attribute is assigned or deleted, but not read.
 STORE = "="
 #: Ends a path whose last attribute is only searched with ``in``.

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 
 #: A value: a `pickling.Reference`, the pickle of an atom, or None for a variable that does not exist.
-Value: TypeAlias = int | tuple[int, int] | bytes | None
+type Value = int | tuple[int, int] | bytes | None
 #: A part of a pickle: its bytes, its position among the large ones of the message, or else the number of an
 #: earlier entry and its position there.
-Part: TypeAlias = bytearray | int | tuple[int, int]
+type Part = bytearray | int | tuple[int, int]
 
 
 class Definition(msgspec.Struct, array_like=True, gc=False):
@@ -64,7 +64,7 @@ class Call(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
 
 
 #: An encoded `Call`, and the large parts of its definitions.
-Message: TypeAlias = tuple[bytes, list[Any]]
+type Message = tuple[bytes, list[Any]]
 
 
 class Event(enum.IntEnum):
