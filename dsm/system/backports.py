@@ -6,6 +6,7 @@ target old systems, so they may lack memfds and pidfds even though the running k
 
 from __future__ import annotations
 
+import operator
 import os
 import sys
 
@@ -27,7 +28,7 @@ def _memfd_create(name: str, flags: int = _MFD_CLOEXEC) -> int:
 
 
 def _pidfd_open(pid: int, flags: int = 0) -> int:
-    return _call("syscall", _SYS_PIDFD_OPEN, pid, flags)
+    return _call("syscall", _SYS_PIDFD_OPEN, operator.index(pid), flags)
 
 
 def _call(function: str, *arguments: object) -> int:

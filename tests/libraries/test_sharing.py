@@ -34,7 +34,7 @@ def test_sparse_matrices_and_fitted_models(job):
 
         formats = ["csr", "csc", "coo", "bsr", "dia"]
         matrices = share("sparse", [sparse.eye(900, format=name) for name in formats])
-        matrices.append(share("array", sparse.csr_array(sparse.eye(900))))
+        matrices = [*matrices, share("array", sparse.csr_array(sparse.eye(900)))]
         x = np.random.default_rng(0).normal(size=(200, 5))
         fitted = LogisticRegression().fit(x, x[:, 0] > 0)
         model = share("model", fitted)

@@ -7,7 +7,7 @@ import secrets
 from typing import TYPE_CHECKING
 
 from dsm.base.limits import ADDRESS_ALIGNMENT
-from dsm.base.settings import ADDRESSES_IN_USE, Settings
+from dsm.base.settings import FREE_ADDRESS, Settings
 from dsm.errors import UsageError
 from dsm.manager.coordinator.coordinator import Coordinator
 from dsm.manager.events import Event
@@ -133,14 +133,13 @@ class CoordinatorRole:
 
 
 def _addresses(settings: Settings) -> tuple[int, int]:
-    """Return an address range for regions, which starts in the lower half of the configured one.
+    """Return an address range for regions.
 
-    A program may still have addresses reserved for the arrays of an earlier cluster.  The range avoids those
-    of the program that has started this cluster.  For other programs, a random start makes a collision rare.
+    A program may still have addresses reserved for the arrays of an earlier cluster.  The range starts in the
+    largest gap of the program that has started this cluster.  Otherwise, it starts at random.
     """
     low, high = settings.address_range
+    if (free := os.environ.get(FREE_ADDRESS, "")).isdecimal() and low <= int(free) < high:
+        return (int(free) // ADDRESS_ALIGNMENT + 1) * ADDRESS_ALIGNMENT, high
     units = (high - low) // 2 // ADDRESS_ALIGNMENT
-    if (in_use := os.environ.get(ADDRESSES_IN_USE, "")).isdecimal():
-        start = (int(in_use) - low) // ADDRESS_ALIGNMENT + 1
-        return low + (start if 0 < start < units else 0) * ADDRESS_ALIGNMENT, high
     return low + secrets.randbelow(max(1, units)) * ADDRESS_ALIGNMENT, high

@@ -28,14 +28,14 @@ _new_function = c_api.function(
 _new_method = c_api.function("PyInstanceMethod_New", ctypes.py_object, ctypes.py_object)
 
 
-def always_runs[F: Callable[..., Any]](method: F) -> F:
+def always_runs[F: Callable[..., Any]](method: F, despite: type[BaseException] = BaseException) -> F:
     """Decorate a method or coroutine, so that a pending exception is raised only after it has run."""
 
     def after_error(error: BaseException, arguments: tuple[Any, ...], keywords: dict[str, Any] | None) -> Any:
+        if not isinstance(error, despite):
+            raise error
         if method.__name__ in ("__exit__", "__aexit__"):  # the block has failed
             arguments = arguments[0], type(error), error, error.__traceback__
-        elif not isinstance(error, DSMError):  # a program may repeat a release that Ctrl-C has interrupted
-            raise error
         run = functools.partial(method, *arguments, **keywords or {})
         return (_await_and_raise if inspect.iscoroutinefunction(method) else _run_and_raise)(run, error)
 
@@ -43,6 +43,11 @@ def always_runs[F: Callable[..., Any]](method: F) -> F:
         int(ffi.cast("uintptr_t", _definition)), (_safe_point, method, after_error), None
     )
     return cast(F, _new_method(functools.update_wrapper(functools.partial(function), method)))
+
+
+def runs_after_failed_access[F: Callable[..., Any]](method: F) -> F:
+    """Like `always_runs`, for a lock's `release`, which a program may repeat if Ctrl-C has interrupted it."""
+    return always_runs(method, DSMError)
 
 
 def _safe_point() -> None:

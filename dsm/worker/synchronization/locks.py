@@ -33,7 +33,7 @@ from dsm.errors import (
     WaitTimeoutError,
 )
 from dsm.protocol.wire.calls import NOTIFY_ALL, Op, notify_word
-from dsm.worker.compat.cleanup import always_runs
+from dsm.worker.compat.cleanup import always_runs, runs_after_failed_access
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization import owners
 from dsm.worker.synchronization.handle import SyncHandle
@@ -240,7 +240,7 @@ class RobustLock(SyncHandle):
             )
         self._held.add(self._number, token, LockHold.REPAIRED)
 
-    @always_runs
+    @runs_after_failed_access
     def release(self) -> None:
         """Release the lock.
 
@@ -613,7 +613,7 @@ class Condition(SyncHandle):
         """Acquire the lock, as `Lock.acquire_async` does."""
         return await self._lock.acquire_async(timeout)
 
-    @always_runs
+    @runs_after_failed_access
     def release(self) -> None:
         """Release the lock, as `Lock.release` does."""
         self._lock.release()

@@ -13,4 +13,5 @@ def test_an_overdue_retry_waits_only_while_a_page_is_not_mapped(unapplied):
     now = time.monotonic_ns()
     engine = mock.Mock(deadline=now, hold=mock.Mock(unapplied=unapplied))
     driver = mock.Mock(engine=engine, _disk=None, _reclaimer=mock.Mock(has_work=False), backups=None)
+    driver.updates.status.has_raced = False
     assert (PageDriver.tick(driver, now) > now) == bool(unapplied)

@@ -3,6 +3,7 @@
 import heapq
 import itertools
 import random
+import weakref
 from collections import Counter, deque
 from functools import partial
 from types import SimpleNamespace
@@ -190,6 +191,7 @@ class JoiningCluster:
         first = self.first = JoiningNode(self)
         first.has_joined, first.members.mesh = True, mesh
         self.store = MetadataStore()
+        weakref.finalize(self, self.store.close)
         self.store.add_member(first.address)
         acceptor = SimpleNamespace(set_deadline=_ignore, cancel_deadline=_ignore)
         self.admission = Admission(self.store, first.members, acceptor, first.call_later, 0, dict, _ignore)

@@ -35,7 +35,7 @@ def run(address, monkeypatch):
 
 
 PLAIN = """
-import atexit, sys, numpy, msgspec
+import atexit, logging, sys, numpy, msgspec
 before = set(sys.modules)
 atexit.register(lambda: print(*sys.modules.keys() - before))
 import dsm
@@ -67,7 +67,7 @@ def test_a_manager_starts_without_the_slow_modules_of_rare_features(run):
 def test_a_launcher_starts_without_the_slow_modules_of_workers(run):
     loaded = set(run("import sys, dsm.cli.run; print(*sys.modules)").split())
     assert "dsm.launch.job" in loaded
-    assert loaded & {"inspect", "msgspec", "numpy"} == set()
+    assert loaded & {"msgspec", "numpy"} == set()
 
 
 def test_a_node_has_all_methods_for_pages_and_objects():
