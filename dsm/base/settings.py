@@ -24,10 +24,10 @@ HOST, JOB, CLUSTER = range(3)
 LAUNCHER_PRINTS_PROFILE = "DSM_RUN_PRINTS_PROFILE"
 #: The name of the socket of `dsm run`, and the rank (`dsm.system.processes.launcher_socket`).
 LAUNCHER_SOCKET = "DSM_RUN_SOCKET"
-#: The start of the largest gap in the range for arrays, if a program that starts a cluster has memory there.
-FREE_ADDRESS = "DSM_FREE_ADDRESS"
+#: The ends of the largest gap in the range for arrays, if a program that starts a cluster has memory there.
+FREE_ADDRESSES = "DSM_FREE_ADDRESSES"
 #: Prefixes of the variables that dsm's own processes and tests pass to each other.
-_INTERNAL = (LAUNCHER_PRINTS_PROFILE, LAUNCHER_SOCKET, FREE_ADDRESS, "DSM_TEST_")
+_INTERNAL = (LAUNCHER_PRINTS_PROFILE, LAUNCHER_SOCKET, FREE_ADDRESSES, "DSM_TEST_")
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
 #: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000

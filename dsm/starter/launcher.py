@@ -17,7 +17,7 @@ from dsm.starter import slurm
 from dsm.system.capacity import processor_count
 from dsm.system.processes import cpu_binding
 from dsm.system.processes.interpreter import module_command
-from dsm.system.processes.manager_process import free_address, manager_environment
+from dsm.system.processes.manager_process import free_addresses, manager_environment
 from dsm.system.race_report import RACE_STATUS
 from dsm.worker.discovery import find_node
 from dsm.worker.discovery.process_tree import Place
@@ -46,7 +46,7 @@ def set_variables(variables: dict[str, str], undo: contextlib.ExitStack) -> None
 def child_environment() -> dict[str, str]:
     """Return this process's environment, in which a new interpreter finds this copy of dsm."""
     path = manager_environment().get("PYTHONPATH")
-    return {**os.environ, **free_address(), **({"PYTHONPATH": path} if path else {})}
+    return {**os.environ, **free_addresses(), **({"PYTHONPATH": path} if path else {})}
 
 
 def start(placement: dict[str, Any], undo: contextlib.ExitStack) -> None:

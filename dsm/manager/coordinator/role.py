@@ -7,7 +7,7 @@ import secrets
 from typing import TYPE_CHECKING
 
 from dsm.base.limits import ADDRESS_ALIGNMENT
-from dsm.base.settings import FREE_ADDRESS, Settings
+from dsm.base.settings import FREE_ADDRESSES, Settings
 from dsm.errors import UsageError
 from dsm.manager.coordinator.coordinator import Coordinator
 from dsm.manager.events import Event
@@ -133,13 +133,12 @@ class CoordinatorRole:
 
 
 def _addresses(settings: Settings) -> tuple[int, int]:
-    """Return an address range for regions.
+    """Return an address range for regions, with a random start address.
 
-    A program may still have addresses reserved for the arrays of an earlier cluster.  The range starts in the
-    largest gap of the program that has started this cluster.  Otherwise, it starts at random.
+    A program may still have addresses reserved for the arrays of other clusters.  So the range starts in the
+    lower half of the largest gap in the program that has started this cluster.
     """
     low, high = settings.address_range
-    if (free := os.environ.get(FREE_ADDRESS, "")).isdecimal() and low <= int(free) < high:
-        return (int(free) // ADDRESS_ALIGNMENT + 1) * ADDRESS_ALIGNMENT, high
-    units = (high - low) // 2 // ADDRESS_ALIGNMENT
-    return low + secrets.randbelow(max(1, units)) * ADDRESS_ALIGNMENT, high
+    start, end = map(int, os.environ.get(FREE_ADDRESSES, f"{low} {high}").split())
+    first, last = max(start, low) // ADDRESS_ALIGNMENT, min(end, high) // ADDRESS_ALIGNMENT
+    return (first + secrets.randbelow(max(1, (last - first) // 2))) * ADDRESS_ALIGNMENT, high

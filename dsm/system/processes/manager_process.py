@@ -34,7 +34,7 @@ import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dsm.base.settings import FREE_ADDRESS, Settings, settings
+from dsm.base.settings import FREE_ADDRESSES, Settings, settings
 from dsm.errors import DSMError, NodeLostError, error_for, status_of
 from dsm.system.processes import proc, progress
 from dsm.system.processes.interpreter import PACKAGE_ROOT
@@ -167,20 +167,20 @@ def manager_environment(secret: str | None = None) -> dict[str, str]:
         environment["DSM_SECRET"] = secret
     if spill := environment.get("DSM_SPILL"):  # a private manager runs in another working directory
         environment["DSM_SPILL"] = os.path.abspath(os.path.expanduser(spill))
-    environment.update(Settings(environment).tls_files, **free_address())
+    environment.update(Settings(environment).tls_files, **free_addresses())
     if PACKAGE_ROOT not in (sysconfig.get_path("purelib"), sysconfig.get_path("platlib")):
         known = environment.get("PYTHONPATH")
         environment["PYTHONPATH"] = f"{known}{os.pathsep}{PACKAGE_ROOT}" if known else PACKAGE_ROOT
     return environment
 
 
-def free_address() -> dict[str, str]:
+def free_addresses() -> dict[str, str]:
     """Return the variable that keeps a new cluster away from this process's views of earlier ones."""
     low, high = settings.address_range
     used = [(start, end) for start, end, _ in proc.mappings() if low <= start < high]
     edges = [low, *(edge for each in used for edge in each), high]
-    free, _ = max(zip(edges[::2], edges[1::2], strict=True), key=lambda gap: gap[1] - gap[0])
-    return {FREE_ADDRESS: str(free)} if used else {}
+    start, end = max(zip(edges[::2], edges[1::2], strict=True), key=lambda gap: gap[1] - gap[0])
+    return {FREE_ADDRESSES: f"{start} {end}"} if used else {}
 
 
 def wait_for_join_address(guard_fd: int) -> str:
