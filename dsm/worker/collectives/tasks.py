@@ -103,9 +103,14 @@ def tasks(
     consumer = unwinding.Consumer()
     generator = _generate(group, atomic, n, chunk, timeout, consumer)
     iterator = Tasks(generator)
-    iterator.close = functools.partial(_leave, generator, None)
+    iterator.close = functools.partial(_close, generator, consumer)
     iterator._watch = unwinding.watch(functools.partial(_leave, generator), consumer)
     return iterator
+
+
+def _close(generator: Any, consumer: unwinding.Consumer) -> None:
+    if not consumer.is_closed_by_python():  # which frees the iterator next
+        _leave(generator, consumer.cause_of_close(sys._getframe().f_back))
 
 
 def _leave(generator: Any, cause: BaseException | None) -> None:

@@ -12,8 +12,11 @@ import ctypes
 import inspect
 import opcode
 import sys
+import traceback
+import weakref
 from collections.abc import Callable, Iterator
 from types import FrameType
+from typing import Any
 
 from dsm._native import ffi, lib
 from dsm.worker.compat import c_api
@@ -37,6 +40,10 @@ class Consumer:
         self._frames: set[tuple[int, object]] = set()
         #: The last one's instruction, such as a call of `any`, if a normal end frees the object there.
         self._instruction: tuple[int, object, int] | None = None
+        #: The generator that passes on the items with ``yield from``, if any.
+        self._delegator: weakref.ref[Any] | None = None
+        #: The id of an exception that was being handled before the loop.
+        self._handled = id(None)
 
     def begins(self, frame: FrameType) -> None:
         """Take the frame that has asked for the first item."""
@@ -45,6 +52,23 @@ class Consumer:
         # An expression's traceback keeps the object alive.  Any other generator would hide the exception.
         if not wrappers or _is_expression(wrappers[-1]):
             self._instruction = *_identity(outer), outer.f_lasti
+        if frame.f_code.co_code[frame.f_lasti] == opcode.opmap["SEND"]:
+            self._delegator = weakref.ref(frame.f_generator)
+        self._handled = id(sys.exception())
+
+    def is_closed_by_python(self) -> bool:
+        """Return whether this call of ``close`` is the one that ``yield from`` makes for any reason."""
+        if self._delegator is None or ((generator := self._delegator()) and not generator.gi_running):
+            return False
+        self._delegator = None
+        return True
+
+    def cause_of_close(self, frame: FrameType | None) -> BaseException | None:
+        """Return the exception because of which `frame` calls ``close``, as in a ``finally`` clause."""
+        cause = sys.exception()
+        if isinstance(cause, GeneratorExit):
+            return None if any(self.has_left(it) for it, _ in traceback.walk_stack(frame)) else HiddenError()
+        return None if id(cause) == self._handled else cause
 
     def has_left(self, frame: FrameType | None) -> bool:
         """Return whether `frame` frees the object because the loop has ended without an exception."""

@@ -1,5 +1,6 @@
 """How `tasks` sizes its chunks, and how all ranks leave its loop."""
 
+import contextlib
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -83,6 +84,35 @@ def by_closing_a_generator(node, tasks, found):
     by_break(node, forward, found)
 
 
+def forward_all(items):
+    yield from items  # as a disabled tqdm does
+
+
+def by_break_behind_yield_from(node, tasks, found):
+    by_break(node, lambda: forward_all(tasks()), found)
+
+
+def by_close_behind_yield_from(node, tasks, found):
+    with contextlib.closing(tasks()) as iterator:
+        by_break(node, lambda: forward_all(iterator), found)
+
+
+def by_close_in_a_handler(node, tasks, found):
+    try:
+        raise KeyError
+    except KeyError:
+        by_close(node, tasks, found)
+
+
+def by_close_in_a_generator(node, tasks, found):
+    by_break(node, lambda: closing_generator(tasks()), found)
+
+
+def closing_generator(iterator):
+    with contextlib.closing(iterator):
+        yield from iterator
+
+
 def by_any(node, tasks, found):
     assert any(task == 500 and not found.fill(7) for task in tasks()) in (True, False)
 
@@ -94,7 +124,20 @@ def search(node, leave, chunk):
 
 
 @pytest.mark.parametrize("chunk", [None, 10**12])
-@pytest.mark.parametrize("leave", [by_break, by_return, by_close, by_closing_a_generator, by_any])
+@pytest.mark.parametrize(
+    "leave",
+    [
+        by_break,
+        by_return,
+        by_close,
+        by_closing_a_generator,
+        by_break_behind_yield_from,
+        by_close_behind_yield_from,
+        by_close_in_a_handler,
+        by_close_in_a_generator,
+        by_any,
+    ],
+)
 def test_one_rank_ends_the_loop_for_all_and_it_ends_like_a_barrier(four, leave, chunk):
     assert four.all(search, leave, chunk) == [7] * 4
     assert sum(map(sum, four.all(draw, 50))) == sum(range(50))
@@ -172,6 +215,22 @@ def in_the_consumer_of_results(tasks):
         1 / result
 
 
+def behind_yield_from(tasks):
+    for task in forward_all(tasks()):
+        1 / (task - 20)
+
+
+def with_closing(tasks):
+    with contextlib.closing(tasks()) as iterator:
+        for task in iterator:
+            1 / (task - 20)
+
+
+def behind_a_closing_generator(tasks):
+    for task in closing_generator(tasks()):
+        1 / (task - 20)
+
+
 def fail_unseen(node, loop):
     try:
         loop(lambda: node.tasks(1000))
@@ -180,7 +239,18 @@ def fail_unseen(node, loop):
     return None
 
 
-@pytest.mark.parametrize("loop", [behind_a_generator, in_a_map, in_a_variable, in_the_consumer_of_results])
+@pytest.mark.parametrize(
+    "loop",
+    [
+        behind_a_generator,
+        in_a_map,
+        in_a_variable,
+        in_the_consumer_of_results,
+        behind_yield_from,
+        with_closing,
+        behind_a_closing_generator,
+    ],
+)
 def test_an_exception_that_the_iterator_cannot_see_is_no_break(two, loop):
     assert set(two.all(fail_unseen, loop)) == {ZeroDivisionError, dsm.BrokenBarrierError}
 
