@@ -16,7 +16,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, NamedTuple, SupportsIndex
+from typing import Any, NamedTuple, Self, SupportsIndex
 
 from dsm._native import lib
 from dsm.base import arguments
@@ -55,6 +55,8 @@ _POOLS = {
     "distributed",
     "mpi4py",
 }
+#: These collect items without asking for `__length_hint__`.
+_COLLECTORS = {"tuple", "set", "frozenset", "deque", "batched"}
 _TAKEN_AHEAD = (
     "cannot pass tasks() to {}: a task counts as done when the next one is taken, so other ranks would "
     "continue without its result. Run each task inside `for i in node.tasks(n):`, or divide with node.part(n)"
@@ -90,8 +92,14 @@ class Tasks(itertools.chain[int]):
     #: Ends the loop like ``break``, for a program that keeps the iterator in a variable.
     close: Callable[[], None]
 
+    def __iter__(self) -> Self:
+        caller = sys._getframe(1)
+        if (name := unwinding.called_name(caller.f_code, caller.f_lasti)) in _COLLECTORS:
+            raise UsageError(_TAKEN_AHEAD.format(f"{name}()"))
+        return self
+
     def __length_hint__(self) -> int:
-        """Python calls this before it collects all items, as in `list`, `tuple` and `sorted`."""
+        """Python calls this before it collects all items, as in `list` and `sorted`."""
         raise UsageError(_TAKEN_AHEAD.format("list() or a similar function"))
 
 

@@ -9,13 +9,15 @@ instructions that do so after a normal end.
 from __future__ import annotations
 
 import ctypes
+import dis
+import functools
 import inspect
 import opcode
 import sys
 import traceback
 import weakref
 from collections.abc import Callable, Iterator
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 from dsm._native import ffi, lib
@@ -84,6 +86,21 @@ def frames_of(frame: FrameType | None) -> Iterator[FrameType]:
     while frame:
         yield frame
         frame = frame.f_back if frame.f_code.co_flags & _GENERATOR or _is_expression(frame) else None
+
+
+@functools.lru_cache(64)
+def called_name(code: CodeType, offset: int) -> object:
+    """Return the last name in the callee of a call instruction, as ``b`` for ``a.b(c)``; otherwise None."""
+    *earlier, call = (it for it in dis.get_instructions(code) if it.offset <= offset)
+    if not call.opname.startswith("CALL") or (start := _start(call)) is None:
+        return None
+    loads = (it for it in reversed(earlier) if it.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR"))
+    return next((it.argval for it in loads if _start(it) == start), None)
+
+
+def _start(instruction: dis.Instruction) -> object:
+    at = instruction.positions
+    return None if at is None or at.col_offset is None else (at.lineno, at.col_offset)
 
 
 def _is_expression(frame: FrameType) -> bool:

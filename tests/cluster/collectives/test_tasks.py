@@ -1,6 +1,7 @@
 """How `tasks` sizes its chunks, and how all ranks leave its loop."""
 
 import contextlib
+import itertools
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -257,13 +258,32 @@ def test_an_exception_that_the_iterator_cannot_see_is_no_break(two, loop):
 
 def take_ahead(node, source):
     with ThreadPoolExecutor(1) as pool, pytest.raises(dsm.UsageError, match="counts as done"):
-        eval(source, {"tasks": node.tasks(9), "pool": pool})
+        eval(source, {"tasks": node.tasks(9), "pool": pool, "itertools": itertools})
 
 
-@pytest.mark.parametrize("source", ["list(tasks)", "sorted(tasks)", "[*tasks]", "pool.map(abs, tasks)"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "list(tasks)",
+        "sorted(tasks)",
+        "[*tasks]",
+        "pool.map(abs, tasks)",
+        "tuple(tasks)",
+        "set(tasks)",
+        "itertools.batched(tasks, 2)",
+    ],
+)
 def test_taking_the_tasks_before_running_them_is_refused(two, source):
     two.all(take_ahead, source)
     assert sum(map(sum, two.all(draw, 50))) == sum(range(50))
+
+
+def collect_results(node):
+    return tuple(map(abs, node.tasks(9))) + tuple(task for task in node.tasks(9))
+
+
+def test_collecting_the_results_of_tasks_is_allowed(two):
+    assert sum(map(sum, two.all(collect_results))) == 2 * sum(range(9))
 
 
 def break_or_fail(node):
