@@ -5,6 +5,7 @@ import dataclasses
 import subprocess
 import sys
 import time
+import uuid
 from multiprocessing.reduction import ForkingPickler
 
 import numpy as np
@@ -63,6 +64,26 @@ def test_all_ranks_learn_of_a_private_change_once(pair, statement, call):
 )
 def test_stores_into_arrays_and_changes_to_copies_are_allowed(two, statement):
     assert two.all(change, statement, "node.barrier()") == [2, 2]
+
+
+def is_changed_by(node, obj, statement):
+    name = node.broadcast(uuid.uuid4().hex)
+    exec(statement, {"it": node.share(name, obj)})
+    try:
+        node._unshared.check()
+    except dsm.UsageError:
+        return True
+    return False
+
+
+@pytest.mark.parametrize("dtype", ["f8", "f4", "i1", "u2", "?", "c16", "U2", "M8[s]", "i4,f4"])
+def test_printing_a_masked_array_is_no_change(two, dtype):
+    assert not any(two.all(is_changed_by, np.ma.zeros(3, dtype), "repr(it), it.filled()"))
+
+
+@pytest.mark.parametrize("dtype", ["f8", "i1"])
+def test_a_new_fill_value_is_a_change(two, dtype):
+    assert all(two.all(is_changed_by, np.ma.zeros(3, dtype), "it.fill_value = 3"))
 
 
 def count_comparisons(node):

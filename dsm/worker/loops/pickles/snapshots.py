@@ -236,6 +236,11 @@ def _is_cache(cls: type, name: str, old: Any, new: Any) -> bool:
             return True
     if program.is_own_class(cls) or str(cls.__module__).partition(".")[0] in sys.stdlib_module_names:
         return False
+    if name == "_fill_value" and old is None and issubclass(cls, np.ma.MaskedArray):  # printing sets it
+        return (
+            new is None
+            or np.array(np.ma.default_fill_value(new)).astype(new.dtype).tobytes() == new.tobytes()
+        )
     if "cache" in name.lower():
         return True
     is_settable = getattr(getattr(cls, name[1:], None), "fset", None) is not None
