@@ -36,9 +36,14 @@ _REMEDY = (
 def _frame(frame: Any) -> Callable[[], object]:
     """A frame may get further columns.  Its pickle would change with the views that pandas keeps."""
     if frame.ndim == 1:
-        return lambda: (frame.index, frame.array)
+        return lambda: (frame.index, frame.attrs, frame.name, frame.array)
     labels = frame.columns
-    return lambda: (frame.index, [(label, it.array) for label, it in frame.items() if label in labels])
+    return lambda: (
+        frame.index,
+        frame.attrs,
+        list(frame.columns.names),
+        [(label, it.array) for label, it in frame.items() if label in labels],
+    )
 
 
 def _tensor(tensor: Any) -> Callable[[], object]:

@@ -86,6 +86,15 @@ def test_a_new_fill_value_is_a_change(two, dtype):
     assert all(two.all(is_changed_by, np.ma.zeros(3, dtype), "it.fill_value = 3"))
 
 
+@pytest.mark.parametrize(
+    "statement",
+    ['it[0].attrs["a"] = 1', 'it[0].columns.name = "a"', 'it[1].attrs["a"] = 1', 'it[1].name = "a"'],
+)
+def test_new_names_and_attrs_of_frames_are_changes(two, statement):
+    pandas = pytest.importorskip("pandas")
+    assert all(two.all(is_changed_by, [pandas.DataFrame({"x": [1]}), pandas.Series([1])], statement))
+
+
 def count_comparisons(node):
     class Counted:
         def __reduce__(self):
