@@ -52,8 +52,20 @@ def _tensor(tensor: Any) -> Callable[[], object]:
 
 
 def _module(module: Any) -> Callable[[], object]:
-    """Each worker chooses between training and evaluation."""
-    return lambda: list(module.state_dict().items())
+    """Each worker has its own training mode, and may add attributes or fill those that are None."""
+    # Hooks such as that of `weight_norm` compute an attribute in each call.
+    computed = {
+        getattr(it, "name", getattr(it, "_tensor_name", None)) for it in module._forward_pre_hooks.values()
+    }
+
+    def attributes() -> dict[str, Any]:
+        public = {name: it for name, it in vars(module).items() if name[0] != "_"}
+        return {**public, **module._parameters, **module._buffers, **module._modules}
+
+    names = [
+        name for name, it in attributes().items() if it is not None and name not in {"training", *computed}
+    ]
+    return lambda: (list(module.state_dict().items()), list(map(attributes().get, names)))
 
 
 #: For the objects of these classes, a function returns the parts that must stay as they are.

@@ -123,6 +123,34 @@ def test_tensors_and_modules(job):
     """)  # fmt: skip
 
 
+def test_changes_to_a_modules_attributes_raise(job):
+    job("torch", """
+        import torch
+        from torch import nn
+        from torch.nn.utils import prune
+
+        def is_change(statement):
+            model = nn.Sequential(nn.utils.spectral_norm(nn.Linear(2, 2)), nn.Dropout(), nn.Linear(2, 2))
+            prune.identity(model[2], "weight")
+            model.register_buffer("seen", torch.zeros(1), persistent=False)
+            model.steps, model.total, model.latest = 0, torch.zeros(1), None
+            exec(statement, globals(), {"it": share(statement, model)})
+            try:
+                node._unshared.check()
+            except dsm.UsageError:
+                return True
+            return False
+
+        for statement in ["it.steps += 1", "it.total = it.total + 1", "it.seen = it.seen + 1",
+                          "it[1].p = 0.1", "it[1] = nn.ReLU()", "it.double()"]:
+            assert is_change(statement), statement
+        for statement in ["it.latest = it(torch.ones(2))", "it.eval()", "it.seen += 1", "it.total += 1",
+                          "it.own = 1", "it.requires_grad_(False)"]:
+            assert not is_change(statement), statement
+        node.barrier()
+    """)  # fmt: skip
+
+
 def layers():
     import torch
 
