@@ -89,7 +89,7 @@ class Plain(Shim):
 # -- the reference -----------------------------------------------------------------------------------------
 
 BLOCK = 4096
-RUNS, MASK, FULL, DENSE = 1, 2, 3, 4
+RUNS, MASK, FULL, DENSE, WORDS = 1, 2, 3, 4, 5
 
 
 def entry(block: int, encoding: int, body: bytes) -> bytes:
@@ -114,6 +114,8 @@ def bodies(frame: np.ndarray, twin: np.ndarray) -> dict[int, bytes]:
         MASK: mask + data,
         DENSE: mask + frame.tobytes(),
     }
+    if len(runs) > 127 and (changed[::8].repeat(8) == changed).all():
+        found[WORDS] = np.packbits(changed[::8], bitorder="little").tobytes() + data
     if changed.all():
         found[FULL] = data
     return found
@@ -144,6 +146,9 @@ def parse(data: bytes) -> list[tuple[int, int, dict[int, int]]]:
         body = data[at + 8 : at + 8 + length]
         if encoding == FULL:
             offsets = list(range(BLOCK))
+        elif encoding == WORDS:
+            bits = np.unpackbits(np.frombuffer(body[:64], np.uint8), bitorder="little")
+            offsets, body = np.flatnonzero(bits.repeat(8)).tolist(), body[64:]
         elif encoding in (MASK, DENSE):
             bits = np.unpackbits(np.frombuffer(body[:512], np.uint8), bitorder="little")
             offsets, body = np.flatnonzero(bits).tolist(), body[512:]

@@ -58,6 +58,13 @@ def test_the_encoding_depends_on_the_distance_of_changes(step, encoding):
     assert check(space) == [encoding] * 8
 
 
+def test_alternating_words_need_a_short_mask():
+    space = Space(pages=1, seed=0)
+    space.frames.view("u8")[::2] += np.uint64(1)
+    payload = SHIM.diff(space.frames, space.twins, 8)
+    assert len(payload) == 8 + 64 + 2048 and reference.parse(payload)[0][1] == reference.WORDS
+
+
 def test_a_mask_is_used_for_more_than_127_runs():
     for count, encoding in [(127, reference.RUNS), (128, reference.MASK)]:
         space = Space(pages=1)
@@ -157,6 +164,7 @@ MALFORMED = {
     "runs with a byte too few": ENTRY(0, reference.RUNS, _runs_body((0, 4), data=bytes(3))),
     "runs with a byte too many": ENTRY(0, reference.RUNS, _runs_body((0, 4), data=bytes(5))),
     "a dense block without its mask": ENTRY(0, reference.DENSE, bytes(4096)),
+    "words without their bytes": ENTRY(0, reference.WORDS, b"\1" * 64 + bytes(8)),
     "half a mask": ENTRY(0, reference.MASK, bytes(256)),
     "an empty mask": ENTRY(0, reference.MASK, bytes(512)),
     "a mask with a byte too few": ENTRY(0, reference.MASK, _mask_body([1, 2], bytes(1))),

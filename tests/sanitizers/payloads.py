@@ -30,8 +30,9 @@ def entries(random):
     frame, twin, values = (_exact(bytes(BLOCK)) for _ in range(3))
     whole = _exact(bytes(lib.dsm_entry_max()))
     block, mask = ffi.new("uint32_t *"), ffi.new("uint64_t[64]")
-    for _ in range(_SAMPLES):
-        valid = change(0, random_changes(random).tobytes())[_PREFIX_BYTES:]
+    alternating = (b"\1" * 8 + bytes(8)) * (BLOCK // 16)
+    for changes in (alternating, *(random_changes(random).tobytes() for _ in range(_SAMPLES))):
+        valid = change(0, changes)[_PREFIX_BYTES:]
         kept = random.choice((ffi.NULL, _exact(random.randbytes(BLOCK // 8), "uint64_t[]")))
         for _ in range(_COPIES):
             entry = _exact(damaged_bytes(random, valid, 2 * BLOCK))

@@ -11,6 +11,7 @@
  *   MASK            512 bytes: bit b % 8 of byte b / 8 is set if byte b changed; then the changed bytes
  *   FULL            4096 bytes, all of which changed
  *   DENSE           512 bytes as in MASK; then all 4096 bytes
+ *   WORDS           like MASK, but each bit stands for 8 bytes, so the mask has 64
  *
  * Numbers are little-endian.  All bytes of a changed element count as changed, so that racing stores never mix.  An
  * unchanged element is never stored, because the receiver may have another writer's value there.
@@ -27,7 +28,7 @@
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "payloads are sent as they are in memory");
 
-enum encoding { RUNS = 1, MASK = 2, FULL = 3, DENSE = 4 };
+enum encoding { RUNS = 1, MASK = 2, FULL = 3, DENSE = 4, WORDS = 5 };
 
 struct entry {
   uint32_t block;
@@ -43,6 +44,7 @@ struct run {
 _Static_assert(sizeof(struct run) == 4, "the format of a payload");
 
 #define MASK_BYTES (DSM_BLOCK / 8)
+#define WORD_MASK_BYTES (MASK_BYTES / 8)
 #define MOST_RUNS 127    /* with more runs, the mask is shorter */
 #define DENSE_BYTES 3072 /* packing them and unpacking them takes longer than sending the others too ... */
 #define FEW_RUNS 8       /* ... unless they are in so few runs */
@@ -101,6 +103,16 @@ static uint8_t *write_block(const struct dsm_changes *changes, const uint8_t *tw
   return out + DSM_BLOCK;
 }
 
+/* Write the mask of a WORDS entry.  False if a word has changed only in part. */
+static bool write_word_mask(const uint64_t *changed, uint8_t *out) {
+  for (uint32_t i = 0; i < DSM_WORDS; i++) {
+    uint64_t firsts = changed[i] & UINT64_C(0x0101010101010101);
+    if (firsts * 0xff != changed[i]) return false;
+    out[i] = (uint8_t)(firsts * UINT64_C(0x0102040810204080) >> 56);
+  }
+  return true;
+}
+
 /* A worker notes a width before it stores, so load the widths after the frame. */
 static uint32_t narrowest(struct dsm_widths widths) {
   __atomic_thread_fence(__ATOMIC_ACQUIRE);
@@ -151,6 +163,9 @@ uint64_t dsm_diff_block(struct dsm_block at, struct dsm_block next, struct dsm_w
   } else if ((count = count_runs(changes.masks, most_runs)) <= most_runs) {
     encoding = RUNS;
     end = dsm_gather(changes.masks, changes.snapshot, write_runs(changes.masks, count, body));
+  } else if (!is_dense && write_word_mask(changes.masks, body)) {
+    encoding = WORDS;
+    end = dsm_gather(changes.masks, changes.snapshot, body + WORD_MASK_BYTES);
   } else {
     encoding = is_dense ? DENSE : MASK;
     memcpy(body, changes.masks, MASK_BYTES);
@@ -203,12 +218,27 @@ static bool mask_is_valid(const uint8_t *body, uint32_t length) {
   return MASK_BYTES + dsm_mask_bits(body) == length;
 }
 
+static void read_word_mask(const uint8_t *body, uint64_t *mask) {
+  for (uint32_t i = 0; i < DSM_WORDS; i++) {
+    uint64_t bits = body[i] * UINT64_C(0x0101010101010101) & UINT64_C(0x8040201008040201); /* bit b in byte b */
+    mask[i] = ((bits + UINT64_C(0x7f7f7f7f7f7f7f7f)) >> 7 & UINT64_C(0x0101010101010101)) * 0xff;
+  }
+}
+
+static bool words_are_valid(const uint8_t *body, uint32_t length) {
+  uint64_t mask[DSM_WORDS];
+  if (length <= WORD_MASK_BYTES) return false;
+  read_word_mask(body, mask);
+  return WORD_MASK_BYTES + dsm_mask_bits((const uint8_t *)mask) == length;
+}
+
 static bool body_is_valid(uint32_t encoding, const uint8_t *body, uint32_t length) {
   switch (encoding) {
     case RUNS: return runs_are_valid(body, length);
     case MASK: return mask_is_valid(body, length);
     case FULL: return length == DSM_BLOCK;
     case DENSE: return length == MASK_BYTES + DSM_BLOCK;
+    case WORDS: return words_are_valid(body, length);
     default: return false;
   }
 }
@@ -244,10 +274,15 @@ static void store_runs(uint8_t *frame, const uint8_t *body) {
 /* `is_writable` is false for a twin or another block that no worker can write. */
 static void store(uint8_t *to, const struct part *part, bool is_writable) {
   const uint8_t *body = part->body;
+  uint64_t mask[DSM_WORDS];
   switch (part->entry.encoding) {
     case RUNS: store_runs(to, body); break;
     case MASK: dsm_scatter(body, to, body + MASK_BYTES, body + part->entry.length, is_writable); break;
     case DENSE: dsm_select(body, to, body + MASK_BYTES, is_writable); break;
+    case WORDS:
+      read_word_mask(body, mask);
+      dsm_scatter((const uint8_t *)mask, to, body + WORD_MASK_BYTES, body + part->entry.length, is_writable);
+      break;
     default: memcpy(to, body, DSM_BLOCK);
   }
 }
@@ -262,6 +297,10 @@ static void set_bits(uint64_t *mask, struct run run) {
 static void changed_bytes(const struct part *part, uint64_t *mask) {
   if (part->entry.encoding == MASK || part->entry.encoding == DENSE) {
     memcpy(mask, part->body, MASK_BYTES);
+    return;
+  }
+  if (part->entry.encoding == WORDS) {
+    read_word_mask(part->body, mask);
     return;
   }
   memset(mask, part->entry.encoding == FULL ? 0xff : 0, MASK_BYTES);
