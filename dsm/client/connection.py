@@ -307,6 +307,10 @@ class ServerConnection:
         self._check_open()
         tune(sock)
         secret, stays_here = self.secret, is_local(sock, peer)
+        if secret is None and not (stays_here or self.tls.files):
+            raise AuthenticationError(
+                "cannot verify a server on another host without a secret. Pass the server's secret"
+            )
         if self._is_asked_for_tls or self.tls.covers(stays_here):
             sock = self._sock = self.tls.identity.wrap(sock)
             self._check_open()

@@ -309,7 +309,7 @@ def after_receiving() -> None:
 
 # -- patching an engine ----------------------------------------------------------------------------------
 
-_TESTED_VERSIONS = {"dask": "2026.11", "ray": "2.61"}
+_TESTED_VERSIONS = {"dask": "2027.1", "ray": "2.61"}
 
 
 def check_engine(extra: str, internals: Iterable[str]) -> None:

@@ -21,8 +21,8 @@ from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.synchronization.table import ObjectTable, OpenObject
 
-#: Of a larger array, a checksum covers only evenly spaced items, so that it costs far less than the copy.
-_SAMPLED_BYTES = 1 << 20
+#: A checksum reads so many items at a time.
+_CHECKED_ITEMS = 1 << 16
 #: The methods whose results a checkpoint saves and finds again by name.
 _SAVED = ("array", "from_array", "share", "region", "atomic")
 
@@ -79,7 +79,9 @@ def check_same_sources(region: Region, sources: Sequence[np.ndarray[Any, Any]], 
     checksum = 0
     with numpy_allocator.private():
         for each in (it for it in sources if it.nbytes):
-            checksum = zlib.crc32(each.flat[:: each.nbytes // _SAMPLED_BYTES | 1].tobytes(), checksum)
+            flags: Any = "external_loop", "buffered"
+            for items in np.nditer(each, flags, order="C", buffersize=_CHECKED_ITEMS):
+                checksum = zlib.crc32(items.tobytes(), checksum)  # type: ignore[attr-defined]
     if is_new:
         region._source_checksum = checksum
     elif checksum != region._source_checksum:

@@ -303,7 +303,7 @@ class Node(StoreCalls, ParallelCalls, Group):
     def step(self, value: int) -> None:
         step = arguments.check_int64(value, "node.step")
         if self._on_step and self._unshared:
-            self._unshared.check_if_due(with_sent=True)
+            self._unshared.check(with_sent=True)
         if self._on_step and self._is_serial:  # all ranks take part in a checkpoint
             self.parallel(setattr, self, "step", step)
         elif self._on_step:
@@ -537,9 +537,11 @@ class Node(StoreCalls, ParallelCalls, Group):
     ) -> Region:
         """Create a region and call `fill` before other workers can open it, or open the existing region."""
         region, created = self._regions.create(options, ready=False)
-        check_same_sources(region, sources, created)
-        if created:
+        if not created:
+            check_same_sources(region, sources, is_new=False)
+        else:
             try:
+                check_same_sources(region, sources, is_new=True)
                 with region._filling():
                     if region.size > region.page_size:
                         self.prefetch(region, write=True)
@@ -1086,6 +1088,8 @@ class Node(StoreCalls, ParallelCalls, Group):
         seconds = arguments.check_timeout(timeout)
         if parties is None:
             self._check_parallel("a barrier of all ranks")
+        if check := self._attachment.check_objects:
+            check()
         return await Barrier.wait_async(lambda: self._barriers.open(name, parties), seconds)
 
     def reset_barrier(self, name: str | None = None, parties: SupportsIndex | None = None) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -101,28 +102,36 @@ class UnsharedParts:
         self._opened: list[_Opened] = []
         self._due = 0.0
         self._pid = os.getpid()
+        #: A snapshot compares for one thread at a time.
+        self._lock = threading.RLock()
+        os.register_at_fork(after_in_child=self._lock._at_fork_reinit)  # type: ignore[attr-defined]
         atexit.register(self._check_at_exit)
 
     def watch(self, obj: object, members: Iterable[object], region: Region, is_sent: bool) -> None:
         """Add an object.  With `is_sent`, its changes reach parallel calls, but not `open` or checkpoints."""
-        dropped = [it for it in self._opened if it.region is region][1 : 1 - _LATEST]
-        self._check([it for it in dropped if not it.is_sent])
-        self._opened = [it for it in self._opened if it not in dropped]
-        with numpy_allocator.private():
+        with self._lock, numpy_allocator.private():
+            dropped = [it for it in self._opened if it.region is region][1 : 1 - _LATEST]
+            self._check([it for it in dropped if not it.is_sent])
+            self._remove(dropped)
             self._opened.append(_Opened(obj, members, region, is_sent))
+
+    def _remove(self, objects: Iterable[_Opened]) -> None:
+        for each in objects:
+            with contextlib.suppress(ValueError):  # `forget` takes no lock
+                self._opened.remove(each)
 
     def forget(self, region: Region) -> None:
         """Drop the objects of a region that is closed."""
-        self._opened = [it for it in self._opened if it.region is not region]
+        self._remove([it for it in self._opened[:] if it.region is region])
 
     def check(self, with_sent: bool = False) -> None:
         """Raise `UsageError` once for each object that has changed."""
         self._check([it for it in self._opened if with_sent or not it.is_sent])
 
-    def check_if_due(self, with_sent: bool = False) -> None:
+    def check_if_due(self) -> None:
         """Like `check`, unless the latest ones have used up their share of the time."""
         if (start := time.monotonic()) >= self._due:
-            self.check(with_sent)
+            self.check()
             self._due = max(self._due, start - _SAVED_S) + (time.monotonic() - start) / _SHARE
 
     def check_sent(self, region: Region) -> None:
@@ -130,10 +139,10 @@ class UnsharedParts:
         self._check([it for it in self._opened if it.is_sent and it.region is region])
 
     def _check(self, objects: list[_Opened]) -> None:
-        with numpy_allocator.private():
-            changed = next((it for it in objects if it.has_changed()), None)
+        with self._lock, numpy_allocator.private():
+            changed = next((it for it in objects if it in self._opened and it.has_changed()), None)
+            self._remove([changed] if changed else [])
         if changed:
-            self._opened = [it for it in self._opened if it is not changed]
             name = changed.region.name
             raise UsageError(
                 f"this process has changed a part of the shared {type(changed.obj).__name__} {name!r} that "

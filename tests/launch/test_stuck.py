@@ -49,7 +49,8 @@ units.acquire()
 
 def test_a_deadlock_is_reported_when_the_last_child_stops_working(start):
     program = """
-import time
+import time, warnings
+warnings.filterwarnings("ignore", "This process.*fork")
 mine, other = node.lock(f"lock {node.rank}"), node.lock(f"lock {1 - node.rank}")
 if node.rank == 0 and not os.fork():
     time.sleep(9)  # longer than the launcher needs for a verdict

@@ -140,5 +140,5 @@ def _addresses(settings: Settings) -> tuple[int, int]:
     """
     low, high = settings.address_range
     start, end = map(int, os.environ.get(FREE_ADDRESSES, f"{low} {high}").split())
-    first, last = max(start, low) // ADDRESS_ALIGNMENT, min(end, high) // ADDRESS_ALIGNMENT
+    first, last = -(-max(start, low) // ADDRESS_ALIGNMENT), min(end, high) // ADDRESS_ALIGNMENT
     return (first + secrets.randbelow(max(1, (last - first) // 2))) * ADDRESS_ALIGNMENT, high

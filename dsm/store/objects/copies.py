@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import atexit
 import os
+import sys
+import threading
 import weakref
 import zlib
 
@@ -19,14 +22,18 @@ class LocalCopy:
         #: Of the bytes that were last pushed or pulled.  None while no other process can see the object.
         self._checksum: int | None = None
 
-    def note_exchange(self) -> None:
-        """Remember that the copy equals the object."""
-        self._checksum = zlib.crc32(self._bytes)
+    def checksum(self) -> int:
+        """Return the checksum of the copy."""
+        return zlib.crc32(self._bytes)
+
+    def note_exchange(self, checksum: int | None) -> None:
+        """Remember that the object equals the copy, or what the copy was when it had `checksum`."""
+        self._checksum = self.checksum() if checksum is None else checksum
 
     @property
     def has_changed(self) -> bool:
         """Whether the copy has stores that the object lacks."""
-        return self._checksum is not None and self._checksum != zlib.crc32(self._bytes)
+        return self._checksum is not None and self._checksum != self.checksum()
 
 
 class LocalCopies:
@@ -36,8 +43,7 @@ class LocalCopies:
         self._copies: set[LocalCopy] = set()
         #: The objects whose copies were dropped with stores.
         self._lost: list[ObjectRecord] = []
-        # For a client that is never closed.  Python prints the error.
-        weakref.finalize(self, _check_all, self._copies, self._lost, os.getpid())
+        weakref.finalize(self, _check_unclosed, self._copies, self._lost, os.getpid())
 
     def add(self, copy: LocalCopy, owner: object) -> None:
         """Watch a copy until its `owner` is collected."""
@@ -64,6 +70,25 @@ def _check_all(copies: set[LocalCopy], lost: list[ObjectRecord], pid: int) -> No
         for copy in list(copies):
             _drop(copies, lost, copy)
         _check_lost(lost)
+
+
+def _check_unclosed(copies: set[LocalCopy], lost: list[ObjectRecord], pid: int) -> None:
+    """No caller can get this error, so it ends the process with status 1 once the program has ended."""
+    try:
+        _check_all(copies, lost, pid)
+    except UsageError as error:
+        if threading.main_thread().is_alive():
+            atexit.register(_exit, str(error))
+        else:
+            _exit(str(error))
+
+
+def _exit(reason: str) -> None:
+    try:
+        print(f"dsm: exiting with status 1, because {reason}", file=sys.stderr, flush=True)
+        sys.stdout.flush()
+    finally:
+        os._exit(1)
 
 
 def _check_lost(lost: list[ObjectRecord]) -> None:

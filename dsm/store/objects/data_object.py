@@ -30,7 +30,15 @@ from dsm.base.limits import (
 from dsm.base.parsers import is_on, spelled
 from dsm.base.public import public
 from dsm.base.units import bytes_of
-from dsm.errors import ClosedError, LimitError, PageLostError, TooLargeError, UnknownNameError, UsageError
+from dsm.errors import (
+    ClosedError,
+    LimitError,
+    NotPermittedError,
+    PageLostError,
+    TooLargeError,
+    UnknownNameError,
+    UsageError,
+)
 from dsm.protocol.store.cache import Steps
 from dsm.protocol.wire.store import objects as wire
 from dsm.store.objects import fields
@@ -81,18 +89,24 @@ class ObjectBody:
     def exchange(self, action: wire.Action) -> Steps[None]:
         """Upload or download a local copy."""
         record = self.reference.record
+        sent = self.copy.checksum() if self.copy and action == "put" else None  # a task may store meanwhile
         if self.reference.memory is None:
             for start, stop in ((record.border, record.size), (0, record.border)):
                 view = self.memory.view(start, stop - start)
                 if view.readonly and action == "get":  # wrapped memory that a forked child inherited
                     continue
                 source, target = (view, NOTHING) if action == "put" else (NOTHING, view)
-                yield from access(self.reference, action, start, source, target)
+                try:
+                    yield from access(self.reference, action, start, source, target)
+                except NotPermittedError:
+                    if self.copy and action == "put":  # this error reports the lost stores
+                        self.copy.note_exchange(sent)
+                    raise
         elif action == "put":
             self.memory.protect()
         self.unsent = False
         if self.copy:
-            self.copy.note_exchange()
+            self.copy.note_exchange(sent)
 
 
 def _private_memory(record: wire.ObjectRecord) -> ObjectMemory:

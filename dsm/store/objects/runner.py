@@ -33,8 +33,9 @@ class ObjectRunner:
     def _object_session(self) -> ObjectSession:
         return session_of(self._blocking_store(), self._object_heaps)
 
-    def _after_releases[T](self, steps: Steps[T]) -> Steps[T]:
-        self._local_copies.check_dropped()
+    def _after_releases[T](self, steps: Steps[T], checks: bool = True) -> Steps[T]:
+        if checks:
+            self._local_copies.check_dropped()
         yield from self._object_session().flush()
         return (yield from steps)
 
@@ -48,7 +49,7 @@ class ObjectRunner:
         return self._run_steps(steps)
 
     def _run_blocking[T](self, steps: Steps[T]) -> T:
-        return self._blocking_store().run(self._after_releases(steps))
+        return self._blocking_store().run(self._after_releases(steps, checks=False))
 
 
 class AsyncObjectRunner(ObjectRunner):

@@ -211,6 +211,12 @@ def manager_sockets(pid: int | str = "self") -> dict[str, str]:
     return found
 
 
+def count_mappings() -> int:
+    """Return the number of this process's memory maps.  This needs no buffer, because memory may be short."""
+    with open("/proc/self/maps", "rb", buffering=0) as file:
+        return sum(part.count(b"\n") for part in iter(lambda: file.read(256), b""))
+
+
 def mappings(pid: int | str = "self") -> Iterator[tuple[int, int, str]]:
     """Yield the first address, end address and name of each memory map of a process.
 

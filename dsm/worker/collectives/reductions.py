@@ -148,7 +148,9 @@ def _without_overflow(reduction: Reduction, operands: list[Any]) -> list[Any]:
 
 def _may_overflow(operand: Any) -> bool:
     kind = type(operand)
-    return kind not in (float, int) and (kind is not np.ndarray or operand.dtype.kind != "f")
+    return kind not in (float, int, np.float64, np.int64) and (
+        kind is not np.ndarray or operand.dtype.kind != "f"
+    )
 
 
 def fold(reduction: Reduction, operands: list[Any]) -> Any:

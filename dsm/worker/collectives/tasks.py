@@ -100,6 +100,8 @@ class Tasks(itertools.chain[int]):
 
     def __length_hint__(self) -> int:
         """Python calls this before it collects all items, as in `list` and `sorted`."""
+        if sys._getframe(1).f_globals.get("__name__") == "rich.progress":  # it only asks
+            return 0
         raise UsageError(_TAKEN_AHEAD.format("list() or a similar function"))
 
 

@@ -49,7 +49,7 @@ def explain_descriptors() -> str:
 
 def explain_memory(needed: int) -> str:
     """Return a message that says why `needed` more bytes cannot be mapped, and what to do about it."""
-    maps, most = sum(1 for _ in proc.mappings()), proc.max_map_count()
+    maps, most = proc.count_mappings(), proc.max_map_count()
     if maps > most - _SPARE_MAPS:
         maps = min(maps, most)  # /proc also lists [vsyscall], which the kernel does not count
         return (

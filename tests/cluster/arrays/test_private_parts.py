@@ -218,3 +218,28 @@ def create_again(node, method, first, second):
 )
 def test_other_values_under_a_used_name_are_refused(two, method, first, second):
     two.workers[0].call(create_again, method, first, second)
+
+
+def create_with_one_other_item(node):
+    values = np.zeros(10**6)
+    node.from_array("nearly the same", values)
+    values[123_457] = 1
+    with pytest.raises(dsm.UsageError, match="created it from other values"):
+        node.from_array("nearly the same", values)
+
+
+def test_one_other_item_under_a_used_name_is_refused(two):
+    two.workers[0].call(create_with_one_other_item)
+
+
+def test_unpushed_stores_of_a_client_that_is_never_closed_fail_the_program():
+    program = """if True:
+        import dsm
+        node = dsm.attach()
+        node.publish("numbers", node.new_object(3))
+        server = dsm.Server(size="1M").__enter__()
+        obj = dsm.connect(server.address).need("numbers")
+        obj.array[0] = 1
+    """
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 1 and "Call obj.push()" in done.stderr, done.stderr

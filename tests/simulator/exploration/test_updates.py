@@ -65,6 +65,10 @@ CASES = {
         program([store(0, 1), RELEASE], [store(0, 2), RELEASE], [READ_AHEAD], has_races=True),
         subscribed(writers=(1, 0)),
     ),
+    "a join during a race of two later authors": Case(
+        program([store(0, 1), RELEASE], [store(0, 2), RELEASE], [READ_AHEAD], has_races=True),
+        (*subscribed(writers=(1, 0)), (0, store(8, 1)), (0, RELEASE)),
+    ),
     "the owner leaves during a join": Case(program([READ_AHEAD], [EVICT], []), subscribed(writers=(1, 2))),
     "a writer leaves": Case(
         program([WAIT, load(1, 2)], ([EVICT], [store(1, 2), signal(0)])),
@@ -135,7 +139,7 @@ BUGS = {
     "cancelled-round-not-drained": "a counted round of three nodes is closed",
     "dead-sender-ignored": "a sender crashes in a counted round",
     "racing-changes-unordered": "two racing writers",
-    "timestamps-not-sent": "a join during a race",
+    "timestamps-not-sent": "a join during a race of two later authors",
 }
 
 
