@@ -238,7 +238,7 @@ def memory() -> dict[str, int]:
 
 def max_map_count() -> int:
     """Return the maximum number of memory maps that a process can have."""
-    with open("/proc/sys/vm/max_map_count") as file:
+    with open("/proc/sys/vm/max_map_count", "rb", buffering=0) as file:  # memory may be short
         return int(file.read())
 
 

@@ -85,5 +85,5 @@ def machine_memory() -> int:
 
 
 def _used(field: int) -> int:
-    with open("/proc/self/statm") as file:
+    with open("/proc/self/statm", "rb", buffering=0) as file:  # memory is short
         return int(file.read().split()[field]) * _PAGE
