@@ -1,5 +1,5 @@
 #!/bin/sh
-# Print one line that lists the missing Debian packages; print nothing if the build has all it needs.
+# Print one line that tells what the build lacks and how to install it; print nothing if it has all it needs.
 # usage: prerequisites.sh PYTHON
 python=$1
 packages=
@@ -10,15 +10,21 @@ need() { # need PACKAGE DESCRIPTION
     missing="${missing:+$missing, }$2"
 }
 
-if ! command -v "$python" >/dev/null 2>&1 || ! version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null); then
-    need "python3 python3-venv python3-dev" "$python"
-elif ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
-    echo "dsm needs Python 3.14 or newer, but $python is $version. Install a newer one, or choose it with: make PYTHON=/path/to/python3"
+no_python() { # no_python REASON
+    echo "dsm needs Python 3.14 or newer, but $python $1. Debian 13 and older have no such package: install it with" \
+        "pyenv, uv or conda. Then put it first in PATH, or add PYTHON=/path/to/python3 to every make command"
     exit 0
+}
+
+if ! command -v "$python" >/dev/null 2>&1 || ! version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null); then
+    no_python "is missing or does not run"
+elif ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
+    no_python "is $version"
 else
-    "$python" -c 'import venv, ensurepip' 2>/dev/null || need python3-venv "the venv module of $python"
+    # python3-venv and python3-dev belong to the system's default Python, which may be an older one.
+    "$python" -c 'import venv, ensurepip' 2>/dev/null || need "python$version-venv" "the venv module of $python"
     include=$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
-    [ -f "$include/Python.h" ] || need python3-dev "Python's headers ($include/Python.h)"
+    [ -f "$include/Python.h" ] || need "python$version-dev" "Python's headers ($include/Python.h)"
 fi
 
 if ! command -v "${CC:-gcc}" >/dev/null 2>&1; then

@@ -56,8 +56,15 @@ def _python(include, ensurepip=True, version="3.14"):
 esac"""
 
 
-def test_everything_is_missing(bare):
-    assert bare().endswith("apt-get install python3 python3-venv python3-dev gcc.  Stop.")
+def test_no_python(bare):
+    error = bare()
+    assert "dsm needs Python 3.14 or newer, but python3 is missing" in error
+    assert "apt-get" not in error  # it may install an older one
+
+
+def test_all_packages_are_missing(bare):
+    error = bare(python3=_python(bare.headers, ensurepip=False))
+    assert error.endswith("apt-get install python3.14-venv python3.14-dev gcc.  Stop.")
 
 
 def test_no_compiler(bare):
@@ -67,13 +74,13 @@ def test_no_compiler(bare):
 
 def test_no_headers(bare):
     error = bare(python3=_python(bare.headers), gcc="cat >/dev/null")
-    assert error.endswith("apt-get install python3-dev.  Stop.")
+    assert error.endswith("apt-get install python3.14-dev.  Stop.")
 
 
 def test_no_venv(bare):
     (bare.headers / "Python.h").touch()
     error = bare(python3=_python(bare.headers, ensurepip=False), gcc="cat >/dev/null")
-    assert error.endswith("apt-get install python3-venv.  Stop.")
+    assert error.endswith("apt-get install python3.14-venv.  Stop.")
 
 
 def test_no_c_library(bare):
@@ -84,6 +91,7 @@ def test_no_c_library(bare):
 def test_python_too_old(bare):
     error = bare(python3=_python(bare.headers, version="3.13"), gcc="cat >/dev/null")
     assert "dsm needs Python 3.14 or newer, but python3 is 3.13" in error
+    assert "PYTHON=" in error and "apt-get" not in error
 
 
 def test_no_file_depends_on_this_machine():
