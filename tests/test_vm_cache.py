@@ -1,4 +1,4 @@
-"""`tests/machines/vm.sh` downloads a system again when its package lists change.  All downloads are faked."""
+"""`tests/machines/vm.sh` downloads again when its release or packages change.  Downloads are faked."""
 
 import os
 import subprocess
@@ -9,20 +9,19 @@ import pytest
 SCRIPT = Path(__file__).with_name("machines") / "vm.sh"
 FAKES = {
     **dict.fromkeys(("python", "qemu-system-x86_64", "x86_64-linux-gnu-gcc", "xz"), ""),
-    "apt-get": 'echo "$@"',
+    "apt-get": 'echo "$@"',  # also serves as the mirror's address
     "apt-cache": "echo linux-image-6.1.0-1-amd64",
     "cpio": "cat",
     "dpkg-deb": """
         mkdir -p boot usr/include usr/local usr/lib/modules
         touch boot/vmlinuz-1 usr/lib/modules/unused.ko
-        ln -s python3.11 usr/bin/python3
+        ln -s python3.14 usr/bin/python3
         tar -c -T /dev/null
     """,
 }
 
 
-@pytest.mark.skipif(not os.path.exists("/usr/bin/python3"), reason="vm.sh needs the system's Python")
-@pytest.mark.parametrize("variable", ["packages", "wheels"])
+@pytest.mark.parametrize("variable", ["release", "packages", "wheels"])
 def test_a_changed_list_replaces_the_cached_system(tmp_path, variable):
     tools = tmp_path / ".venv/bin"
     tools.mkdir(parents=True)

@@ -2,13 +2,15 @@
 # Run a command as root in an emulated machine, in a copy of the clone.  Exit with the command's status.
 # usage: vm.sh amd64|arm64|arm64-16k [COMMAND...]     Without a command, only download what the machine needs.
 #
-# The machine runs this host's release of Debian, which is unpacked into .venv, not installed.  It has one
-# processor and no network device, and keeps all files in its memory.  FILES lists further files to copy.
+# The machine runs Debian, which is unpacked into .venv, not installed.  Its programs come from $release, and its
+# kernel from this host's release.  It has one processor and no network device, and keeps all files in its memory.
+# FILES lists further files to copy.
 set -euo pipefail
 flavor=$1 arch=${1%%-*} clone=$PWD
 shift
 cache=$clone/.venv/machines/$arch
 python=$clone/.venv/bin/python
+release='forky' # Debian 14, the first with Python 3.14
 packages='base-files bash coreutils dash e2fsprogs grep hostname iproute2 kmod mount netbase procps python3 sed util-linux'
 packages+=' libpython3-dev libstdc++6'
 wheels='cffi cloudpickle numpy msgspec matplotlib cryptography ml_dtypes pytest pytest-timeout hypothesis'
@@ -20,12 +22,12 @@ arm64) cpu=aarch64 console=ttyAMA0 model='-M virt -cpu neoverse-n1' packages+=' 
     needs='qemu-system-arm gcc-aarch64-linux-gnu libc6-dev-arm64-cross' ;;
 *) echo "no machine named '$flavor'. Use amd64, arm64 or arm64-16k" >&2 && exit 2 ;;
 esac
-if ! hash "qemu-system-$cpu" "$cpu-linux-gnu-gcc" apt-get cpio xz 2>/dev/null || [ ! -x /usr/bin/python3 ]; then
-    echo "the virtual machine needs Debian and qemu. Run: apt-get install $needs cpio xz-utils python3" >&2
+if ! hash "qemu-system-$cpu" "$cpu-linux-gnu-gcc" apt-get cpio xz 2>/dev/null; then
+    echo "the virtual machine needs Debian and qemu. Run: apt-get install $needs cpio xz-utils" >&2
     exit 1
 fi
 
-system=$cache/system-$(md5sum <<<"$packages, $wheels" | cut -c -16).cpio
+system=$cache/system-$(md5sum <<<"$release, $packages, $wheels" | cut -c -16).cpio
 modules='/(netfs|fscache|sunrpc|lockd|nfs[^/]*|dns_resolver|ext4|jbd2)/'
 modules+='|/(veth|bridge|stp|llc|sch_(netem|tbf)|brd|loop|mbcache|crc(16|32c?_generic))\.'
 modules+='|/(rdma_rxe|ib_core|ib_uverbs|(ip6_)?udp_tunnel)\.'
@@ -43,14 +45,22 @@ unpack() { # into a new folder, and change to it
 }
 
 download_system() (
-    apt get install -qq --download-only --no-install-recommends $packages
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+    if [ -z "$mirror" ]; then
+        echo "cannot download Debian $release: apt has no package list from a Debian mirror. Run: apt-get update" >&2
+        exit 1
+    fi
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $release main" >"$work/sources.list"
+    sources=(-o Dir::Etc::SourceList="$work/sources.list" -o Dir::Etc::SourceParts=-)
+    apt get "${sources[@]}" update -qq
+    apt get "${sources[@]}" install -qq --download-only --no-install-recommends $packages
     unpack "$work/system" "$work"/archives/*.deb
     version=$(readlink usr/bin/python3)
-    "$python" -m pip install -qq --no-compile --target "usr/local/lib/$version/dist-packages" --only-binary :all: \
-        --python-version "${version#python}" --platform={manylinux2014,manylinux_2_28}_$cpu $wheels
+    "$python" -m pip install -qq --no-compile --no-warn-conflicts --target "usr/local/lib/$version/dist-packages" \
+        --only-binary :all: --python-version "${version#python}" --platform={manylinux2014,manylinux_2_28}_$cpu $wheels
     rm -rf usr/share/{doc,locale,man} usr/lib/python3*/config-* usr/bin/*lto-dump* usr/lib/gcc/*/*/lto1
     find usr/local -name tests -prune -exec rm -r {} +
-    /usr/bin/python3 -m compileall -qq -s . -p / ./usr/{,local/}lib/"$version"
+    "$python" -m compileall -qq -s . -p / ./usr/{,local/}lib/"$version"
     rm -rf "$cache"/{system*.cpio,include,*.so}
     cp -a usr/include "$cache"
     find . | archive >../system.cpio && mv ../system.cpio "$system"
@@ -58,6 +68,7 @@ download_system() (
 
 download_kernel() (
     cd "$work"
+    apt get update -qq
     newest=$(apt cache pkgnames linux-image- | grep -E "[0-9]\.[0-9]+\..*[0-9]-$flavor\$" | sort -V | tail -n 1)
     apt get download -qq "$newest"
     unpack kernel "$work"/linux-image-*.deb
@@ -70,7 +81,6 @@ download_kernel() (
 if [ ! -e "$system" ] || [ ! -e "$kernel.kernel" ]; then
     echo "downloading Debian for $flavor into $cache ..."
     mkdir -p "$cache" "$work"/{lists,archives}/partial
-    apt get update -qq
     [ -e "$system" ] || download_system
     [ -e "$kernel.kernel" ] || download_kernel
 fi
@@ -79,7 +89,7 @@ fi
 # Compile the C and the Python code here, because the machine would take minutes.
 copy=$work/root$clone
 mkdir -p "$copy"
-/usr/bin/python3 -m compileall -q dsm tests
+"$python" -m compileall -q dsm tests
 tar -c --exclude '*.so' dsm tests examples docs ./*.md pyproject.toml ${FILES:-} | tar -x -C "$copy"
 shim=$cache/$(find dsm/_native -name '*.[ch]' -o -name build_shim.py | sort | xargs cat | md5sum | cut -c -16).so
 if [ ! -e "$shim" ]; then
