@@ -507,6 +507,8 @@ struct dsm_subscript_abi {
 
 /* Wrap the two subscript slots of ndarray's type, once. */
 void dsm_subscripts_wrap(const struct dsm_subscript_abi *abi, void **load_slot, void **store_slot);
+/* Let a Python function load from plain arrays whose index has this type. */
+void dsm_subscripts_delegate(void *index_type, void *load);
 /* Try to fetch and map the pages of ranges of `bytes` bytes in one region.  `starts` must ascend. */
 void dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write);
 

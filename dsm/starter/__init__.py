@@ -91,7 +91,7 @@ def start(
     for name in placement.keys() & {"workers", "nodes"}:
         placement[name] = arguments.check_count(placement[name], name, 1, sys.maxsize)
     variables = _variables(options)
-    is_launched, request = _is_launched(), (engine, copy.deepcopy(placement), variables)
+    is_launched, request = is_rank(), (engine, copy.deepcopy(placement), variables)
     if node := _reusable_node(is_launched or request == _request):
         return node
     if is_launched and _request:
@@ -140,7 +140,7 @@ def _variables(options: dict[str, Any]) -> dict[str, str]:
     return found
 
 
-def _is_launched() -> bool:
+def is_rank() -> bool:
     """Return whether this process is a rank already."""
     if settings.node.startswith("@") and os.environ.get("DSM_RANK") and not is_of_outer_job(settings.node):
         return True
@@ -152,7 +152,7 @@ def _reusable_node(is_same: bool) -> Node | None:
     if threading.current_thread() is not threading.main_thread():
         raise UsageError("cannot start a job outside the main thread. Call dsm.start() there")
     node: Node | None = current_node()
-    if node is None or (not node._is_started and _is_launched()):
+    if node is None or (not node._is_started and is_rank()):
         return None
     if not node._is_started and not node.lost:
         raise UsageError(

@@ -2,7 +2,8 @@
  * lock.
  *
  * If a shared array is indexed with an array or a list, they call dsm/worker/arrays/indices.py, which announces the
- * pages or accesses the rows remotely.
+ * pages or accesses the rows remotely.  If a plain array is indexed with an array of dsm.numpy, that package gets the
+ * subscript, because numpy has no hook for an index.
  */
 #include "worker/worker.h"
 
@@ -15,17 +16,21 @@ static struct dsm_subscript_abi abi;
 
 static void *word_at(const void *object, uint64_t offset) { return *(void *const *)((const char *)object + offset); }
 
-static bool lists_indices(const void *index) {
+static void *divided_type, *load_divided;
+
+enum index_kind { FANCY = 1, DIVIDED = 2 };
+
+static unsigned kind_of_entry(const void *index) {
   const void *type = word_at(index, abi.type_at);
-  return type == abi.array_type || type == abi.list_type;
+  return type == abi.array_type || type == abi.list_type ? FANCY : type == divided_type ? DIVIDED : 0;
 }
 
-static inline bool is_fancy(const void *index) {
-  if (word_at(index, abi.type_at) != abi.tuple_type) return lists_indices(index);
-  for (uintptr_t i = 0; i < (uintptr_t)word_at(index, abi.length_at); i++) {
-    if (lists_indices(word_at(index, abi.items_at + i * sizeof index))) return true;
-  }
-  return false;
+static inline unsigned kinds_of(const void *index) {
+  if (word_at(index, abi.type_at) != abi.tuple_type) return kind_of_entry(index);
+  unsigned kinds = 0;
+  for (uintptr_t i = 0; i < (uintptr_t)word_at(index, abi.length_at); i++)
+    kinds |= kind_of_entry(word_at(index, abi.items_at + i * sizeof index));
+  return kinds;
 }
 
 /* The array's region, if pages of it could be missing. */
@@ -80,11 +85,19 @@ OUT_OF_LINE static int store_fancy(void *array, void *index, void *values) {
 }
 
 static void *load_items(void *array, void *index) {
-  return is_fancy(index) ? load_fancy(array, index) : abi.load(array, index);
+  unsigned kinds = kinds_of(index);
+  if (kinds & DIVIDED && word_at(array, abi.type_at) == abi.array_type)
+    return dsm_python.PyObject_CallFunctionObjArgs(load_divided, array, index, NULL);
+  return kinds ? load_fancy(array, index) : abi.load(array, index);
 }
 
 static int store_items(void *array, void *index, void *values) {
-  return is_fancy(index) ? store_fancy(array, index, values) : abi.store(array, index, values);
+  return kinds_of(index) ? store_fancy(array, index, values) : abi.store(array, index, values);
+}
+
+void dsm_subscripts_delegate(void *index_type, void *load) {
+  load_divided = load;
+  divided_type = index_type;
 }
 
 void dsm_subscripts_wrap(const struct dsm_subscript_abi *found, void **load_slot, void **store_slot) {

@@ -84,7 +84,7 @@ class ArrayRef:
             region, memory = lease._region, lease._memory
         else:
             region = node._regions.get(self.region) or node._regions.reopen(self.region)
-            memory = np.asarray(region)
+            memory = region._memory()
         if self.data_object is not None:  # its memory is reused once no process holds it
             memory = whole_object(node, self.data_object)
         offset = self.offset - (memory.ctypes.data - region.address if self.data_object is not None else 0)
@@ -150,6 +150,7 @@ def _reference(array: np.ndarray[Any, Any]) -> ArrayRef | None:
         return None
     region, _ = found
     numpy_allocator.keep(array)
+    region._was_sent = True
     held = used.leases.find(region.number) if (used := node._used_features) else None
     lease = None if held is None else _lease_of(node.cluster, held, array.flags.writeable)
     offset = array.__array_interface__["data"][0] - region.address

@@ -15,6 +15,7 @@ import contextlib
 import gc
 import os
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from pickle import PickleBuffer
@@ -78,6 +79,16 @@ class Region:
         self._writable = True
         #: If this process has copied values into the new region: a checksum of some of them.
         self._source_checksum: int | None = None
+        #: True once this process has made a reference to an array in the region.
+        self._was_sent = False
+        self._last_memory: Callable[[], np.ndarray[Any, Any] | None] = lambda: None
+
+    def _memory(self) -> np.ndarray[Any, Any]:
+        """Return the region's bytes.  This stays the same object for as long as a view of it exists."""
+        if (memory := self._last_memory()) is None:
+            memory = np.asarray(self)
+            self._last_memory = weakref.ref(memory)
+        return memory
 
     @property
     def number(self) -> int:

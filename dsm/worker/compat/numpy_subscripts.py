@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -46,6 +47,11 @@ def wrap() -> None:
     pointers = {name: c_api.keep(each) for name, each in objects.items()}  # arrays can outlive this module
     pointers |= {"load": slots[0], "store": slots[1]}
     lib.dsm_subscripts_wrap(ffi.new("struct dsm_subscript_abi *", _OFFSETS | pointers), slots, slots + 1)
+
+
+def delegate(index_type: type, load: Callable[[Any, Any], Any]) -> None:
+    """Let ``load(array, index)`` replace the subscripts of plain arrays whose index has this type."""
+    lib.dsm_subscripts_delegate(c_api.keep(index_type), c_api.keep(load))
 
 
 def find_slots() -> Any:

@@ -38,7 +38,7 @@ class _Scope:
 
     def __init__(self, reach: Reach, given: list[Any], values: Sequence[Any]) -> None:
         self.reach, self.given = reach, given
-        self.numbers = [(at, each) for at, each in enumerate(values) if type(each) in pickling.NUMBERS]
+        self.numbers = [(at, each) for at, each in enumerate(values) if _varies(each)]
         entries = reach.entries
         self.copies = [it for it in entries if it.snapshot and it.kind is kinds.COPY]
         self.changeable = [it for it in entries if it.snapshot and it.kind is kinds.CHANGEABLE]
@@ -82,6 +82,11 @@ class _Scope:
         return True
 
 
+def _varies(value: Any) -> bool:
+    """Return whether an argument travels with each call, so that it may differ within one scope."""
+    return type(value) in pickling.NUMBERS or (type(value) is bytes and pickling.is_atom(value))
+
+
 def _key(given: Sequence[Any]) -> tuple[Any, ...]:
     """Identify a call apart from its numbers.  A lambda in a loop is a new object with the same parts."""
     function = given[0]
@@ -91,8 +96,7 @@ def _key(given: Sequence[Any]) -> tuple[Any, ...]:
     ):
         key = [id(function.__code__), id(function.__globals__), *map(id, function.__closure__ or ())]
     for value in given[1:]:
-        cls = type(value)
-        key.append(None if cls in pickling.NUMBERS else value if cls is str or cls is bytes else id(value))
+        key.append(None if _varies(value) else value if type(value) is str else id(value))
     return tuple(key)
 
 
