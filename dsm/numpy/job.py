@@ -1,0 +1,156 @@
+"""Finds or starts the job, and runs a function of this package on all its ranks.
+
+A call travels as one pickle, in which a shared array is only its place.  The bookkeeping of a user's parallel
+call would cost more, and would keep temporary arrays alive.  Warnings come back with the results, and are
+issued once, at the program's line.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import pickle
+import sys
+import threading
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy as np
+
+import dsm
+from dsm.worker.arrays.regions import Region, array_in
+from dsm.worker.runtime.current import current_node
+
+type Array = np.ndarray[Any, Any]
+type Notes = dict[tuple[type[Warning], str], None]
+
+#: The numbers of parallel calls so far: all of them, and those that store into the program's arrays.
+calls = stores = 0
+#: The time of all these calls.
+seconds = 0.0
+
+_ALWAYS = "always", None, Warning, None, 0
+_LOCAL_MODES = {"call", "log", "print"}
+_LIBRARIES = os.path.dirname(__file__) + os.sep, os.path.dirname(np.__file__) + os.sep
+
+
+class Declined(Exception):
+    """This call cannot be divided, so numpy must run it."""
+
+
+def require(condition: object) -> None:
+    """Decline the call unless a condition holds."""
+    if not condition:
+        raise Declined
+
+
+def is_child() -> bool:
+    """Return whether `multiprocessing` has started this process.  Its parent already uses the processors."""
+    module = sys.modules.get("multiprocessing")
+    return bool(module and module.current_process().name != "MainProcess")
+
+
+def can_divide() -> bool:
+    """Return whether this thread may make a parallel call, if necessary after starting a job."""
+    main, found = threading.main_thread(), current_node()
+    if threading.current_thread() is not main or not _LOCAL_MODES.isdisjoint(np.geterr().values()):
+        return False
+    if found is None:
+        return main.is_alive() and not is_child()
+    return bool(found._is_serial and found._dispatcher and found._dispatcher.is_own)
+
+
+def has_started() -> bool:
+    """Return whether this is the serial part of a running job."""
+    return current_node() is not None and can_divide()
+
+
+def node() -> dsm.Node:
+    """Return the node of the job, and start one if there is none."""
+    return current_node() or dsm.start()
+
+
+def region_of(array: Array) -> Region | None:
+    """Return the region of an array that all ranks can use alike; otherwise None."""
+    base: Any = array
+    while base is not None and type(base) is not Region:
+        base = memoryview(base).obj if type(base) is pickle.PickleBuffer else getattr(base, "base", None)
+    if base is None or base.closed or base._handles:  # it may be a lease
+        return None
+    options = base.options
+    return None if options.heap or options.writer is not None or options.consistency == "bounded" else base
+
+
+def address(array: Array) -> int:
+    """Return the address of an array's first item."""
+    return int(array.__array_interface__["data"][0])
+
+
+def view(region: Region, offset: int, shape: tuple[int, ...], strides: tuple[int, ...], dtype: Any) -> Array:
+    """Return an array in a region."""
+    return array_in(region._memory(), shape, np.dtype(dtype), offset, strides=strides)
+
+
+def _received(number: int, *place: Any) -> Array:
+    table = current_node()._regions
+    return view(table.get(number) or table.reopen(number), *place)
+
+
+class _Pickler(pickle.Pickler):
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is np.ndarray and obj.size and (region := region_of(obj)):
+            dtype = obj.dtype.char if obj.dtype.isbuiltin == 1 else obj.dtype
+            return _received, (region.number, address(obj) - region.address, obj.shape, obj.strides, dtype)
+        if type(obj) is np.ndarray and 0 in obj.strides and obj.size > 1:
+            distinct = obj[tuple(slice(None if stride else 1) for stride in obj.strides)]
+            return np.broadcast_to, (distinct.copy("K"), obj.shape)
+        return NotImplemented
+
+
+@contextlib.contextmanager
+def noting_warnings() -> Iterator[Notes]:
+    """Collect warnings.  After `warnings.catch_warnings`, Python would show each old one again."""
+    notes: Notes = {}
+    filters: Any = warnings.filters
+    show = warnings.showwarning
+    filters.insert(0, _ALWAYS)
+    try:
+        warnings.showwarning = lambda text, kind, *_: notes.setdefault((kind, str(text)))
+        yield notes
+    finally:
+        warnings.showwarning = show
+        filters.remove(_ALWAYS)
+
+
+def warn(text: str, kind: type[Warning] = RuntimeWarning) -> None:
+    """Issue a warning at the program's line."""
+    warnings.warn(text, kind, skip_file_prefixes=_LIBRARIES, stacklevel=2)
+
+
+def run(function: Callable[..., Any], *args: Any, is_in_place: bool = False, user: Any = None) -> list[Any]:
+    """Call ``function(node, *args)`` on each rank, and return the results by rank.
+
+    With `is_in_place`, the function changes the program's arrays, so numpy cannot repeat a failed call.
+    `user` is a function of the program, which becomes the last argument.
+    """
+    global calls, stores, seconds
+    file = io.BytesIO()
+    _Pickler(file, 5).dump((function, args))
+    calls, stores = calls + 1, stores + is_in_place
+    parallel, start = node().parallel, time.perf_counter()
+    outcomes = parallel(_on_rank, file.getvalue(), user)
+    seconds += time.perf_counter() - start
+    for kind, text in {note: None for outcome in outcomes if outcome for note in outcome[1]}:
+        warn(text, kind)
+    return [outcome and outcome[0] for outcome in outcomes]
+
+
+def _on_rank(call: bytes, user: Any) -> tuple[Any, Notes] | None:
+    """None travels much faster than other results."""
+    function, args = pickle.loads(call)
+    with noting_warnings() as notes:
+        result = function(current_node(), *args, *([] if user is None else [user]))
+    return (result, notes) if notes or result is not None else None

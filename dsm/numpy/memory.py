@@ -1,0 +1,220 @@
+"""Gives out shared memory for results, and takes it back with their last view.
+
+Each result has a region of its own.  Touching new shared memory is slow, and a page that changes its writer
+is slower still.  So an idle region waits for a result of about the same size that the ranks divide alike.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import os
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from dsm.errors import DSMError, LimitError
+from dsm.numpy import job
+from dsm.numpy.job import Array
+from dsm.worker.arrays.regions import Region
+
+#: With fewer elements, numpy finishes most calls in the half millisecond that a divided one costs.
+threshold = 2**19
+
+_PAGE_ITEMS = 512
+#: A result may leave this share of a region unused.  Its rows then lie that much beside their ranks' pages.
+_SLACK = 1 / 16
+#: Seconds after which an idle region is destroyed.
+_IDLE_S = 3.0
+#: Idle regions stay only while all regions together take less than this share of the nodes' limits.
+_ROOMY = 0.5
+#: And less than so many times the most that has been in use at once.
+_SURPLUS = 1.25
+_ALIGNMENT = 64
+
+
+def weight(array: Array) -> int:
+    """Return the number of elements or, for a shared view such as a column, of those on its pages."""
+    size: int = array.size
+    if size >= threshold or size * _PAGE_ITEMS < threshold or array.flags.forc or not job.region_of(array):
+        return size
+    span = sum(abs(stride) * (length - 1) for length, stride in zip(array.shape, array.strides, strict=True))
+    return max(size, min(size * _PAGE_ITEMS, span // 8))
+
+
+def is_large(array: Array) -> bool:
+    """Return whether calls on an array are worth dividing."""
+    return weight(array) >= threshold and array.size > 1 and not array.dtype.hasobject
+
+
+def axes_by_stride(array: Array) -> list[int]:
+    """Return the axes, with the outermost in memory first."""
+    return sorted(range(array.ndim), key=lambda axis: -abs(array.strides[axis]))
+
+
+def home_axis(array: Array) -> int:
+    """Return the axis along which an array's pages are spread over the ranks."""
+    axes = axes_by_stride(array)
+    return outermost(array.shape, [axis for axis in axes if array.strides[axis]] or axes)
+
+
+def outermost(shape: Sequence[int], axes: Sequence[int]) -> int:
+    """Return the first of `axes` that the ranks can divide about evenly, or else the longest."""
+    ranks = job.node().size
+    even = (it for it in axes if shape[it] >= 4 * ranks or (shape[it] > 1 and not shape[it] % ranks))
+    return next(even, max(axes, key=shape.__getitem__))
+
+
+def even_bounds(length: int) -> list[int]:
+    """Return where each rank's part of a length begins, followed by the length."""
+    ranks = job.node().size
+    return [length * rank // ranks for rank in range(ranks + 1)]
+
+
+def bounds(array: Array, axis: int) -> list[int]:
+    """Like `even_bounds`, but give each rank the rows on its own pages, even if the view has few of them."""
+    region, length, stride = job.region_of(array), array.shape[axis], array.strides[axis]
+    block = region and _pool.blocks.get(region)
+    if not (region and block) or block.repeats > 1 or stride <= 0 or axis != home_axis(array):
+        return even_bounds(length)
+    offset = job.address(array) - region.address
+    edges = (round((edge - offset) / stride) for edge in even_bounds(region.size)[1:-1])
+    return [0, *(min(max(edge, 0), length) for edge in edges), length]
+
+
+@dataclasses.dataclass
+class _Block:
+    region: Region
+    #: The width of the elements, and how often the ranks' parts alternate.
+    width: int
+    repeats: int
+    idle_since: float = 0.0
+
+
+class _Pool:
+    def __init__(self) -> None:
+        self.blocks: dict[Region, _Block] = {}
+        self._lent: dict[int, tuple[object, _Block]] = {}
+        #: The callback runs no Python code, because a finalizer would swallow Ctrl-C.
+        self._returned: deque[object] = deque()
+        #: The oldest comes first.
+        self._idle: list[_Block] = []
+        self._lock = threading.RLock()
+        self._is_watched = False
+        self._peak = 0
+
+    def take(self, nbytes: int, width: int, repeats: int) -> tuple[Array, bool]:
+        """Return the bytes of a region, and whether it is new."""
+        with self._lock:
+            self._collect()
+            fits = (
+                block
+                for block in reversed(self._idle)
+                if (block.width, block.repeats) == (width, repeats)
+                and 0 <= block.region.size - nbytes <= nbytes * _SLACK
+            )
+            if block := next(fits, None):
+                self._idle.remove(block)
+                return self.lend(block), False
+            self._make_room(nbytes)
+            return self.lend(_Block(self._create(nbytes), width, repeats)), True
+
+    def lend(self, block: _Block) -> Array:
+        """Return a region's bytes.  The region is idle once they and all their views are gone."""
+        with self._lock:
+            memory = block.region._memory()
+            reference = weakref.ref(memory, self._returned.append)
+            self.blocks[block.region], self._lent[id(reference)] = block, (reference, block)
+            if not self._is_watched:
+                self._is_watched = True
+                threading.Thread(target=self._watch, name="dsm-arrays", daemon=True).start()
+            return memory
+
+    def _create(self, nbytes: int) -> Region:
+        try:
+            return job.node().region(None, nbytes)
+        except LimitError as error:
+            raise MemoryError(f"cannot allocate an array of {nbytes} bytes: {error}") from None
+
+    def _collect(self) -> None:
+        while self._returned:
+            _, block = self._lent.pop(id(self._returned.popleft()))
+            block.idle_since = time.monotonic()
+            self._idle.append(block)
+        # Another process may still have a view of a region that was sent.  That view must fail.
+        for block in [it for it in self._idle if it.region._was_sent or it.region.closed or not it.width]:
+            self._destroy(block)
+
+    def _make_room(self, nbytes: int) -> None:
+        used = nbytes + sum(block.region.size for _, block in self._lent.values())
+        self._peak = max(self._peak, used)
+        if self._idle:
+            node = job.node()
+            limit = node.statistics().memory_limit * len(node.nodes) or math.inf
+            room = min(_ROOMY * limit, _SURPLUS * self._peak) - used
+            while self._idle and sum(block.region.size for block in self._idle) > room:
+                self._destroy(self._idle[0])
+
+    def _destroy(self, block: _Block) -> None:
+        self._idle.remove(block)
+        del self.blocks[block.region]
+        with contextlib.suppress(DSMError):  # the job has ended, or the program has destroyed the array
+            block.region.destroy()
+
+    def _watch(self) -> None:
+        while True:
+            time.sleep(_IDLE_S / 4)
+            with self._lock:
+                self._collect()
+                while self._idle and self._idle[0].idle_since < time.monotonic() - _IDLE_S:
+                    self._destroy(self._idle[0])
+                if not self.blocks:
+                    self._is_watched = False
+                    return
+
+    def after_fork(self) -> None:
+        """The child has views of all arrays."""
+        with self._lock:
+            self._collect()
+            for _, block in self._lent.values():
+                block.region._was_sent = True
+
+
+_pool = _Pool()
+os.register_at_fork(after_in_parent=lambda: _pool.after_fork(), after_in_child=lambda: _Pool.__init__(_pool))
+
+
+def allocate(
+    shape: Sequence[int], dtype: np.dtype[Any], order: Sequence[int] = (), along: int | None = None
+) -> tuple[Array, bool]:
+    """Return an array for a result, and whether it has only zeros.
+
+    `order` lists the axes, with the outermost first.  The ranks will divide the axis `along`.
+    """
+    order = list(order or range(len(shape)))
+    strides, nbytes = [0] * len(shape), dtype.itemsize
+    for axis in reversed(order):
+        strides[axis], nbytes = nbytes, nbytes * shape[axis]
+    job.require(nbytes and not dtype.hasobject)
+    along = outermost(shape, order) if along is None else along
+    repeats = math.prod(shape[axis] for axis in order[: order.index(along)])
+    memory, is_new = _pool.take(nbytes, math.gcd(dtype.itemsize, 8), repeats)
+    offset = (len(memory) - nbytes) // 2 // _ALIGNMENT * _ALIGNMENT
+    region: Any = memory.base
+    return job.view(region, offset, tuple(shape), tuple(strides), dtype), is_new
+
+
+def own(array: Array) -> Array:
+    """Return a view of an array from `Node`, whose region ends with this view's last descendant."""
+    region = job.region_of(array)
+    assert region
+    memory = _pool.lend(_Block(region, 0, 0))
+    result = job.view(region, job.address(array) - region.address, array.shape, array.strides, array.dtype)
+    del memory
+    return result
