@@ -95,7 +95,7 @@ def assign(target: Array, value: Any, is_in_place: bool = True) -> None:
         is_private = not job.region_of(value) and not np.may_share_memory(value, target)
         if is_private and memory.is_large(value) and 0 not in value.strides:
             return division.send(target, value, is_in_place)
-    require(type(value) not in (list, tuple, range))
+    require(not isinstance(value, list | tuple | range | str | bytes))  # the dtype decides what these mean
     division.store([assignment(target, value)], LONG_BLOCK, is_in_place)
 
 

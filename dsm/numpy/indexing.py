@@ -78,8 +78,9 @@ def _selected(a: Array | None, mask: Array, sample: Array) -> Array:
 
 
 def _masked(a: Array, mask: Array) -> Array:
-    short = np.zeros_like(a, shape=[2] * mask.ndim + [*a.shape[mask.ndim :]])
-    return _selected(division.shared(a), mask, short[np.ones([2] * mask.ndim, bool)])
+    lengths = [min(it, 2) for it in mask.shape]
+    short = np.zeros_like(a, shape=[*lengths, *a.shape[mask.ndim :]])
+    return _selected(division.shared(a), mask, short[np.ones(lengths, bool)])
 
 
 def nonzero(function: Any, a: Array) -> tuple[Array, ...]:

@@ -19,6 +19,9 @@ class Replacement(functools.partial[Any]):
         context = importlib.import_module("numba.core.registry").cpu_target.typing_context
         return context.resolve_value_type(self.__wrapped__)
 
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("__wrapped__"), name)
+
     def __reduce__(self) -> Any:
         return self.__name__
 

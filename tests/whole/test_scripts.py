@@ -1,0 +1,225 @@
+"""What a script sees of the job, of memory and of other libraries."""
+
+import pytest
+
+
+def test_a_small_script_starts_no_process(run):
+    source = """
+        from dsm.numpy.linalg import norm
+        from dsm.worker.runtime.current import current_node
+        a = np.random.default_rng(0).random(1000) + np.arange(1000) * np.random.rand()
+        assert type(a) is numpy.ndarray and norm is numpy.linalg.norm and current_node() is None
+    """
+    run(source, None)
+
+
+def test_a_large_array_starts_a_job(run):
+    run("a = np.ones(N); assert type(a) is Divided and a.sum() == N and job.calls == 2", None)
+
+
+def test_the_serial_part_runs_once_under_a_launcher(run):
+    source = "print('once'); print(np.arange(N).sum() == N * (N - 1) // 2, dsm.start().size)"
+    assert run(source, None, ("-m", "dsm", "run", "-n", "3")).stdout == "once\nTrue 3\n"
+
+
+def test_a_stencil_moves_only_borders(run):
+    run("""
+        u = np.random.default_rng(0).random((3000, 1000))
+        expected = numpy.array(u[:40])
+        for step in range(10):
+            if step == 2:
+                before = node.statistics().message_bytes_in
+            for it in u, expected:
+                it[1:-1] = (it[:-2] + it[2:]) / 2
+        assert (u[:30] == expected[:30]).all()
+        assert node.statistics().message_bytes_in - before < u.nbytes / 20
+    """)
+
+
+def test_a_transposed_array_stays_in_place(run):
+    run("""
+        a, before = np.ones((1000, 3000), order="F"), node.statistics().message_bytes_in
+        assert ((a + a).T * 2).sum() == 4 * a.size
+        assert node.statistics().message_bytes_in - before < a.nbytes / 20
+    """)
+
+
+def test_sums_repeat_exactly(run):
+    source = "print(np.random.default_rng(1).random(3 * N).sum().hex())"
+    assert run(source).stdout == run(source).stdout
+
+
+def test_seeded_generators_give_numpys_numbers(run):
+    run("""
+        def draw(np):
+            np.random.seed(3)
+            rng = np.random.default_rng(4)
+            drawn = [np.random.randn(9, N), np.random.randint(9, size=N), rng.normal(1, 2, (N, 9))]
+            drawn += [rng.integers(9, size=N + 1, dtype="u1"), rng.random(9 * N + 1, "f4"), rng.poisson(3, N)]
+            rng.shuffle(drawn[1])
+            return [*drawn, drawn[0] + 1, np.random.rand(N), rng.permutation(N)]
+        for ours, expected in zip(draw(np), draw(numpy), strict=True):
+            assert type(ours) is Divided and ours.dtype == expected.dtype
+            assert (numpy.asarray(ours) == expected).all()
+    """)
+
+
+def test_a_warning_comes_once_from_the_programs_line(run):
+    done = run("""
+        a = np.zeros(N)
+        for _ in range(3):
+            a / a
+        with np.errstate(divide="raise"), pytest.raises(FloatingPointError):
+            np.divide(1, a, out=a)
+        assert np.isinf(a).all()
+    """)
+    assert done.stderr.count("invalid value encountered in divide") == 1 and "script.py" in done.stderr
+
+
+def test_memory_is_reused_and_then_freed(run):
+    run("""
+        a = np.ones(8 * N)
+        first = job.address(a + 1)
+        assert job.address(a * 2) == first
+        view = (a + 1)[5:7]
+        assert job.address(a * 3) != first and view.tolist() == [2, 2]
+        del a, view
+        wait_until(lambda: node.statistics().memory_used < N)
+    """)
+
+
+def test_a_view_that_a_rank_has_returned_keeps_its_memory(run):
+    run("""
+        parts = node.parallel_for(N, lambda rows, a: a[rows][:2], np.ones(N))
+        for _ in range(100):
+            node.parallel(int, 0), np.full(N, 7.0)
+        time.sleep(1.1)  # the calls' arguments are dropped by now
+        node.parallel(int, 0), np.full(N, 7.0)
+        assert [it.tolist() for it in parts[1:]] == [[1, 1]] * 2
+    """)
+
+
+def test_converting_copies_nothing(run):
+    run("""
+        plain = node.array(N)
+        a = np.asarray(plain)
+        a += 2
+        assert (type(plain), type(a), job.calls) == (numpy.ndarray, Divided, 1) and plain[-1] == 2
+        assert type(numpy.asarray(a)) is numpy.ndarray and np.asarray(a) is a
+
+        def body(rows):
+            a[rows] = (np.zeros(N) + a[rows].mean())[rows] + node.rank
+        node.parallel_for(a, body)
+        assert (plain[0], plain[-1]) == (2, 4)
+    """)
+
+
+def test_threads_and_children_use_numpy(run):
+    run("""
+        import multiprocessing
+        from concurrent.futures import ThreadPoolExecutor
+        a = np.ones(N)
+        def total(_):
+            return (a + np.ones(N)).sum()
+        with ThreadPoolExecutor(2) as threads, warnings.catch_warnings(action="ignore"):
+            with multiprocessing.get_context("fork").Pool(1) as pool:
+                assert [*threads.map(total, [0]), *pool.map(total, [0])] == [2 * N] * 2
+    """)
+
+
+def test_a_file_is_loaded_and_saved(run):
+    run("""
+        np.save("ramp", np.arange(2 * N).reshape(2, -1).T)
+        a = np.load("ramp.npy")
+        a += 1
+        assert type(a) is Divided and a.flags.f_contiguous and (a == numpy.load("ramp.npy") + 1).all()
+        with pytest.raises(FileNotFoundError):
+            np.load("missing.npy")
+    """)
+
+
+def test_ctrl_c_ends_a_long_call(run):
+    run("""
+        a = np.ones((N, 4, 4)) + np.eye(4)
+        threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
+        with pytest.raises(KeyboardInterrupt):
+            for _ in range(1000):
+                np.linalg.eigh(a)
+        assert a.sum() == 20 * N
+    """)
+
+
+def test_arrays_of_twice_a_nodes_limit_are_spread_evenly(run):
+    source = """
+        u = np.random.default_rng(0).random((8192, 1024))
+        v = np.sqrt(u)
+        for _ in range(5):
+            u[1:-1] = (v[:-2] + v[2:]) / 2
+            v += u
+        assert 0 < u.std(axis=0).max() < 10
+        first, *others = node.parallel(lambda: node.statistics().memory_used)
+        assert u.nbytes + v.nbytes >= 2 * node.statistics().memory_limit
+        assert first <= 1.3 * min(others), (first, others)
+    """
+    run(source, "workers=4, nodes=4, memory='64M'")
+
+
+def test_an_impossible_array_raises_memory_error(run):
+    run("with pytest.raises(MemoryError): np.zeros(2**45)")
+
+
+def test_the_profile_lists_calls_on_rank_0(run):
+    done = run(
+        "a = np.ones(8 * N)\nnp.unwrap(a + 1).sum()\nnp.convolve(a, [1, 2])", "workers=2, profile='out'"
+    )
+    listed = done.stderr.partition("ran on rank 0 alone")[2]
+    assert "script.py:13  convolve" in listed and "32 MiB" in listed and "add" not in listed
+
+
+@pytest.mark.parametrize("halo", [4, 9])
+def test_map_blocks_equals_the_whole_filter(run, halo):
+    pytest.importorskip("scipy")
+    run(f"""
+        from scipy import ndimage
+        a, scale = np.random.default_rng(0).random((1031, 700)), 3
+        found = np.map_blocks(lambda a, b: ndimage.gaussian_filter(a, 1) * scale + b, a, a, halo={halo})
+        assert type(found) is Divided and (found == ndimage.gaussian_filter(a, 1) * scale + a).all()
+    """)
+
+
+def test_map_blocks_refuses_what_it_cannot_join(run):
+    run("""
+        a = np.arange(N)
+        with pytest.raises(dsm.UsageError, match="same length"):
+            np.map_blocks(np.add, a, a[1:])
+        with pytest.raises(dsm.UsageError, match="as many rows"):
+            np.map_blocks(np.diff, a)
+        with pytest.raises(dsm.UsageError, match="same dtype"):
+            np.map_blocks(lambda it: it / 2 if it[0] else it, a)
+        with pytest.raises(ValueError, match="read-only"):
+            np.map_blocks(lambda it: it.fill(0), a)
+    """)
+
+
+def test_xarrays_arithmetic_and_reductions_are_divided(run):
+    pytest.importorskip("xarray")
+    run("""
+        import xarray
+        cube = xarray.DataArray(np.ones((200, 100, 100)), dims=("time", "y", "x"))
+        before = node.statistics().message_bytes_in
+        anomaly = (cube - cube.mean("time")) * 2 + 1
+        assert type(anomaly.data) is Divided and anomaly.sum() == cube.size and anomaly.std() == 0
+        assert node.statistics().message_bytes_in - before < cube.nbytes / 10
+    """)
+
+
+def test_numba_compiles_functions_that_use_the_module(run):
+    pytest.importorskip("numba")
+    run("""
+        import numba
+
+        @numba.njit
+        def total(a):
+            return np.sum(a * np.ones(len(a))) + np.arange(3).sum() + int(np.random.rand())
+        assert total(np.ones(N)) == N + 3
+    """)
