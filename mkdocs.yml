@@ -37,7 +37,7 @@ plugins:
             show_source: false
 nav:
   - index.md
-  - Getting started: [tutorial.md, parallel-loops.md, mpi.md, fast-programs.md, recipes.md, works-with.md]
+  - Getting started: [numpy.md, tutorial.md, parallel-loops.md, mpi.md, fast-programs.md, recipes.md, works-with.md]
   - Running on hosts: [clusters.md, dask-and-ray.md, discovery.md, security.md]
   - Coordinating workers: [collectives.md, synchronization.md]
   - Sharing data: [consistency.md, races.md, rows.md, sharing.md, read-only.md]

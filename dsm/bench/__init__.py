@@ -35,6 +35,7 @@ ROWS = {
     **dict.fromkeys(("npy-save", "npy-load"), "arrays.npy_files"),
     **dict.fromkeys(KERNEL_ROWS, "kernels.rows"),
     "loops": "kernels.loops",
+    "numpy": "arrays.whole",
     "columns": "arrays.columns",
     "turns": "arrays.turns",
     "rows": "arrays.rows",

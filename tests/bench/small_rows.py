@@ -23,6 +23,7 @@ def shrink():
         system_calls,
         turns,
         watched,
+        whole,
     )
     from dsm.bench.arrays import rows as indexed_rows
     from dsm.bench.faults import latency, steps, topology, transports
@@ -66,6 +67,7 @@ def shrink():
     for name in set(programs.PLACED) - {"sort"}:
         del programs.PLACED[name]
     npy_files._ITEMS = 1 << 19
+    whole._ELEMENTS = 600_000  # just enough to be divided
 
 
 def main(quick):

@@ -13,13 +13,14 @@ from pathlib import Path
 import pytest
 
 from dsm.bench import GROUPS, ROWS
+from dsm.bench.arrays import whole
 from dsm.bench.faults.steps import Activity, Moment, divide
 from dsm.bench.harness import noise
 from dsm.bench.harness.mpi import find_mpi
 from dsm.bench.harness.rows import BenchRow, combine, format_table
 from dsm.bench.jobs import programs, starting
 from dsm.cli import bench
-from dsm.errors import UsageError
+from dsm.errors import DSMError, UsageError
 from helpers.matrix import EVERYTHING
 
 KEYS = ["row", "value", "unit", "floor", "ratio", "target", "spread", "pager", "fabric", "placement"]
@@ -145,6 +146,21 @@ def test_a_program_that_does_not_end_is_reported_without_a_traceback(monkeypatch
     assert "timed out" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("result", [[1.0, 2.001], [1.0, None], [1.0]])
+def test_a_result_that_differs_from_numpys_is_refused(result):
+    with pytest.raises(DSMError, match=r"heat with dsm\.numpy differs"):
+        whole.check("dsm.numpy", {"heat": (1.0, result)}, {"heat": (1.0, [1.0, 2.0])})
+
+
+def test_without_dask_numpy_is_the_only_baseline(monkeypatch):
+    run = dict.fromkeys(whole.whole_programs.PROGRAMS, (1.0, [1.0]))
+    monkeypatch.setitem(sys.modules, "distributed", None)
+    monkeypatch.setattr(whole, "_run", {"numpy": run, "dsm.numpy": run}.__getitem__)
+    *_, mean, last = whole.ROWS["numpy"](print)
+    assert (mean.row, mean.value) == ("geometric mean against numpy", 1)
+    assert last.baseline is None and "pip install 'dsm[dask]'" in last.note
+
+
 #: One of the programs is enough: they differ only in their options.  The last test measures `hit`.
 MEASURED = [name for name in ROWS if name == "sort" or name not in ("hit", *programs.OPTIONS)]
 
@@ -185,6 +201,8 @@ def test_every_row_can_be_measured_in_an_unbuilt_clone(name, small_rows):
     assert all(row["floor"] is None or row["floor"] > 0 for row in rows)
     if name in GROUPS["kernels"] and find_mpi()[0]:
         assert all(row["floor"] for row in rows), "the MPI version did not run"
+    if name == "numpy" and not whole.missing_dask():
+        assert rows[-1]["row"] == "geometric mean against Dask"
 
 
 @pytest.mark.parametrize("name", [".", "missing/rows.json"])

@@ -1,4 +1,4 @@
-"""The first program of the README runs in all the ways that the README shows."""
+"""The programs of the README run in all the ways that the README shows."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from helpers.hosts import engines_only, private_hosts
 
 
 def _first_program(tmp_path):
-    """Save the first program of the README, and return its shell commands."""
+    """Save the two programs of the README, and return its shell commands."""
     found = documentation.blocks((documentation.ROOT / "README.md").read_text())
-    (program,) = [text for language, text, _, _ in found if language == "python"]
+    whole, program = [text for language, text, _, _ in found if language == "python"]
+    (tmp_path / "whole.py").write_text(whole)
     (tmp_path / "first.py").write_text(program)
     return [line for language, text, _, _ in found if language == "sh" for line in text.splitlines()]
 
@@ -34,6 +35,12 @@ def _start(command, tmp_path):
         [*python, *words[1:]], cwd=tmp_path, stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
+
+
+@pytest.mark.parametrize("command", ["python whole.py", "dsm run -n 4 --nodes 2 whole.py"])
+def test_the_whole_array_program_runs(command, tmp_path):
+    _first_program(tmp_path)
+    assert _end(_start(command, tmp_path)) == "[100.   66.3  38.3]\n"
 
 
 def test_the_first_program_runs_alone_and_with_dsm_run(tmp_path):

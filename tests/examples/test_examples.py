@@ -32,6 +32,7 @@ NEEDS = {
     "factorize": "matplotlib",
     "gene_pool": "matplotlib",
     "terrain": "matplotlib",
+    "waves": "matplotlib",
     "kmeans": "sklearn",
     "lease_cache": "sklearn",
 }
@@ -74,6 +75,8 @@ OPTIONS = {
     "survive": {"--size": (3, 40), "--steps": (1, 6)},
     "terrain": {"--size": (4, 333), "--sweeps": (1, 6)},
     "tsp": {"--cities": (3, 32)},
+    # Only the larger size is divided.
+    "waves": {"--size": (8, 801), "--steps": (0, 3), "--consistency": (False,)},
 }
 #: These have their own test on several nodes under the default consistency.
 OWN_TEST = {"kmeans", "lease_cache", "survive", "terrain", "tsp"}
@@ -128,7 +131,7 @@ def arguments(options):
 
 
 def consistency(name, model):
-    return [] if name in ("columns", "gene_pool", "spectral") else ["--consistency", model]
+    return [] if name in ("columns", "gene_pool", "spectral", "waves") else ["--consistency", model]
 
 
 def commands(name):
@@ -313,6 +316,18 @@ def test_terrain_writes_a_picture(tmp_path):
     assert (tmp_path / "terrain.png").read_bytes().startswith(PNG)
 
 
+def test_waves_draws_the_same_picture_with_plain_numpy(tmp_path):
+    pytest.importorskip("matplotlib")
+    plain = (EXAMPLES / "waves.py").read_text().replace("import dsm.numpy as np", "import numpy as np")
+    assert "dsm" not in plain.split('"""', 2)[2]
+    (tmp_path / "plain.py").write_text(plain)
+    options = ["--size", 801, "--steps", 20]
+    expected = run(["python", "plain.py", *options, "--output", "plain.png"], tmp_path)
+    assert launch(3, 2, EXAMPLES / "waves.py", *options, cwd=tmp_path) == expected
+    picture = (tmp_path / "waves.png").read_bytes()
+    assert picture.startswith(PNG) and picture == (tmp_path / "plain.png").read_bytes()
+
+
 def test_the_gene_pool_survives_a_worker_that_is_killed_during_an_edit(tmp_path):
     pytest.importorskip("matplotlib")
     launcher = [sys.executable, "-m", "dsm", "run", "-n", "3", "--nodes", "2", "--on-failure", "continue"]
@@ -367,6 +382,7 @@ BROKEN = {
     "spectral": "solve = it.solve; it.solve = lambda *a: solve(*a) + 1e-9",
     "survive": "it.together = lambda node, work, *a: work is it.spread or work(0, 1, *a)",
     "tsp": "it.split = lambda road, rule, price, best: (None, [])",
+    "waves": "it.step = lambda is_water, old, now: (now, 2 * old)",
 }
 
 
@@ -392,6 +408,7 @@ def test_check_reports_a_wrong_result(name, tmp_path):
         "pool": ["--method", "fork", "--size", 40],
         "sort": ["--keys", 1000],
         "matmul": ["--size", 50],
+        "waves": ["--size", 50],
     }
     output = run(["python", program, "--check", *options.get(name, [])], tmp_path, status=1)
     assert output.startswith("wrong: ")

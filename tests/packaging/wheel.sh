@@ -1,5 +1,5 @@
 #!/bin/bash
-# `make wheel`: build a wheel for glibc 2.28, and run the README's first program with it on a bare system.
+# `make wheel`: build a wheel for glibc 2.28, and run the README's parallel loop with it on a bare system.
 #
 # conda-forge's sysroot has the C library of RHEL 8's clones.  This host's gcc compiles against it.  The bare
 # system consists of that library and conda-forge's Python and shell, so it has no compiler.
@@ -33,7 +33,7 @@ mkdir -p "$root"/{bin,proc,dev,tmp,python}
 cp -a "$sysroot"/lib{,64} "$cache/wheels" "$root"
 cp -a "$cache"/python/{bin,lib} "$root/python"
 ln -s /python/bin/bash "$root/bin/sh"
-sed -n '/^```python/,/^```$/{/^```$/q;/^```/!p}' README.md >"$root/first.py"
+sed '1,/^## First parallel loop/d' README.md | sed -n '/^```python/,/^```$/{/^```$/q;/^```/!p}' >"$root/first.py"
 bare() {
     unshare --map-root-user --mount sh -ec 'mount --rbind /proc "$0/proc"; mount --rbind /dev "$0/dev"
         exec env -i PATH=/python/bin "$(command -v unshare)" --root "$0" "$@"' "$root" "$@"
