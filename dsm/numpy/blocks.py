@@ -37,24 +37,20 @@ class Call(functools.partial[Any]):
 class Cut:
     """An argument of which each block gets only its rows.  With `is_target`, the function stores into it."""
 
-    def __init__(self, array: Array, labels: Labels | None = None, is_target: bool = False) -> None:
+    def __init__(
+        self, array: Array, labels: Labels | None = None, is_target: bool = False, axis: int | None = None
+    ) -> None:
         self.array, self.is_target = array, is_target
         self.labels = tuple(range(-array.ndim, 0)) if labels is None else labels
         #: None if the array is broadcast along the divided axis, or lacks it.
-        self.axis: int | None = None
+        self.axis = axis
 
     def __reduce__(self) -> Any:
-        return _cut, (self.array, self.axis)
+        return Cut, (self.array, (), False, self.axis)
 
     def at(self, rows: slice) -> Array:
         """Return the view for a block."""
         return self.array if self.axis is None else along(self.array, self.axis, rows)
-
-
-def _cut(array: Array, axis: int | None) -> Cut:
-    cut = Cut(array, ())
-    cut.axis = axis
-    return cut
 
 
 class Spread(NamedTuple):

@@ -14,7 +14,18 @@ from typing import Any
 import numpy as np
 
 from dsm.errors import DSMError
-from dsm.numpy import blocks, division, elements, indexing, job, memory, products, serial_calls, table
+from dsm.numpy import (
+    blocks,
+    division,
+    elements,
+    indexing,
+    job,
+    memory,
+    products,
+    serial_calls,
+    table,
+    temporaries,
+)
 from dsm.numpy.job import Array
 from dsm.worker.compat import numpy_subscripts
 
@@ -142,11 +153,14 @@ class Divided(_ndarray[Any, Any]):
     __slots__ = ()
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: Any, *inputs: Any, **options: Any) -> Any:
+        temporary = temporaries.find(ufunc, inputs, self)  # before this function adds references
+        temporary = [at for at in temporary if memory.is_only_view(inputs[at])]
         given = Arguments(inputs, options)
+        pattern = table.UFUNC_PATTERNS.get(method)
         if ufunc.signature:
             pattern = products.matmul if ufunc is np.matmul and method == "__call__" else None
-        else:
-            pattern = table.UFUNC_PATTERNS.get(method)
+        elif temporary:
+            pattern = functools.partial(elements.call_ufunc, spares=[given.args[at] for at in temporary])
         function = ufunc if method == "__call__" else getattr(ufunc, method)
         result = given.attempt(pattern, ufunc) if pattern else _DECLINED
         return given.finish(result, function, functools.partial(function, *given.args, **given.kwargs))

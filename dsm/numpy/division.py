@@ -49,7 +49,7 @@ def operand(value: Any) -> Any:
 
 def divide(
     call: Call, *results: Labels, takes_out: bool = False, combine: Callable[[Any, Any], Any] | None = None,
-    block: int = BLOCK, along: Hashable = None,
+    block: int = BLOCK, along: Hashable = None, spares: Sequence[Array] = (),
 ) -> Any:  # fmt: skip
     """Divide a call, and return what it would return.
 
@@ -67,6 +67,8 @@ def divide(
         The number of elements that a rank handles at a time.
     along
         The label to divide, if it must not be chosen.
+    spares
+        Operands that the result may overwrite, if it has the same form.
     """
     if not results:
         return store([call], block)
@@ -94,6 +96,10 @@ def divide(
         step.combine, step.rows = combine, max(rows, _COMBINED_ROWS)
         return functools.reduce(combine, _run(blocks.run_steps, [step]))  # type: ignore[arg-type]
     axes = [labels.index(along) for labels in results]
+    if len(results) == 1 and (spare := _fitting(spares, samples[0], shapes[0], axes[0])):
+        step.outputs = (spare,)
+        _run(blocks.run_steps, [step], is_in_place=True)
+        return spare.array
     outputs = [_output(*each, size) for each in zip(samples, shapes, axes, strict=True)]
     _fill(step, outputs, size, blocks.run_steps, [step])
     arrays = [it.array for it in outputs]
@@ -215,16 +221,19 @@ def _shape(sample: Array, labels: Labels, lengths: dict[Hashable, int]) -> tuple
 
 
 def _output(sample: Array, shape: tuple[int, ...], axis: int, size: int, home: int | None = None) -> Cut:
-    if size >= memory.threshold:
-        cut = Cut(
-            memory.allocate(
-                shape, sample.dtype, memory.axes_by_stride(sample), axis if home is None else home
-            )[0]
-        )
-    else:
-        cut = Cut(np.empty_like(sample, shape=shape))
-    cut.axis = axis
-    return cut
+    if size < memory.threshold:
+        return Cut(np.empty_like(sample, shape=shape), axis=axis)
+    order, home = memory.axes_by_stride(sample), axis if home is None else home
+    return Cut(memory.allocate(shape, sample.dtype, order, home)[0], axis=axis)
+
+
+def _fitting(spares: Sequence[Array], sample: Array, shape: tuple[int, ...], axis: int) -> Cut | None:
+    """Return a spare array that is laid out like a new result."""
+    form = sample.dtype, shape, memory.strides_of(shape, sample.itemsize, memory.axes_by_stride(sample))
+    for array in spares:
+        if (array.dtype, array.shape, array.strides) == form and memory.home_axis(array) == axis:
+            return Cut(array, axis=axis)
+    return None
 
 
 def _fill(step: Step, outputs: Sequence[Cut], size: int, function: Any, *args: Any) -> None:

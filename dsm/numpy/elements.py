@@ -16,6 +16,9 @@ from dsm.numpy.job import Array, require
 
 #: A block for functions without temporary arrays.  Only the time between two looks at Ctrl-C limits it.
 LONG_BLOCK = 2**21
+#: For real numbers, all of numpy's loops of these round alike, so the size of its buffer changes no result.
+_EXACT = {np.add, np.subtract, np.multiply, np.divide}
+_SHORT_BUFFER = 512
 
 
 def broadcast_labels(values: Sequence[Any]) -> Labels:
@@ -23,19 +26,32 @@ def broadcast_labels(values: Sequence[Any]) -> Labels:
     return tuple(range(-max(it.array.ndim for it in values if type(it) is Cut), 0))
 
 
-def call_ufunc(ufunc: np.ufunc, *inputs: Any, out: tuple[Any, ...] = (), **options: Any) -> Any:
-    """``ufunc(*inputs, **options)``."""
+def _unbuffered(ufunc: np.ufunc, *inputs: Any, **options: Any) -> Any:
+    """numpy would first copy the rows of a view into its buffer, which takes half as long again."""
+    with np.errstate():  # restores the size
+        np.setbufsize(_SHORT_BUFFER)
+        return ufunc(*inputs, **options)
+
+
+def call_ufunc(
+    ufunc: np.ufunc, *inputs: Any, out: tuple[Any, ...] = (), spares: Sequence[Array] = (), **options: Any
+) -> Any:
+    """``ufunc(*inputs, **options)``.  The result may overwrite one of the inputs in `spares`."""
     operands = list(map(operand, inputs))
+    is_exact = ufunc in _EXACT and not any(map(np.iscomplexobj, inputs))
+    function = Call(_unbuffered, ufunc) if is_exact else ufunc
     if out:
         require(all(type(it) is np.ndarray for it in out))
         if "where" in options:
             options["where"] = operand(options["where"])
         targets = tuple(Cut(it, is_target=True) for it in out)
-        divide(Call(ufunc, *operands, out=targets, **options), block=LONG_BLOCK)
+        divide(Call(function, *operands, out=targets, **options), block=LONG_BLOCK)
         return out if len(out) > 1 else out[0]
     require("where" not in options)
     results = [broadcast_labels(operands)] * ufunc.nout
-    return divide(Call(ufunc, *operands, **options), *results, takes_out=True, block=LONG_BLOCK)
+    return divide(
+        Call(function, *operands, **options), *results, takes_out=True, block=LONG_BLOCK, spares=spares
+    )
 
 
 def call_outer(ufunc: np.ufunc, a: Any, b: Any, **options: Any) -> Any:

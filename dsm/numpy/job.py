@@ -73,11 +73,16 @@ def node() -> dsm.Node:
     return current_node() or dsm.start()
 
 
+def base_of(view: Any) -> Any:
+    """Return the next object on the way from an array to the owner of its memory, or None."""
+    return memoryview(view).obj if type(view) is pickle.PickleBuffer else getattr(view, "base", None)
+
+
 def region_of(array: Array) -> Region | None:
     """Return the region of an array that all ranks can use alike; otherwise None."""
     base: Any = array
     while base is not None and type(base) is not Region:
-        base = memoryview(base).obj if type(base) is pickle.PickleBuffer else getattr(base, "base", None)
+        base = base_of(base)
     if base is None or base.closed or base._handles:  # it may be a lease
         return None
     options = base.options

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import math
 import os
+import sys
 import threading
 import time
 import weakref
@@ -96,6 +97,9 @@ class _Block:
     repeats: int
     idle_since: float = 0.0
 
+    def fits(self, nbytes: int) -> bool:
+        return 0 <= self.region.size - nbytes <= nbytes * _SLACK
+
 
 class _Pool:
     def __init__(self) -> None:
@@ -116,8 +120,7 @@ class _Pool:
             fits = (
                 block
                 for block in reversed(self._idle)
-                if (block.width, block.repeats) == (width, repeats)
-                and 0 <= block.region.size - nbytes <= nbytes * _SLACK
+                if (block.width, block.repeats) == (width, repeats) and block.fits(nbytes)
             )
             if block := next(fits, None):
                 self._idle.remove(block)
@@ -190,6 +193,27 @@ _pool = _Pool()
 os.register_at_fork(after_in_parent=lambda: _pool.after_fork(), after_in_child=lambda: _Pool.__init__(_pool))
 
 
+def strides_of(shape: Sequence[int], itemsize: int, order: Sequence[int]) -> tuple[int, ...]:
+    """Return the strides of a new array.  `order` lists the axes, with the outermost first."""
+    strides = [0] * len(shape)
+    for axis in reversed(order):
+        strides[axis], itemsize = itemsize, itemsize * shape[axis]
+    return tuple(strides)
+
+
+def is_only_view(array: Any) -> bool:
+    """Return whether this is a writable array from `allocate`, and no other one can reach its memory."""
+    region = job.region_of(array) if isinstance(array, np.ndarray) else None
+    block = _pool.blocks.get(region) if region else None
+    if not (block and block.width and block.fits(array.nbytes) and array.flags.writeable):
+        return False
+    while job.base_of(array) is not region:
+        if sys.getrefcount(job.base_of(array)) > 2:  # one is the argument
+            return False
+        array = job.base_of(array)
+    return not block.region._was_sent
+
+
 def allocate(
     shape: Sequence[int], dtype: np.dtype[Any], order: Sequence[int] = (), along: int | None = None
 ) -> tuple[Array, bool]:
@@ -198,16 +222,14 @@ def allocate(
     `order` lists the axes, with the outermost first.  The ranks will divide the axis `along`.
     """
     order = list(order or range(len(shape)))
-    strides, nbytes = [0] * len(shape), dtype.itemsize
-    for axis in reversed(order):
-        strides[axis], nbytes = nbytes, nbytes * shape[axis]
+    strides, nbytes = strides_of(shape, dtype.itemsize, order), math.prod(shape) * dtype.itemsize
     job.require(nbytes and not dtype.hasobject)
     along = outermost(shape, order) if along is None else along
     repeats = math.prod(shape[axis] for axis in order[: order.index(along)])
     memory, is_new = _pool.take(nbytes, math.gcd(dtype.itemsize, 8), repeats)
     offset = (len(memory) - nbytes) // 2 // _ALIGNMENT * _ALIGNMENT
     region: Any = memory.base
-    return job.view(region, offset, tuple(shape), tuple(strides), dtype), is_new
+    return job.view(region, offset, tuple(shape), strides, dtype), is_new
 
 
 def own(array: Array) -> Array:

@@ -223,3 +223,24 @@ def test_numba_compiles_functions_that_use_the_module(run):
             return np.sum(a * np.ones(len(a))) + np.arange(3).sum() + int(np.random.rand())
         assert total(np.ones(N)) == N + 3
     """)
+
+
+def test_an_expression_overwrites_its_temporary_arrays(run):
+    run("""
+        a = np.full(N, 3.0)
+        result = a - np.sqrt(abs(-((a * 2 + 1) ** 2))) / 7
+        assert len(memory._pool.blocks) == 2 and (result == 2).all() and (a == 3).all()
+    """)
+
+
+def test_a_temporary_view_of_a_live_array_stays_unchanged(run):
+    run("""
+        a, plain, kept = np.ones(N), node.array(N), []
+        def keeping(view):
+            kept.append(view(made := a * 1))
+            return made
+        a[:] + 1, a.T * 2, -a.reshape(2, -1), np.asarray(plain) + 1, numpy.asarray(a).view(Divided) + 1
+        for view in numpy.asarray, memoryview, lambda it: it[:1], lambda it: it.flat, lambda it: it.base:
+            keeping(view) + 1
+        assert (a == 1).all() and not plain.any() and [it[0] for it in kept] == [1] * 5
+    """)
