@@ -1,4 +1,4 @@
-"""What the ranks do in a divided call: each runs numpy on its part, one block of rows at a time.
+"""Runs a rank's part of a divided call with numpy, one block of rows at a time.
 
 Small blocks keep a function's temporary arrays in the cache, and let a rank react to Ctrl-C.
 """
@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import functools
 import itertools
+import operator
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -61,7 +62,7 @@ class Spread(NamedTuple):
 
     @classmethod
     def of(cls, axis: int, bounds: list[int]) -> Spread:
-        """Take the rows as in `Step.bounds`."""
+        """Take the rows as in `Task.bounds`."""
         return cls(axis, list(itertools.starmap(slice, itertools.pairwise(bounds))))
 
 
@@ -77,7 +78,8 @@ def along(array: Array, axis: int, rows: Any) -> Array:
 def replaced(value: Any, change: Callable[[Any], Any]) -> Any:
     """Apply a function to an argument, or to the items of a list or tuple of arrays."""
     if type(value) in (list, tuple) and any(isinstance(it, Cut | np.ndarray) for it in value[:64]):
-        return type(value)(map(change, value))
+        items = list(map(change, value))
+        return value if all(map(operator.is_, items, value)) else type(value)(items)
     return change(value)
 
 
@@ -108,7 +110,7 @@ def blocks(node: dsm.Node, bounds: Sequence[int], rows: int) -> Iterator[slice]:
 
 
 @dataclasses.dataclass(slots=True)
-class Step:
+class Task:
     """A call, and how the ranks divide it."""
 
     call: Call
@@ -126,7 +128,7 @@ class Step:
     has_results: bool = True
 
     def __reduce__(self) -> Any:
-        return Step, tuple(getattr(self, name) for name in self.__slots__)
+        return Task, tuple(getattr(self, name) for name in self.__slots__)
 
     def run(self, rows: slice, results: list[Any]) -> None:
         """Compute one block, and store its results or add them to `results`."""
@@ -135,7 +137,7 @@ class Step:
             call(out=outputs if len(outputs) > 1 else outputs[0])
         elif outputs:
             for output, result in zip(outputs, as_tuple(call()), strict=True):
-                store(output, result)
+                write_block(output, result)
         elif self.combine and results:
             results[0] = self.combine(results[0], call())
         elif self.has_results:
@@ -144,20 +146,20 @@ class Step:
             call()
 
 
-def store(output: Array, result: Array) -> None:
+def write_block(output: Array, result: Array) -> None:
     """Store a block's result, unless the values have given it another form than the sample's."""
     require(result.shape == output.shape and result.dtype == output.dtype)
     output[...] = result
 
 
-def run_steps(node: dsm.Node, steps: Sequence[Step]) -> list[Any] | None:
+def run_tasks(node: dsm.Node, tasks: Sequence[Task]) -> list[Any] | None:
     """Run this rank's blocks.  Like numpy, report a floating-point error only after all stores."""
     results: list[Any] = []
     errors: list[FloatingPointError] = []
-    for step in steps:
-        for rows in blocks(node, step.bounds, step.rows):
+    for task in tasks:
+        for rows in blocks(node, task.bounds, task.rows):
             try:
-                step.run(rows, results)
+                task.run(rows, results)
             except FloatingPointError as error:
                 errors.append(error)
     return errors[:1] or results or None
@@ -165,11 +167,14 @@ def run_steps(node: dsm.Node, steps: Sequence[Step]) -> list[Any] | None:
 
 def _exchanged(node: dsm.Node, array: Array | None, axis: int, parts: Sequence[slice]) -> list[Any]:
     """Send each rank a part of an array.  A shared array would travel by reference, so send copies."""
-    return node.alltoall([None if array is None else along(array, axis, it).copy("K") for it in parts])
+    if array is None:
+        return node.alltoall([None] * node.size)
+    pieces = (along(array, axis, it) for it in parts)
+    return node.alltoall([it if rank == node.rank else it.copy("K") for rank, it in enumerate(pieces)])
 
 
 def run_across(
-    node: dsm.Node, step: Step, source: Cut, home: Spread, back: Spread | None
+    node: dsm.Node, task: Task, source: Cut, front: Spread, back: Spread | None
 ) -> list[Any] | None:
     """Run a call that needs the whole of the axis along which its operand is spread.
 
@@ -177,16 +182,16 @@ def run_across(
     results in the same way if the output is spread like `back`.  No page gets a second reader or writer.
     """
     assert source.axis is not None
-    own, results = along(source.array, home.axis, home.parts[node.rank]), []
-    for columns in _rounds(node, step.bounds, step.rows):
-        block = np.concatenate(_exchanged(node, own, source.axis, columns), home.axis)
-        result = _with_block(step.call, source, block)() if block.size else None
+    own, results = along(source.array, front.axis, front.parts[node.rank]), []
+    for columns in _rounds(node, task.bounds, task.rows):
+        block = np.concatenate(_exchanged(node, own, source.axis, columns), front.axis)
+        result = _with_block(task.call, source, block)() if block.size else None
         if back:
             for at, piece in zip(columns, _exchanged(node, result, *back), strict=True):
                 if piece is not None:
-                    store(along(step.outputs[0].at(at), back.axis, back.parts[node.rank]), piece)
-        elif result is not None and step.outputs:
-            store(step.outputs[0].at(columns[node.rank]), result)
+                    write_block(along(task.outputs[0].at(at), back.axis, back.parts[node.rank]), piece)
+        elif result is not None and task.outputs:
+            write_block(task.outputs[0].at(columns[node.rank]), result)
         elif result is not None:
             results.append(result)
     return results or None
@@ -199,9 +204,9 @@ def _with_block(call: Call, source: Cut, block: Array) -> Call:
 def _rounds(node: dsm.Node, bounds: list[int], rows: int) -> Iterator[list[slice]]:
     """Yield one block for each rank, equally often on all ranks."""
     longest = max(stop - start for start, stop in itertools.pairwise(bounds))
-    for turn in blocks(node, [0] * (node.rank + 1) + [longest], rows):
+    for common in blocks(node, [0] * (node.rank + 1) + [longest], rows):
         yield [
-            slice(min(start + turn.start, stop), min(start + turn.stop, stop))
+            slice(min(start + common.start, stop), min(start + common.stop, stop))
             for start, stop in itertools.pairwise(bounds)
         ]
 

@@ -13,14 +13,6 @@ from dsm.numpy.blocks import Call, Cut, Rows
 from dsm.numpy.job import Array, require
 
 
-def _shape(shape: Any) -> tuple[int, ...]:
-    lengths = tuple(np.atleast_1d(shape).tolist())
-    require(
-        all(type(it) is int and it > 0 for it in lengths) and math.prod(lengths) >= max(2, memory.threshold)
-    )
-    return lengths
-
-
 def _filled(function: Any, sample: Array, shape: tuple[int, ...], fill: Any) -> Array:
     require(sample.ndim == len(shape))
     result, is_zero = memory.allocate(shape, sample.dtype, memory.axes_by_stride(sample))
@@ -41,7 +33,7 @@ def _plain_fill(arguments: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
 
 def constant(function: Any, shape: Any, **arguments: Any) -> Array:
     """`numpy.empty`, `numpy.zeros`, `numpy.ones` and `numpy.full`."""
-    shape, (fill, arguments) = _shape(shape), _plain_fill(arguments)
+    shape, (fill, arguments) = memory.large_shape(shape), _plain_fill(arguments)
     require("like" not in arguments)
     return _filled(function, function([min(it, 2) for it in shape], **arguments), shape, fill)
 
@@ -50,7 +42,7 @@ def constant_like(function: Any, **arguments: Any) -> Array:
     """`numpy.empty_like` and its relatives."""
     model = arguments.pop("prototype" if function is np.empty_like else "a")
     require(type(model) is np.ndarray)
-    shape, (fill, arguments) = _shape(arguments.pop("shape", model.shape)), _plain_fill(arguments)
+    shape, (fill, arguments) = memory.large_shape(arguments.pop("shape", model.shape)), _plain_fill(arguments)
     return _filled(function, function(model, shape=[min(it, 2) for it in shape], **arguments), shape, fill)
 
 
@@ -61,7 +53,7 @@ def _steps(out: Array, rows: slice, start: Any, step: Any) -> None:
 
 def _ramp(length: int, start: Any, step: Any, fixed: dict[int, Any]) -> Array:
     """Return ``start + i * step``, except for the items in `fixed`."""
-    out, _ = memory.allocate(_shape(length), np.result_type(start, step))
+    out, _ = memory.allocate(memory.large_shape(length), np.result_type(start, step))
     calls = [Call(_steps, Cut(out, is_target=True), Rows, start, step)]
     division.store(calls, is_in_place=False)
     for at, value in fixed.items():
@@ -83,7 +75,7 @@ def arange(function: Any, start_or_stop: Any, stop: Any = None, step: Any = 1, d
 
 def linspace(function: Any, start: Any, stop: Any, num: int = 50, endpoint: bool = True) -> Array:
     """`numpy.linspace` of Python's numbers."""
-    require(all(isinstance(it, int | float) for it in (start, stop)) and _shape(num))
+    require(all(isinstance(it, int | float) for it in (start, stop)) and memory.large_shape(num))
     step = (float(stop) - float(start)) / (num - bool(endpoint))
     require(step and math.isfinite(step))
     return _ramp(num, float(start), step, {-1: stop} if endpoint else {})
@@ -101,7 +93,9 @@ def array(function: Any, object: Any, **arguments: Any) -> Array:
 
 def meshgrid(function: Any, xi: tuple[Any, ...], indexing: str = "xy") -> tuple[Array, ...]:
     """`numpy.meshgrid`."""
-    require(all(type(it) in (np.ndarray, list, range) for it in xi) and _shape(list(map(np.size, xi))))
+    require(
+        all(type(it) in (np.ndarray, list, range) for it in xi) and memory.large_shape(list(map(np.size, xi)))
+    )
     return tuple(
         elements.converted(np.ndarray.copy, it) for it in function(*xi, indexing=indexing, copy=False)
     )

@@ -31,13 +31,13 @@ from dsm.worker.compat import numpy_subscripts
 
 _ndarray = np.ndarray
 _BASIC = frozenset({int, slice, type(None), type(...), np.intp})
-_DECLINED: Any = object()
+DECLINED: Any = object()
 
 
 def attempt(pattern: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Return a pattern's result, or `_DECLINED`."""
+    """Return a pattern's result, or `DECLINED`."""
     if not job.can_divide():
-        return _DECLINED
+        return DECLINED
     stores = job.stores
     try:
         return pattern(*args, **kwargs)
@@ -46,7 +46,7 @@ def attempt(pattern: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     except Exception:
         if job.stores != stores:
             raise
-        return _DECLINED
+        return DECLINED
 
 
 class Arguments:
@@ -55,7 +55,7 @@ class Arguments:
     def __init__(self, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
         #: By the id of each plain array: that array, and the program's own.
         self._given: dict[int, tuple[Array, Array]] = {}
-        self.is_large = self.has_strangers = False
+        self.is_large = self.has_foreign_arrays = False
         self.args = [blocks.replaced(it, self._strip) for it in args]
         self.kwargs = {name: blocks.replaced(it, self._strip) for name, it in kwargs.items()}
 
@@ -66,49 +66,53 @@ class Arguments:
             self._given[id(plain)] = self._given[id(value)] = plain, value
             self.is_large |= cls is Divided and memory.is_large(plain)
             return plain
-        self.has_strangers |= hasattr(cls, "__array__") and not isinstance(value, np.generic)
+        self.has_foreign_arrays |= hasattr(cls, "__array__") and not isinstance(value, np.generic)
         return value
 
     def attempt(self, pattern: Callable[..., Any], /, *first: Any) -> Any:
         """Try a pattern, unless the arrays are small or another library's object takes part."""
-        if not self.is_large or self.has_strangers:
-            return _DECLINED
+        if not self.is_large or self.has_foreign_arrays:
+            return DECLINED
         return attempt(pattern, *first, *self.args, **self.kwargs)
 
     def finish(self, result: Any, function: Any, plain: Callable[[], Any]) -> Any:
         """Return the result of a pattern or, if that has declined, of numpy."""
-        if result is not _DECLINED:
-            return self.adopt(result)
+        if result is not DECLINED:
+            return self.adopt(result, is_new=True)
         if not self.is_large:
             return self.adopt(plain())
         with serial_calls.timed(function, [it for it, _ in self._given.values()]):
             return self.adopt(plain())
 
-    def adopt(self, result: Any) -> Any:
-        """Return a large result as a divided array, and a small one as a plain array."""
+    def adopt(self, result: Any, is_new: bool = False) -> Any:
+        """Return a large result as a divided array, and a small one as a plain array, private if `is_new`."""
         cls = type(result)
         if cls is not _ndarray and cls is not Divided:
             if isinstance(result, tuple | list) and any(isinstance(it, _ndarray) for it in result[:8]):
-                return getattr(cls, "_make", cls)(map(self.adopt, result))
+                return getattr(cls, "_make", cls)(self.adopt(it, is_new) for it in result)
             return result
         if id(result) in self._given:
             return self._given[id(result)][1]
         plain = result.view(_ndarray) if cls is Divided else result
         if not memory.is_large(plain):
-            return plain
+            return plain.copy("K") if is_new and job.region_of(plain) else plain
         if not job.region_of(plain):
-            if not self._is_new(plain) or (spread := attempt(division.copy, plain)) is _DECLINED:
+            if not self._may_move(plain) or (spread := attempt(division.copy, plain)) is DECLINED:
                 return plain
             plain = spread
         return plain.view(Divided)
 
-    def _is_new(self, array: Array) -> bool:
-        """A copy must not replace a view of the program's own private array."""
+    def _may_move(self, array: Array) -> bool:
+        """Return whether a copy may replace a private result.  A view of the program's data must stay."""
         owner = array
         while isinstance(owner.base, _ndarray):
             owner = owner.base
-        is_view = any(np.may_share_memory(array, it) for it, _ in self._given.values())
-        return owner.flags.owndata and not is_view and not self.has_strangers and array.flags.writeable
+        if self.has_foreign_arrays or 0 in array.strides or not owner.flags.owndata:
+            return False
+        return (
+            not any(np.may_share_memory(array, it) for it, _ in self._given.values())
+            and array.flags.writeable
+        )
 
 
 def _by_name(function: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -132,8 +136,8 @@ def call(function: Any, args: Sequence[Any], kwargs: dict[str, Any], method: Any
 def create(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Like `call`, for a function whose result may be large although its arguments are small."""
     given = Arguments(args, kwargs)
-    has_pattern = function in table.PATTERNS and not given.has_strangers
-    result = attempt(_by_name, function, *given.args, **given.kwargs) if has_pattern else _DECLINED
+    has_pattern = function in table.PATTERNS and not given.has_foreign_arrays
+    result = attempt(_by_name, function, *given.args, **given.kwargs) if has_pattern else DECLINED
     return given.finish(result, function, functools.partial(function, *given.args, **given.kwargs))
 
 
@@ -162,18 +166,18 @@ class Divided(_ndarray[Any, Any]):
         elif temporary:
             pattern = functools.partial(elements.call_ufunc, spares=[given.args[at] for at in temporary])
         function = ufunc if method == "__call__" else getattr(ufunc, method)
-        result = given.attempt(pattern, ufunc) if pattern else _DECLINED
+        result = given.attempt(pattern, ufunc) if pattern else DECLINED
         return given.finish(result, function, functools.partial(function, *given.args, **given.kwargs))
 
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
-        if not all(issubclass(it, _ndarray) for it in types):
+        if any(it.__array_function__ is not _ndarray.__array_function__ for it in {*types} - {Divided}):
             return NotImplemented
         if function is np.where and len(args) == 1:
             function = np.nonzero
         if function in table.PATTERNS:
-            return call(function, args, kwargs, function._implementation)
+            return call(function, args, kwargs, getattr(function, "_implementation", function))
         whole = functools.partial(super().__array_function__, function, types, args, kwargs)
-        return Arguments(args, kwargs).finish(_DECLINED, function, whole)
+        return Arguments(args, kwargs).finish(DECLINED, function, whole)
 
     def __array_wrap__(self, array: Any, context: Any = None, return_scalar: bool = False) -> Any:
         return array[()] if return_scalar else array
@@ -187,7 +191,7 @@ class Divided(_ndarray[Any, Any]):
     def __setitem__(self, index: Any, values: Any) -> None:
         if not _is_basic(index):
             given = Arguments((self, index, values), {})
-            result = given.attempt(indexing.store)
+            result = given.attempt(indexing.assign)
         elif type(view := _ndarray.__getitem__(self, index)) is Divided and memory.is_large(view):
             given = Arguments((view, ..., values), {})
             result = given.attempt(lambda target, _, values: elements.assign(target, values))
@@ -208,7 +212,8 @@ class Divided(_ndarray[Any, Any]):
         self, dtype: Any, order: Any = "K", casting: Any = "unsafe", subok: Any = True, copy: Any = True
     ) -> Any:
         """See `numpy.ndarray.astype`."""
-        if casting == "same_value" or (not copy and (order != "K" or np.can_cast(self.dtype, dtype, "no"))):
+        is_in_order = order not in ("C", "F") or self.flags[order]
+        if casting == "same_value" or (not copy and is_in_order and np.can_cast(self.dtype, dtype, "no")):
             return Arguments((self,), {}).adopt(super().astype(dtype, order, casting, subok, copy))
         return self._convert(_ndarray.astype, dtype, order, casting)
 

@@ -14,16 +14,16 @@ from __future__ import annotations
 import functools
 import inspect
 import math
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import Any
 
 import numpy as np
 
 from dsm.numpy import blocks, job, memory
-from dsm.numpy.blocks import BLOCK, Call, Cut, Labels, Spread, Step
+from dsm.numpy.blocks import BLOCK, Call, Cut, Labels, Spread, Task
 from dsm.numpy.job import Array, require
 
-#: A block whose result is combined has at least so many rows, or combining would take longer than computing.
+#: With fewer rows in a block, combining its result would take longer than computing it.
 _COMBINED_ROWS = 8
 #: How hard numpy tries to prove that two views have no common element.
 _OVERLAP_WORK = 1000
@@ -45,6 +45,12 @@ def operand(value: Any) -> Any:
         return Cut(value)
     require(value is None or isinstance(value, int | float | complex | str | bytes | np.generic))
     return value
+
+
+def labels_besides(a: Array, axes: Collection[int]) -> Labels:
+    """Return labels for all axes of an array but some."""
+    require(type(a) is np.ndarray)
+    return tuple(None if it in axes else it - a.ndim for it in range(a.ndim))
 
 
 def divide(
@@ -76,39 +82,41 @@ def divide(
     cuts = _cuts(call)
     lengths = _lengths(cuts)
     source = max(cuts, key=lambda it: memory.weight(it.array))
-    home = memory.home_axis(source.array)
-    is_across = along is None and not combine and source.labels[home] not in {*results[0]} - {None}
+    spread_along = memory.spread_axis(source.array)
+    is_across = along is None and not combine and source.labels[spread_along] not in {*results[0]} - {None}
     sampled = _sample(call, is_blank=is_across and len(cuts) == 1)
     samples = [np.asarray(it) for it in blocks.as_tuple(sampled)]
     shapes = [_shape(*each, lengths) for each in zip(samples, results, strict=True)]
     size = max(map(math.prod, shapes))
     require(max(size, memory.weight(source.array)) >= memory.threshold)
     if is_across and len(cuts) == len(results) == 1:
-        return _across(call, source, home, samples[0], results[0], shapes[0])
+        return _across(call, source, spread_along, samples[0], results[0], shapes[0])
     if along is None and size >= source.array.size and not combine:
         along = results[0][memory.outermost(shapes[0], memory.axes_by_stride(samples[0]))]
-    along = source.labels[home] if along is None else along
+    along = source.labels[spread_along] if along is None else along
     require(along is not None)
     rows = max(1, block * lengths[along] // max(size, *(it.array.size for it in _mark(cuts, along))))
-    step = Step(call, memory.even_bounds(lengths[along]), rows, takes_out=takes_out)
+    task = Task(call, memory.even_bounds(lengths[along]), rows, takes_out=takes_out)
     if along not in results[0]:
         require(combine)
-        step.combine, step.rows = combine, max(rows, _COMBINED_ROWS)
-        return functools.reduce(combine, _run(blocks.run_steps, [step]))  # type: ignore[arg-type]
+        task.combine, task.rows = combine, max(rows, _COMBINED_ROWS)
+        if source.axis is not None:  # moving a part of an array would take longer than reducing it
+            task.bounds = memory.bounds(source.array, source.axis)
+        return functools.reduce(combine, _run(blocks.run_tasks, [task]))  # type: ignore[arg-type]
     axes = [labels.index(along) for labels in results]
     if len(results) == 1 and (spare := _fitting(spares, samples[0], shapes[0], axes[0])):
-        step.outputs = (spare,)
-        _run(blocks.run_steps, [step], is_in_place=True)
+        task.outputs = (spare,)
+        _run(blocks.run_tasks, [task], is_in_place=True)
         return spare.array
     outputs = [_output(*each, size) for each in zip(samples, shapes, axes, strict=True)]
-    _fill(step, outputs, size, blocks.run_steps, [step])
+    _fill(task, outputs, size, blocks.run_tasks, [task])
     arrays = [it.array for it in outputs]
     return getattr(type(sampled), "_make", tuple)(arrays) if isinstance(sampled, tuple) else arrays[0]
 
 
 def store(calls: Sequence[Call], block: int = BLOCK, is_in_place: bool = True) -> None:
     """Divide calls that store into their targets, all in one parallel call."""
-    steps = []
+    tasks = []
     for call in map(_prepared, calls):
         cuts = _cuts(call)
         lengths, targets = _lengths(cuts), [it for it in cuts if it.is_target]
@@ -119,13 +127,13 @@ def store(calls: Sequence[Call], block: int = BLOCK, is_in_place: bool = True) -
             )
             require(lengths.keys() <= {*target.labels})
         array, labels = targets[0].array, targets[0].labels
-        axis = memory.home_axis(array)
+        axis = memory.spread_axis(array)
         require(labels[axis] is not None)
         call = _without_overlap(call, targets)
         _mark(_cuts(call), labels[axis])
         rows = max(1, block * array.shape[axis] // array.size)
-        steps.append(Step(call, memory.bounds(array, axis), rows, has_results=False))
-    _run(blocks.run_steps, steps, is_in_place=is_in_place)
+        tasks.append(Task(call, memory.bounds(array, axis), rows, has_results=False))
+    _run(blocks.run_tasks, tasks, is_in_place=is_in_place)
 
 
 def copy(array: Array) -> Array:
@@ -146,7 +154,7 @@ def assignment(target: Array, value: Any) -> Call:
 def send(target: Array, private: Array, is_in_place: bool = True) -> None:
     """Copy a private array into a shared one of the same shape."""
     check_target(target)
-    axis = memory.home_axis(target)
+    axis = memory.spread_axis(target)
     blocks.outgoing.append(private)
     try:
         job.run(blocks.receive, target, axis, memory.bounds(target, axis), is_in_place=is_in_place)
@@ -159,7 +167,7 @@ def shared(array: Array) -> Array:
     require(not array.dtype.hasobject)
     if job.region_of(array) or not memory.is_large(array):
         return array
-    distinct = array[tuple(slice(None if stride else 1) for stride in array.strides)]  # undoes broadcasting
+    distinct = job.unbroadcast(array)
     distinct = copy(distinct) if memory.is_large(distinct) else distinct.copy("K")
     return distinct if distinct.shape == array.shape else np.broadcast_to(distinct, array.shape)
 
@@ -220,31 +228,33 @@ def _shape(sample: Array, labels: Labels, lengths: dict[Hashable, int]) -> tuple
     return tuple(lengths.get(label, n) for label, n in zip(labels, sample.shape, strict=True))
 
 
-def _output(sample: Array, shape: tuple[int, ...], axis: int, size: int, home: int | None = None) -> Cut:
+def _output(
+    sample: Array, shape: tuple[int, ...], axis: int, size: int, spread_along: int | None = None
+) -> Cut:
     if size < memory.threshold:
         return Cut(np.empty_like(sample, shape=shape), axis=axis)
-    order, home = memory.axes_by_stride(sample), axis if home is None else home
-    return Cut(memory.allocate(shape, sample.dtype, order, home)[0], axis=axis)
+    order, spread_along = memory.axes_by_stride(sample), axis if spread_along is None else spread_along
+    return Cut(memory.allocate(shape, sample.dtype, order, spread_along)[0], axis=axis)
 
 
 def _fitting(spares: Sequence[Array], sample: Array, shape: tuple[int, ...], axis: int) -> Cut | None:
     """Return a spare array that is laid out like a new result."""
     form = sample.dtype, shape, memory.strides_of(shape, sample.itemsize, memory.axes_by_stride(sample))
     for array in spares:
-        if (array.dtype, array.shape, array.strides) == form and memory.home_axis(array) == axis:
+        if (array.dtype, array.shape, array.strides) == form and memory.spread_axis(array) == axis:
             return Cut(array, axis=axis)
     return None
 
 
-def _fill(step: Step, outputs: Sequence[Cut], size: int, function: Any, *args: Any) -> None:
-    """Let the ranks store the results of a step, or collect them if they are small."""
+def _fill(task: Task, outputs: Sequence[Cut], size: int, function: Any, *args: Any) -> None:
+    """Let the ranks store the results of a task, or collect them if they are small."""
     if size >= memory.threshold:
-        step.outputs = tuple(outputs)
+        task.outputs = tuple(outputs)
         _run(function, *args)
         return
     found = [blocks.as_tuple(it) for it in _run(function, *args)]
     for output, pieces in zip(outputs, zip(*found, strict=True), strict=True):
-        blocks.store(output.array, np.concatenate(pieces, output.axis))
+        blocks.write_block(output.array, np.concatenate(pieces, output.axis))
 
 
 def _run(function: Any, *args: Any, is_in_place: bool = False) -> list[Any]:
@@ -256,7 +266,7 @@ def _run(function: Any, *args: Any, is_in_place: bool = False) -> list[Any]:
 
 
 def _across(
-    call: Call, source: Cut, home: int, sample: Array, labels: Labels, shape: tuple[int, ...]
+    call: Call, source: Cut, spread_along: int, sample: Array, labels: Labels, shape: tuple[int, ...]
 ) -> Array:
     """Divide a call along another axis than the one on which its operand is spread."""
     array, size = source.array, math.prod(shape)
@@ -268,12 +278,15 @@ def _across(
     require(free)
     source.axis = memory.outermost(array.shape, free)
     length, axis = array.shape[source.axis], labels.index(source.labels[source.axis])
-    step = Step(call, memory.even_bounds(length), max(1, blocks.ROUND * length // array.size))
+    task = Task(call, memory.even_bounds(length), max(1, blocks.ROUND * length // array.size))
     spread = memory.outermost(shape, memory.axes_by_stride(sample))
     has_way_back = spread != axis and size >= memory.threshold
     back = Spread.of(spread, memory.even_bounds(shape[spread])) if has_way_back else None
-    output, start = _output(sample, shape, axis, size, spread), Spread.of(home, memory.bounds(array, home))
-    _fill(step, [output], size, blocks.run_across, step, source, start, back)
+    output, start = (
+        _output(sample, shape, axis, size, spread),
+        Spread.of(spread_along, memory.bounds(array, spread_along)),
+    )
+    _fill(task, [output], size, blocks.run_across, task, source, start, back)
     return output.array
 
 
@@ -299,7 +312,7 @@ def apart(array: Array, target: Array) -> Array:
 
 
 def _without_overlap(call: Call, targets: Sequence[Cut]) -> Call:
-    """Within a block, numpy handles an operand that is also the target."""
+    """Copy the operands that overlap a target.  numpy itself handles one that is the target."""
 
     def separate(value: Any) -> Any:
         for target in targets:

@@ -27,7 +27,7 @@ def broadcast_labels(values: Sequence[Any]) -> Labels:
 
 
 def _unbuffered(ufunc: np.ufunc, *inputs: Any, **options: Any) -> Any:
-    """numpy would first copy the rows of a view into its buffer, which takes half as long again."""
+    """Call a ufunc, but keep it from copying the rows of views into its buffer, which costs up to 60 %."""
     with np.errstate():  # restores the size
         np.setbufsize(_SHORT_BUFFER)
         return ufunc(*inputs, **options)
@@ -85,14 +85,14 @@ def each(*names: str, block: int = BLOCK) -> Callable[..., Any]:
 
 
 def where(function: Any, condition: Any, x: Any, y: Any) -> Any:
-    """Without `x` and `y`, this function has other results."""
+    """`numpy.where` with all three arguments."""
     return each("condition", "x", "y")(function, condition=condition, x=x, y=y)
 
 
 def converted(function: Callable[..., Any], a: Array, *args: Any, **options: Any) -> Array:
     """Divide a function that copies an array, perhaps to another dtype or order."""
     with job.noting_warnings():
-        sample = function(np.zeros_like(a, shape=[min(it, 2) for it in a.shape]), *args, **options)
+        sample = function(memory.zeros_for(a), *args, **options)
     require(sample.dtype.kind not in "mM" or a.dtype.kind not in "SU")  # the text determines the unit
     require(
         sample.ndim == a.ndim
@@ -137,10 +137,6 @@ def _assemble(
     return result
 
 
-def _short(array: Array) -> Array:
-    return np.zeros_like(array, shape=[min(it, 2) for it in array.shape])
-
-
 def concatenate(function: Any, arrays: Sequence[Any], axis: int = 0, **options: Any) -> Array:
     """`numpy.concatenate`, on which `numpy.stack` and its relatives build."""
     require(type(arrays) in (list, tuple) and "out" not in options)
@@ -149,7 +145,7 @@ def concatenate(function: Any, arrays: Sequence[Any], axis: int = 0, **options: 
     axis = normalize_axis_index(axis, arrays[0].ndim)
     require(len({it.shape[:axis] + it.shape[axis + 1 :] for it in arrays}) == 1)
     with job.noting_warnings():
-        sample = function(list(map(_short, arrays)), axis, **options)
+        sample = function(list(map(memory.zeros_for, arrays)), axis, **options)
     ends = list(itertools.accumulate((it.shape[axis] for it in arrays), initial=0))
     shape = [ends[-1] if at == axis else length for at, length in enumerate(arrays[0].shape)]
     parts = [slice(*it) for it in itertools.pairwise(ends)]
@@ -163,7 +159,7 @@ def roll(function: Any, a: Array, shift: Any, axis: Any = None) -> Array:
     if axis is None:
         require(a.flags.c_contiguous)
         return roll(function, a.reshape(-1), shift, 0).reshape(a.shape)
-    sample, shifts = function(_short(a), shift, axis), [0] * a.ndim
+    sample, shifts = function(memory.zeros_for(a), shift, axis), [0] * a.ndim
     for steps, at in np.broadcast(shift, normalize_axis_tuple(axis, a.ndim, allow_duplicate=True)):
         shifts[at] += int(steps)
     moves = [

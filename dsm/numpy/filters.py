@@ -15,7 +15,7 @@ from dsm.numpy.divided import Arguments
 from dsm.numpy.elements import LONG_BLOCK
 from dsm.numpy.job import Array
 
-#: A block has so many times more rows than its halo, whose rows are computed twice.
+#: A block has this many times more rows than its halo, whose rows are computed twice.
 _HALOS = 32
 
 
@@ -63,19 +63,20 @@ def map_blocks(function: Callable[..., Any], *arrays: Any, halo: int = 0) -> Arr
     job.run(
         _run, list(map(division.shared, plain)), out, memory.even_bounds(length), rows, halo, user=function
     )
-    return given.adopt(out if memory.is_large(out) else out.copy())  # type: ignore[no-any-return]
+    return given.adopt(out, is_new=True)  # type: ignore[no-any-return]
 
 
 def _block(function: Callable[..., Any], arrays: list[Array], rows: slice, halo: int) -> Array:
-    start = max(0, rows.start - halo)
-    views = [it[start : rows.stop + halo] for it in arrays]
+    width = 2 * halo + 1  # a filter may need its whole window, even at the ends
+    start = max(0, min(rows.start - halo, len(arrays[0]) - width))
+    views = [it[start : max(rows.stop + halo, width)] for it in arrays]
     for view in views:  # a store could reach the halo of another block
         view.flags.writeable = False
     result = np.asarray(function(*views))
     if result.shape[:1] != views[0].shape[:1]:
         raise UsageError(
             f"cannot join the results of map_blocks(): the function has returned the shape {result.shape} "
-            f"for {len(views[0])} rows. Return as many rows as it gets, or use node.parallel_for"
+            f"for {len(views[0])} rows. Return one row for each input row, or use node.parallel_for"
         )
     return result[rows.start - start : rows.stop - start]
 

@@ -12,7 +12,7 @@ from numpy.lib.array_utils import normalize_axis_index
 import dsm
 from dsm.numpy import blocks, division, job, memory, reductions
 from dsm.numpy.blocks import BLOCK, Call, Cut
-from dsm.numpy.division import divide, operand
+from dsm.numpy.division import divide, labels_besides, operand
 from dsm.numpy.elements import LONG_BLOCK, broadcast_labels
 from dsm.numpy.job import Array, require
 
@@ -44,7 +44,7 @@ def _count(node: dsm.Node, mask: Array, bounds: list[int]) -> int:
 
 def _starts(mask: Array) -> tuple[list[int], list[int]]:
     """Return the ranks' rows of a mask, and where their selected items begin."""
-    require(memory.home_axis(mask) == 0)
+    require(memory.spread_axis(mask) == 0)
     bounds = memory.even_bounds(len(mask))
     return bounds, list(itertools.accumulate(job.run(_count, mask, bounds), initial=0))
 
@@ -55,9 +55,11 @@ def _select(
     """Copy the selected items of `a`, or else their indices, to `out`.  Without that, return them."""
     start, found = starts[node.rank], []
     for rows in blocks.blocks(node, bounds, max(1, BLOCK * len(mask) // (mask if a is None else a).size)):
-        items = np.argwhere(mask[rows]) if a is None else a[rows][mask[rows]]
         if a is None:
+            items = np.argwhere(mask[rows])
             items[:, 0] += rows.start
+        else:  # `compress` copies whole rows faster than a subscript
+            items = a[rows].compress(mask[rows], 0) if mask.ndim == 1 < a.ndim else a[rows][mask[rows]]
         if out is None:
             found.append(items)
         else:
@@ -125,10 +127,10 @@ def load(a: Array, index: Any) -> Any:
     (at,) = (at for at, it in enumerate(entries) if type(it) is not slice and it is not ...)
     indices, entries[at] = entries[at], slice(None)
     axis = at - len(entries) + a.ndim if any(it is ... for it in entries[:at]) else at
+    require(type(indices) is np.ndarray and (indices.dtype.kind in "iu" or indices.ndim == 1))
     a = a[tuple(entries)]
     if not axis:
         return load(a, indices)
-    require(type(indices) is np.ndarray and (indices.dtype.kind in "iu" or indices.ndim == 1))
     return _along_others(Call(blocks.along, axis=axis, rows=indices), a, axis, indices.ndim)
 
 
@@ -140,9 +142,9 @@ def _gather(call: Call, cuts: tuple[Cut, ...], rest: tuple[int, ...]) -> Any:
 
 
 def _along_others(call: Call, a: Array, axis: int, dimensions: int) -> Any:
-    labels = tuple(None if it == axis else it for it in range(a.ndim))
+    labels = labels_besides(a, [axis])
     result = labels[:axis] + (None,) * dimensions + labels[axis + 1 :]
-    return divide(Call(call, Cut(a, labels)), result, along=labels[memory.home_axis(a)])
+    return divide(Call(call, Cut(a, labels)), result, along=labels[memory.spread_axis(a)])
 
 
 def take(function: Any, a: Any, indices: Any, axis: Any = None, **options: Any) -> Any:
@@ -159,14 +161,14 @@ def take(function: Any, a: Any, indices: Any, axis: Any = None, **options: Any) 
 def take_along_axis(function: Any, arr: Array, indices: Array, axis: int = -1) -> Any:
     """`numpy.take_along_axis`."""
     axis = normalize_axis_index(axis, arr.ndim)
-    labels = tuple(None if it == axis else it for it in range(arr.ndim))
+    labels = labels_besides(arr, [axis])
     return divide(Call(function, Cut(arr, labels), Cut(indices, labels), axis), labels)
 
 
 # -- scatter ---------------------------------------------------------------------------------------------
 
 
-def store(a: Array, index: Any, values: Any) -> None:
+def assign(a: Array, index: Any, values: Any) -> None:
     """``a[index] = values``, for an index with arrays."""
     if _is_mask(a, index):
         return _store_masked(a, index, values)
@@ -196,6 +198,7 @@ def _scatter(function: Any, a: Array, index: Any, values: Any) -> None:
     shape = np.broadcast_shapes(*(it.shape for it in indices))
     require(shape and np.prod(shape) >= max(1, memory.threshold) and type(values) is np.ndarray)
     require(values.dtype == a.dtype)
+    require(all(it.ndim < 2 or it.flags.c_contiguous for it in indices))  # numpy stores in their memory order
     division.check_target(a)
     *columns, values = (division.apart(division.shared(it), a) for it in (*indices, values))
     columns = [np.broadcast_to(it, shape) for it in columns]
@@ -213,7 +216,8 @@ def _applied(ufunc: np.ufunc, start: Array, index: tuple[Array, ...], values: An
 def call_at(ufunc: np.ufunc, a: Array, index: Any, values: Any) -> None:
     """``ufunc.at(a, index, values)``.  For a small array, each rank updates a copy of its own."""
     require(type(a) is np.ndarray and np.result_type(a, values) == a.dtype and a.flags.writeable)
-    values = np.asarray(values, a.dtype)
+    given, values = values, np.asarray(values, a.dtype)
+    require(type(given) is np.ndarray or np.array_equal(given, values.tolist()))  # numpy would not round them
     if memory.is_large(a):
         return _scatter(ufunc.at, a, index, values)
     cuts = tuple(map(Cut, _integers(a, index)))

@@ -16,12 +16,14 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
+from types import FunctionType
 from typing import Any
 
 import numpy as np
 
 import dsm
 from dsm.worker.arrays.regions import Region, array_in
+from dsm.worker.loops.process import program
 from dsm.worker.runtime.current import current_node
 
 type Array = np.ndarray[Any, Any]
@@ -99,6 +101,11 @@ def view(region: Region, offset: int, shape: tuple[int, ...], strides: tuple[int
     return array_in(region._memory(), shape, np.dtype(dtype), offset, strides=strides)
 
 
+def unbroadcast(array: Array) -> Array:
+    """Return the view in which each repeated item appears once."""
+    return array[tuple(slice(None if stride else 1) for stride in array.strides)]
+
+
 def _received(number: int, *place: Any) -> Array:
     table = current_node()._regions
     return view(table.get(number) or table.reopen(number), *place)
@@ -110,8 +117,9 @@ class _Pickler(pickle.Pickler):
             dtype = obj.dtype.char if obj.dtype.isbuiltin == 1 else obj.dtype
             return _received, (region.number, address(obj) - region.address, obj.shape, obj.strides, dtype)
         if type(obj) is np.ndarray and 0 in obj.strides and obj.size > 1:
-            distinct = obj[tuple(slice(None if stride else 1) for stride in obj.strides)]
-            return np.broadcast_to, (distinct.copy("K"), obj.shape)
+            return np.broadcast_to, (unbroadcast(obj).copy("K"), obj.shape)
+        if isinstance(obj, type | FunctionType):  # the other ranks lack the program's definitions
+            require(not program.is_own(program.module_of(obj)))
         return NotImplemented
 
 
@@ -154,7 +162,7 @@ def run(function: Callable[..., Any], *args: Any, is_in_place: bool = False, use
 
 
 def _on_rank(call: bytes, user: Any) -> tuple[Any, Notes] | None:
-    """None travels much faster than other results."""
+    """Run a call.  Return None if it has neither a result nor warnings, because None travels fastest."""
     function, args = pickle.loads(call)
     with noting_warnings() as notes:
         result = function(current_node(), *args, *([] if user is None else [user]))

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
 
-from dsm.numpy import memory
-from dsm.numpy.blocks import Cut, Labels
-from dsm.numpy.division import bind, divide
+from dsm.numpy import division, memory
+from dsm.numpy.blocks import Cut
+from dsm.numpy.division import bind, divide, labels_besides
 from dsm.numpy.job import Array, require
-
-
-def labels_besides(a: Array, axes: Collection[int]) -> Labels:
-    """Return labels for all axes of an array but some."""
-    require(type(a) is np.ndarray)
-    return tuple(None if it in axes else it - a.ndim for it in range(a.ndim))
 
 
 def on_axis(function: Any, a: Array, **arguments: Any) -> Any:
@@ -27,15 +21,15 @@ def on_axis(function: Any, a: Array, **arguments: Any) -> Any:
     return divide(bind(function, {"a": Cut(a, labels), **arguments}), labels)
 
 
-def transform(function: Any, a: Array, s: Any = None, axes: Any = None, norm: Any = None) -> Any:
+def transform(function: Any, a: Array, s: Any = None, axes: Any = ..., norm: Any = None) -> Any:
     """Divide a Fourier transform of several axes.  If the pages lie along one, take them one by one."""
     name = function.__name__
-    require(axes is not None or s is None or name.endswith("2"))
-    if axes is None:
-        axes = (-2, -1) if name.endswith("2") else range(a.ndim)
-    axes = normalize_axis_tuple(axes, a.ndim)
+    if axes is ...:
+        axes = division.signature(function).parameters["axes"].default
+    require(axes is not None or s is None)
+    axes = normalize_axis_tuple(range(a.ndim) if axes is None else list(axes), a.ndim)
     require(axes and (s is None or (len(s) == len(axes) and all(it > 0 for it in s))))
-    if memory.home_axis(a) not in axes:
+    if memory.spread_axis(a) not in axes:
         labels = labels_besides(a, axes)
         return divide(bind(function, {"a": Cut(a, labels), "s": s, "axes": axes, "norm": norm}), labels)
     *others, last = zip(axes, s or [None] * len(axes), strict=True)
@@ -51,12 +45,13 @@ def on_matrices(*cores: int) -> Callable[..., Any]:
 
     def pattern(function: Any, a: Array, **arguments: Any) -> Any:
         require(type(a) is np.ndarray and a.ndim > 2 and arguments.keys() <= {"b", "UPLO", "upper", "n"})
+        require(arguments.get("n") != 1)  # the first power is the array itself
         stack = tuple(range(2 - a.ndim, 0))
         if "b" in arguments:
             require(type(b := arguments["b"]) is np.ndarray and 2 <= b.ndim <= a.ndim)
             arguments["b"] = Cut(b, (*range(2 - b.ndim, 0), None, None))
         call = bind(function, {"a": Cut(a, (*stack, None, None)), **arguments})
-        require(memory.home_axis(a) < len(stack))
+        require(memory.spread_axis(a) < len(stack))
         return divide(call, *(stack + (None,) * it for it in cores))
 
     return pattern

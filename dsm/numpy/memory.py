@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+from numpy.lib.array_utils import byte_bounds
 
 from dsm.errors import DSMError, LimitError
 from dsm.numpy import job
@@ -35,7 +36,7 @@ _SLACK = 1 / 16
 _IDLE_S = 3.0
 #: Idle regions stay only while all regions together take less than this share of the nodes' limits.
 _ROOMY = 0.5
-#: And less than so many times the most that has been in use at once.
+#: And less than this many times the most that has been in use at once.
 _SURPLUS = 1.25
 _ALIGNMENT = 64
 
@@ -49,9 +50,21 @@ def weight(array: Array) -> int:
     return max(size, min(size * _PAGE_ITEMS, span // 8))
 
 
+def large_shape(shape: Any) -> tuple[int, ...]:
+    """Return an argument as a tuple of lengths.  Decline unless it is the shape of a large array."""
+    lengths = tuple(np.atleast_1d(shape).tolist())
+    job.require(all(type(it) is int and it > 0 for it in lengths) and math.prod(lengths) >= max(2, threshold))
+    return lengths
+
+
 def is_large(array: Array) -> bool:
     """Return whether calls on an array are worth dividing."""
     return weight(array) >= threshold and array.size > 1 and not array.dtype.hasobject
+
+
+def zeros_for(array: Array) -> Array:
+    """Return a stand-in on which numpy can try a call: zeros in the same order, and at most two per axis."""
+    return np.zeros_like(array, shape=[min(it, 2) for it in array.shape])
 
 
 def axes_by_stride(array: Array) -> list[int]:
@@ -59,7 +72,7 @@ def axes_by_stride(array: Array) -> list[int]:
     return sorted(range(array.ndim), key=lambda axis: -abs(array.strides[axis]))
 
 
-def home_axis(array: Array) -> int:
+def spread_axis(array: Array) -> int:
     """Return the axis along which an array's pages are spread over the ranks."""
     axes = axes_by_stride(array)
     return outermost(array.shape, [axis for axis in axes if array.strides[axis]] or axes)
@@ -81,34 +94,42 @@ def even_bounds(length: int) -> list[int]:
 def bounds(array: Array, axis: int) -> list[int]:
     """Like `even_bounds`, but give each rank the rows on its own pages, even if the view has few of them."""
     region, length, stride = job.region_of(array), array.shape[axis], array.strides[axis]
-    block = region and _pool.blocks.get(region)
-    if not (region and block) or block.repeats > 1 or stride <= 0 or axis != home_axis(array):
+    pooled = region and _pool.regions.get(region)
+    if not pooled or pooled.repeats > 1 or stride <= 0 or axis != spread_axis(array):
         return even_bounds(length)
-    offset = job.address(array) - region.address
-    edges = (round((edge - offset) / stride) for edge in even_bounds(region.size)[1:-1])
+    offset = job.address(array) - pooled.extent.start
+    edges = (round((edge - offset) / stride) for edge in even_bounds(len(pooled.extent))[1:-1])
     return [0, *(min(max(edge, 0), length) for edge in edges), length]
 
 
 @dataclasses.dataclass
-class _Block:
+class _Pooled:
     region: Region
     #: The width of the elements, and how often the ranks' parts alternate.
     width: int
     repeats: int
+    #: The addresses of the latest array.  Unlike the region's size, they do not depend on timing.
+    extent: range = range(0)
+    is_inherited: bool = False
     idle_since: float = 0.0
 
     def fits(self, nbytes: int) -> bool:
         return 0 <= self.region.size - nbytes <= nbytes * _SLACK
 
+    @property
+    def is_reusable(self) -> bool:
+        """False if another process may still have a view, which must not show another array."""
+        return bool(self.width) and not (self.is_inherited or self.region._was_sent or self.region.closed)
+
 
 class _Pool:
     def __init__(self) -> None:
-        self.blocks: dict[Region, _Block] = {}
-        self._lent: dict[int, tuple[object, _Block]] = {}
+        self.regions: dict[Region, _Pooled] = {}
+        self._lent: dict[int, tuple[object, _Pooled]] = {}
         #: The callback runs no Python code, because a finalizer would swallow Ctrl-C.
         self._returned: deque[object] = deque()
         #: The oldest comes first.
-        self._idle: list[_Block] = []
+        self._idle: list[_Pooled] = []
         self._lock = threading.RLock()
         self._is_watched = False
         self._peak = 0
@@ -118,22 +139,23 @@ class _Pool:
         with self._lock:
             self._collect()
             fits = (
-                block
-                for block in reversed(self._idle)
-                if (block.width, block.repeats) == (width, repeats) and block.fits(nbytes)
+                pooled
+                for pooled in reversed(self._idle)
+                if (pooled.width, pooled.repeats) == (width, repeats) and pooled.fits(nbytes)
             )
-            if block := next(fits, None):
-                self._idle.remove(block)
-                return self.lend(block), False
+            if pooled := next(fits, None):
+                self._idle.remove(pooled)
+                return self.lend(pooled), False
             self._make_room(nbytes)
-            return self.lend(_Block(self._create(nbytes), width, repeats)), True
+            return self.lend(_Pooled(self._create(nbytes), width, repeats)), True
 
-    def lend(self, block: _Block) -> Array:
+    def lend(self, pooled: _Pooled) -> Array:
         """Return a region's bytes.  The region is idle once they and all their views are gone."""
         with self._lock:
-            memory = block.region._memory()
+            pooled.region._pass_as_private()
+            memory = pooled.region._memory()
             reference = weakref.ref(memory, self._returned.append)
-            self.blocks[block.region], self._lent[id(reference)] = block, (reference, block)
+            self.regions[pooled.region], self._lent[id(reference)] = pooled, (reference, pooled)
             if not self._is_watched:
                 self._is_watched = True
                 threading.Thread(target=self._watch, name="dsm-arrays", daemon=True).start()
@@ -147,28 +169,27 @@ class _Pool:
 
     def _collect(self) -> None:
         while self._returned:
-            _, block = self._lent.pop(id(self._returned.popleft()))
-            block.idle_since = time.monotonic()
-            self._idle.append(block)
-        # Another process may still have a view of a region that was sent.  That view must fail.
-        for block in [it for it in self._idle if it.region._was_sent or it.region.closed or not it.width]:
-            self._destroy(block)
+            _, pooled = self._lent.pop(id(self._returned.popleft()))
+            pooled.idle_since = time.monotonic()
+            self._idle.append(pooled)
+        for pooled in [it for it in self._idle if not it.is_reusable]:
+            self._destroy(pooled)
 
     def _make_room(self, nbytes: int) -> None:
-        used = nbytes + sum(block.region.size for _, block in self._lent.values())
+        used = nbytes + sum(pooled.region.size for _, pooled in self._lent.values())
         self._peak = max(self._peak, used)
         if self._idle:
             node = job.node()
             limit = node.statistics().memory_limit * len(node.nodes) or math.inf
             room = min(_ROOMY * limit, _SURPLUS * self._peak) - used
-            while self._idle and sum(block.region.size for block in self._idle) > room:
+            while self._idle and sum(pooled.region.size for pooled in self._idle) > room:
                 self._destroy(self._idle[0])
 
-    def _destroy(self, block: _Block) -> None:
-        self._idle.remove(block)
-        del self.blocks[block.region]
+    def _destroy(self, pooled: _Pooled) -> None:
+        self._idle.remove(pooled)
+        del self.regions[pooled.region]
         with contextlib.suppress(DSMError):  # the job has ended, or the program has destroyed the array
-            block.region.destroy()
+            pooled.region.destroy()
 
     def _watch(self) -> None:
         while True:
@@ -177,16 +198,16 @@ class _Pool:
                 self._collect()
                 while self._idle and self._idle[0].idle_since < time.monotonic() - _IDLE_S:
                     self._destroy(self._idle[0])
-                if not self.blocks:
+                if not self.regions:
                     self._is_watched = False
                     return
 
     def after_fork(self) -> None:
-        """The child has views of all arrays."""
+        """Note that a new child has views of all arrays."""
         with self._lock:
             self._collect()
-            for _, block in self._lent.values():
-                block.region._was_sent = True
+            for _, pooled in self._lent.values():
+                pooled.is_inherited = True
 
 
 _pool = _Pool()
@@ -204,14 +225,14 @@ def strides_of(shape: Sequence[int], itemsize: int, order: Sequence[int]) -> tup
 def is_only_view(array: Any) -> bool:
     """Return whether this is a writable array from `allocate`, and no other one can reach its memory."""
     region = job.region_of(array) if isinstance(array, np.ndarray) else None
-    block = _pool.blocks.get(region) if region else None
-    if not (block and block.width and block.fits(array.nbytes) and array.flags.writeable):
+    pooled = _pool.regions.get(region) if region else None
+    if not (pooled and pooled.is_reusable and len(pooled.extent) == array.nbytes and array.flags.writeable):
         return False
     while job.base_of(array) is not region:
         if sys.getrefcount(job.base_of(array)) > 2:  # one is the argument
             return False
         array = job.base_of(array)
-    return not block.region._was_sent
+    return True
 
 
 def allocate(
@@ -229,6 +250,7 @@ def allocate(
     memory, is_new = _pool.take(nbytes, math.gcd(dtype.itemsize, 8), repeats)
     offset = (len(memory) - nbytes) // 2 // _ALIGNMENT * _ALIGNMENT
     region: Any = memory.base
+    _pool.regions[region].extent = range(region.address + offset, region.address + offset + nbytes)
     return job.view(region, offset, tuple(shape), strides, dtype), is_new
 
 
@@ -236,7 +258,7 @@ def own(array: Array) -> Array:
     """Return a view of an array from `Node`, whose region ends with this view's last descendant."""
     region = job.region_of(array)
     assert region
-    memory = _pool.lend(_Block(region, 0, 0))
+    memory = _pool.lend(_Pooled(region, 0, 0, range(*byte_bounds(array))))
     result = job.view(region, job.address(array) - region.address, array.shape, array.strides, array.dtype)
     del memory
     return result

@@ -24,6 +24,8 @@ _SPREAD = (
     "genfromtxt", "geomspace", "hstack", "identity", "indices", "kron", "loadtxt", "logspace", "repeat",
     "stack", "tile", "tri", "vstack",
 )  # fmt: skip
+#: The functions that only convert an array, and the memory order that each gives.
+_ORDERS = {"asarray": "K", "asanyarray": "K", "ascontiguousarray": "C", "asfortranarray": "F"}
 
 
 def _product(shape: Any = None, *_: Any, **__: Any) -> Any:
@@ -65,11 +67,14 @@ def _creating(name: str) -> Callable[..., Any]:
     return replacement(create, function, "dsm.numpy", name)
 
 
-def _viewing(name: str) -> Callable[..., Any]:
-    """These return the array itself if they can.  A private one then stays private, because it is no copy."""
+def _viewing(name: str, order: str) -> Callable[..., Any]:
+    """Wrap a function that returns the array itself if it can.  A private one then stays private."""
     function = getattr(np, name)
 
     def convert(a: Any, *args: Any, **kwargs: Any) -> Any:
+        if type(a) is Divided and a.ndim and len(args) + len(kwargs) <= 1 and kwargs.keys() <= {"dtype"}:
+            dtype = args[0] if args else kwargs.get("dtype")
+            return a.astype(a.dtype if dtype is None else dtype, order, copy=False)
         result = function(a, *args, **kwargs)
         if type(result) is not np.ndarray or not memory.is_large(result):
             return result
@@ -81,9 +86,7 @@ def _viewing(name: str) -> Callable[..., Any]:
 
 
 REPLACED = {name: _creating(name) for name in _SIZES}
-REPLACED |= {
-    name: _viewing(name) for name in ("asarray", "asanyarray", "ascontiguousarray", "asfortranarray")
-}
+REPLACED |= {name: _viewing(name, order) for name, order in _ORDERS.items()}
 
 
 class Submodules(importlib.abc.MetaPathFinder, importlib.abc.Loader):

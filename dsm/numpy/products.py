@@ -14,9 +14,9 @@ from dsm.numpy.blocks import BLOCK, Call, Cut, Labels
 from dsm.numpy.division import divide
 from dsm.numpy.job import Array, require
 
-#: A block has at least so many rows, because BLAS copies the other matrix for each.
+#: A block has at least this many rows, because BLAS copies the other matrix for each.
 _ROWS = 1024
-#: A matrix is tall if it has so many times more rows than columns.
+#: A matrix is tall if it has this many times more rows than columns.
 _TALL = 8
 #: With a larger condition number, rounding decides the signs and directions of the factors.
 _WELL_POSED = 1e6
@@ -35,12 +35,12 @@ def _contract(
     )
     cuts = [Cut(*it) for it in zip(operands, labels, strict=True)]
     largest = max(operands, key=np.size)
-    block = max(4 * BLOCK, _ROWS * largest.size // largest.shape[memory.home_axis(largest)])
+    block = max(4 * BLOCK, _ROWS * largest.size // largest.shape[memory.spread_axis(largest)])
     return divide(Call(function, *first, *cuts, **options), result, combine=np.add, block=block)
 
 
 def _matching(a: Array, axes: Sequence[int], b: Array, others: Sequence[int]) -> None:
-    """Labels would broadcast these axes, and a sample would hide the error."""
+    """Decline unless paired axes have the same lengths.  Labels would broadcast them instead."""
     require([a.shape[it] for it in axes] == [b.shape[it] for it in others])
 
 
@@ -124,7 +124,7 @@ def _centred_product(block: Array, mean: Array) -> Any:
 def cov(function: Any, m: Array, rowvar: bool = True, bias: bool = False, ddof: int | None = None) -> Any:
     """`numpy.cov` of many observations."""
     m = m if rowvar else m.T
-    require(m.ndim == 2 and m.dtype.kind in "biuf" and 1 < len(m) < m.shape[1] and memory.home_axis(m) == 1)
+    require(m.ndim == 2 and m.dtype.kind in "biuf" and 1 < len(m) < m.shape[1] and memory.spread_axis(m) == 1)
     count = m.shape[1] - (int(not bias) if ddof is None else ddof)
     require(type(count) is int and count > 0 and m.dtype.itemsize <= 8)
     mean = reductions.call_reduce(np.add, m, 1, True, dtype=np.float64) / m.shape[1]
@@ -137,7 +137,7 @@ def cov(function: Any, m: Array, rowvar: bool = True, bias: bool = False, ddof: 
 
 def _tall_blocks(a: Array) -> tuple[list[int], int]:
     """Return the ranks' parts and the rows of a block."""
-    require(type(a) is np.ndarray and a.ndim == 2 and a.dtype == np.float64 and memory.home_axis(a) == 0)
+    require(type(a) is np.ndarray and a.ndim == 2 and a.dtype == np.float64 and memory.spread_axis(a) == 0)
     require(len(a) >= _TALL * a.shape[1] * job.node().size)
     return memory.even_bounds(len(a)), max(4 * BLOCK // a.shape[1], 4 * _TALL * a.shape[1])
 

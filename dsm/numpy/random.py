@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import functools
-import math
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
-from dsm.numpy import blocks, division, job, memory
+from dsm.numpy import blocks, divided, division, job, memory, serial_calls
 from dsm.numpy.divided import Arguments, Divided
 from dsm.numpy.replacement import replacement
 
@@ -23,32 +21,35 @@ _SHORTHANDS = {"rand": "random_sample", "randn": "standard_normal"}
 _DRAW_NOTHING = {"seed", "get_state", "set_state", "spawn", "bytes", "bit_generator"}
 
 
-def _in_pieces(draw: Callable[..., Any], shape: tuple[int, ...]) -> Any:
-    out, _ = memory.allocate(shape, draw(size=0).dtype, along=0)
+def _in_pieces(method: Any, /, *args: Any, **kwargs: Any) -> Any:
+    named = division.signature(method).bind(*args, **kwargs).arguments
+    shape = memory.large_shape(named.pop("size"))
+    job.require(not any(np.ndim(it) for name, it in named.items() if name != "dtype"))
+    out, _ = memory.allocate(shape, method(**named, size=0).dtype, along=0)
     items, length = out.reshape(-1), 4 * blocks.ROUND
     for start in range(0, len(items), length):
-        division.send(items[start : start + length], draw(size=min(length, len(items) - start)))
-    return out.view(Divided)
+        division.send(items[start : start + length], method(**named, size=min(length, len(items) - start)))
+    return out
+
+
+def _draw(method: Any, args: Any, kwargs: Any) -> Any:
+    if method.__name__ == "shuffle":  # a list must stay the program's own
+        return method(*[it.view(np.ndarray) if type(it) is Divided else it for it in args], **kwargs)
+    given, result = Arguments(args, kwargs), divided.DECLINED
+    if method.__name__ in _IN_PIECES:
+        result = divided.attempt(_in_pieces, method, *given.args, **given.kwargs)
+    return given.adopt(method(*given.args, **given.kwargs) if result is divided.DECLINED else result)
 
 
 def _spreading(method: Any) -> Any:
     """Wrap a function that draws numbers."""
-    signature = functools.partial(division.signature, method)
 
     @functools.wraps(method)
     def draw(*args: Any, **kwargs: Any) -> Any:
         if all(type(it) in (int, float) and abs(it) < memory.threshold for it in (*args, *kwargs.values())):
             return method(*args, **kwargs)
-        given = Arguments(args, kwargs)
-        if method.__name__ in _IN_PIECES and job.can_divide():
-            named = signature().bind(*given.args, **given.kwargs).arguments
-            shape = tuple(np.atleast_1d(named.pop("size", 0)).tolist())
-            is_valid = all(type(it) is int and it > 0 for it in shape) and not any(
-                map(np.ndim, named.values())
-            )
-            if is_valid and math.prod(shape) >= max(2, memory.threshold):
-                return _in_pieces(functools.partial(method, **named), shape)
-        return given.adopt(method(*given.args, **given.kwargs))
+        with serial_calls.timed(method, ()):
+            return _draw(method, args, kwargs)
 
     return draw
 

@@ -24,13 +24,16 @@ from dsm.numpy.job import Array, require
 _IDEMPOTENT = {
     np.maximum, np.minimum, np.fmax, np.fmin, np.logical_and, np.logical_or, np.bitwise_and, np.bitwise_or,
 }  # fmt: skip
-REORDERABLE = _IDEMPOTENT | {np.add, np.multiply, np.logical_xor, np.bitwise_xor}
+_REORDERABLE = _IDEMPOTENT | {np.add, np.multiply, np.logical_xor, np.bitwise_xor}
 
 
 def may_reorder(ufunc: np.ufunc, *dtypes: Any) -> bool:
-    """Partial products of floats can overflow where the whole does not, and float16 rounds too early."""
+    """Return whether partial results may be combined.
+
+    Partial products of floats can overflow where the whole does not, and float16 rounds too early.
+    """
     kinds = "biu" if ufunc is np.multiply else "biufcmM"
-    return ufunc in REORDERABLE and all(
+    return ufunc in _REORDERABLE and all(
         np.dtype(it).kind in kinds and np.dtype(it) != np.float16 for it in dtypes if it is not None
     )
 
@@ -49,7 +52,7 @@ def kept_labels(a: Array, axis: Any, keepdims: Any) -> Labels:
 
 def is_local(a: Array, axis: Any) -> bool:
     """Return whether each rank has whole lanes of the reduced axes."""
-    return memory.home_axis(a) not in axes_of(a, axis)
+    return memory.spread_axis(a) not in axes_of(a, axis)
 
 
 def _reduce(
@@ -142,7 +145,7 @@ def nan_mean(function: Any, a: Array, axis: Any = None, dtype: Any = None, keepd
     return _quotient(total, count, a, axis, keepdims)
 
 
-def spread(
+def variance(
     function: Any, a: Array, axis: Any = None, dtype: Any = None, ddof: Any = 0, keepdims: Any = False
 ) -> Any:
     """`numpy.var`, `numpy.std` and their forms that skip NaN: two passes, without a temporary array."""
@@ -158,8 +161,8 @@ def spread(
     if is_empty.any():
         job.warn("Degrees of freedom <= 0 for slice.")
         squares[is_empty] = np.nan
-    variance = _quotient(squares, count - ddof, a, axis, keepdims)
-    return np.sqrt(variance) if function in (np.std, np.nanstd) else variance
+    result = _quotient(squares, count - ddof, a, axis, keepdims)
+    return np.sqrt(result) if function in (np.std, np.nanstd) else result
 
 
 def _sum_of_squares(block: Array, **options: Any) -> Any:
@@ -203,7 +206,7 @@ def position(function: Any, a: Array, axis: Any = None, keepdims: Any = False) -
     if is_local(a, axis):
         return _reduce(function, a, axis, keepdims, None)
     find, sign = (np.argmin, 1) if function in (np.argmin, np.nanargmin) else (np.argmax, -1)
-    require(a.dtype.kind in "biuf" and (axis is not None or memory.home_axis(a) == 0))
+    require(a.dtype.kind in "biuf" and (axis is not None or memory.spread_axis(a) == 0))
     skipped = sign * np.inf if function is not find and a.dtype.kind == "f" else None
     step, labels = a.size // len(a) if axis is None else 1, kept_labels(a, axis, True)
     call = Call(_best, Cut(a), Rows, find, skipped, step, axis, True)
@@ -234,10 +237,10 @@ def call_accumulate(ufunc: np.ufunc, a: Array, axis: Any = 0, dtype: Any = None)
     """``ufunc.accumulate(a, ...)``, on which `numpy.cumsum` builds."""
     axis = normalize_axis_index(axis, a.ndim)
     if is_local(a, axis) or not may_reorder(ufunc, a.dtype, dtype):
-        labels = tuple(None if it == axis else it for it in range(a.ndim))
+        labels = division.labels_besides(a, [axis])
         return divide(Call(ufunc.accumulate, Cut(a, labels), axis, dtype), labels)
     with job.noting_warnings():
-        sample = ufunc.accumulate(np.zeros_like(a, shape=[min(it, 2) for it in a.shape]), axis, dtype)
+        sample = ufunc.accumulate(memory.zeros_for(a), axis, dtype)
     out, _ = memory.allocate(a.shape, sample.dtype, memory.axes_by_stride(sample), axis)
     job.run(_accumulate, ufunc, division.shared(a), out, axis, memory.even_bounds(a.shape[axis]))
     return out

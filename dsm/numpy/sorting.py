@@ -16,14 +16,14 @@ from dsm.numpy.blocks import Call, Cut
 from dsm.numpy.elements import LONG_BLOCK
 from dsm.numpy.job import Array, require
 
-#: Each rank contributes about so many samples.
+#: Each rank contributes about this many samples.
 _SAMPLES = 1024
 
 
 def _whole(a: Array) -> tuple[Array, list[int]]:
     """Return a shared array, and the ranks' rows."""
     require(
-        type(a) is np.ndarray and a.dtype.kind in "biuf" and a.dtype.isnative and memory.home_axis(a) == 0
+        type(a) is np.ndarray and a.dtype.kind in "biuf" and a.dtype.isnative and memory.spread_axis(a) == 0
     )
     return division.shared(a), memory.even_bounds(len(a))
 
@@ -108,11 +108,11 @@ def quantile(function: Any, a: Array, axis: Any = None, keepdims: Any = False, *
     q = np.asarray(options.get("q", 0.5))
     require(q.dtype == float or (q.dtype.kind == "i" and "percentile" in name))
     q = (q / 100 if "percentile" in name else q).ravel()
+    require("median" in name or sample.dtype == float)
     count, pairs = job.run(_neighbours, a, bounds, q)[0]
     require(count == a.size or (count and name.startswith("nan")))
     if "median" in name:
         return np.mean(pairs[: 2 - count % 2, 0])
-    require(sample.dtype == float)
     found = [np.quantile(pair, share) for pair, share in zip(pairs.T, (count - 1) * q % 1, strict=True)]
     return np.reshape(found, sample.shape)[()]
 

@@ -1,4 +1,4 @@
-"""What is divided, and by which pattern.
+"""Lists the divided functions, each with its pattern.
 
 A pattern gets the function, and the arguments that differ from its defaults, by name.  It raises an exception
 if it cannot divide the call, if only because it lacks a parameter.  numpy then runs the call on rank 0.
@@ -18,10 +18,6 @@ from dsm.numpy.lanes import on_matrices
 from dsm.numpy.reductions import folded
 
 type Pattern = Callable[..., Any]
-
-
-def _copy(function: Any, a: Any, **options: Any) -> Any:
-    return elements.converted(function, a, **options)
 
 
 #: By the headings of the manual's table: each pattern with its functions.  With None, numpy's own function
@@ -47,7 +43,7 @@ GROUPS: dict[str, list[tuple[Pattern | None, list[Any]]]] = {
         (each("*condlist", "*choicelist", "default"), [np.select]),
         (each("x", block=LONG_BLOCK), [np.interp]),
         (each("*multi_index"), [np.ravel_multi_index]),
-        (_copy, [np.copy]),
+        (elements.converted, [np.copy]),
         (elements.copy_to, [np.copyto]),
         (elements.concatenate, [np.concatenate]),
         (elements.roll, [np.roll]),
@@ -58,7 +54,7 @@ GROUPS: dict[str, list[tuple[Pattern | None, list[Any]]]] = {
     "partial results": [
         (None, [np.sum, np.prod, np.min, np.max, np.ptp, np.any, np.all, np.mean, np.average, np.allclose]),
         (None, [np.cumsum, np.cumprod]),
-        (reductions.spread, [np.var, np.std, np.nanvar, np.nanstd]),
+        (reductions.variance, [np.var, np.std, np.nanvar, np.nanstd]),
         (folded(np.add), [np.nansum, np.count_nonzero]),
         (folded(np.multiply), [np.nanprod]),
         (reductions.nan_extreme, [np.nanmin, np.nanmax]),
@@ -129,6 +125,6 @@ UFUNC_PATTERNS: dict[str, Pattern] = {
 }
 #: The methods of an array that numpy does not pass to the hooks of a subclass.
 METHODS = (
-    "argmax", "argmin", "argpartition", "argsort", "dot", "nonzero", "round", "searchsorted", "std", "take",
-    "var",
+    "argmax", "argmin", "argpartition", "argsort", "choose", "compress", "dot", "nonzero", "repeat", "round",
+    "searchsorted", "std", "take", "var",
 )  # fmt: skip

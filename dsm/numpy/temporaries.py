@@ -29,11 +29,8 @@ _OPERANDS = {"BINARY_OP": 2, "UNARY_NEGATIVE": 1, "UNARY_INVERT": 1}
 def find(ufunc: np.ufunc, inputs: tuple[Any, ...], receiver: Any) -> list[int]:
     """Return the positions of the temporary inputs.  Only ``receiver.__array_ufunc__`` may call this."""
     limits = _limits()
-    return [
-        at
-        for at, count in _counts(ufunc, inputs, receiver).items()
-        if count == limits.get(inputs[at] is receiver)
-    ]
+    counts = _counts(ufunc, inputs, receiver) if limits else {}
+    return [at for at, count in counts.items() if count == limits[inputs[at] is receiver]]
 
 
 def _counts(ufunc: np.ufunc, inputs: tuple[Any, ...], receiver: Any) -> dict[int, int]:
@@ -79,8 +76,8 @@ def _limits() -> dict[bool, int]:
     if sys.version_info >= (3, 16) or "t" in sys.abiflags:
         return {}
     named = _Probe(1)
-    first, *others = _Probe(1) + _Probe(1), np.add(_Probe(1), _Probe(1)), -_Probe(1), named * 2
-    found: Any = first
-    if found.keys() != {0, 1} or others[:2] != [found, {0: found[0]}] or others[2].get(0) == found[0]:
+    found: list[Any] = [_Probe(1) + _Probe(1), np.add(_Probe(1), _Probe(1)), -_Probe(1), named * 2]
+    both = found[0]
+    if both.keys() != {0, 1} or found[1:3] != [both, {0: both[0]}] or found[3].get(0) == both[0]:
         return {}
-    return {True: found[0], False: found[1]}
+    return {True: both[0], False: both[1]}

@@ -206,8 +206,8 @@ def _prepare() -> None:
 
 
 def _reduce(what: object) -> object:
-    """Load and call `reference.reduce`.  This cannot be a lambda, because Dask pickles it."""
-    return reference.reduce(what)
+    """Load and call `reference.reduce_for_pool`.  This cannot be a lambda, because Dask pickles it."""
+    return reference.reduce_for_pool(what)
 
 
 def _current_raiser() -> Raiser:

@@ -4,11 +4,13 @@ usage: python -m whole.comparison RANKS FIRST_SEED LAST_SEED [GROUP...]
 """
 
 import copy
+import enum
 import pickle
 import re
 import sys
 import warnings
 from collections import Counter
+from functools import partial
 from random import Random
 
 import numpy
@@ -20,6 +22,10 @@ from whole.statements import GROUPS
 
 DTYPES = ["f8"] * 5 + ["f4", "i8", "i8", "i4", "u1", "i1", "?", "c16", "f2", ">f8", "m8[s]"]
 LENGTHS = [1, 2, 3, 4, 5, 8, 9, 13, 17]
+#: All other groups must give the same bits.
+WITH_SUMS = {"reductions", "products", "others"}
+#: The other ranks lack this class.
+Level = enum.IntEnum("Level", "HIGH")
 
 
 class Variables:
@@ -101,7 +107,7 @@ def outcome(statement, names, wholes, np):
         code = compile(statement, "statement", "exec")
     with warnings.catch_warnings(record=True, action="always") as caught:
         try:
-            result = eval(code, {"np": np, "copy": copy, "pickle": pickle, **names})
+            result = eval(code, {"np": np, "copy": copy, "pickle": pickle, "Level": Level, **names})
         except Exception as error:
             return (type(error).__name__, str(error)), [numpy.array(it) for it in wholes]
     form, values = describe(result, wholes)
@@ -109,8 +115,8 @@ def outcome(statement, names, wholes, np):
     return (form, said), values + [numpy.array(it) for it in wholes]
 
 
-def is_close(found, expected):
-    if expected.dtype.kind not in "fc" or found.shape != expected.shape:
+def is_close(group, found, expected):
+    if group not in WITH_SUMS or expected.dtype.kind not in "fc" or found.shape != expected.shape:
         return found.shape == expected.shape and str(found.tolist()) == str(expected.tolist())
     tolerance = 1000 * numpy.finfo(expected.dtype).eps if expected.dtype.itemsize > 2 else 0.01
     scale = numpy.abs(expected[numpy.isfinite(expected)]).max(initial=1)
@@ -152,11 +158,12 @@ def main(ranks, seeds, groups):
     node = dsm.start(workers=ranks, nodes=min(ranks, 2))
     node.parallel(use_short_blocks)
     memory.threshold, counts, failures = 0, count_divisions(), Counter()
+    statements = [(group, it) for group in groups for it in GROUPS[group]]
     for seed in seeds:
-        for number, statement in enumerate(it for group in groups for it in GROUPS[group]):
+        for number, (group, statement) in enumerate(statements):
             sides = [(np, Variables(seed * 1000 + number, np)) for np in (numpy, dsm.numpy)]
             (form, values), (found, ours) = (outcome(statement, it.names, it.wholes, np) for np, it in sides)
-            if form != found or not all(map(is_close, ours, values)):
+            if form != found or not all(map(partial(is_close, group), ours, values)):
                 failures[statement] += 1
                 if failures[statement] == 1:
                     report(statement, seed, sides[0][1].names, form, found)

@@ -13,7 +13,7 @@ np.clip(a, 0, 2, out=a); np.round(a, 1); a.round(-1); np.around(a, out=a); np.si
 np.nan_to_num(a, copy=False); np.digitize(a, [0, 1, 3]); np.isclose(a, b, atol=1); np.select([mask, a > 1], [a, b], 7)
 np.interp(a, [0, 2, 3], [1, 5, 2]); np.ravel_multi_index((index, index), (len(a), 3), mode="clip"); a + private
 a.astype(dtype); a.astype(dtype, order); a.astype(dtype, copy=False); a.astype(dtype, casting="safe"); np.astype(a, dtype)
-a.astype("U5"); a.astype(object); a.copy(); a.copy(order); np.copy(a); np.copy(a, order); copy.copy(a); copy.deepcopy(a)
+a += Level.HIGH; np.broadcast_arrays(a, 1.0); a.astype(dtype, order, copy=False); a.astype("U5"); a.astype(object); a.copy(); a.copy(order); np.copy(a); np.copy(a, order); copy.copy(a); copy.deepcopy(a)
 a.flatten(); a.ravel(); a.reshape(-1); a.reshape(1, -1, order="F"); a.reshape(7, 7); np.ravel(a, order); a.T; a.real
 np.concatenate([a, c], axis); np.concatenate((a, a[:1], private)); np.concatenate([a, c], None); np.concatenate([a, b])
 np.concatenate([a, c], dtype=dtype); np.stack([a, c], axis); np.hstack([a, c]); np.vstack([a, c]); np.column_stack([a, c])
@@ -30,7 +30,7 @@ np.full_like(a, 2.5, shape=(9, 3)); np.array(a); np.array(private, dtype, order=
 np.asarray(a); np.asarray(a, dtype); np.asarray(private); np.ascontiguousarray(a); np.asfortranarray(a); np.asanyarray(a)
 np.arange(40); np.arange(k, 50, 3); np.arange(0.1, 7, 0.3); np.arange(9, -30, -1.1); np.arange(30, dtype=dtype); np.arange(1, 9, 0)
 np.linspace(k, 3.3, 41); np.linspace(0, 1, 30, False); np.meshgrid(v, range(9)); np.meshgrid(v, v, [1, 2], indexing="ij")
-np.eye(9); np.tile(a, 2); np.repeat(a, 2, axis); np.indices((9, 3)); np.save("saved", a) or np.load("saved.npy")
+np.zeros(3, like=a); np.asarray(a.T, dtype=dtype); np.ascontiguousarray(a, dtype); a.repeat(2, axis); np.eye(9); np.tile(a, 2); np.repeat(a, 2, axis); np.indices((9, 3)); np.save("saved", a) or np.load("saved.npy")
 """
 
 REDUCTIONS = """
@@ -52,9 +52,9 @@ np.cov(tall.T); np.cov(tall, rowvar=False, ddof=k); np.cov(a, bias=True); np.cor
 LANES = """
 np.fft.fft(a, axis=axis); np.fft.ifft(a, 5, axis, "ortho"); np.fft.rfft(a); np.fft.irfft(a, axis=axis); np.fft.fft2(a)
 np.fft.ifft2(a, (4, 9)); np.fft.rfft2(a, norm="forward"); np.fft.irfft2(a, (9, 6)); np.fft.fftn(a); np.fft.ifftn(a, axes=axes and [axis])
-np.fft.rfftn(a); np.fft.irfftn(a); np.partition(a, 1, axis); np.argpartition(a, 1, axis); a.argpartition(0)
+np.fft.fft2(a, axes=None); np.linalg.matrix_power(stack, 1); np.fft.rfftn(a); np.fft.irfftn(a); np.partition(a, 1, axis); np.argpartition(a, 1, axis); a.argpartition(0)
 np.linalg.inv(stack); np.linalg.inv(stack * 0); np.linalg.solve(stack, stack[..., :2]); np.linalg.solve(stack, stack[0, 0])
-np.linalg.cholesky(stack @ stack.mT); np.linalg.pinv(stack); np.linalg.matrix_power(stack, 2); np.linalg.eigvalsh(stack, "U")
+np.linalg.cholesky(stack + stack.mT); np.linalg.pinv(stack); np.linalg.matrix_power(stack, 2); np.linalg.eigvalsh(stack, "U")
 np.linalg.eigh(stack); np.linalg.det(stack); np.linalg.slogdet(stack); np.cross(stack, stack[0]); np.cross(stack, [1, 2, 3])
 """
 
@@ -76,6 +76,8 @@ a[index] = a[index[::-1]]; a[index, index % a.shape[-1]] = a[0, 0]; a[index + 3]
 np.nonzero(a); mask.nonzero(); np.where(mask); np.flatnonzero(a); np.argwhere(a); np.take(a, index); a.take(index, axis, mode="wrap")
 np.take(a, index, 0); np.take_along_axis(a, np.argsort(c, axis, "stable"), axis); np.searchsorted(np.sort(v), a, "right")
 np.sort(v).searchsorted(a); np.isin(a, v); np.isin(a, [1, 2], invert=True); np.add.at(a, index, 1); np.maximum.at(a, index, a[0])
+stack[stack[..., 0] > 1, ::-1]; a[np.nonzero(rows), :]; a[index.reshape(3, 7).T] = index.reshape(3, 7).T.astype(a.dtype)
+np.multiply.at(v, index % len(v), 0.1); a[a == 1] = Level.HIGH; np.add.at(a, index, Level.HIGH); a.compress(rows, 0)
 np.subtract.at(a, index, c[index]); np.add.at(private, index, 2.5); np.negative.at(a, index); np.add.at(a, index + 3, 1)
 """
 

@@ -192,7 +192,7 @@ def test_map_blocks_refuses_what_it_cannot_join(run):
         a = np.arange(N)
         with pytest.raises(dsm.UsageError, match="same length"):
             np.map_blocks(np.add, a, a[1:])
-        with pytest.raises(dsm.UsageError, match="as many rows"):
+        with pytest.raises(dsm.UsageError, match="one row for each"):
             np.map_blocks(np.diff, a)
         with pytest.raises(dsm.UsageError, match="same dtype"):
             np.map_blocks(lambda it: it / 2 if it[0] else it, a)
@@ -229,7 +229,7 @@ def test_an_expression_overwrites_its_temporary_arrays(run):
     run("""
         a = np.full(N, 3.0)
         result = a - np.sqrt(abs(-((a * 2 + 1) ** 2))) / 7
-        assert len(memory._pool.blocks) == 2 and (result == 2).all() and (a == 3).all()
+        assert len(memory._pool.regions) == 2 and (result == 2).all() and (a == 3).all()
     """)
 
 
@@ -243,4 +243,69 @@ def test_a_temporary_view_of_a_live_array_stays_unchanged(run):
         for view in numpy.asarray, memoryview, lambda it: it[:1], lambda it: it.flat, lambda it: it.base:
             keeping(view) + 1
         assert (a == 1).all() and not plain.any() and [it[0] for it in kept] == [1] * 5
+    """)
+
+
+def test_shuffle_changes_the_programs_own_list(run):
+    run("""
+        for items in [np.full(2, it) for it in range(9)], [np.full(N, it) for it in range(9)]:
+            np.random.default_rng(0).shuffle(items)
+            assert [it[0] for it in items] == numpy.random.default_rng(0).permutation(9).tolist()
+    """)
+
+
+def test_a_pool_gets_copies_as_with_numpy(run):
+    run("""
+        import multiprocessing, operator
+        a = np.ones((4, N // 4))
+        with warnings.catch_warnings(action="ignore"), multiprocessing.get_context("fork").Pool(1) as pool:
+            pending = [pool.apply_async(numpy.sum, (a + it,)) for it in range(8)]
+            pool.starmap(operator.setitem, [(a, ..., 0), (a[0], ..., 0)])
+            assert [it.get(30) for it in pending] == [N * it for it in range(1, 9)] and a.all()
+    """)
+
+
+def test_a_forked_child_cannot_change_its_parents_array(run):
+    run("""
+        import multiprocessing
+        a = np.ones(N)
+        def clear():
+            a[0] = 0
+        with warnings.catch_warnings(action="ignore"), multiprocessing.get_context("fork").Pool(1) as pool:
+            with pytest.raises(dsm.NotPermittedError, match="work on a copy"):
+                pool.apply(clear)
+        assert a.all()
+    """)
+
+
+def test_another_subclass_gets_its_call(run):
+    run("""
+        class Quantity(numpy.ndarray):
+            def __array_function__(self, *_):
+                return "converted"
+        assert np.concatenate([np.ones(N), numpy.ones(2).view(Quantity)]) == "converted"
+    """)
+
+
+def test_a_small_result_outlives_the_job(run):
+    run("""
+        column = np.ones((2000, 2000))[:, 0]
+        results = column.copy(), column.astype(int), np.sort(column), np.cumsum(column), column + 0
+        node.close()
+        assert [it[0] for it in results] == [1] * 5
+    """)
+
+
+def test_map_blocks_gives_a_filter_its_whole_window(run):
+    run("""
+        a, smooth = np.arange(N), lambda it: numpy.convolve(it, [1] * 11, "same")
+        assert (np.map_blocks(smooth, a, halo=5) == smooth(numpy.arange(N))).all()
+    """)
+
+
+def test_reducing_a_slice_moves_no_rows(run):
+    run("""
+        a, before = np.ones((16 * N // 1000, 1000)), node.statistics().message_bytes_in
+        assert a[-len(a) // 4 :].mean(axis=0).all()
+        assert node.statistics().message_bytes_in - before < a.nbytes / 100
     """)

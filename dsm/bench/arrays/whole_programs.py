@@ -27,7 +27,7 @@ _FEATURES = 64
 _SAMPLES = 1024
 #: Dask's chunks for each array.  Its default would put a whole array into one, and leave a worker idle.
 _CHUNKS = 4
-#: The size of an untimed run that makes the workers import their modules.  Its arrays are too small to be reused.
+#: The size of an untimed run, in which the workers import modules.  Its arrays are too small to be reused.
 _WARM_UP = 2**20
 
 

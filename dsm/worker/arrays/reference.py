@@ -191,6 +191,15 @@ def reduce(what: Any) -> Any:
     return NotImplemented
 
 
+def reduce_for_pool(what: Any) -> Any:
+    """Like `reduce`, but let the pool copy an array that the program takes for a private one."""
+    if isinstance(what, np.ndarray | np.void) and (node := current_node()):
+        found = region_of(np.asarray(what), node._regions)
+        if found and found[0]._seems_private:
+            return NotImplemented
+    return reduce(what)
+
+
 def _is_shared(array: np.ndarray[Any, Any]) -> bool:
     return not array.dtype.hasobject and region_find(array.ctypes.data) is not None
 

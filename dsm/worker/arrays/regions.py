@@ -81,6 +81,8 @@ class Region:
         self._source_checksum: int | None = None
         #: True once this process has made a reference to an array in the region.
         self._was_sent = False
+        #: True if the program takes the region's arrays for private ones; see `_pass_as_private`.
+        self._seems_private = False
         self._last_memory: Callable[[], np.ndarray[Any, Any] | None] = lambda: None
 
     def _memory(self) -> np.ndarray[Any, Any]:
@@ -129,6 +131,10 @@ class Region:
     def writable(self) -> bool:
         """Whether this process may write to the region; see `writer` in `Node.array`."""
         return self._writable
+
+    def _pass_as_private(self) -> None:
+        """Keep other processes from changing the arrays: pools get copies, and forked children only read."""
+        self._seems_private = True
 
     def _set_writable(self, writable: bool, accessed: bool = False) -> None:
         self._writable = writable
@@ -412,7 +418,10 @@ class RegionTable:
         A child can have the same rank as its parent.  It may write only if it has `created` the region.
         """
         writer, attached = region.options.writer, self._attachment.attached
-        if writer is not None:
+        if region._seems_private:  # this is a forked child of the serial part
+            region_labels.note_writer(region.number, 0)
+            region._set_writable(False)
+        elif writer is not None:
             region_labels.note_writer(region.number, writer)
             region._set_writable(writer == attached.rank and (created or not attached.shares_rank))
 
