@@ -48,4 +48,5 @@ def test_only_commands_and_plugins_import_extras(imports):
         "cryptography",
         "msgspec",
         "numpy",
+        "threadpoolctl",
     }

@@ -8,6 +8,7 @@ issued once, at the program's line.
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import os
 import pickle
@@ -20,6 +21,7 @@ from types import FunctionType
 from typing import Any
 
 import numpy as np
+from threadpoolctl import ThreadpoolController
 
 import dsm
 from dsm.worker.arrays.regions import Region, array_in
@@ -143,6 +145,21 @@ def warn(text: str, kind: type[Warning] = RuntimeWarning) -> None:
     warnings.warn(text, kind, skip_file_prefixes=_LIBRARIES, stacklevel=2)
 
 
+@functools.cache
+def _blas() -> Any:
+    return ThreadpoolController().select(user_api="blas")
+
+
+def _blas_threads() -> int:
+    return min((it["num_threads"] for it in _blas().info()), default=1)
+
+
+@functools.lru_cache(1)
+def _common_threads(node: dsm.Node) -> int:
+    """Return the BLAS threads of the launched ranks.  Rank 0's further ones would take their processors."""
+    return min(node.parallel(_blas_threads))
+
+
 def run(function: Callable[..., Any], *args: Any, is_in_place: bool = False, user: Any = None) -> list[Any]:
     """Call ``function(node, *args)`` on each rank, and return the results by rank.
 
@@ -154,7 +171,8 @@ def run(function: Callable[..., Any], *args: Any, is_in_place: bool = False, use
     _Pickler(file, 5).dump((function, args))
     calls, stores = calls + 1, stores + is_in_place
     parallel, start = node().parallel, time.perf_counter()
-    outcomes = parallel(_on_rank, file.getvalue(), user)
+    with _blas().limit(limits=_common_threads(node())):
+        outcomes = parallel(_on_rank, file.getvalue(), user)
     seconds += time.perf_counter() - start
     for kind, text in {note: None for outcome in outcomes if outcome for note in outcome[1]}:
         warn(text, kind)

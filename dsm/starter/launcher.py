@@ -11,6 +11,8 @@ import subprocess
 import threading
 from typing import Any
 
+from threadpoolctl import ThreadpoolController
+
 from dsm._native import lib
 from dsm.errors import NodeLostError, UsageError
 from dsm.starter import slurm
@@ -67,6 +69,9 @@ def start(placement: dict[str, Any], undo: contextlib.ExitStack) -> None:
     if processors:  # several nodes share this machine
         undo.callback(cpu_binding.bind, os.getpid(), list(os.sched_getaffinity(0)))
         cpu_binding.bind(os.getpid(), processors)
+        pools = ThreadpoolController()  # two BLAS threads on one processor take eight times as long
+        counts = {it["prefix"]: min(it["num_threads"], len(processors)) for it in pools.info()}
+        undo.enter_context(pools.limit(limits=counts))
     set_variables(variables, undo)
     find_node.locate = lambda: Place(address, rank=0, size=size)
     undo.callback(setattr, find_node, "locate", None)

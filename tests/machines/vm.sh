@@ -13,7 +13,7 @@ python=$clone/.venv/bin/python
 release='forky' # Debian 14, the first with Python 3.14
 packages='base-files bash coreutils dash e2fsprogs grep hostname iproute2 kmod mount netbase procps python3 sed util-linux'
 packages+=' libpython3-dev libstdc++6'
-wheels='cffi cloudpickle numpy msgspec matplotlib cryptography ml_dtypes pytest pytest-timeout hypothesis'
+wheels='cffi cloudpickle numpy msgspec threadpoolctl matplotlib cryptography ml_dtypes pytest pytest-timeout hypothesis'
 case $arch in
 amd64) cpu=x86_64 console=ttyS0 model='-cpu Nehalem' needs=qemu-system-x86
     packages+=' nfs-kernel-server ibverbs-providers python3-pyverbs' ;;

@@ -14,7 +14,7 @@ if [ ! -e "$cache/ready" ]; then
     "$cache/python/bin/python" -m venv "$cache/tools"
     "$cache/tools/bin/pip" install -qq auditwheel patchelf 'setuptools>=77' cffi
     "$cache/tools/bin/pip" download -qq -d "$cache/wheels" --only-binary :all: \
-        --platform={manylinux2014,manylinux_2_28}_"$cpu" cffi cloudpickle cryptography numpy msgspec
+        --platform={manylinux2014,manylinux_2_28}_"$cpu" cffi cloudpickle cryptography numpy msgspec threadpoolctl
     touch "$cache/ready"
 fi
 work=$(mktemp -d)

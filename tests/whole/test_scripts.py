@@ -309,3 +309,19 @@ def test_reducing_a_slice_moves_no_rows(run):
         assert a[-len(a) // 4 :].mean(axis=0).all()
         assert node.statistics().message_bytes_in - before < a.nbytes / 100
     """)
+
+
+def test_rank_0_uses_as_many_blas_threads_as_the_others(run):
+    run(
+        """
+        before, a = job._blas_threads(), np.zeros(N)
+        found = np.map_blocks(lambda it: it + job._blas_threads(), a)
+        assert found[0] == found[-1]
+        assert job._blas_threads() == before
+    """,
+        "workers=2",
+    )
+
+
+def test_rank_0_has_no_more_blas_threads_than_processors(run):
+    run("assert job._blas_threads() <= len(os.sched_getaffinity(0))", "workers=2, nodes=2")

@@ -39,7 +39,7 @@ def _ramp(np: Any, length: int) -> Any:
 
 def _table(np: Any, size: int, columns: int) -> Any:
     """Return irregular values.  Dask's random numbers would differ from numpy's."""
-    return np.sin(_ramp(np, size // columns)[:, None] * numpy.linspace(0.1, 3, columns))
+    return np.sin(np.outer(_ramp(np, size // columns), numpy.linspace(0.1, 3, columns)))
 
 
 def _diffuse(u: Any) -> Any:
