@@ -47,6 +47,11 @@ def operand(value: Any) -> Any:
     return value
 
 
+def mask_operand(where: Any) -> Any:
+    """Mark the argument `where`.  numpy converts a list to booleans, but refuses such an array."""
+    return operand(np.asarray(where, bool) if type(where) in (list, tuple) else where)
+
+
 def labels_besides(a: Array, axes: Collection[int]) -> Labels:
     """Return labels for all axes of an array but some."""
     require(type(a) is np.ndarray)
@@ -292,11 +297,12 @@ def _across(
 
 def check_target(array: Array) -> None:
     """Decline unless all ranks can store into an array, and each element has its own memory."""
-    require(job.region_of(array) and array.flags.writeable and array.size)
+    require(job.region_of(array) and array.size)
     extent = array.itemsize
     for axis in reversed(memory.axes_by_stride(array)):
         require(array.shape[axis] == 1 or abs(array.strides[axis]) >= extent)
         extent += abs(array.strides[axis]) * (array.shape[axis] - 1)
+    require(array.flags.writeable)  # last, because numpy warns if this flag of a broadcast array is read
 
 
 def is_same(one: Array, other: Array) -> bool:

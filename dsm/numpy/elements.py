@@ -11,7 +11,7 @@ from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
 
 from dsm.numpy import division, job, memory
 from dsm.numpy.blocks import BLOCK, Call, Cut, Labels, along
-from dsm.numpy.division import assignment, bind, divide, operand
+from dsm.numpy.division import assignment, bind, divide, mask_operand, operand
 from dsm.numpy.job import Array, require
 
 #: A block for functions without temporary arrays.  Only the time between two looks at Ctrl-C limits it.
@@ -43,7 +43,7 @@ def call_ufunc(
     if out:
         require(all(type(it) is np.ndarray for it in out))
         if "where" in options:
-            options["where"] = operand(options["where"])
+            options["where"] = mask_operand(options["where"])
         targets = tuple(Cut(it, is_target=True) for it in out)
         divide(Call(function, *operands, out=targets, **options), block=LONG_BLOCK)
         return out if len(out) > 1 else out[0]
@@ -117,7 +117,7 @@ def assign(target: Array, value: Any, is_in_place: bool = True) -> None:
 
 def copy_to(function: Any, dst: Array, **arguments: Any) -> None:
     """`numpy.copyto`."""
-    arguments |= {name: operand(arguments[name]) for name in arguments.keys() & {"src", "where"}}
+    arguments |= {"src": operand(arguments["src"]), "where": mask_operand(arguments.get("where", True))}
     divide(bind(function, {"dst": Cut(dst, is_target=True), **arguments}), block=LONG_BLOCK)
 
 

@@ -13,7 +13,7 @@ import dsm
 import dsm.numpy
 from dsm.numpy import job, memory, names
 
-LINES = Path(__file__).with_name("exact_types.txt").read_text().splitlines()
+LINES = Path(__file__).with_name("excused.txt").read_text().splitlines()
 EXCUSED = {line.strip() for line in LINES if line and not line.startswith("#")}
 REPLACEMENTS = {id(it.__wrapped__): it for it in names.REPLACED.values()} | {id(numpy): dsm.numpy}
 

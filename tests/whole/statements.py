@@ -13,7 +13,7 @@ np.clip(a, 0, 2, out=a); np.round(a, 1); a.round(-1); np.around(a, out=a); np.si
 np.nan_to_num(a, copy=False); np.digitize(a, [0, 1, 3]); np.isclose(a, b, atol=1); np.select([mask, a > 1], [a, b], 7)
 np.interp(a, [0, 2, 3], [1, 5, 2]); np.ravel_multi_index((index, index), (len(a), 3), mode="clip"); a + private
 a.astype(dtype); a.astype(dtype, order); a.astype(dtype, copy=False); a.astype(dtype, casting="safe"); np.astype(a, dtype)
-a += Level.HIGH; np.broadcast_arrays(a, 1.0); a.astype(dtype, order, copy=False); a.astype("U5"); a.astype(object); a.copy(); a.copy(order); np.copy(a); np.copy(a, order); copy.copy(a); copy.deepcopy(a)
+np.add(v, 1, out=v, where=[1, *[0] * (len(v) - 1)]); np.copyto(v, 1, where=[1]); a += Level.HIGH; np.broadcast_arrays(a, 1.0); a.astype(dtype, order, copy=False); a.astype("U5"); a.astype(object); a.copy(); a.copy(order); np.copy(a); np.copy(a, order); copy.copy(a); copy.deepcopy(a)
 a.flatten(); a.ravel(); a.reshape(-1); a.reshape(1, -1, order="F"); a.reshape(7, 7); np.ravel(a, order); a.T; a.real
 np.concatenate([a, c], axis); np.concatenate((a, a[:1], private)); np.concatenate([a, c], None); np.concatenate([a, b])
 np.concatenate([a, c], dtype=dtype); np.stack([a, c], axis); np.hstack([a, c]); np.vstack([a, c]); np.column_stack([a, c])
