@@ -21,6 +21,7 @@ from dsm.numpy import (
     indexing,
     job,
     memory,
+    operators,
     products,
     serial_calls,
     table,
@@ -151,6 +152,7 @@ def _load(array: Array, index: Any) -> Any:
     return given.finish(given.attempt(indexing.load), operator.getitem, plain)
 
 
+@operators.define
 class Divided(_ndarray[Any, Any]):
     """A numpy array whose large calls run on all ranks.  It has no attribute that `numpy.ndarray` lacks."""
 

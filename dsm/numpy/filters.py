@@ -43,6 +43,10 @@ def map_blocks(function: Callable[..., Any], *arrays: Any, halo: int = 0) -> Arr
     --------
     >>> np.map_blocks(lambda a: scipy.ndimage.gaussian_filter(a, 2), volume, halo=8)  # doctest: +SKIP
     """
+    if not callable(function):
+        raise UsageError(
+            f"cannot call map_blocks() with {type(function).__name__} first. Pass the function first"
+        )
     halo = arguments.check_count(halo, "halo", 0, np.iinfo(np.intp).max)
     given = Arguments(arrays, {})
     plain = [np.asarray(it) for it in given.args]

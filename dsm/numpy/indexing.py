@@ -189,7 +189,7 @@ def _route(
     rows[rows < 0] += len(a)
     chosen = (np.flatnonzero((start <= rows) & (rows < stop)) for start, stop in itertools.pairwise(bounds))
     for *where, what in node.alltoall([[it[at] for it in columns] for at in chosen]):
-        function(a, tuple(where), what)
+        function(a, tuple(where), what.view(a.dtype))  # `ufunc.at` is fast only with the very same dtype
     return True
 
 

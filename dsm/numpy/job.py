@@ -15,6 +15,7 @@ import pickle
 import sys
 import threading
 import time
+import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from types import FunctionType
@@ -36,6 +37,9 @@ calls = stores = 0
 #: The time of all these calls.
 seconds = 0.0
 
+#: The BLAS libraries whose threads are limited, with their own counts.  Ctrl-C can delay restoring these.
+_limited: dict[Any, int] = {}
+
 _ALWAYS = "always", None, Warning, None, 0
 _LOCAL_MODES = {"call", "log", "print"}
 _LIBRARIES = os.path.dirname(__file__) + os.sep, os.path.dirname(np.__file__) + os.sep
@@ -53,8 +57,9 @@ def require(condition: object) -> None:
 
 def is_child() -> bool:
     """Return whether `multiprocessing` has started this process.  Its parent already uses the processors."""
-    module = sys.modules.get("multiprocessing")
-    return bool(module and module.current_process().name != "MainProcess")
+    process = (module := sys.modules.get("multiprocessing")) and module.current_process()
+    # A fork server has the main process's name, and this attribute while it imports the script.
+    return bool(process and (process.name != "MainProcess" or hasattr(process, "_inheriting")))
 
 
 def can_divide() -> bool:
@@ -116,8 +121,15 @@ def _received(number: int, *place: Any) -> Array:
 class _Pickler(pickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is np.ndarray and obj.size and (region := region_of(obj)):
-            dtype = obj.dtype.char if obj.dtype.isbuiltin == 1 else obj.dtype
-            return _received, (region.number, address(obj) - region.address, obj.shape, obj.strides, dtype)
+            return _received, (
+                region.number,
+                address(obj) - region.address,
+                obj.shape,
+                obj.strides,
+                obj.dtype,
+            )
+        if isinstance(obj, np.dtype) and obj.isbuiltin == 1:  # some fast paths of numpy refuse a copy
+            return np.dtype, (obj.char,)
         if type(obj) is np.ndarray and 0 in obj.strides and obj.size > 1:
             return np.broadcast_to, (unbroadcast(obj).copy("K"), obj.shape)
         if isinstance(obj, type | FunctionType):  # the other ranks lack the program's definitions
@@ -147,11 +159,11 @@ def warn(text: str, kind: type[Warning] = RuntimeWarning) -> None:
 
 @functools.cache
 def _blas() -> Any:
-    return ThreadpoolController().select(user_api="blas")
+    return ThreadpoolController().select(user_api="blas").lib_controllers
 
 
 def _blas_threads() -> int:
-    return min((it["num_threads"] for it in _blas().info()), default=1)
+    return min((it.num_threads for it in _blas()), default=1)
 
 
 @functools.lru_cache(1)
@@ -171,8 +183,20 @@ def run(function: Callable[..., Any], *args: Any, is_in_place: bool = False, use
     _Pickler(file, 5).dump((function, args))
     calls, stores = calls + 1, stores + is_in_place
     parallel, start = node().parallel, time.perf_counter()
-    with _blas().limit(limits=_common_threads(node())):
+    limit = _common_threads(node())
+    _limited.update({it: count for it in _blas() if (count := it.num_threads) > limit})
+    try:
+        for pool in _limited:  # threadpoolctl's own context manager keeps a lock after Ctrl-C
+            pool.set_num_threads(limit)
         outcomes = parallel(_on_rank, file.getvalue(), user)
+    except BaseException as error:
+        if user is None:  # these frames refer to the error, so their arrays would stay until a collection
+            traceback.clear_frames(error.__traceback__)
+        raise
+    finally:
+        for pool, count in _limited.items():
+            pool.set_num_threads(count)
+        _limited.clear()
     seconds += time.perf_counter() - start
     for kind, text in {note: None for outcome in outcomes if outcome for note in outcome[1]}:
         warn(text, kind)

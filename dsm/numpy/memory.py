@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import math
 import os
 import sys
@@ -21,6 +22,7 @@ from typing import Any
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 
+import dsm
 from dsm.errors import DSMError, LimitError
 from dsm.numpy import job
 from dsm.numpy.job import Array
@@ -41,10 +43,19 @@ _SURPLUS = 1.25
 _ALIGNMENT = 64
 
 
+@functools.lru_cache(1)
+def _capacity(node: dsm.Node) -> tuple[int, float]:
+    """Return the number of nodes and their total limit.  Asking the manager each time would be slow."""
+    count = len(node.nodes)
+    return count, node.statistics().memory_limit * count or math.inf
+
+
 def weight(array: Array) -> int:
     """Return the number of elements or, for a shared view such as a column, of those on its pages."""
     size: int = array.size
     if size >= threshold or size * _PAGE_ITEMS < threshold or array.flags.forc or not job.region_of(array):
+        return size
+    if _capacity(job.node())[0] == 1:  # no page would move
         return size
     span = sum(abs(stride) * (length - 1) for length, stride in zip(array.shape, array.strides, strict=True))
     return max(size, min(size * _PAGE_ITEMS, span // 8))
@@ -145,9 +156,8 @@ class _Pool:
             )
             if pooled := next(fits, None):
                 self._idle.remove(pooled)
-                return self.lend(pooled), False
             self._make_room(nbytes)
-            return self.lend(_Pooled(self._create(nbytes), width, repeats)), True
+            return self.lend(pooled or _Pooled(self._create(nbytes), width, repeats)), not pooled
 
     def lend(self, pooled: _Pooled) -> Array:
         """Return a region's bytes.  The region is idle once they and all their views are gone."""
@@ -169,9 +179,10 @@ class _Pool:
 
     def _collect(self) -> None:
         while self._returned:
-            _, pooled = self._lent.pop(id(self._returned.popleft()))
-            pooled.idle_since = time.monotonic()
-            self._idle.append(pooled)
+            _, pooled = self._lent.pop(id(self._returned.popleft()), (None, None))
+            if pooled:  # Ctrl-C can interrupt `lend`
+                pooled.idle_since = time.monotonic()
+                self._idle.append(pooled)
         for pooled in [it for it in self._idle if not it.is_reusable]:
             self._destroy(pooled)
 
@@ -179,9 +190,7 @@ class _Pool:
         used = nbytes + sum(pooled.region.size for _, pooled in self._lent.values())
         self._peak = max(self._peak, used)
         if self._idle:
-            node = job.node()
-            limit = node.statistics().memory_limit * len(node.nodes) or math.inf
-            room = min(_ROOMY * limit, _SURPLUS * self._peak) - used
+            room = min(_ROOMY * _capacity(job.node())[1], _SURPLUS * self._peak) - used
             while self._idle and sum(pooled.region.size for pooled in self._idle) > room:
                 self._destroy(self._idle[0])
 

@@ -137,7 +137,10 @@ def unique(
     values, counts, *index = map(
         np.concatenate, zip(*job.run(_distinct, ar, bounds, return_index), strict=True)
     )
-    distinct, first, inverse = function(values, return_index=True, return_inverse=True)
+    if return_index or return_counts:
+        distinct, first, inverse = function(values, return_index=True, return_inverse=True)
+    else:
+        distinct = function(values)
     results = [distinct, *(it[first] for it in index)]
     if return_inverse:
         call = Call(np.searchsorted, distinct, cut := Cut(ar))

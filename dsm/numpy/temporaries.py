@@ -12,9 +12,11 @@ import dis
 import functools
 import sys
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
+
+from dsm.numpy import operators
 
 _WORD = 8
 #: The words that point from an object to its type, and from a frame object to the interpreter's frame.
@@ -26,18 +28,32 @@ _BORROWED = 1
 _OPERANDS = {"BINARY_OP": 2, "UNARY_NEGATIVE": 1, "UNARY_INVERT": 1}
 
 
+class _Count(NamedTuple):
+    """The references to an input, and the circumstances that decide how many belong to the call itself."""
+
+    is_operator: bool
+    is_receiver: bool
+    references: int
+
+
 def find(ufunc: np.ufunc, inputs: tuple[Any, ...], receiver: Any) -> list[int]:
     """Return the positions of the temporary inputs.  Only ``receiver.__array_ufunc__`` may call this."""
     limits = _limits()
     counts = _counts(ufunc, inputs, receiver) if limits else {}
-    return [at for at, count in counts.items() if count == limits[inputs[at] is receiver]]
+    return [at for at, count in counts.items() if count in limits]
 
 
-def _counts(ufunc: np.ufunc, inputs: tuple[Any, ...], receiver: Any) -> dict[int, int]:
-    """Return the reference counts of the inputs that the program's stack owns."""
+def _counts(ufunc: np.ufunc, inputs: tuple[Any, ...], receiver: Any) -> dict[int, _Count]:
+    """Count the references to the inputs that the program's stack owns."""
     frame = sys._getframe(2).f_back
+    if is_operator := bool(frame and frame.f_code is operators.CODE):
+        frame = frame and frame.f_back
     operands = _operands(frame, ufunc, inputs) if frame else []
-    return {at: sys.getrefcount(inputs[at]) for at in range(len(inputs)) if id(inputs[at]) in operands}
+    return {
+        at: _Count(is_operator, inputs[at] is receiver, sys.getrefcount(inputs[at]))
+        for at in range(len(inputs))
+        if id(inputs[at]) in operands
+    }
 
 
 def _word(address: int, index: int) -> int:
@@ -60,24 +76,25 @@ def _operands(frame: FrameType, ufunc: np.ufunc, inputs: tuple[Any, ...]) -> lis
     return references if all(_word(it, _TYPE) in (id(int), id(float)) for it in others) else []
 
 
+@operators.define
 class _Probe(np.ndarray[Any, Any]):
     def __array_ufunc__(self, ufunc: np.ufunc, method: Any, *inputs: Any, **options: Any) -> Any:
         return _probe(ufunc, inputs, self)
 
 
-def _probe(ufunc: np.ufunc, inputs: tuple[Any, ...], receiver: Any) -> dict[int, int]:
+def _probe(ufunc: np.ufunc, inputs: tuple[Any, ...], receiver: Any) -> dict[int, _Count]:
     """This stands in for `find`, and holds as many references."""
     return _counts(ufunc, inputs, receiver)
 
 
 @functools.cache
-def _limits() -> dict[bool, int]:
-    """Return the count of a temporary, by whether it is the receiver; none if this Python is different."""
+def _limits() -> set[_Count]:
+    """Return the counts of temporary inputs; none if this Python or numpy works in an unexpected way."""
     if sys.version_info >= (3, 16) or "t" in sys.abiflags:
-        return {}
-    named = _Probe(1)
-    found: list[Any] = [_Probe(1) + _Probe(1), np.add(_Probe(1), _Probe(1)), -_Probe(1), named * 2]
-    both = found[0]
-    if both.keys() != {0, 1} or found[1:3] != [both, {0: both[0]}] or found[3].get(0) == both[0]:
-        return {}
-    return {True: both[0], False: both[1]}
+        return set()
+    new, named = functools.partial(_Probe, 1), _Probe(1)
+    temporary: list[Any] = [new() + new(), 1 - new(), new() ** 2, np.add(new(), new()), -new(), abs(new())]
+    borrowed: list[Any] = [named * 2, -named]
+    limits = {count for counts in temporary for count in counts.values()}
+    is_consistent = len(limits) == len({it[:2] for it in limits}) == 4
+    return limits if is_consistent and limits.isdisjoint(it.get(0) for it in borrowed) else set()

@@ -149,6 +149,21 @@ def test_ctrl_c_ends_a_long_call(run):
     """)
 
 
+def test_ctrl_c_at_any_moment_leaves_the_job_usable(run):
+    source = """
+        a = np.ones(N)
+        a + a
+        signal.signal(signal.SIGALRM, lambda *_: os.kill(os.getpid(), signal.SIGINT))
+        for attempt in range(300):
+            with pytest.raises(KeyboardInterrupt):
+                signal.setitimer(signal.ITIMER_REAL, 0.003 + attempt * 1e-5)
+                while True:
+                    a + a
+        assert (a + a).sum() == 2 * N
+    """
+    run(source, "workers=2")
+
+
 def test_arrays_of_twice_a_nodes_limit_are_spread_evenly(run):
     source = """
         u = np.random.default_rng(0).random((8192, 1024))
@@ -325,3 +340,27 @@ def test_rank_0_uses_as_many_blas_threads_as_the_others(run):
 
 def test_rank_0_has_no_more_blas_threads_than_processors(run):
     run("assert job._blas_threads() <= len(os.sched_getaffinity(0))", "workers=2, nodes=2")
+
+
+@pytest.mark.parametrize("launcher", [(), ("-m", "dsm", "run", "-n", "2")], ids=["python", "dsm run"])
+def test_a_fork_server_imports_the_script_with_plain_numpy(run, launcher):
+    source = """
+        import multiprocessing
+        scratch = np.zeros(N)
+        def total(value):
+            scratch[:] = value
+            return scratch.sum()
+        if __name__ == "__main__":
+            with multiprocessing.get_context("forkserver").Pool(1) as pool:
+                assert pool.map(total, [1, 2]) == [N, 2 * N] and not scratch.any()
+    """
+    run(source, None, launcher)
+
+
+def test_arrays_that_fit_work_after_the_limit_was_hit(run):
+    source = """
+        with pytest.raises(dsm.LimitError):
+            [np.ones(5_000_000) for _ in range(4)]
+        assert np.ones(5_000_000).sum() == np.ones(5_000_000).sum() == 5_000_000
+    """
+    run(source, "workers=4, nodes=4, memory='32M'")

@@ -6,9 +6,10 @@ import operator
 import numpy as np
 import pytest
 
-from dsm.numpy import temporaries
+from dsm.numpy import operators, temporaries
 
 
+@operators.define
 class Array(np.ndarray):
     def __array_ufunc__(self, ufunc, method, *inputs, **options):
         return temporaries.find(ufunc, inputs, self)
@@ -29,7 +30,8 @@ def results(expression):
     ("expression", "positions"),
     {
         "new() + new()": (0, 1), "new() * 2.5": (0,), "1 - new()": (1,), "local / new()": (1,),
-        "new() + kept": (0,), "new() ** 2": (0,), "-new()": (0,), "abs(new())": (0,), "np.exp(new())": (0,),
+        "new() + kept": (0,), "(plain := np.zeros(1)) + new()": (1,),
+        "new() ** 2": (0,), "-new()": (0,), "abs(new())": (0,), "np.exp(new())": (0,),
         "np.maximum(local, new())": (1,),
     }.items(),
 )  # fmt: skip
@@ -40,7 +42,9 @@ def test_the_operands_of_an_expression_are_temporary(expression, positions):
 @pytest.mark.parametrize(
     "expression",
     [
-        "local + 1", "local * local", "np.exp(local)", "-kept", "items[0] + 1", "(named := new()) + 1",
+        "local + 1", "1 - local", "2 ** (named := new())", "(named := new()) ** 2", "local + items[0]",
+        "(plain := np.zeros(1)) + items[0]",
+        "local * local", "np.exp(local)", "-kept", "items[0] + 1", "(named := new()) + 1",
         "(lambda it: it + 1)(new())", "next(it + 1 for it in [new()])", "np.exp(*items)",
         # C code has the operand, and could use it again.
         "operator.neg(new())", "partial(np.add, 1)(new())", "sum([1], new())", "np.add.outer(new(), 1)",

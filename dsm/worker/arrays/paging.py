@@ -64,7 +64,8 @@ def check_not_stale(array: np.ndarray[Any, Any], action: str = "use") -> None:
     if found and (region_labels.was_closed(found[0]) or _native.lib.dsm_region_closed_end(address)):
         raise lease_over(found[0]) or region_labels.ClosedError(
             f"cannot {action} this array, which is not in an open dsm region: {label(found[0])} was "
-            "destroyed, or this process has closed or lost its node. Open or create it again"
+            "destroyed, or this process has closed or lost its node, as when dsm.start() replaces the job. "
+            "Open or create it again"
         )
 
 
