@@ -152,7 +152,8 @@ def compiler() -> Iterator[Finding]:
         yield Finding(NOTE, "no C compiler: only building dsm needs one", "sudo apt install gcc")
     header = Path(sysconfig.get_path("include"), "Python.h")
     if not header.exists():
-        yield Finding(NOTE, "no Python.h: only building dsm needs it", "sudo apt install python3-dev")
+        package = f"python{sysconfig.get_python_version()}-dev"
+        yield Finding(NOTE, "no Python.h: only building dsm needs it", f"sudo apt install {package}")
     if found and header.exists():
         yield Finding(OK, f"{Path(found).name} and Python.h are installed: dsm can be built")
 

@@ -10,7 +10,7 @@ import pytest
 
 import dsm
 from dsm import _native
-from dsm.base.limits import MAX_REGION_BYTES
+from dsm.base.limits import ADDRESS_HIGH, MAX_REGION_BYTES
 from dsm.system.processes import fork_hooks
 from dsm.testing import Cluster
 from dsm.worker.arrays import views
@@ -111,8 +111,9 @@ def test_a_stale_reference_never_opens_the_new_array(pair):
 
 
 def replace_largest(node):
+    room = ADDRESS_HIGH - create(node, "first", 1)  # it depends on the views that pytest's process has kept
     for _ in range(4):
-        create(node, "largest", MAX_REGION_BYTES - LARGE)
+        create(node, "largest", min(MAX_REGION_BYTES - LARGE, room * 2 // 3))
         node.barrier()
         if node.rank == 0:
             node.destroy("largest")
