@@ -206,6 +206,6 @@ compare: setup  ## compare benchmarks with those of another commit: REVISION=HEA
 	@PYTHONPATH=tests $(BIN)/python -m helpers.side_by_side $(REVISION) $(BENCH_ARGS)
 
 clean:  ## remove everything that these commands have created
-	@rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis terrain.png gene_pool.png waves.png
+	@rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis terrain.png gene_pool.png waves.png anomalies.zarr
 	@rm -f dsm/_native/*.so dsm/_native/*.o dsm/_native/_shim.c
 	@find dsm tests examples -name __pycache__ -type d -prune -exec rm -rf {} +

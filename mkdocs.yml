@@ -41,7 +41,7 @@ nav:
   - Running on hosts: [clusters.md, dask-and-ray.md, discovery.md, security.md]
   - Coordinating workers: [collectives.md, synchronization.md]
   - Sharing data: [consistency.md, races.md, rows.md, sharing.md, read-only.md]
-  - Large and long jobs: [large-arrays.md, long-jobs.md, failures.md]
+  - Large and long jobs: [files.md, large-arrays.md, long-jobs.md, failures.md]
   - Diagnosis: [troubleshooting.md, profiling.md, page-table.md, dashboard.md]
   - Memory services: [heaps.md, leases.md, pages.md, objects.md]
   - Reference: [api.md, command-line.md, configuration.md, errors.md, limits.md, edge-cases.md,

@@ -36,6 +36,7 @@ ROWS = {
     **dict.fromkeys(KERNEL_ROWS, "kernels.rows"),
     "loops": "kernels.loops",
     "numpy": "arrays.whole",
+    "formats": "arrays.formats",
     "columns": "arrays.columns",
     "turns": "arrays.turns",
     "rows": "arrays.rows",

@@ -7,8 +7,9 @@
     u = np.zeros((20_000, 20_000))        # starts a job, unless `dsm.start` has done so
     u[1:-1] = (u[:-2] + u[2:]) / 2        # each rank computes its rows
 
-This module has all of numpy's names, and `map_blocks`.  A large result is a subclass of `numpy.ndarray` in
-shared memory.  A call on it runs immediately: as a parallel call if it is divided, and otherwise on rank 0.
+This module has all of numpy's names, `map_blocks` and `from_xarray`.  A large result is a subclass of
+`numpy.ndarray` in shared memory.  A call on it runs immediately: as a parallel call if it is divided, and
+otherwise on rank 0.
 """
 
 from __future__ import annotations
@@ -21,12 +22,13 @@ import numpy as _numpy
 
 from dsm import starter as _starter
 from dsm.numpy import job, names
+from dsm.numpy.files import from_xarray as from_xarray
 from dsm.numpy.filters import map_blocks as map_blocks
 
 if TYPE_CHECKING:
     from numpy import *  # noqa: F403
 else:
-    __all__ = [*_numpy.__all__, "map_blocks"]
+    __all__ = [*_numpy.__all__, "from_xarray", "map_blocks"]
 
 globals().update(names.REPLACED)
 _sys.meta_path.insert(0, names.Submodules())
@@ -41,7 +43,7 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     """Return numpy's names."""
-    return [*dir(_numpy), "map_blocks"]
+    return [*dir(_numpy), "from_xarray", "map_blocks"]
 
 
 # A launcher runs the script on every rank, but only rank 0 may continue.

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from dsm.numpy import divided, division, job, memory
+from dsm.numpy import divided, division, files, job, memory
 from dsm.numpy.divided import Arguments, Divided
 from dsm.numpy.replacement import replacement
 
@@ -75,6 +75,8 @@ def _viewing(name: str, order: str) -> Callable[..., Any]:
         if type(a) is Divided and a.ndim and len(args) + len(kwargs) <= 1 and kwargs.keys() <= {"dtype"}:
             dtype = args[0] if args else kwargs.get("dtype")
             return a.astype(a.dtype if dtype is None else dtype, order, copy=False)
+        if not isinstance(a, np.ndarray | list) and not hasattr(a, "dims") and not args and not kwargs:
+            a = a if (found := files.spread(a)) is None else found  # xarray's objects can return a view
         result = function(a, *args, **kwargs)
         if type(result) is not np.ndarray or not memory.is_large(result):
             return result
@@ -86,6 +88,8 @@ def _viewing(name: str, order: str) -> Callable[..., Any]:
 
 
 REPLACED = {name: _creating(name) for name in _SIZES}
+REPLACED["load"] = files.loading(REPLACED["load"])
+REPLACED["save"] = files.save
 REPLACED |= {name: _viewing(name, order) for name, order in _ORDERS.items()}
 
 

@@ -6,11 +6,12 @@ This module documents the methods of `Node`; other modules in this package imple
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import uuid
 import warnings
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import AbstractContextManager, ContextDecorator, suppress
 from typing import TYPE_CHECKING, Any, SupportsIndex, cast
 
@@ -66,7 +67,7 @@ if TYPE_CHECKING:
     from dsm.worker.arrays import page_table, pickling, rows, sharing
     from dsm.worker.collectives import groups, operations
     from dsm.worker.features import StoreCalls
-    from dsm.worker.files import loading, npy, saving
+    from dsm.worker.files import loading, npy, reading, saving, writing
     from dsm.worker.heaps import heap as heap_module
     from dsm.worker.heaps import numpy_memory as numpy_heap
     from dsm.worker.leases import lease as lease_module
@@ -83,10 +84,12 @@ else:
     operations = DeferredModule("dsm.worker.collectives.operations")
     page_table = DeferredModule("dsm.worker.arrays.page_table")
     pickling = DeferredModule("dsm.worker.arrays.pickling")
+    reading = DeferredModule("dsm.worker.files.reading")
     rows = DeferredModule("dsm.worker.arrays.rows")
     saving = DeferredModule("dsm.worker.files.saving")
     sharing = DeferredModule("dsm.worker.arrays.sharing")
     unshared = DeferredModule("dsm.worker.unshared")
+    writing = DeferredModule("dsm.worker.files.writing")
     statistics_module = DeferredModule("dsm.worker.statistics")
     StoreCalls = type(
         "StoreCalls", (), {name: DeferredMethod(features, "StoreCalls") for name in _STORE_METHODS}
@@ -430,7 +433,9 @@ class Node(StoreCalls, ParallelCalls, Group):
             The same as in `array`.
         array
             Anything that `numpy.asarray` accepts.  The shared array has the same shape and dtype and,
-            without `align`, the same order.  To keep a mask, labels or a sparse format, use `share`.
+            without `align`, the same order.  To keep a mask, labels or a sparse format, use `share`.  An
+            object with a shape, a dtype and slicing, such as a zarr array, is read in pieces, unless a
+            program with ranks gives it a name.
 
         Returns
         -------
@@ -450,6 +455,19 @@ class Node(StoreCalls, ParallelCalls, Group):
         )  # fmt: skip
 
     def _copy_array(self, name: str | None, array: npt.ArrayLike, **given: Any) -> np.ndarray[Any, Any]:
+        is_new = (
+            name is None or self._has_serial_names
+        )  # or its values must be compared with the existing ones
+        if (
+            is_new
+            and not isinstance(array, np.ndarray | list)
+            and (request := reading.request_for_object(array))
+        ):
+            return reading.load_region(
+                self,
+                request,
+                lambda it: layouts.array_options(name, it.shape, it.dtype, fill=0, order="C", **given),
+            ).whole_array()
         with numpy_allocator.private():
             source = masks.unmasked_array(array, "share the array", _USE_SHARE)
         dtypes.check_dtype(source.dtype, _USE_SHARE)
@@ -556,21 +574,27 @@ class Node(StoreCalls, ParallelCalls, Group):
         return region
 
     def load(
-        self, path: str | os.PathLike[str], name: str | None = None, *, consistency: str | None = None,
-        page_size: int | str = 4096, home: str | int = "first-touch", max_staleness: Duration | None = None,
-        replicas: int | None = None, writer: int | None = None,
-    ) -> np.ndarray[Any, Any]:  # fmt: skip
-        """Create a shared array from a .npy file, or open the shared array with that name if it exists.
+        self, path: str | os.PathLike[str], name: str | None = None, *,
+        key: str | Sequence[str] | None = None, consistency: str | None = None, page_size: int | str = 4096,
+        home: str | int = "first-touch", max_staleness: Duration | None = None, replicas: int | None = None,
+        writer: int | None = None,
+    ) -> Any:  # fmt: skip
+        """Create a shared array from a file, or open the shared array with that name if it exists.
 
-        If every node can keep the file open, pages are read when they are first touched.  Otherwise this call
-        copies the whole file.  Stores never change the file, and you may delete or replace it afterwards.  An
-        existing array keeps its values, and must have the file's shape and dtype.  Unless it came from this
-        file or from a checkpoint, the call raises `UsageError`.
+        If every node can keep a .npy file open, pages are read when they are first touched.  Otherwise this
+        call copies all values; in the serial part, each rank decodes its own rows.  Stores never change the
+        file, and you may delete or replace it afterwards.  An existing array keeps its values, and must have
+        the file's shape and dtype.  Unless it came from this file or from a checkpoint, the call raises
+        `UsageError`.
 
         Parameters
         ----------
         path
-            A file that `save` or `numpy.save` wrote.
+            A .npy, HDF5, netCDF or Parquet file, a zarr store, a folder of Parquet files, or a pattern such
+            as ``"scan/slice_*.npy"``, whose files are stacked in the order of their numbers.
+        key
+            The array, variable or column.  It is optional if the file has only one.  With a list, the result
+            is a dict of arrays, whose names are ``f"{name}/{key}"``.
         name, consistency, page_size, home, max_staleness, replicas, writer
             The same as in `array`.
 
@@ -584,46 +608,72 @@ class Node(StoreCalls, ParallelCalls, Group):
         OSError
             The file cannot be opened or read.
         UsageError
-            The file is not a complete .npy file, or contains Python objects.  See also `array`.
+            The file is damaged, lacks the key or contains Python objects, or its library is not installed.
+            See also `array`.
         """
 
-        def options_for(header: npy.NpyHeader) -> RegionOptions:
-            return layouts.array_options(
-                name, header.shape, header.dtype, page_size=page_size, fill=0, order=header.order,
-                max_staleness=max_staleness, replicas=replicas, writer=writer,
-                **_choices(consistency=consistency, home=home),
-            )  # fmt: skip
+        def load_one(name: str | None, key: Any) -> Region:
+            def options_for(header: npy.NpyHeader) -> RegionOptions:
+                return layouts.array_options(
+                    name, header.shape, header.dtype, page_size=page_size, fill=0, order=header.order,
+                    max_staleness=max_staleness, replicas=replicas, writer=writer,
+                    **_choices(consistency=consistency, home=home),
+                )  # fmt: skip
 
-        self._check_new(name, "the array", stacklevel=2)
+            self._check_new(name, "the array")
+            if request := reading.request_for(file, key):
+                return reading.load_region(self, request, options_for)
+            return loading.load_region(self._regions, file, options_for, self.release)
+
+        file = loading.check_path(path)
         with Timed("file"):
-            return loading.load_region(self._regions, path, options_for, self.release).whole_array()
+            if not isinstance(key, list | tuple):
+                return load_one(name, key).whole_array()
+            with contextlib.ExitStack() as undo:
+                regions = {}
+                for each in dict.fromkeys(key):
+                    regions[each] = load_one(name and f"{name}/{each}", each)
+                    if name is None:
+                        undo.callback(regions[each].destroy, force=True)
+                undo.pop_all()
+            return {each: region.whole_array() for each, region in regions.items()}
 
-    def save(self, path: str | os.PathLike[str], array: npt.ArrayLike) -> None:
-        """Write an array to a .npy file, replacing an existing file only once the new one is on disk.
+    def save(
+        self, path: str | os.PathLike[str], array: npt.ArrayLike | Mapping[str, npt.ArrayLike], *,
+        key: str | None = None, like: Any = None,
+    ) -> None:  # fmt: skip
+        """Write an array to a file, which changes only once the new values are on disk.
 
-        One call is enough: all nodes write their parts, without the help of other workers.  If several
-        workers call this method, each saves the whole array.  No worker should write to the array until all
-        of these calls have returned.
+        One call is enough, and the file keeps its other arrays.  If several workers call this method, each
+        saves the whole array.  No worker should write to the array until all of these calls have returned.
 
         Parameters
         ----------
         path
-            The file's exact path; no suffix is added.  The suffix of another format, such as .npz, causes a
-            `RuntimeWarning`.
+            The file's exact path; no suffix is added.  The suffixes .zarr, .h5, .hdf5, .nc and .parquet
+            choose their format, and a star, as in ``"out/slice_*.npy"``, gives a file for each row.  Any
+            other path gets a .npy file, with a `RuntimeWarning` for a suffix such as .npz.
         array
-            A shared array, a view of one, or anything else that `numpy.asarray` accepts.
+            A shared array, a view of one, or anything else that `numpy.asarray` accepts; or a dict of them.
+        key
+            The name of the array, variable or column in the file.
+        like
+            A path, or a path and a key.  The array gets the chunks, compression, packing, dimensions,
+            coordinates and attributes of that array, as far as its format has them.
 
         Raises
         ------
         OSError
             The file cannot be written, for example because the disk is full.
         UsageError
-            `path` is not a regular file, or the array contains Python objects or masked values.
+            `path` is not a regular file, the array contains Python objects or masked values, or the format
+            or the packing of `like` cannot represent it.
         PageLostError, PageTimeoutError, ClosedError
             A page cannot be read.
         """
         with Timed("file"):
-            saving.save(self._regions, path, array, self.release)
+            if not writing.save(self, loading.check_path(path), array, key, like):
+                saving.save(self._regions, path, array, self.release)
 
     def open(self, name: str, timeout: Duration | None = 0) -> Any:
         """Return the array or shared object with that name.

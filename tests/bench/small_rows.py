@@ -15,6 +15,7 @@ def shrink():
     from dsm.bench.arrays import (
         access,
         columns,
+        formats,
         large,
         memory_limit,
         npy_files,
@@ -67,6 +68,7 @@ def shrink():
     for name in set(programs.PLACED) - {"sort"}:
         del programs.PLACED[name]
     npy_files._ITEMS = 1 << 19
+    formats._ELEMENTS, formats._ROUNDS = 2**20, 1
     whole._ELEMENTS = 600_000  # just enough to be divided
 
 

@@ -28,6 +28,7 @@ NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
 
 #: The module that an example needs besides dsm and numpy.
 NEEDS = {
+    "anomalies": "zarr",
     "compiled": "numba",
     "factorize": "matplotlib",
     "gene_pool": "matplotlib",
@@ -52,6 +53,7 @@ PLACES = {
 }
 #: Options of each example, with more workers than work, odd sizes, and pages that are larger than the data.
 OPTIONS = {
+    "anomalies": {"--consistency": (False,)},
     "bounded_queue": {"--items": (1, 60), "--slots": (1, 5)},
     "columns": {"--rows": (40,), "--columns": (1, 1601), "--passes": (1, 6), "--consistency": (False,)},
     "compiled": {"--size": (3, 40)},
@@ -131,7 +133,9 @@ def arguments(options):
 
 
 def consistency(name, model):
-    return [] if name in ("columns", "gene_pool", "spectral", "waves") else ["--consistency", model]
+    return (
+        [] if name in ("anomalies", "columns", "gene_pool", "spectral", "waves") else ["--consistency", model]
+    )
 
 
 def commands(name):
@@ -368,6 +372,7 @@ def test_pools_may_start_their_processes_in_any_way(method, tmp_path):
 
 #: Code that breaks the result of an example or the one that it is compared with; `it` is the module.
 BROKEN = {
+    "anomalies": "it.anomalies = lambda tas: tas - tas.mean()",
     "columns": "np.outer = np.add.outer",
     "compiled": "it.reference = lambda *a: 0",
     "dashboard": "spread, n = it.spread, []; it.spread = lambda p: (n or p.fill(7), n.append(1), spread(p))",

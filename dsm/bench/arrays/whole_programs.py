@@ -108,7 +108,7 @@ PROGRAMS: dict[str, Program] = {it.__name__: it for it in (heat, distances, corr
 _WITH_DASK = PROGRAMS | {"heat": heat_with_dask, "logistic": logistic_with_dask}
 
 
-def _start_dask(stack: contextlib.ExitStack) -> None:
+def start_dask(stack: contextlib.ExitStack) -> None:
     dask, distributed = map(importlib.import_module, ("dask", "distributed"))
     # Dask would replace the settings of malloc that the other ways have.
     trim = "MALLOC_TRIM_THRESHOLD_"
@@ -128,7 +128,7 @@ def main(module: str, size: int) -> None:
         if module == "dsm.numpy":
             stack.enter_context(dsm.start(workers=2, nodes=2))
         elif module == "dask.array":
-            _start_dask(stack)
+            start_dask(stack)
         np = importlib.import_module(module)
         numpy.asarray(spectrum(np, _WARM_UP))
         for name, program in (_WITH_DASK if module == "dask.array" else PROGRAMS).items():

@@ -1,4 +1,4 @@
-"""Implements `Node.load`.
+"""Implements `Node.load` for a .npy file.
 
 If every node can open the file, it becomes the region's source, and managers read pages when they are first
 touched.  Otherwise the worker that creates the region copies the whole file into it.
@@ -62,12 +62,7 @@ def load_region(
         options = replace(options, source=source if is_lazy else None, origin=origin)
         region, created = regions.create(options, ready=False)
         if not created:
-            if contents := _other_contents(region, origin):
-                raise UsageError(
-                    f"cannot load {path!r}: the array {region.name!r} exists, with values from {contents}. "
-                    f"Use another name, call node.destroy({region.name!r}) first, or call "
-                    f"node.open({region.name!r}) for those values"
-                )
+            check_origin(path, region, origin)
             return region
         try:
             if not is_lazy:
@@ -82,6 +77,16 @@ def load_region(
         return region
     finally:
         os.close(fd)
+
+
+def check_origin(path: str, region: Region, origin: FileOrigin) -> None:
+    """Raise `UsageError` unless an existing region has the values of the requested file."""
+    if contents := _other_contents(region, origin):
+        raise UsageError(
+            f"cannot load {path!r}: the array {region.name!r} exists, with values from {contents}. "
+            f"Use another name, call node.destroy({region.name!r}) first, or call "
+            f"node.open({region.name!r}) for those values"
+        )
 
 
 def _other_contents(region: Region, requested: FileOrigin) -> str | None:

@@ -1,4 +1,4 @@
-"""Implements `Node.save`.
+"""Implements `Node.save` for a .npy file.
 
 The calling worker creates a temporary file and lets every node's manager write the stripes that it has, so no
 other worker takes part.  The caller writes the rest through ordinary memory accesses: strided views, stripes
@@ -43,8 +43,8 @@ _CALLER, _HOLE = -1, -2
 _MAX_GAP_STRIPES = 8
 #: Suffixes that make other programs expect something other than a .npy file.
 _OTHER_FORMATS = (
-    ".npz", ".zip", ".gz", ".bz2", ".xz", ".zst", ".csv", ".tsv", ".txt", ".json", ".h5", ".hdf5", ".nc",
-    ".mat", ".fits", ".zarr", ".parquet", ".pkl", ".pickle", ".pt", ".safetensors", ".png", ".tif", ".tiff",
+    ".npz", ".zip", ".gz", ".bz2", ".xz", ".zst", ".csv", ".tsv", ".txt", ".json", ".mat", ".fits",
+    ".pkl", ".pickle", ".pt", ".safetensors", ".png", ".tif", ".tiff",
 )  # fmt: skip
 
 Array = np.ndarray[Any, Any]
@@ -62,8 +62,8 @@ def save(regions: RegionTable, path: str | os.PathLike[str], data: Any, release:
         raise UsageError(f"cannot save the string {data!r}. Pass an array, such as node.open({data!r})")
     if path.lower().endswith(_OTHER_FORMATS):
         warnings.warn(
-            f"{path!r} will be a .npy file despite its suffix: node.save() writes no other format. Use the "
-            "suffix .npy, or pass the array to a function for that format, such as np.savez()",
+            f"{path!r} will be a .npy file despite its suffix: node.save() does not write that format. Use "
+            "the suffix .npy, or pass the array to a function for that format, such as np.savez()",
             RuntimeWarning,
             stacklevel=3,
         )

@@ -1,0 +1,57 @@
+"""Adapters for zarr, HDF5, netCDF, Parquet and numbered .npy files.
+
+Each format's own library parses, decodes and encodes.  An adapter is a module with two functions:
+`open_array` presents one array of a file as a `Source`, and `create` provides each new array's `Sink`.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from types import ModuleType
+
+from numpy.lib.format import MAGIC_PREFIX
+
+from dsm.worker.files.formats import hdf5, netcdf, parquet, slices, zarr
+from dsm.worker.files.formats import objects as objects
+from dsm.worker.files.formats.source import Opener
+from dsm.worker.files.formats.target import Creator
+
+_BY_SUFFIX: dict[str, ModuleType] = {
+    ".zarr": zarr,
+    **dict.fromkeys((".h5", ".hdf5"), hdf5),
+    **dict.fromkeys((".nc", ".nc4"), netcdf),
+    **dict.fromkeys((".parquet", ".pq"), parquet),
+}
+
+
+def _adapter(path: str) -> ModuleType | None:
+    if any(os.path.exists(os.path.join(path, it)) for it in ("zarr.json", ".zarray", ".zgroup")):
+        return zarr
+    return _BY_SUFFIX.get(os.path.splitext(path.rstrip(os.sep))[1].lower())
+
+
+def opener_of(path: str) -> Opener | None:
+    """Return the function that opens a path's arrays; None if it is meant as one .npy file."""
+    adapter = _adapter(path)
+    if adapter and os.path.isfile(path):
+        with open(path, "rb") as file:
+            if file.read(len(MAGIC_PREFIX)) == MAGIC_PREFIX:  # release 0.1.0 saved these under any suffix
+                return None
+    if not adapter and not os.path.exists(path) and re.search(r"[*?[]", os.path.basename(path)):
+        adapter = slices
+    if not adapter and next(glob.iglob("**/*.parquet", root_dir=path, recursive=True), None):
+        adapter = parquet
+    return adapter.open_array if adapter else None
+
+
+def creator_of(path: str) -> Creator | None:
+    """Return the function that saves arrays to a path; None if it is meant as one .npy file."""
+    adapter = _adapter(path) or (slices if "*" in os.path.basename(path) else None)
+    return adapter.create if adapter else None
+
+
+def replaced_by_saving(path: str) -> str:
+    """Return the file or folder that a save creates."""
+    return os.path.dirname(path) if creator_of(path) is slices.create else path

@@ -1,0 +1,72 @@
+"""A dataset of an HDF5 file, through h5py."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+from collections.abc import Iterator
+from typing import Any
+
+from dsm.system.files import staging
+from dsm.worker.files.formats import source, target
+from dsm.worker.files.formats.source import Description, Source
+from dsm.worker.files.formats.target import Sink, Target
+
+_FILTERS = "compression", "compression_opts", "shuffle", "fletcher32"
+#: These attributes refer to other objects of their own file.
+_LINKS = {"DIMENSION_LIST", "REFERENCE_LIST", "CLASS"}
+
+
+@contextlib.contextmanager
+def open_array(path: str, key: str | None) -> Iterator[Source]:
+    """Open a dataset by its path in the file."""
+    h5py = source.library("h5py", "hdf5", path)
+
+    def datasets(file: Any) -> list[str]:
+        names: list[str] = []
+        file.visit(names.append)
+        return [it for it in names if isinstance(file[it], h5py.Dataset)]
+
+    with h5py.File(path) as file:
+        key = source.only_key(path, datasets(file)) if key is None else key
+        dataset = file.get(key)
+        if not isinstance(dataset, h5py.Dataset):
+            raise source.unknown_key(path, key, datasets(file))
+        if dataset.shape is None:
+            raise source.refusal(path, f"the dataset {key!r} has no shape. Pass another key")
+        items = dataset.dtype.shape  # an item may be an array
+        yield Source(
+            dataset.shape + items, dataset.dtype.base, functools.partial(_read, dataset),
+            dataset.chunks and dataset.chunks + items, describe=functools.partial(_describe, dataset),
+        )  # fmt: skip
+
+
+def _read(dataset: Any, tile: source.Tile) -> Any:
+    return (
+        dataset[tile[: dataset.ndim]][(..., *tile[dataset.ndim :])] if dataset.dtype.shape else dataset[tile]
+    )
+
+
+def _describe(dataset: Any) -> Description:
+    attributes = {name: it for name, it in dataset.attrs.items() if name not in _LINKS}
+    options = {name: getattr(dataset, name) for name in _FILTERS}
+    return Description(dataset.dtype, dataset.chunks, attributes, options={"hdf5": options})
+
+
+@contextlib.contextmanager
+def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[Sink]]:
+    """Add datasets to a copy of the file, because an interrupted change can ruin all of an HDF5 file."""
+    h5py, sinks = source.library("h5py", "hdf5", path), []
+    with staging.next_version(path, folder) as staged, h5py.File(staged, "a") as file:
+        for key, it in targets.items():
+            for part in itertools.accumulate((name := target.required_key(key)).split("/"), "{}/{}".format):
+                if isinstance(file.get(part, getlink=True), h5py.ExternalLink | h5py.SoftLink):
+                    raise ValueError(f"{part!r} is a link. Save to the file and key that it refers to")
+            if isinstance(file.get(name), h5py.Dataset):
+                del file[name]
+            options = it.like.options.get("hdf5", {}) if it.chunks else {}
+            dataset = file.create_dataset(name, it.shape, it.dtype, chunks=it.chunks, **options)
+            dataset.attrs.update(it.like.attributes if "hdf5" in it.like.options else it.plain_attributes())
+            sinks.append(Sink([key], dataset.__setitem__, it.chunks))
+        yield sinks
