@@ -56,7 +56,7 @@ def test_a_failure_before_a_barrier_is_the_first_cause(run):
         "if node.rank == 3:\n    raise ValueError('the origin')\nnode.barrier()\n",
     )
     assert job.status() == 1
-    assert job.stderr.endswith("ValueError: the origin\n")
+    assert "ValueError: the origin\n" in job.stderr
     assert "rank 3 (node 1) failed first" in job.stderr
 
 

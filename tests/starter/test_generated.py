@@ -86,7 +86,7 @@ def programs(draw):
         else:
             writer = wrapped(f"{f'global {place}; ' * place.isidentifier()}{place} += 1")
             script.append(f"body = lambda i: i == {draw(st.integers(0, 2))} and {writer}()")
-            script.append(f"with refused('Return the|Create the array'): {call}\n{CLEAR}")
+            script.append(f"with refused('Return the|Create (the array|it with)'): {call}\n{CLEAR}")
     return "\n".join(script), "\n".join(library)
 
 

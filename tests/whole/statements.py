@@ -52,7 +52,7 @@ np.cov(tall.T); np.cov(tall, rowvar=False, ddof=k); np.cov(a, bias=True); np.cor
 LANES = """
 np.fft.fft(a, axis=axis); np.fft.ifft(a, 5, axis, "ortho"); np.fft.rfft(a); np.fft.irfft(a, axis=axis); np.fft.fft2(a)
 np.fft.ifft2(a, (4, 9)); np.fft.rfft2(a, norm="forward"); np.fft.irfft2(a, (9, 6)); np.fft.fftn(a); np.fft.ifftn(a, axes=axes and [axis])
-np.fft.fft2(a, axes=None); np.linalg.matrix_power(stack, 1); np.fft.rfftn(a); np.fft.irfftn(a); np.partition(a, 1, axis); np.argpartition(a, 1, axis); a.argpartition(0)
+np.fft.fft2(a, axes=None); np.linalg.matrix_power(stack, 1); np.fft.rfft2(stack); np.fft.rfftn(a); np.fft.irfftn(a); np.partition(a, 1, axis); np.argpartition(a, 1, axis); a.argpartition(0)
 np.linalg.inv(stack); np.linalg.inv(stack * 0); np.linalg.solve(stack, stack[..., :2]); np.linalg.solve(stack, stack[0, 0])
 np.linalg.cholesky(stack + stack.mT); np.linalg.pinv(stack); np.linalg.matrix_power(stack, 2); np.linalg.eigvalsh(stack, "U")
 np.linalg.eigh(stack); np.linalg.det(stack); np.linalg.slogdet(stack); np.cross(stack, stack[0]); np.cross(stack, [1, 2, 3])

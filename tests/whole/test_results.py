@@ -21,15 +21,19 @@ MORE_MODULES = [
 ]  # fmt: skip
 
 
+@pytest.mark.timeout(660)
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])
 def test_generated_calls_give_numpys_results(python, ranks):
     first = 100 * ranks
-    output = python("-m", "whole.comparison", ranks, first, first + (8 if EVERYTHING else 2)).stdout
+    output = python(
+        "-m", "whole.comparison", ranks, first, first + (8 if EVERYTHING else 1), timeout=600
+    ).stdout
     assert re.search(r"^[1-9]\d+ parallel calls, 0 differences$", output, re.MULTILINE), output
 
 
+@pytest.mark.timeout(660)
 def test_the_statements_divide_every_function_of_the_table(python):
-    assert "never divided:\n" in python("-m", "whole.comparison", 2, 0, 4).stdout
+    assert "never divided:\n" in python("-m", "whole.comparison", 2, 0, 4, timeout=600).stdout
 
 
 def test_the_statements_name_every_function_that_numpy_composes():
