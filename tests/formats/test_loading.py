@@ -3,6 +3,7 @@
 import os
 import pickle
 import sys
+import textwrap
 from pathlib import Path
 
 import numpy as np
@@ -269,3 +270,68 @@ def test_an_open_object_gives_one_version_also_in_a_thread(run):
         assert not node.from_array(None, opened).any()
         assert not ThreadPoolExecutor().submit(node.from_array, None, opened).result().any()
     """)
+
+
+RANKS = """
+import os, sys, time, numpy, dsm
+from dsm.worker.files import reading
+node, read = dsm.attach(), reading._read_rows
+arrived, rows = node.atomic("arrived"), []
+
+def read_together(*arguments):
+    rows.append(arguments[-1].start)
+    if len(rows) == 1:
+        arrived.fetch_add(1)
+        deadline = time.monotonic() + 60
+        while arrived.load() < CALLERS and time.monotonic() < deadline:
+            time.sleep(0.01)
+    read(*arguments)
+reading._read_rows = read_together
+"""
+
+
+def launch(python, callers, source, *options):
+    zarr.create_array("a.zarr", data=np.arange(601 * 999.0).reshape(601, -1), chunks=(70, 300))
+    Path("ranks.py").write_text(RANKS.replace("CALLERS", str(callers)) + textwrap.dedent(source))
+    python("-m", "dsm", "run", "-n", 3, "--nodes", 3, *options, "ranks.py")
+
+
+@pytest.mark.parametrize(
+    "options", [[], ["--consistency", "release"], ["--consistency", "release", "--check-races"]], ids=" ".join
+)
+def test_ranks_read_their_own_rows_once(python, options):
+    source = """
+        a = node.load("a.zarr", "a")
+        assert (a.ravel() == numpy.arange(a.size)).all() and rows == [node.part(a).start]
+        node.barrier()
+        a[node.part(a)] = -1
+        node.barrier()
+        assert (node.load("a.zarr", "a") == -1).all() and len(rows) == 1
+        node.barrier()
+        assert [it.options.name for it in node._regions.listed()] == ["a"]
+    """
+    launch(python, 3, source, *options)
+
+
+def test_the_first_caller_reads_for_ranks_that_do_not_call(python):
+    source = """
+        a = node.open("a", timeout=60) if node.rank == 1 else node.load("a.zarr", "a")
+        assert (a.ravel() == numpy.arange(a.size)).all() and node.allreduce(len(rows)) == 3
+    """
+    launch(python, 2, source)
+
+
+def test_a_damaged_chunk_fails_for_every_caller(python):
+    source = """
+        if node.rank == 0:
+            os.truncate("a.zarr/c/8/1", 5)
+        node.barrier()
+        try:
+            node.load("a.zarr", "a")
+        except (dsm.UsageError, dsm.ClosedError):
+            node.barrier()
+            assert not node._regions.listed()
+        else:
+            sys.exit("loaded")
+    """
+    launch(python, 3, source)

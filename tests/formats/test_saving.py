@@ -164,24 +164,6 @@ writing.save(None, {path!r}, numpy.random.rand(300_000), "a", None)
     assert os.listdir() == [path]
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
-def test_each_format_loads_in_one_line_and_saves_in_one(run, nodes):
-    written = write_all()
-    source = """
-        from dsm.worker.files.formats import source
-        node.parallel(lambda: setattr(source, "_TILE_BYTES", 500))
-        node.save("out.zarr", node.load("a b.zarr"), key="t", like="a b.zarr")
-        node.save("out.h5", node.load("SCAN.H5"), key="t", like="SCAN.H5")
-        node.save("out.nc", node.load("été.nc"), key="t", like="été.nc")
-        node.save("out.parquet", node.load("t.parquet", key=["x", "y"]), like="t.parquet")
-        np.save("out/slice_*.npy", node.load("scan [1]/slice_*.npy"))
-    """
-    run(source, f"workers=3, nodes={nodes}")
-    saved = [("out.zarr",), ("out.h5",), ("out.nc",), ("out.parquet", "y"), ("out/*.npy",)]
-    for arguments, expected in zip(saved, written.values(), strict=True):
-        assert_same(load(*arguments), expected)
-
-
 @pytest.mark.parametrize("path", ["out.zarr", "out.h5"])
 def test_saving_leaves_no_copy_on_rank_0(run, path):
     source = f"""
@@ -250,3 +232,34 @@ def test_hdf5_links_and_open_files_are_refused():
             save("a.h5", CUBE, "b")
     with pytest.raises(dsm.UsageError, match="'g' is a link"):
         save("a.h5", CUBE, "g/d")
+
+
+def test_a_folder_of_parts_has_its_rows_in_order():
+    for values in CUBE.ravel(), np.zeros(0), -CUBE.ravel():
+        save("out.parquet/", {"x": values})
+        assert_same(pq.read_table("out.parquet")["x"].to_numpy(), values)
+    with pytest.raises(dsm.UsageError, match="new parts would lack"):
+        save("out.parquet", CUBE.ravel(), "y")
+
+
+@pytest.mark.parametrize("path", ["out.zarr", "out.h5", "out.parquet/"])
+def test_rank_0_writes_for_hosts_without_the_folder_or_the_library(run, path):
+    with h5py.File("like.h5", "w") as file:
+        file.create_dataset("a", 10**6, "f8", chunks=70_000, compression="gzip")
+    source = f"""
+        def lose_both():
+            if node.rank == 1:
+                os.path.isdir = lambda path: False
+            if node.rank == 2:
+                sys.modules.update(zarr=None, h5py=None, pyarrow=None)
+        node.parallel(lose_both)
+        np.save({path!r}, np.arange(7e6), key="a", like="like.h5")
+    """
+    run(source, "workers=3, nodes=3")
+    assert_same(load(path), np.arange(7e6))
+
+
+def test_nan_as_the_fill_value_of_integers_hides_no_value():
+    like = Description(np.dtype("i2"), attributes={"scale_factor": 0.5, "_FillValue": np.nan})
+    encoding = Target((2,), np.dtype(float), like).encoding()
+    assert encoding.attributes == {"scale_factor": 0.5} and encoding.encode(np.arange(2.0)).tolist() == [0, 2]

@@ -101,13 +101,15 @@ def _persisted(collection: Any) -> Any:
 
 
 def _dsm(folder: str) -> Way:
-    """Small files from the libraries give the chunks and the compression."""
+    """Small files from the libraries give the chunks and the compression.  Parquet has parts, as in Dask."""
     library = importlib.import_module("dsm.numpy")
     for suffix, (save, _) in _library().items():
         save(f"{folder}/like.{suffix}", np.zeros(_CHUNK))
 
     def save_alike(path: str, a: Any) -> None:
-        library.save(path, a, key="a", like=f"{folder}/like{Path(path).suffix}")
+        library.save(
+            path + "/" * path.endswith(".parquet"), a, key="a", like=f"{folder}/like{Path(path).suffix}"
+        )
 
     return dict.fromkeys(_library(), (save_alike, library.load))
 

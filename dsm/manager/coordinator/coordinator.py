@@ -212,7 +212,10 @@ class Coordinator:
             return
         region = self._store.find_region(body.key)
         refuse_region(region.options)
-        self._when_ready(region, answer)
+        if body.is_helper and region.region not in self._announcing:
+            answer(meta.KnownRegion(region, False))
+        else:
+            self._when_ready(region, answer)
 
     def _region_ready(self, _worker: WorkerId, body: control.RegionReady, answer: Answer) -> None:
         self._creators.pop(body.region, None)

@@ -109,6 +109,8 @@ class OpenRegion(msgspec.Struct, frozen=True, tag=True):
     #: How long to wait for a region of that name to be created and filled, before failing with UNKNOWN_NAME;
     #: None: no limit.  With 0, the request waits only for a region that is already being filled.
     timeout_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] | None = 0.0
+    #: True if the sender helps to fill the region, and has its number from the creator.  It does not wait.
+    is_helper: bool = False
 
 
 class Opened(msgspec.Struct, frozen=True, tag=True):

@@ -457,6 +457,11 @@ class RegionTable:
             "`dsm status`, or pass a longer timeout"
         )
 
+    def open_to_help(self, number: int) -> Region:
+        """Open a region that its creator is still filling."""
+        request = control.OpenRegion(number, is_helper=True)
+        return self._found(self._ask(request, control.Opened, self._arrived))
+
     def reopen(self, number: int) -> Region:
         """Open the region that a reference names; raise `ClosedError` if it was destroyed."""
         try:

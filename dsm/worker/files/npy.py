@@ -8,15 +8,16 @@ The format cannot describe extension dtypes such as bfloat16, so dsm adds its ow
 
 from __future__ import annotations
 
-import ast
+import io
 import math
 import os
 import re
 import stat
+import warnings
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.lib.format import descr_to_dtype, dtype_to_descr
+from numpy.lib.format import descr_to_dtype, dtype_to_descr, read_array_header_2_0
 
 from dsm.base.dtypes import MissingExtensionError, decode_dtype, encode_dtype, is_extension
 from dsm.errors import UsageError
@@ -109,7 +110,7 @@ def read_header(fd: int, path: str) -> NpyHeader:
         header = _parse(os.pread(fd, length, 8 + width).decode(encoding), offset)
     except MissingExtensionError:
         raise
-    except ValueError, TypeError, SyntaxError, LookupError, OverflowError, RecursionError, MemoryError:
+    except Exception:  # numpy passes on the errors of Python's tokenizer and parser
         raise invalid("its header is malformed") from None
     if header.dtype.hasobject:
         raise invalid("it contains pickled Python objects", "Save the array with a dtype of fixed size")
@@ -119,14 +120,16 @@ def read_header(fd: int, path: str) -> NpyHeader:
 
 
 def _parse(text: str, offset: int) -> NpyHeader:
-    try:
-        fields = ast.literal_eval(text)
-    except SyntaxError:  # Python 2 wrote long integers as 3L
-        fields = ast.literal_eval(re.sub(r"(?<=\d)L(?=[,)])", "", text))
-    shape = fields["shape"]
-    if not isinstance(shape, tuple) or any(type(size) is not int or size < 0 for size in shape):
-        raise ValueError(shape)
-    order = {False: "C", True: "F"}[fields["fortran_order"]]
+    """Let numpy parse the text.  With escapes, a header of any version is one of version 2.0."""
     comment = _DTYPE_COMMENT.search(text)
-    dtype = decode_dtype(comment[1]) if comment else descr_to_dtype(fields["descr"])
-    return NpyHeader(shape, dtype, order, offset)
+    extension = comment and decode_dtype(
+        comment[1]
+    )  # first, because it imports the dtype that numpy looks up
+    data = text.encode("latin1", "backslashreplace")
+    with warnings.catch_warnings(action="ignore"):  # about files from Python 2
+        shape, is_fortran, dtype = read_array_header_2_0(
+            io.BytesIO(len(data).to_bytes(4, "little") + data), len(data)
+        )
+    if any(type(size) is not int or size < 0 for size in shape):
+        raise ValueError(shape)
+    return NpyHeader(shape, dtype if extension is None else extension, "F" if is_fortran else "C", offset)

@@ -1,7 +1,7 @@
 """Implements `Node.load` for the formats that a library decodes: decides which rank reads which tile.
 
 In the serial part, each rank reads its own rows.  Rank 0 reads for the ranks that cannot open the same file,
-and sends them their tiles.  Elsewhere, the other ranks are busy, so the creating worker reads everything.
+and sends them their tiles.  Elsewhere, the ranks that make the same call read their rows; see `helping`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dsm.base.types import FileOrigin, RegionOptions
 from dsm.errors import DSMError, UsageError
 from dsm.system.processes import proc
 from dsm.worker.arrays.regions import Region, RegionTable
-from dsm.worker.files import formats, loading
+from dsm.worker.files import formats, helping, loading
 from dsm.worker.files.formats.source import Opener, Source, Tile, refusal
 from dsm.worker.files.npy import NpyHeader
 from dsm.worker.files.progress import ProgressBar
@@ -42,6 +42,11 @@ class Request:
     path: str
     key: str | None
 
+    @property
+    def is_file(self) -> bool:
+        """False for an object of the program."""
+        return not isinstance(self.opener, formats.objects.Sliced)
+
     @contextlib.contextmanager
     def open(self) -> Iterator[Source]:
         """Open the array, with the dtype of its shared copy."""
@@ -53,7 +58,7 @@ class Request:
                     self.path, "its items are Python objects, such as text of varying length or dates of "
                     "another calendar. Read them with the format's library, and convert them to a fixed size"
                 )  # fmt: skip
-            is_kept = source.dtype.isnative or not os.path.isabs(self.path)
+            is_kept = source.dtype.isnative or not self.is_file
             native = source.dtype if is_kept else source.dtype.newbyteorder("=")
             yield dataclasses.replace(source, dtype=drop_metadata(native))
 
@@ -76,7 +81,7 @@ class Request:
 
     def version(self, source: Source) -> Version:
         """Return what distinguishes these files from others with the same path."""
-        if isinstance(self.opener, formats.objects.Sliced):  # only this host surely has the object's files
+        if not self.is_file:  # only this host surely has the object's files
             return [(proc.host_identity(), 0)]
         return [(it.st_size, it.st_mtime_ns) for it in map(os.stat, source.files or [self.path])]
 
@@ -119,31 +124,41 @@ def has_idle_ranks(node: Any) -> bool:
 
 def load_region(node: Any, request: Request, options_for: Callable[[NpyHeader], RegionOptions]) -> Region:
     """Create a region with an array of a file, or open the existing region with that name."""
-    with request.open() as source:
+    with request.open() as source, contextlib.ExitStack() as stack:
         version = request.version(source)
-        place = os.fsencode(os.path.realpath(request.path) + (f":{request.key}" if request.key else ""))
-        origin = FileOrigin(place, proc.host_identity(), max(it for _, it in version))
         options = options_for(NpyHeader(source.shape, source.dtype, "C", 0))
-        options = replace(options, origin=origin) if os.path.isabs(request.path) else options
+        if request.is_file:
+            place = os.fsencode(os.path.realpath(request.path) + (f":{request.key}" if request.key else ""))
+            origin = FileOrigin(place, proc.host_identity(), max(it for _, it in version))
+            options = replace(options, origin=origin)
+
+        def read_part(region: Region, rank: int) -> None:
+            _read_rows(request, source, region.whole_array(), node.part(source.shape[0], rank=rank))
+
+        team = None
+        if request.is_file and source.shape and options.name and helping.is_worthwhile(node, options):
+            files = place, source.shape, source.dtype, version
+            team = stack.enter_context(contextlib.closing(helping.Team(node, options.name, files, read_part)))
         regions: RegionTable = node._regions
         region, created = regions.create(options, ready=False)
         if not created:
-            if options.origin:
+            if request.is_file:
                 loading.check_origin(request.path, region, origin)
+            if team:
+                team.synchronize()
             return region
         try:
-            is_divided = has_idle_ranks(node) and options.writer is None and source.shape
-            if is_divided:
+            if is_divided := has_idle_ranks(node) and options.writer is None and source.shape:
                 regions.mark_ready(region)  # the ranks must open it, and nothing else runs meanwhile
                 _divide(node, request, version, region.whole_array())
+            elif team:
+                team.fill(region)
             else:
                 with region._filling():
                     _read_rows(request, source, region.whole_array())
                 node.release()
             if request.version(source) != version:
-                raise UsageError(
-                    f"cannot load {request.path!r}: it changed while it was being read. Try again"
-                )
+                raise refusal(request.path, "it changed while it was being read. Try again")
             if not is_divided:
                 regions.mark_ready(region)
         except BaseException:
@@ -176,11 +191,8 @@ def _read_own(sent: bytes, version: Version, array: Array) -> tuple[int, int] | 
     with contextlib.ExitStack() as stack:
         try:
             source = stack.enter_context(request.open())
-            is_same = (source.shape, source.dtype, request.version(source)) == (
-                array.shape,
-                array.dtype,
-                version,
-            )
+            found = source.shape, source.dtype, request.version(source)
+            is_same = found == (array.shape, array.dtype, version)
         except OSError, UsageError:
             is_same = False
         if not is_same:

@@ -1,16 +1,19 @@
 """Implements `Node.save` for the formats that a library encodes: decides which rank writes which tile.
 
-Each tile consists of whole chunks, and has one writer.  In the serial part, that is a rank that has some of
-its rows, if the format allows it and the rank sees the folder.  Rank 0 writes the other tiles.  It gets their
-rows in messages, because reading the pages would leave a copy of the array on its node.
+Each tile consists of whole chunks, and has one writer.  In the serial part, a rank that has some of its rows
+writes it or, if the format allows only one writer, compresses it for rank 0.  Rank 0 gets the rows of all
+other tiles in messages, because reading the pages would leave a copy of the array on its node.
 """
 
 from __future__ import annotations
 
 import contextlib
+import importlib.util
+import itertools
 import os
+import pickle
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -104,55 +107,81 @@ def _model(like: Any, key: str) -> Description:
 
 
 def _write(node: Any, path: str, folder: str, sink: Sink, arrays: list[Array]) -> None:
-    first = arrays[0]
-    tiles = list(
-        Source(
-            first.shape, max((it.dtype for it in arrays), key=lambda it: it.itemsize), None, sink.chunks
-        ).tiles(None)
-    )
-    is_divided = node and reading.has_idle_ranks(node) and first.ndim
-    if is_divided and all(it.size and paging.region_of(it, node._regions) for it in arrays):
-        _open.append(sink)
-        try:
-            node.parallel(
-                _write_on_rank, path, folder, sink.write if sink.is_parallel else None, tiles, arrays
-            )
-        finally:
-            _open.pop()
+    widest = max(arrays, key=lambda it: it.itemsize)
+    tiles = list(Source(widest.shape, widest.dtype, None, sink.chunks).tiles(None))
+    is_divided = node and reading.has_idle_ranks(node) and widest.ndim
+    if not (is_divided and all(it.size and paging.region_of(it, node._regions) for it in arrays)):
+        for tile in _with_progress(path, tiles, True):
+            _store(sink, tile, _copies(arrays, tile))
         return
-    for tile in _with_progress(path, tiles, True):
-        sink.write(tile, *(np.array(it[tile]) for it in arrays))
+    _open.append(sink)
+    try:
+        work = sink.write if sink.is_parallel else sink.compress
+        job = _Job(path, folder if sink.is_parallel else None, pickle.dumps(work) if work else b"", tiles)
+        node.parallel(_write_on_rank, job, arrays)
+    finally:
+        _open.pop()
 
 
-def _with_progress(path: str, tiles: list[Tile], is_shown: bool) -> Iterator[Tile]:
-    total = len(tiles) * is_shown
+def _copies(arrays: list[Array], tile: Tile) -> list[Array]:
+    """Copy a tile.  A library's own threads could not report a page that is lost."""
+    return [np.array(it[tile]) for it in arrays]
+
+
+def _store(sink: Sink, tile: Tile, values: list[Array]) -> None:
+    sink.write(tile, *([sink.compress(tile, *values)] if sink.compress else values))
+
+
+def _with_progress[T](path: str, steps: list[T], is_shown: bool) -> Iterator[T]:
+    total = len(steps) * is_shown
     with contextlib.closing(ProgressBar("saving", path, total, lambda done: f"{done / total:.0%}")) as bar:
-        for tile in tiles:
-            yield tile
+        for step in steps:
+            yield step
             bar.advance(1)
 
 
-def _write_on_rank(path: str, folder: str, write: Any, tiles: list[Tile], arrays: list[Array]) -> None:
+class _Job(NamedTuple):
+    """What the other ranks need of a sink."""
+
+    path: str
+    #: None if only rank 0 may write.
+    folder: str | None
+    #: The function that writes or compresses a tile, if any.  Unpickling it may need the format's library.
+    work: bytes
+    tiles: list[Tile]
+
+
+def _write_on_rank(job: _Job, arrays: list[Array]) -> None:
     node: Any = current_node()
-    own = node.part(len(arrays[0]))
-    ranks = node.allgather((own.start, own.stop, bool(write) and os.path.isdir(folder)))
-
-    def writer(number: int, rows: slice) -> int | None:
-        able = [
-            at
-            for at, (start, stop, sees) in enumerate(ranks)
-            if sees and max(start, rows.start) < min(stop, rows.stop)
-        ]
-        return able[number % len(able)] if able else None
-
-    writers = [writer(number, tile[0]) for number, tile in enumerate(tiles)]
-    for tile in _with_progress(
-        path, [it for it, by in zip(tiles, writers, strict=True) if by == node.rank], not node.rank
-    ):
-        write(tile, *(np.array(it[tile]) for it in arrays))
-    for tile in _with_progress(
-        path, [it for it, by in zip(tiles, writers, strict=True) if by is None], not node.rank
-    ):
+    own, work = node.part(len(arrays[0])), pickle.loads(job.work) if _can_help(job) else None
+    *shares, rest = _shares(job.tiles, node.allgather(own if work else slice(0, 0)))
+    for tiles in _with_progress(job.path, list(itertools.zip_longest(*shares)), not node.rank):
+        done = work(tile, *_copies(arrays, tile)) if work and (tile := tiles[node.rank]) else None
+        if job.folder is None:
+            for tile, chunks in zip(tiles, node.gather(done) or (), strict=False):
+                if tile:
+                    _open[-1].write(tile, chunks)
+    for tile in _with_progress(job.path, rest, not node.rank):
         rows = slice(max(own.start, tile[0].start), min(own.stop, tile[0].stop))
-        if pieces := node.gather([np.array(it[rows, *tile[1:]]) for it in arrays]):
-            _open[-1].write(tile, *map(np.concatenate, zip(*pieces, strict=True)))
+        if pieces := node.gather(_copies(arrays, (rows, *tile[1:]))):
+            _store(_open[-1], tile, list(map(np.concatenate, zip(*pieces, strict=True))))
+
+
+def _can_help(job: _Job) -> bool:
+    """Return whether this host has the format's library and, if it would write, the folder."""
+    has_folder = job.folder is None or os.path.isdir(job.folder)
+    return bool(job.work and has_folder and importlib.util.find_spec(formats.library_of(job.path)))
+
+
+def _shares(tiles: list[Tile], parts: list[slice]) -> list[list[Tile]]:
+    """Give each tile to a rank whose part has some of its rows.  A further list has the remaining tiles."""
+    shares: list[list[Tile]] = [[] for _ in range(len(parts) + 1)]
+    for tile in tiles:
+        rows = tile[0]
+        able = [
+            it
+            for it, part in zip(shares, parts, strict=False)
+            if max(part.start, rows.start) < min(part.stop, rows.stop)
+        ]
+        min(able or shares[-1:], key=len).append(tile)
+    return shares

@@ -24,6 +24,7 @@ _BY_SUFFIX: dict[str, ModuleType] = {
     **dict.fromkeys((".nc", ".nc4"), netcdf),
     **dict.fromkeys((".parquet", ".pq"), parquet),
 }
+_LIBRARIES: dict[ModuleType | None, str] = {zarr: "zarr", hdf5: "h5py", netcdf: "netCDF4", parquet: "pyarrow"}
 
 
 def _adapter(path: str) -> ModuleType | None:
@@ -49,7 +50,14 @@ def opener_of(path: str) -> Opener | None:
 def creator_of(path: str) -> Creator | None:
     """Return the function that saves arrays to a path; None if it is meant as one .npy file."""
     adapter = _adapter(path) or (slices if "*" in os.path.basename(path) else None)
+    if adapter is parquet and (path.endswith(os.sep) or os.path.isdir(path)):
+        return parquet.create_parts
     return adapter.create if adapter else None
+
+
+def library_of(path: str) -> str:
+    """Return the module that saving to a path needs."""
+    return _LIBRARIES.get(_adapter(path), "numpy")
 
 
 def replaced_by_saving(path: str) -> str:

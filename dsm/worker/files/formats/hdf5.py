@@ -68,5 +68,28 @@ def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[
             options = it.like.options.get("hdf5", {}) if it.chunks else {}
             dataset = file.create_dataset(name, it.shape, it.dtype, chunks=it.chunks, **options)
             dataset.attrs.update(it.like.attributes if "hdf5" in it.like.options else it.plain_attributes())
-            sinks.append(Sink([key], dataset.__setitem__, it.chunks))
+            if dataset.compression:
+                compress = functools.partial(_compressed, it.chunks, options)
+                sinks.append(
+                    Sink([key], functools.partial(_write_chunks, dataset), it.chunks, compress=compress)
+                )
+            else:
+                sinks.append(Sink([key], dataset.__setitem__, it.chunks))
         yield sinks
+
+
+def _compressed(chunks: Any, options: dict[str, Any], tile: source.Tile, values: Any) -> list[Any]:
+    """Let HDF5 compress a tile in memory, and return the position, filter mask and bytes of each chunk."""
+    with source.library("h5py", "hdf5", "").File.in_memory() as file:
+        dataset = file.create_dataset(
+            "tile", data=values, chunks=chunks, maxshape=[None] * values.ndim, **options
+        )
+        corners = itertools.product(*(range(0, *it) for it in zip(values.shape, chunks, strict=True)))
+        return [(at, *dataset.id.read_direct_chunk(at)) for at in corners]
+
+
+def _write_chunks(dataset: Any, tile: source.Tile, chunks: list[Any]) -> None:
+    for corner, mask, data in chunks:
+        dataset.id.write_direct_chunk(
+            [it.start + at for it, at in zip(tile, corner, strict=True)], data, mask
+        )

@@ -98,7 +98,7 @@ def decoded(xarray: Any, raw: Any, name: str, chunks: Any, options: dict[str, An
             if variable.dtype.kind not in "mM" or it not in ("units", "calendar")
         }
         return Description(
-            stored.dtype.newbyteorder("="), chunks, attributes, stored.dims, coordinates, options
+            stored.dtype.newbyteorder("="), chunks, attributes, variable.dims, coordinates, options
         )
 
     return Source(

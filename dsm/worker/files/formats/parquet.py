@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import functools
 import itertools
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -83,7 +84,7 @@ def _indices(schema: Any) -> list[Any]:
 def _compression(metadata: Any) -> str:
     """Return the codec of a file's first column, by the name that the writer takes."""
     codec: str = metadata.row_group(0).column(0).compression if metadata.num_row_groups else "SNAPPY"
-    return codec.replace("UNCOMPRESSED", "NONE")
+    return {"UNCOMPRESSED": "NONE", "UNKNOWN": "LZ4"}.get(codec, codec)  # pyarrow cannot name Hadoop's LZ4
 
 
 def _has_nulls(group: Any, key: str, values: Any) -> bool:
@@ -111,23 +112,7 @@ def _text_dtype(path: str, key: str, pieces: Iterator[Any]) -> np.dtype[Any]:
 def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[Sink]]:
     """Write a file with new columns, and with the other columns of the old one.  NaN becomes null."""
     pa, pq = (source.library(it, "arrow", path) for it in ("pyarrow", "pyarrow.parquet"))
-    first, shapes = next(iter(targets.values())), {it.shape for it in targets.values()}
-    if "" in targets or len(shapes) > 1 or len(first.shape) != 1:
-        raise ValueError(
-            "a table has named columns of one length. Pass a key and a vector, or a dict of them"
-        )
-    if os.path.isdir(path):
-        raise ValueError("it is a folder of parts, and dsm writes one file. Use another path")
-
-    types = {key: _type(pa, it) for key, it in targets.items()}
-
-    def column(key: str, values: Any) -> Any:
-        if values.dtype.kind in "SU":  # pyarrow would end each at its first zero
-            return pa.array(values.tolist(), types[key])
-        return pa.array(values.astype(values.dtype.newbyteorder("="), copy=False), from_pandas=True).cast(
-            types[key]
-        )
-
+    first, types = _columns(pa, targets)
     with staging.next_version(path, folder, is_copied=False) as staged, contextlib.ExitStack() as stack:
         old = stack.enter_context(pq.ParquetFile(path)) if os.path.exists(path) else None
         kept = {it.name: it for it in old.schema_arrow} if old else {}
@@ -144,7 +129,7 @@ def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[
         waiting: list[Any] = []
 
         def write(tile: source.Tile, *values: Any) -> None:
-            columns, count = dict(zip(targets, map(column, targets, values), strict=True)), len(values[0])
+            columns, count = _converted(pa, types, values), len(values[0])
             if others:
                 while sum(map(len, waiting)) < count:
                     waiting.append(next(batches))
@@ -156,6 +141,52 @@ def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[
             )
 
         yield [Sink(list(targets), write, first.chunks)]
+
+
+@contextlib.contextmanager
+def create_parts(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[Sink]]:
+    """Write a folder with a file for each tile.  It may replace parts that have no other columns."""
+    pa, pq = (source.library(it, "arrow", path) for it in ("pyarrow", "pyarrow.parquet"))
+    first, types = _columns(pa, targets)
+    for entry in list(os.scandir(path)) if os.path.exists(path) else ():
+        is_part = entry.is_file() and entry.name.endswith(".parquet")
+        if not is_part or not targets.keys() >= {*pq.read_schema(entry.path).names}:
+            raise ValueError(f"{entry.name!r} has data that the new parts would lack. Use another folder")
+    os.mkdir(staged := os.path.join(folder, "next"))
+    write = functools.partial(_write_part, staged, types, first)
+    if first.shape == (0,):
+        write((slice(0, 0),), *(np.zeros(0, it.dtype) for it in targets.values()))
+    yield [Sink(list(targets), write, first.chunks, is_parallel=True)]
+    staging.install(staged, path)
+
+
+def _write_part(folder: str, types: dict[str, Any], first: Target, tile: source.Tile, *values: Any) -> None:
+    """A name has the part's first row, with leading zeros, because other readers sort the names as text."""
+    pa, pq = (source.library(it, "arrow", folder) for it in ("pyarrow", "pyarrow.parquet"))
+    path = os.path.join(folder, f"part-{tile[0].start:015}.parquet")
+    options = first.like.options.get("parquet", {})
+    pq.write_table(pa.table(_converted(pa, types, values)), path, (first.chunks or [None])[0], **options)
+
+
+def _columns(pa: Any, targets: dict[str, Target]) -> tuple[Target, dict[str, Any]]:
+    """Return the first column, whose model gives the form of the files, and the types of all."""
+    first, shapes = next(iter(targets.values())), {it.shape for it in targets.values()}
+    if "" in targets or len(shapes) > 1 or len(first.shape) != 1:
+        raise ValueError(
+            "a table has named columns of one length. Pass a key and a vector, or a dict of them"
+        )
+    like = Description(chunks=first.chunks, options=first.like.options)
+    return Target(first.shape, first.dtype, like), {key: _type(pa, it) for key, it in targets.items()}
+
+
+def _converted(pa: Any, types: dict[str, Any], arrays: Sequence[Any]) -> dict[str, Any]:
+    def column(kind: Any, values: Any) -> Any:
+        if values.dtype.kind in "SU":  # pyarrow would end each at its first zero
+            return pa.array(values.tolist(), kind)
+        native = values.astype(values.dtype.newbyteorder("="), copy=False)
+        return pa.array(native, from_pandas=True).cast(kind)
+
+    return dict(zip(types, map(column, types.values(), arrays), strict=True))
 
 
 def _type(pa: Any, it: Target) -> Any:

@@ -64,7 +64,11 @@ class Target:
         attributes, stored = self.like.attributes, self.like.stored
         is_packed = _PACKING & attributes.keys() and self.dtype.kind == "f" and "_Unsigned" not in attributes
         if stored is not None and is_packed:
-            return Encoding(stored, {name: it for name, it in attributes.items() if name not in RANGES})
+            # Some files have NaN as the fill value of integers.  A library would turn that into a valid 0.
+            void = {name for name in _FILLS if stored.kind != "f" and np.isnan(attributes.get(name, 0)).any()}
+            return Encoding(
+                stored, {name: it for name, it in attributes.items() if name not in RANGES | void}
+            )
         fills = (
             attributes.keys() & _FILLS
             if stored is not None and stored == self.dtype and stored.kind == "f"
@@ -115,6 +119,8 @@ class Sink:
     chunks: Sequence[int] | None = None
     #: If true, all ranks may call copies of `write`, in any order.
     is_parallel: bool = False
+    #: Takes the arguments of `write` on any rank, and returns the one value that `write` gets instead.
+    compress: Callable[..., Any] | None = None
 
 
 def check_coordinate(name: str, values: Any, attributes: Any, wanted: Any) -> None:
