@@ -17,6 +17,7 @@ import numpy as np
 
 import dsm
 from dsm.numpy.job import Array, require
+from dsm.worker.arrays import copying
 from dsm.worker.files.progress import ProgressBar
 
 #: One for each axis.  Axes with the same label are cut together, and one with None is never cut.
@@ -149,7 +150,7 @@ class Task:
 def write_block(output: Array, result: Array) -> None:
     """Store a block's result, unless the values have given it another form than the sample's."""
     require(result.shape == output.shape and result.dtype == output.dtype)
-    output[...] = result
+    copying.assign(output, result)
 
 
 def run_tasks(node: dsm.Node, tasks: Sequence[Task]) -> list[Any] | None:
@@ -216,4 +217,4 @@ def receive(node: dsm.Node, target: Array, axis: int, bounds: list[int]) -> None
     for parts in _rounds(node, bounds, max(1, ROUND * target.shape[axis] // target.size)):
         pieces = [] if node.rank else [along(outgoing[-1], axis, it) for it in parts]
         piece = node.scatter([None, *pieces[1:]] if pieces else None)
-        along(target, axis, parts[node.rank])[...] = pieces[0] if pieces else piece
+        copying.assign(along(target, axis, parts[node.rank]), pieces[0] if pieces else piece)

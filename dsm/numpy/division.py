@@ -22,6 +22,7 @@ import numpy as np
 from dsm.numpy import blocks, job, memory
 from dsm.numpy.blocks import BLOCK, Call, Cut, Labels, Spread, Task
 from dsm.numpy.job import Array, require
+from dsm.worker.arrays import copying
 
 #: With fewer rows in a block, combining its result would take longer than computing it.
 _COMBINED_ROWS = 8
@@ -153,7 +154,7 @@ def copy(array: Array) -> Array:
 
 def assignment(target: Array, value: Any) -> Call:
     """Return the call for ``target[...] = value``."""
-    return Call(np.ndarray.__setitem__, Cut(target, is_target=True), ..., operand(value))
+    return Call(copying.assign, Cut(target, is_target=True), operand(value))
 
 
 def send(target: Array, private: Array, is_in_place: bool = True) -> None:

@@ -12,6 +12,8 @@ import pytest
 
 import dsm
 from dsm.worker.files import writing
+from dsm.worker.files.formats.source import Description
+from dsm.worker.files.formats.target import Target
 from formats.samples import CUBE, assert_same, climate, h5py, load, pa, pq, write_all, xarray, zarr
 
 pytestmark = pytest.mark.filterwarnings("ignore:Consolidated metadata", "ignore:numpy.ndarray size changed")

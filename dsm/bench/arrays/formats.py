@@ -38,7 +38,7 @@ _LIBRARIES = "zarr", "h5py", "pyarrow.parquet", "pyarrow"
 
 
 def _values(np: Any, **options: Any) -> Any:
-    """Return readings with three digits.  They nearly repeat, so zarr compresses them very fast."""
+    """Return readings with three digits.  They nearly repeat, so they compress very well."""
     return np.rint(np.sin(np.arange(_ELEMENTS, dtype=float, **options)) * 500)
 
 

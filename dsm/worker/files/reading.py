@@ -22,6 +22,7 @@ from dsm.base.arguments import short_repr
 from dsm.base.types import FileOrigin, RegionOptions
 from dsm.errors import DSMError, UsageError
 from dsm.system.processes import proc
+from dsm.worker.arrays import copying
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.files import formats, helping, loading
 from dsm.worker.files.formats.source import Opener, Source, Tile, refusal
@@ -206,7 +207,7 @@ def _read_rows(request: Request, source: Source, array: Array, rows: slice | Non
     total = array.nbytes if rows is None else 0 if rows.start else array[rows].nbytes
     with contextlib.closing(ProgressBar("loading", request.path, total)) as bar:
         for tile in source.tiles(rows):
-            array[tile] = values = request.read(source, tile)
+            copying.assign(array[*tile, ...], values := request.read(source, tile))
             bar.advance(values.nbytes)
 
 
@@ -216,7 +217,7 @@ def _read_for_others(parts: list[tuple[int, int] | None], array: Array) -> None:
     if node.rank:
         while (message := node.scatter(None)) is not None:
             for tile, values in message:
-                array[tile] = values
+                copying.assign(array[tile], values)
         return
     request, total = _running[-1], sum(array[slice(*it)].nbytes for it in parts if it)
     with request.open() as source, contextlib.closing(ProgressBar("loading", request.path, total)) as bar:
@@ -224,6 +225,6 @@ def _read_for_others(parts: list[tuple[int, int] | None], array: Array) -> None:
             for tile in source.tiles(slice(*rows)) if rows else ():
                 values = request.read(source, tile)
                 for _ in node.scatter([[(tile, values)] * (it == rank) for it in range(node.size)]):
-                    array[tile] = values
+                    copying.assign(array[tile], values)
                 bar.advance(values.nbytes)
     node.scatter([None] * node.size)

@@ -47,7 +47,8 @@ def open_array(path: str, key: str | None) -> Iterator[Source]:
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
 
     def values(group: Any) -> Any:
-        return group.to_table(schema=schema, columns=[key], use_threads=False)[0].cast(kind)
+        rows = max(1, group.row_groups[0].num_rows)  # numpy can use a single batch without a copy
+        return group.to_table(schema=schema, columns=[key], batch_size=rows, use_threads=False)[0].cast(kind)
 
     if kind in (pa.string(), pa.large_string(), pa.string_view()):
         kind = pa.large_string()
