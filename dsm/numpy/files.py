@@ -14,6 +14,7 @@ from dsm.numpy import divided, job, memory
 from dsm.numpy.divided import Divided
 from dsm.numpy.replacement import replacement
 from dsm.worker.files import formats, reading, writing
+from dsm.worker.files.loading import check_path
 
 
 def _is_large(shape: tuple[int, ...]) -> bool:
@@ -27,7 +28,7 @@ def loading(load_npy: Callable[..., Any]) -> Callable[..., Any]:
         if type(key) in (list, tuple):
             return {it: load(file, *args, key=it, **kwargs) for it in key}
         is_path = isinstance(file, str | os.PathLike) and not args and kwargs.keys() <= {"allow_pickle"}
-        request = reading.request_for(os.fspath(file), key) if is_path else None
+        request = reading.request_for(check_path(file), key) if is_path else None
         if request is None:
             return load_npy(file, *args, **kwargs, **({} if key is None else {"key": key}))
         with request.open() as source:
@@ -40,9 +41,9 @@ def loading(load_npy: Callable[..., Any]) -> Callable[..., Any]:
 
 def _save(file: Any, arr: Any, *args: Any, key: str | None = None, like: Any = None, **kwargs: Any) -> None:
     is_path = isinstance(file, str | os.PathLike)
-    if key is None and like is None and not (is_path and formats.creator_of(os.fspath(file))):
+    if key is None and like is None and not (is_path and formats.creator_of(check_path(file))):
         return np.save(file, arr, *args, **kwargs)
-    writing.save(job.node() if job.has_started() else None, os.fspath(file), arr, key, like)
+    writing.save(job.node() if job.has_started() else None, check_path(file), arr, key, like)
 
 
 save = replacement(_save, np.save, "dsm.numpy", "save")

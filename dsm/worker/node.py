@@ -6,13 +6,12 @@ This module documents the methods of `Node`; other modules in this package imple
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 import uuid
 import warnings
 from collections.abc import Callable, Container, Mapping, Sequence
-from contextlib import AbstractContextManager, ContextDecorator, suppress
+from contextlib import AbstractContextManager, ContextDecorator, ExitStack, suppress
 from typing import TYPE_CHECKING, Any, SupportsIndex, cast
 
 import numpy as np
@@ -134,7 +133,7 @@ class Node(StoreCalls, ParallelCalls, Group):
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
-        self._regions = RegionTable(attachment)
+        self._regions = RegionTable(attachment, self.acquire)
         self._pins = paging.PinTable(self._regions)
         self._objects = ObjectTable(attachment)
         self._barriers = Barriers(self._objects, attachment)
@@ -455,19 +454,15 @@ class Node(StoreCalls, ParallelCalls, Group):
         )  # fmt: skip
 
     def _copy_array(self, name: str | None, array: npt.ArrayLike, **given: Any) -> np.ndarray[Any, Any]:
-        is_new = (
-            name is None or self._has_serial_names
-        )  # or its values must be compared with the existing ones
-        if (
-            is_new
-            and not isinstance(array, np.ndarray | list)
-            and (request := reading.request_for_object(array))
-        ):
-            return reading.load_region(
-                self,
-                request,
-                lambda it: layouts.array_options(name, it.shape, it.dtype, fill=0, order="C", **given),
-            ).whole_array()
+        def options_for(header: npy.NpyHeader) -> RegionOptions:
+            return layouts.array_options(name, header.shape, header.dtype, fill=0, order="C", **given)
+
+        # A name that may exist needs all values at once, to compare them.
+        may_read_in_pieces = (name is None or self._has_serial_names) and not isinstance(
+            array, np.ndarray | list
+        )
+        if may_read_in_pieces and (request := reading.request_for_object(array)):
+            return reading.load_region(self, request, options_for).whole_array()
         with numpy_allocator.private():
             source = masks.unmasked_array(array, "share the array", _USE_SHARE)
         dtypes.check_dtype(source.dtype, _USE_SHARE)
@@ -629,7 +624,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         with Timed("file"):
             if not isinstance(key, list | tuple):
                 return load_one(name, key).whole_array()
-            with contextlib.ExitStack() as undo:
+            with ExitStack() as undo:
                 regions = {}
                 for each in dict.fromkeys(key):
                     regions[each] = load_one(name and f"{name}/{each}", each)

@@ -290,10 +290,10 @@ reading._read_rows = read_together
 """
 
 
-def launch(python, callers, source, *options):
+def launch(python, callers, source, *options, status=0):
     zarr.create_array("a.zarr", data=np.arange(601 * 999.0).reshape(601, -1), chunks=(70, 300))
     Path("ranks.py").write_text(RANKS.replace("CALLERS", str(callers)) + textwrap.dedent(source))
-    python("-m", "dsm", "run", "-n", 3, "--nodes", 3, *options, "ranks.py")
+    return python("-m", "dsm", "run", "-n", 3, "--nodes", 3, *options, "ranks.py", status=status)
 
 
 @pytest.mark.parametrize(
@@ -335,3 +335,25 @@ def test_a_damaged_chunk_fails_for_every_caller(python):
             sys.exit("loaded")
     """
     launch(python, 3, source)
+
+
+def test_the_creator_replaces_a_helper_that_is_killed(python):
+    source = """
+        if node.rank == 2:
+            read = lambda *_: os.kill(os.getpid(), 9)
+            node.event("created").wait(60)
+        else:
+            mark_ready = node._regions.mark_ready
+            node._regions.mark_ready = lambda it: (mark_ready(it), node.event("created").set())
+        a = node.load("a.zarr", "a")
+        print((a.ravel() == numpy.arange(a.size)).all())
+    """
+    assert launch(python, 3, source, "--on-failure", "continue", status=137).stdout == "True\n" * 2
+
+
+def test_a_rank_that_only_opens_sees_no_stale_page_of_a_helper(python):
+    source = """
+        a = node.open("a", timeout=60) if node.rank % 2 else node.load("a.zarr", "a")
+        assert (a.ravel() == numpy.arange(a.size)).all()
+    """
+    launch(python, 2, source, "-n", 4, "--nodes", 2, "--consistency", "release")

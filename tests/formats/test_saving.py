@@ -1,5 +1,6 @@
 """`node.save` writes what each format's usual reader expects, and a failure leaves the old data."""
 
+import contextlib
 import os
 import resource
 import signal
@@ -265,3 +266,20 @@ def test_nan_as_the_fill_value_of_integers_hides_no_value():
     like = Description(np.dtype("i2"), attributes={"scale_factor": 0.5, "_FillValue": np.nan})
     encoding = Target((2,), np.dtype(float), like).encoding()
     assert encoding.attributes == {"scale_factor": 0.5} and encoding.encode(np.arange(2.0)).tolist() == [0, 2]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_without_an_atomic_exchange_the_path_keeps_one_version(monkeypatch, fails):
+    save("a.zarr", CUBE)
+    rename = os.rename
+
+    def second_step(old, new):
+        if fails and old.endswith("/next"):
+            raise KeyboardInterrupt
+        rename(old, new)
+
+    monkeypatch.setattr(writing.staging, "_exchange", lambda *_: False)
+    monkeypatch.setattr(os, "rename", second_step)
+    with contextlib.suppress(KeyboardInterrupt):
+        save("a.zarr", -CUBE)
+    assert os.listdir() == ["a.zarr"] and (load("a.zarr") == (CUBE if fails else -CUBE)).all()

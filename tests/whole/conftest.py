@@ -22,15 +22,15 @@ N = memory.threshold
 
 @pytest.fixture
 def python(tmp_path):
-    """Run Python with these arguments, check that it succeeds, and return the process."""
+    """Run Python with these arguments, check its status, and return the process."""
 
-    def python(*arguments, timeout=100):
+    def python(*arguments, timeout=100, status=0):
         path = os.pathsep.join([os.environ["PYTHONPATH"], str(Path(__file__).parents[1])])
         done = subprocess.run(
             [sys.executable, *map(str, arguments)], cwd=tmp_path, env=dict(os.environ, PYTHONPATH=path),
             stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout,
         )  # fmt: skip
-        assert done.returncode == 0, done.stdout[-5000:] + done.stderr
+        assert done.returncode == status, done.stdout[-5000:] + done.stderr
         return done
 
     return python

@@ -94,6 +94,7 @@ class CreateRegion(msgspec.Struct, frozen=True, tag=True):
     applied].
 
     With ``ready=False``, workers that open the region wait until its creator sends `RegionReady` or dies.
+    The exception is `OpenRegion.is_helper`.
     """
 
     options: RegionOptions

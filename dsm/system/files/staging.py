@@ -23,7 +23,7 @@ def folder_beside(path: str) -> Iterator[str]:
 
     Only one process of a host has it at a time, so two cannot undo each other's additions to a file.
     """
-    outer = os.path.join(os.path.dirname(path), f".dsm-saving-{socket.gethostname()}")
+    outer = os.path.join(os.path.dirname(path), f".dsm-saving-{socket.gethostname()}-{os.getuid()}")
     fd = _locked_folder(outer)
     try:
         for name in os.listdir(outer):
@@ -40,7 +40,7 @@ def _locked_folder(path: str) -> int:
         with contextlib.suppress(FileExistsError):
             os.mkdir(path)
         with contextlib.ExitStack() as undo, contextlib.suppress(FileNotFoundError):
-            undo.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_DIRECTORY))
+            undo.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW))
             fcntl.flock(fd, fcntl.LOCK_EX)
             if os.path.samestat(os.fstat(fd), os.stat(path)):
                 undo.pop_all()
@@ -59,7 +59,7 @@ def next_version(path: str, folder: str, is_copied: bool = True) -> Iterator[str
     if before:
         shutil.copymode(path, staged)
     if _version(path) != before:
-        raise OSError(errno.EBUSY, "another process has changed the file during the call", path)
+        raise ValueError("another process has changed it during the call. Save again")
     install(staged, path)
 
 
@@ -78,22 +78,32 @@ def _version(path: str) -> tuple[int, int] | None:
     return ((it := os.stat(path)).st_ino, it.st_mtime_ns) if os.path.exists(path) else None
 
 
-def install(staged: str, path: str) -> None:
-    """Write a file or folder to disk, and give it a path.  An old folder takes the staged path."""
-    files = [os.path.join(at, it) for at, _, names in os.walk(staged) for it in (*names, "")]
-    for file in files or [staged]:
+def install(staged: str, path: str, replaces_folder: bool = False) -> None:
+    """Write a file or folder to disk, and give it a path.  A replaced folder takes the staged path."""
+    sync(staged)
+    if not (replaces_folder and os.path.isdir(path)):
+        os.replace(staged, path)  # fails for a folder that is not empty
+    elif not _exchange(staged, path):
+        old = f"{path}.dsm-old"  # outside the staged folder, which the next save would remove
+        shutil.rmtree(old, ignore_errors=True)
+        try:
+            os.rename(path, old)
+            os.rename(staged, path)
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                os.rename(old, staged if os.path.exists(path) else path)
+    sync_directory(os.path.dirname(path))
+
+
+def sync(path: str) -> None:
+    """Write a file, or a folder with all its contents, to disk."""
+    files = [os.path.join(at, it) for at, _, names in os.walk(path) for it in (*names, "")]
+    for file in files or [path]:
         fd = os.open(file, os.O_RDONLY)
         try:
             os.fsync(fd)
         finally:
             os.close(fd)
-    if not os.path.isdir(path):
-        os.replace(staged, path)
-    elif not _exchange(staged, path):
-        os.rename(path, old := f"{path}.dsm-old")  # outside the staged folder, which a failure removes
-        os.rename(staged, path)
-        os.rename(old, staged)
-    sync_directory(os.path.dirname(path))
 
 
 def _exchange(one: str, other: str) -> bool:
@@ -101,6 +111,6 @@ def _exchange(one: str, other: str) -> bool:
     libc = ctypes.CDLL(None, use_errno=True)
     if not libc.renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE):
         return True
-    if (code := ctypes.get_errno()) != errno.EINVAL:
+    if (code := ctypes.get_errno()) not in (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP):
         raise OSError(code, os.strerror(code), other)
     return False

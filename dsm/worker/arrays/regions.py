@@ -320,8 +320,8 @@ class _StaleAnswerError(Exception):
 class RegionTable:
     """The open regions of this process, by number."""
 
-    def __init__(self, attachment: Attachment) -> None:
-        self._attachment = attachment
+    def __init__(self, attachment: Attachment, acquire: Callable[[], None]) -> None:
+        self._attachment, self._acquire = attachment, acquire
         #: The regions that have their own memory maps, and those in arenas.
         self._open: dict[int, Region] = {}
         self._packed: dict[int, Region] = {}
@@ -398,7 +398,7 @@ class RegionTable:
     def _finish_creating(self, requested: RegionOptions, opened: control.Opened, ready: bool) -> Region:
         if not opened.created:
             layouts.check_same(requested, opened.region.options, contents=ready)
-        region = self._found(opened)
+        region = self._found(opened) if opened.created else self._current(self._found(opened))
         if opened.is_unfilled:
             pattern = region.options.fill or b"\0"
             region.buffer[:] = (pattern * -(-region.size // len(pattern)))[: region.size]
@@ -448,7 +448,8 @@ class RegionTable:
         """Open a region by name or number.  Wait up to `timeout_s` for a name to appear; None: no limit."""
         request, limit_s = control.OpenRegion(key, timeout_s), timeout_s + _ANSWER_S if timeout_s else None
         try:
-            return self._found(self._ask(request, control.Opened, self._arrived, timeout_s=limit_s))
+            region = self._found(self._ask(request, control.Opened, self._arrived, timeout_s=limit_s))
+            return self._current(region) if isinstance(key, str) else region
         except UnknownNameError, TimeoutError:
             if not timeout_s:
                 raise
@@ -456,6 +457,17 @@ class RegionTable:
             f"cannot open {key!r}: it was not available within {timeout_s:g} s. Check the name and "
             "`dsm status`, or pass a longer timeout"
         )
+
+    def _current(self, region: Region) -> Region:
+        """Drop the stale copies that this node may have from helping to load a region."""
+        options = region.options
+        if (
+            options.consistency == "release"
+            and isinstance(options.origin, types.FileOrigin)
+            and not options.source
+        ):
+            self._acquire()
+        return region
 
     def open_to_help(self, number: int) -> Region:
         """Open a region that its creator is still filling."""

@@ -122,9 +122,8 @@ def read_header(fd: int, path: str) -> NpyHeader:
 def _parse(text: str, offset: int) -> NpyHeader:
     """Let numpy parse the text.  With escapes, a header of any version is one of version 2.0."""
     comment = _DTYPE_COMMENT.search(text)
-    extension = comment and decode_dtype(
-        comment[1]
-    )  # first, because it imports the dtype that numpy looks up
+    # This comes first, because it imports the dtype that numpy looks up.
+    extension = decode_dtype(comment[1]) if comment else None
     data = text.encode("latin1", "backslashreplace")
     with warnings.catch_warnings(action="ignore"):  # about files from Python 2
         shape, is_fortran, dtype = read_array_header_2_0(

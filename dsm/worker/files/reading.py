@@ -136,32 +136,28 @@ def load_region(node: Any, request: Request, options_for: Callable[[NpyHeader], 
         def read_part(region: Region, rank: int) -> None:
             _read_rows(request, source, region.whole_array(), node.part(source.shape[0], rank=rank))
 
-        team = None
-        if request.is_file and source.shape and options.name and helping.is_worthwhile(node, options):
+        fill = None
+        if request.is_file and source.shape and helping.is_worthwhile(node, options):
             files = place, source.shape, source.dtype, version
-            team = stack.enter_context(contextlib.closing(helping.Team(node, options.name, files, read_part)))
+            fill = stack.enter_context(helping.Team(node, options.name, files, read_part).join())
         regions: RegionTable = node._regions
         region, created = regions.create(options, ready=False)
         if not created:
             if request.is_file:
                 loading.check_origin(request.path, region, origin)
-            if team:
-                team.synchronize()
             return region
         try:
-            if is_divided := has_idle_ranks(node) and options.writer is None and source.shape:
-                regions.mark_ready(region)  # the ranks must open it, and nothing else runs meanwhile
-                _divide(node, request, version, region.whole_array())
-            elif team:
-                team.fill(region)
+            if fill:
+                fill(region)
+            elif has_idle_ranks(node) and options.writer is None and source.shape:
+                _divide(node, request, version, region.number)
             else:
                 with region._filling():
                     _read_rows(request, source, region.whole_array())
-                node.release()
             if request.version(source) != version:
                 raise refusal(request.path, "it changed while it was being read. Try again")
-            if not is_divided:
-                regions.mark_ready(region)
+            node.release()
+            regions.mark_ready(region)
         except BaseException:
             region.destroy(force=True)
             raise
@@ -175,19 +171,20 @@ def read_privately(request: Request, source: Source) -> Array:
     return array
 
 
-def _divide(node: Any, request: Request, version: Version, array: Array) -> None:
+def _divide(node: Any, request: Request, version: Version, number: int) -> None:
     _running.append(request)
     try:
-        parts = node.parallel(_read_own, pickle.dumps(request), version, array)
+        parts = node.parallel(_read_own, pickle.dumps(request), version, number)
         if any(parts):
-            node.parallel(_read_for_others, parts, array)
+            node.parallel(_read_for_others, parts, number)
     finally:
         _running.pop()
 
 
-def _read_own(sent: bytes, version: Version, array: Array) -> tuple[int, int] | None:
+def _read_own(sent: bytes, version: Version, number: int) -> tuple[int, int] | None:
     """Read this rank's rows.  Return them instead if this host lacks the file or the library."""
     node: Any = current_node()
+    array = node._regions.open_to_help(number).whole_array()
     rows, request = node.part(len(array)), pickle.loads(sent) if node.rank else _running[-1]
     with contextlib.ExitStack() as stack:
         try:
@@ -207,13 +204,14 @@ def _read_rows(request: Request, source: Source, array: Array, rows: slice | Non
     total = array.nbytes if rows is None else 0 if rows.start else array[rows].nbytes
     with contextlib.closing(ProgressBar("loading", request.path, total)) as bar:
         for tile in source.tiles(rows):
-            copying.assign(array[*tile, ...], values := request.read(source, tile))
+            copying.assign(array[tile] if tile else array, values := request.read(source, tile))
             bar.advance(values.nbytes)
 
 
-def _read_for_others(parts: list[tuple[int, int] | None], array: Array) -> None:
+def _read_for_others(parts: list[tuple[int, int] | None], number: int) -> None:
     """Send tiles to their ranks.  If rank 0 stored them, its node would need memory for all."""
     node: Any = current_node()
+    array = node._regions.open_to_help(number).whole_array()
     if node.rank:
         while (message := node.scatter(None)) is not None:
             for tile, values in message:

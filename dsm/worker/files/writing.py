@@ -117,7 +117,8 @@ def _write(node: Any, path: str, folder: str, sink: Sink, arrays: list[Array]) -
     _open.append(sink)
     try:
         work = sink.write if sink.is_parallel else sink.compress
-        job = _Job(path, folder if sink.is_parallel else None, pickle.dumps(work) if work else b"", tiles)
+        sent = pickle.dumps(work) if work else b""
+        job = _Job(path, formats.library_of(path), folder if sink.is_parallel else None, sent, tiles)
         node.parallel(_write_on_rank, job, arrays)
     finally:
         _open.pop()
@@ -144,6 +145,7 @@ class _Job(NamedTuple):
     """What the other ranks need of a sink."""
 
     path: str
+    library: str
     #: None if only rank 0 may write.
     folder: str | None
     #: The function that writes or compresses a tile, if any.  Unpickling it may need the format's library.
@@ -170,7 +172,7 @@ def _write_on_rank(job: _Job, arrays: list[Array]) -> None:
 def _can_help(job: _Job) -> bool:
     """Return whether this host has the format's library and, if it would write, the folder."""
     has_folder = job.folder is None or os.path.isdir(job.folder)
-    return bool(job.work and has_folder and importlib.util.find_spec(formats.library_of(job.path)))
+    return bool(job.work and has_folder and importlib.util.find_spec(job.library))
 
 
 def _shares(tiles: list[Tile], parts: list[slice]) -> list[list[Tile]]:

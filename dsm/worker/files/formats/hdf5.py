@@ -29,7 +29,8 @@ def open_array(path: str, key: str | None) -> Iterator[Source]:
         return [it for it in names if isinstance(file[it], h5py.Dataset)]
 
     with h5py.File(path) as file:
-        key = source.only_key(path, datasets(file)) if key is None else key
+        if key is None:
+            key = source.only_key(path, [it for it in datasets(file) if not file[it].is_scale])
         dataset = file.get(key)
         if not isinstance(dataset, h5py.Dataset):
             raise source.unknown_key(path, key, datasets(file))

@@ -149,7 +149,7 @@ def create_parts(path: str, folder: str, targets: dict[str, Target]) -> Iterator
     """Write a folder with a file for each tile.  It may replace parts that have no other columns."""
     pa, pq = (source.library(it, "arrow", path) for it in ("pyarrow", "pyarrow.parquet"))
     first, types = _columns(pa, targets)
-    for entry in list(os.scandir(path)) if os.path.exists(path) else ():
+    for entry in (old := list(os.scandir(path)) if os.path.exists(path) else []):
         is_part = entry.is_file() and entry.name.endswith(".parquet")
         if not is_part or not targets.keys() >= {*pq.read_schema(entry.path).names}:
             raise ValueError(f"{entry.name!r} has data that the new parts would lack. Use another folder")
@@ -158,7 +158,7 @@ def create_parts(path: str, folder: str, targets: dict[str, Target]) -> Iterator
     if first.shape == (0,):
         write((slice(0, 0),), *(np.zeros(0, it.dtype) for it in targets.values()))
     yield [Sink(list(targets), write, first.chunks, is_parallel=True)]
-    staging.install(staged, path)
+    staging.install(staged, path, replaces_folder=bool(old))
 
 
 def _write_part(folder: str, types: dict[str, Any], first: Target, tile: source.Tile, *values: Any) -> None:

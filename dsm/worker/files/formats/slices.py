@@ -75,7 +75,7 @@ def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[
     """Write a new folder with a file for each row.  The star becomes its number, or that of the model."""
     (parent, pattern), it = os.path.split(path), targets.get("")
     if it is None or len(targets) > 1 or not it.shape or pattern.count("*") > 1:
-        raise ValueError("a pattern takes one array with rows, one star and no key")
+        raise ValueError("a pattern stands for the rows of one array. Use one star, and no key")
     if os.path.exists(parent) and os.listdir(parent):
         raise ValueError("its folder has files, and many files cannot be replaced at once. Use a new folder")
     if parent == os.getcwd():

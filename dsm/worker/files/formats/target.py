@@ -20,6 +20,8 @@ type Creator = Callable[[str, str, dict[str, Target]], contextlib.AbstractContex
 RANGES = {"valid_range", "valid_min", "valid_max", "actual_range"}
 _PACKING = {"scale_factor", "add_offset"}
 _FILLS = "_FillValue", "missing_value"
+#: With one of these attributes, the stored values are not the data.
+ENCODINGS = {*_PACKING, *_FILLS}
 
 
 @dataclasses.dataclass
@@ -41,7 +43,7 @@ class Target:
         """Return the names of the axes."""
         names = self.like.dimensions
         if names and len(names) != len(self.shape):
-            raise ValueError(f"the array has the shape {self.shape}, but like has the dimensions {names}")
+            raise ValueError(f"like has the dimensions {names}, which {self.shape} lacks. Leave out like")
         return names or [f"{key.rpartition('/')[2]}_{axis}" for axis in range(len(self.shape))]
 
     def coordinates(self) -> Any:
@@ -50,13 +52,14 @@ class Target:
         for name, length in zip(self.like.dimensions, self.shape, strict=False):
             if found is not None and found.sizes.get(name, length) != length:
                 raise ValueError(
-                    f"the array has {length} items along {name!r}, but like has {found.sizes[name]}"
+                    f"the array has {length} items along {name!r}, but like has {found.sizes[name]}. "
+                    "Leave out like"
                 )
         return found
 
     def plain_attributes(self) -> dict[str, Any]:
         """Return the model's attributes, except for those that say how its values are stored."""
-        dropped = {*RANGES, *_PACKING, *_FILLS, "_Unsigned"}
+        dropped = {*RANGES, *ENCODINGS, "_Unsigned"}
         return {name: it for name, it in self.like.attributes.items() if name not in dropped}
 
     def encoding(self) -> Encoding:

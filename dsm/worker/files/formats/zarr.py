@@ -21,8 +21,6 @@ from dsm.worker.files.formats import netcdf, source, target
 from dsm.worker.files.formats.source import Description, Source
 from dsm.worker.files.formats.target import Sink, Target
 
-#: With one of these attributes, the stored values are not the data.
-_ENCODINGS = {"scale_factor", "add_offset", "missing_value", "_FillValue"}
 #: These attributes name other arrays that only describe the data.
 _ROLES = "coordinates", "bounds", "grid_mapping"
 
@@ -51,7 +49,7 @@ def open_array(path: str, key: str | None) -> Iterator[Source]:
             path, engine="zarr", group=group or None, consolidated=False, drop_variables=unnamed, **netcdf.RAW
         )
         found = netcdf.decoded(xarray, raw, name, array.chunks, options)
-    elif names := _ENCODINGS & array.attrs.keys():
+    elif names := target.ENCODINGS & array.attrs.keys():
         raise source.refusal(
             path, f"its array has the attribute {min(names)}, but is no variable of a group that xarray can "
             "decode. Read the stored values with node.from_array(None, zarr.open(path))"
@@ -107,11 +105,11 @@ def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[
         else:
             if "" not in targets:
                 zarr.consolidate_metadata(staged)  # xarray warns about a store without this
-            staging.install(staged, path)
+            staging.install(staged, path, replaces_folder=exists)
 
 
 def _among(arrays: dict[str, Any], name: str, new: Target) -> Target:
-    """Give an array dimensions that agree with those of its group.  Or xarray could open none of it."""
+    """Give an array dimensions that agree with those of its group.  Otherwise xarray cannot open it."""
     siblings = {key: it for key, it in arrays.items() if posixpath.dirname(key) == posixpath.dirname(name)}
     if not new.like.dimensions and any(map(_dimensions, siblings.values())):
         kept = _dimensions(siblings[name]) if name in siblings and siblings[name].shape == new.shape else ()
@@ -203,14 +201,16 @@ def _merge(zarr: Any, staged: str, path: str, replaced: set[str]) -> None:
             wanted = types.SimpleNamespace(values=array[...], dtype=array.dtype, attrs=array.attrs)
             target.check_coordinate(name, found[...], found.attrs, wanted)
     folders = {os.path.join(path, it) for name in new for it in pathlib.PurePath(name).parents}
-    consolidated = [it for it in sorted(map(os.path.normpath, folders)) if _drop_consolidated(zarr, it)]
-    for name in sorted(new, key=replaced.__contains__):
-        if name in replaced or name not in old:
-            if "/" in name:
-                old.require_group(posixpath.dirname(name))
-            staging.install(os.path.join(staged, name), os.path.join(path, name))
-    for folder in reversed(consolidated):
-        zarr.consolidate_metadata(folder)
+    staging.sync(staged)  # a full disk must show before the store changes
+    with contextlib.ExitStack() as restore:
+        for folder in sorted(map(os.path.normpath, folders)):
+            if _drop_consolidated(zarr, folder):
+                restore.callback(zarr.consolidate_metadata, folder)
+        for name in sorted(new, key=replaced.__contains__):
+            if name in replaced or name not in old:
+                if "/" in name:
+                    old.require_group(posixpath.dirname(name))
+                staging.install(os.path.join(staged, name), os.path.join(path, name), name in replaced)
 
 
 def _drop_consolidated(zarr: Any, folder: str) -> bool:
