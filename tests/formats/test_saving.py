@@ -283,3 +283,37 @@ def test_without_an_atomic_exchange_the_path_keeps_one_version(monkeypatch, fail
     with contextlib.suppress(KeyboardInterrupt):
         save("a.zarr", -CUBE)
     assert os.listdir() == ["a.zarr"] and (load("a.zarr") == (CUBE if fails else -CUBE)).all()
+
+
+def test_replacing_a_linked_dataset_keeps_its_links():
+    with h5py.File("a.h5", "w") as file:
+        file["t"], file["x"] = np.zeros(3), np.zeros(3)
+        file["t"].make_scale()
+        file["x"].dims[0].attach_scale(file["t"])
+        file["other name"] = file["x"]
+    save("a.h5", {"t": np.ones(3), "x": -np.ones(3)})
+    with h5py.File("a.h5") as file:
+        assert (file["x"].dims[0][0][0], file["other name"][0]) == (1, -1)
+    with pytest.raises(dsm.UsageError, match="other objects refer"):
+        save("a.h5", np.ones(4), "t")
+
+
+@pytest.mark.parametrize("path", ["a.zarr", "a.h5", "a.parquet/"])
+def test_a_replacement_stays_private(path):
+    key = None if path == "a.zarr" else "x"
+    values = np.arange(2) if path == "a.zarr" else np.array([b"a", b"b\0c"])
+    save(path, values, key)
+    os.chmod(path, 0o700)
+    save(path, load(path), key)
+    assert os.stat(path).st_mode & 0o777 == 0o700 and (load(path) == values).all()
+
+
+def test_an_interrupt_in_a_finalizer_ends_the_save(monkeypatch):
+    class Finalized:
+        def __del__(self):
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(writing, "_store", lambda *_: bool(Finalized()))
+    with pytest.raises(KeyboardInterrupt):
+        save("a.h5", CUBE, "a")
+    assert not os.listdir()

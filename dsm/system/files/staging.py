@@ -56,8 +56,6 @@ def next_version(path: str, folder: str, is_copied: bool = True) -> Iterator[str
     if before and is_copied:
         shutil.copyfile(path, staged)
     yield staged
-    if before:
-        shutil.copymode(path, staged)
     if _version(path) != before:
         raise ValueError("another process has changed it during the call. Save again")
     install(staged, path)
@@ -81,6 +79,8 @@ def _version(path: str) -> tuple[int, int] | None:
 def install(staged: str, path: str, replaces_folder: bool = False) -> None:
     """Write a file or folder to disk, and give it a path.  A replaced folder takes the staged path."""
     sync(staged)
+    with contextlib.suppress(FileNotFoundError):
+        shutil.copymode(path, staged)
     if not (replaces_folder and os.path.isdir(path)):
         os.replace(staged, path)  # fails for a folder that is not empty
     elif not _exchange(staged, path):

@@ -70,7 +70,8 @@ class Team:
             yield functools.partial(self._fill, ticket) if is_creator else None
         finally:
             if is_creator:
-                ticket.destroy(force=True)
+                with contextlib.suppress(ClosedError, UnknownNameError):
+                    ticket.destroy(force=True)
 
     def _fill(self, ticket: Region, region: Region) -> None:
         node = self._node
@@ -89,8 +90,13 @@ class Team:
         try:
             # The creator destroys the ticket only after a failure, or once it has set this flag.
             notes = regions.open(ticket.number).whole_array()
+            try:
+                region = regions.open_to_help(int(notes[_NUMBER]))
+            except UnknownNameError:  # its creator may have died, and left the ticket
+                ticket.destroy(force=True)
+                raise
             if notes[_FILES] == self._files and not notes[_FLAGS + rank]:
-                self._read(regions.open_to_help(int(notes[_NUMBER])), rank)
+                self._read(region, rank)
                 self._node.release()  # the flag must not outlive the rows
                 notes[_FLAGS + rank] = 1
         finally:

@@ -182,21 +182,15 @@ def _divide(node: Any, request: Request, version: Version, number: int) -> None:
 
 
 def _read_own(sent: bytes, version: Version, number: int) -> tuple[int, int] | None:
-    """Read this rank's rows.  Return them instead if this host lacks the file or the library."""
+    """Read this rank's rows.  Return them instead if it lacks the file, the library or a codec."""
     node: Any = current_node()
     array = node._regions.open_to_help(number).whole_array()
     rows, request = node.part(len(array)), pickle.loads(sent) if node.rank else _running[-1]
-    with contextlib.ExitStack() as stack:
-        try:
-            source = stack.enter_context(request.open())
-            found = source.shape, source.dtype, request.version(source)
-            is_same = found == (array.shape, array.dtype, version)
-        except OSError, UsageError:
-            is_same = False
-        if not is_same:
-            return rows.start, rows.stop
-        _read_rows(request, source, array, rows)
-    return None
+    with contextlib.suppress(OSError, UsageError), request.open() as source:
+        if (source.shape, source.dtype, request.version(source)) == (array.shape, array.dtype, version):
+            _read_rows(request, source, array, rows)
+            return None
+    return rows.start, rows.stop
 
 
 def _read_rows(request: Request, source: Source, array: Array, rows: slice | None = None) -> None:

@@ -12,6 +12,7 @@ import importlib.util
 import itertools
 import os
 import pickle
+import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -134,11 +135,22 @@ def _store(sink: Sink, tile: Tile, values: list[Array]) -> None:
 
 
 def _with_progress[T](path: str, steps: list[T], is_shown: bool) -> Iterator[T]:
-    total = len(steps) * is_shown
-    with contextlib.closing(ProgressBar("saving", path, total, lambda done: f"{done / total:.0%}")) as bar:
+    """Yield the steps.  After each, raise any interrupt that a finalizer, such as h5py's, has swallowed."""
+    total, hook = len(steps) * is_shown, sys.unraisablehook
+    swallowed: list[Any] = []
+    bar = ProgressBar("saving", path, total, lambda done: f"{done / total:.0%}")
+    try:
+        sys.unraisablehook = lambda it: (
+            hook(it) if issubclass(it.exc_type, Exception) else swallowed.append(it.exc_type)
+        )
         for step in steps:
             yield step
+            if swallowed:
+                raise swallowed[0]
             bar.advance(1)
+    finally:
+        sys.unraisablehook = hook
+        bar.close()
 
 
 class _Job(NamedTuple):

@@ -8,6 +8,8 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
+
 from dsm.system.files import staging
 from dsm.worker.files.formats import source, target
 from dsm.worker.files.formats.source import Description, Source
@@ -51,7 +53,8 @@ def _read(dataset: Any, tile: source.Tile) -> Any:
 
 def _describe(dataset: Any) -> Description:
     attributes = {name: it for name, it in dataset.attrs.items() if name not in _LINKS}
-    options = {name: getattr(dataset, name) for name in _FILTERS}
+    is_builtin = dataset.compression in (None, "gzip", "lzf", "szip")  # others come from plugins
+    options = {name: getattr(dataset, name) for name in _FILTERS if is_builtin}
     return Description(dataset.dtype, dataset.chunks, attributes, options={"hdf5": options})
 
 
@@ -64,7 +67,21 @@ def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[
             for part in itertools.accumulate((name := target.required_key(key)).split("/"), "{}/{}".format):
                 if isinstance(file.get(part, getlink=True), h5py.ExternalLink | h5py.SoftLink):
                     raise ValueError(f"{part!r} is a link. Save to the file and key that it refers to")
-            if isinstance(file.get(name), h5py.Dataset):
+            if isinstance(old := file.get(name), h5py.Group):
+                raise ValueError(f"{name!r} is a group. Use another key")
+            if old is not None and _is_linked(h5py, old):
+                if (
+                    old.shape != it.shape
+                    or not np.can_cast(it.dtype, old.dtype, "equiv")
+                    or old.external
+                    or old.is_virtual
+                ):
+                    raise ValueError(
+                        f"other objects refer to {name!r}, which has another form. Use another key"
+                    )
+                sinks.append(Sink([key], old.__setitem__, old.chunks))
+                continue
+            if old is not None:
                 del file[name]
             options = it.like.options.get("hdf5", {}) if it.chunks else {}
             dataset = file.create_dataset(name, it.shape, it.dtype, chunks=it.chunks, **options)
@@ -77,6 +94,11 @@ def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[
             else:
                 sinks.append(Sink([key], dataset.__setitem__, it.chunks))
         yield sinks
+
+
+def _is_linked(h5py: Any, dataset: Any) -> bool:
+    """Return whether deleting a dataset would break a dimension scale, or leave its other names behind."""
+    return bool(_LINKS & dataset.attrs.keys() or h5py.h5o.get_info(dataset.id).rc > 1)
 
 
 def _compressed(chunks: Any, options: dict[str, Any], tile: source.Tile, values: Any) -> list[Any]:

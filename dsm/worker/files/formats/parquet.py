@@ -12,6 +12,7 @@ import functools
 import itertools
 import json
 import os
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -23,6 +24,8 @@ from dsm.worker.files.formats.source import Description, Source
 from dsm.worker.files.formats.target import Sink, Target
 
 _BATCH_ROWS = 2**16
+#: The files that Spark and Dask write beside the parts.
+_BOOKKEEPING = re.compile(r"_SUCCESS|_(common_)?metadata|\..*\.crc")
 
 
 @contextlib.contextmanager
@@ -31,16 +34,14 @@ def open_array(path: str, key: str | None) -> Iterator[Source]:
     pa, datasets = (source.library(it, "arrow", path) for it in ("pyarrow", "pyarrow.dataset"))
     table = datasets.dataset(path, format="parquet", partitioning="hive")
     parts = sorted(table.get_fragments(), key=lambda it: source.by_number(it.path))
-    schema = pa.unify_schemas(
-        [table.schema, *(it.physical_schema for it in parts)], promote_options="permissive"
-    )
-    key = (
-        source.only_key(path, [it for it in schema.names if it not in _indices(schema)])
-        if key is None
-        else key
-    )
-    if key not in schema.names:
-        raise source.unknown_key(path, key, schema.names)
+    schemas = [table.schema, *(it.physical_schema for it in parts)]
+    names = dict.fromkeys(name for it in schemas for name in it.names)
+    if key is None:
+        key = source.only_key(path, [it for it in names if it not in _indices(table.schema)])
+    if key not in names:
+        raise source.unknown_key(path, key, names)
+    fields = [pa.schema([it.field(key)]) for it in schemas if key in it.names]
+    schema = pa.unify_schemas(fields, promote_options="permissive")
     groups = [group for part in parts for group in part.split_by_row_group()]
     edges = list(itertools.accumulate((it.row_groups[0].num_rows for it in groups), initial=0))
     kind = schema.field(key).type
@@ -52,7 +53,9 @@ def open_array(path: str, key: str | None) -> Iterator[Source]:
 
     if kind in (pa.string(), pa.large_string(), pa.string_view()):
         kind = pa.large_string()
-        dtype = _text_dtype(path, key, map(values, groups))
+        dtype = _text_dtype(path, key, "U", map(values, groups))
+    elif kind in (pa.binary(), pa.large_binary()):
+        dtype = _text_dtype(path, key, "S", map(values, groups))
     else:
         dtype = pa.array([], kind).to_numpy(zero_copy_only=False).dtype
         if dtype.kind in "biu" and any(_has_nulls(it, key, values) for it in groups):
@@ -97,16 +100,17 @@ def _has_nulls(group: Any, key: str, values: Any) -> bool:
     return bool(values(group).null_count)
 
 
-def _text_dtype(path: str, key: str, pieces: Iterator[Any]) -> np.dtype[Any]:
+def _text_dtype(path: str, key: str, letter: str, pieces: Iterator[Any]) -> np.dtype[Any]:
     compute, width = source.library("pyarrow.compute", "arrow", path), 1
+    length = compute.utf8_length if letter == "U" else compute.binary_length
     for piece in pieces:
         if piece.null_count or compute.any(compute.ends_with(piece, "\0")).as_py():
             raise source.refusal(
                 path, f"the text in {key!r} has nulls or ends with a zero character, which a numpy array "
                 "cannot represent. Read it with pandas, and fill it"
             )  # fmt: skip
-        width = max(width, compute.max(compute.utf8_length(piece)).as_py() or 0)
-    return np.dtype(f"U{width}")
+        width = max(width, compute.max(length(piece)).as_py() or 0)
+    return np.dtype(f"{letter}{width}")
 
 
 @contextlib.contextmanager
@@ -149,7 +153,8 @@ def create_parts(path: str, folder: str, targets: dict[str, Target]) -> Iterator
     """Write a folder with a file for each tile.  It may replace parts that have no other columns."""
     pa, pq = (source.library(it, "arrow", path) for it in ("pyarrow", "pyarrow.parquet"))
     first, types = _columns(pa, targets)
-    for entry in (old := list(os.scandir(path)) if os.path.exists(path) else []):
+    old = list(os.scandir(path)) if os.path.exists(path) else []
+    for entry in (it for it in old if not _BOOKKEEPING.fullmatch(it.name)):
         is_part = entry.is_file() and entry.name.endswith(".parquet")
         if not is_part or not targets.keys() >= {*pq.read_schema(entry.path).names}:
             raise ValueError(f"{entry.name!r} has data that the new parts would lack. Use another folder")
