@@ -216,6 +216,10 @@ class ManagerConnection:
         """Close the connection."""
         self._socket.close()
 
+    def wait_without_limit(self) -> None:
+        """Let later requests wait until the manager answers or exits."""
+        self._socket.settimeout(None)
+
     def call(self, body: control.Request) -> control.Reply:
         """Send a request whose answer has no descriptor.  Raises the same errors as `ask`."""
         with self._exchange(body) as (answer, _):

@@ -23,6 +23,8 @@ MAX_UNITS = 2**63 - 1
 JOB_BARRIER = "dsm.job"
 #: The names of a group's objects consist of this prefix, the node that should be their home, a dot and more.
 GROUP_PREFIX = "dsm.group."
+#: These end the names of the groups whose barriers start and finish the parallel calls of a serial script.
+CALL_START, CALL_FINISH = ".start", ".finish"
 #: Name of the atomic that `Node.acquire` reads and `Node.release` writes.
 FENCE = "dsm.fence"
 #: Synchronization objects of these kinds have a value, so they exist until they are destroyed.
@@ -111,6 +113,8 @@ class RegionOptions(msgspec.Struct, frozen=True):
     origin: FileOrigin | Literal["checkpoint"] | None = None
     #: Set instead of `layout` if the region holds an object.
     pickled: PickledObject | None = None
+    #: For an array without a name: the program's line that has created it, as ``heat.py:12``.
+    created_at: str = ""
 
     @property
     def starts_as_zeros(self) -> bool:
@@ -209,3 +213,18 @@ class SyncObject(msgspec.Struct, frozen=True):
         most = max(limits.GROUP_ROUND_BYTES, self.value * limits.ROUND_BYTES_PER_RANK)
         needed = min(self.value * limits.MAX_VALUE_BYTES, limits.MAX_ROUND_BYTES)
         return min(needed, most) if self.is_transient else needed
+
+
+def is_call_barrier(name: str | None, suffix: str | tuple[str, ...] = (CALL_START, CALL_FINISH)) -> bool:
+    """Return whether a name is that of the barrier at the start or the end of parallel calls."""
+    return bool(name and name.startswith(GROUP_PREFIX) and name.endswith(suffix))
+
+
+def is_internal(kind: str, name: str, is_waited_for: bool) -> bool:
+    """Return whether a synchronization object means nothing to the program's author.
+
+    The barriers of the job and its groups exist in any case, so they matter only while they are in use.
+    """
+    if kind == "barrier" and name.startswith((JOB_BARRIER, GROUP_PREFIX)):
+        return is_call_barrier(name) or not is_waited_for
+    return name.startswith((f"{JOB_BARRIER}.", GROUP_PREFIX, "dsm.load.")) or name == FENCE

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from dsm.base.text import join_words, plural, seconds, table
-from dsm.base.types import FENCE, JOB_BARRIER
+from dsm.base.types import JOB_BARRIER, is_call_barrier
 from dsm.base.units import show_bytes
 from dsm.cli import arguments
 from dsm.diagnosis.blockers import PAGE_WAITS
@@ -41,6 +41,7 @@ from dsm.protocol.wire.monitoring.status import (
     WaitStatus,
     WorkerStatus,
     company_state,
+    own_objects,
     slow_paths,
 )
 
@@ -214,7 +215,8 @@ class _Tables:
     def workers(self) -> str:
         rows: list[tuple[int, Sequence[str]]] = []
         for (node, _), worker in self._workers.items():
-            waits = [self._wait(wait) for wait in worker.waits] or ["-"]
+            waits = [f"(runs the {worker.position})"] * bool(worker.position)
+            waits = waits + [self._wait(wait) for wait in worker.waits] or ["-"]
             about = (_rank(worker), str(worker.pid), str(node), _state(worker.state), seconds(worker.cpu_s))
             rows += [(worker.rank, (*about, waits[0]))]
             rows += [(worker.rank, ("", "", "", "", "", wait)) for wait in waits[1:]]
@@ -228,6 +230,8 @@ class _Tables:
             pages = f"page {wait.page}" if wait.count == 1 else f"pages {wait.page}+{wait.count}"
             asked = f", asked node {', '.join(map(str, wait.asked))}" if wait.asked else ""
             return f"{pages} of region {name} ({wait.kind}) {duration}{asked}"
+        if wait.kind == "idle" or is_call_barrier(wait.name):
+            return f"{'the next' if wait.kind == 'idle' else 'the end of the'} parallel call {duration}"
         name = wait.name or self._names.get(wait.object) or str(wait.object)
         return f"{wait.kind} {_object_name(name)} {duration}"
 
@@ -252,7 +256,7 @@ class _Tables:
             rows.append(
                 (
                     str(number),
-                    first.name if first.name is not None else "(anonymous)",
+                    first.name if first.name is not None else f"({first.created_at or 'anonymous'})",
                     show_bytes(first.nbytes),
                     str(first.pages),
                     show_bytes(first.page_size),
@@ -289,11 +293,12 @@ class _Tables:
             "barrier": (("arrived", queue, "missing", ""), self._barrier),
             "atomic": (("value",), lambda atomic: [str(atomic.value)]),
         }
+        listed = own_objects(self._cluster)
         for kind, (titles, cells) in kinds.items():
             rows = [
                 (_object_name(each.name) if kind == "barrier" else each.name, str(each.home), *cells(each))
-                for each in self._objects
-                if each.kind == kind and (kind, each.name) != ("atomic", FENCE)
+                for each in listed
+                if each.kind == kind
             ]
             yield table((kind, "home", *titles), rows)
 

@@ -60,6 +60,8 @@ class RegionView(msgspec.Struct):
     writer: int | None = None
     #: Which fast paths are off, and why.
     slow_paths: list[str] = []
+    #: For an array without a name: the line that has created it.
+    created_at: str = ""
 
 
 class PartyView(msgspec.Struct):
@@ -105,7 +107,7 @@ class SourceLine(msgspec.Struct):
 
 
 class BouncingPage(msgspec.Struct):
-    """A page on which several nodes keep faulting."""
+    """A page that several nodes keep requesting.  One fault can request many pages, and counts for each."""
 
     region: int
     page: int
@@ -148,6 +150,12 @@ class ClusterOverview(msgspec.Struct):
     diagnosis: list[str] = []
     left_out: int = 0
     profile: Summary | None = None
+    #: The name of rank 0's script and, for a serial script, the line or the parallel call that it runs.
+    program: str = ""
+    position: str = ""
+    #: Once the state is "ended": a sentence that says how, if that is known.
+    outcome: str = ""
+    has_failed: bool = False
 
 
 class MapQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

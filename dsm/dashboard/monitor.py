@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from dsm.dashboard import summaries
 from dsm.dashboard.bouncing import BounceFinder
 from dsm.dashboard.contact import ClusterContact
+from dsm.dashboard.ending import EndWatch
 from dsm.dashboard.model import ClusterEvent, ClusterOverview, MapQuery, PageMap, PageTableQuery, PeerView
 from dsm.dashboard.window import RecordingWindow
 from dsm.diagnosis.chains import MIN_WAIT_S, diagnose
@@ -60,6 +61,7 @@ class ClusterMonitor:
         self._view = ClusterOverview()
         self._finder = BounceFinder()
         self._window = RecordingWindow()
+        self._end = EndWatch()
         self._maps: dict[MapQuery, PageMap] = {}
         #: Monotonic times: when the overview expires, and when each node last answered.
         self._expires = 0.0
@@ -120,13 +122,16 @@ class ClusterMonitor:
             except UsageError as error:
                 return replace(self._view, diagnosis=[str(error)])
             self._view, self._finder, self.drained = ClusterOverview(), BounceFinder(), set()
+            self._end = EndWatch()
             linecache.clearcache()  # the program may have been edited since the last job
         try:
             return self._combine(contact.observe(ActivityQuestion(tuple(self._finder.tracked))))
         except PageTimeoutError:
             return replace(self._view, state="unreachable", diagnosis=[])
         except NodeLostError:
-            return replace(self._view, state="unreachable" if contact.rediscover() else "ended", diagnosis=[])
+            if contact.rediscover():
+                return replace(self._view, state="unreachable", diagnosis=[])
+            return _ended(self._view, *self._end.outcome())
 
     def _combine(self, seen: Observation) -> ClusterOverview:
         by_node = {node: it for node, it in sorted(seen.parts.items()) if isinstance(it, NodeActivity)}
@@ -135,7 +140,9 @@ class ClusterMonitor:
         nodes = with_lent(tuple(part.status for part in parts))
         cluster = ClusterStatus(seen.cluster, newest.status.epoch, nodes, seen.silent)
         waits = (wait for node in nodes for worker in node.workers for wait in worker.waits)
-        is_stuck = any(wait.since_s >= MIN_WAIT_S for wait in waits)
+        is_stuck = any(wait.since_s >= MIN_WAIT_S and wait.kind != "idle" for wait in waits)
+        first = [worker for node in nodes for worker in node.workers if worker.rank == 0]
+        self._end.watch((node.node, node.socket) for node in nodes)
         # The first answer is not typical, because it starts the recorders.
         affordable_s = max(part.cost_s for part in parts) / _COST_SHARE if self._view.cluster else 0
         recent = self._window.update((part.recording for part in parts), time.monotonic())
@@ -159,6 +166,8 @@ class ClusterMonitor:
             diagnosis=diagnose(cluster) if is_stuck or any(node.etcd_trouble for node in nodes) else [],
             left_out=sum(node.left_out for node in nodes),
             profile=summarize(recent) if recent else None,
+            program=max((it.program for it in first), default="") or self._view.program,
+            position=max((it.position for it in first), default=""),
         )
         troubled = ("silent",) if view.replicas else ("silent", "dead")
         is_degraded = any(it.state in troubled for it in view.peers) or any(
@@ -202,6 +211,26 @@ class ClusterMonitor:
                     part.recording.host,
                 )
                 self._heard[node] = now
+
+
+def _ended(view: ClusterOverview, has_failed: bool, outcome: str) -> ClusterOverview:
+    """Return the last state of a job.  A rank that exits breaks its barriers, which is harmless."""
+    peers = [replace(it, state="dead" if has_failed or it.state == "dead" else "left") for it in view.peers]
+    locks = (
+        view.locks
+        if has_failed
+        else [replace(it, damaged=False, holders=[], waiters=[]) for it in view.locks]
+    )
+    return replace(
+        view,
+        state="ended",
+        diagnosis=[],
+        position="",
+        peers=peers,
+        locks=locks,
+        has_failed=has_failed,
+        outcome=outcome,
+    )
 
 
 def _changes(before: ClusterOverview, after: ClusterOverview) -> Iterator[str]:

@@ -6,12 +6,18 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from dsm.base.types import FENCE, RegionInfo
+from dsm.base.types import RegionInfo
 from dsm.dashboard.model import CompanyView, HeapView, LockView, PartyView, RegionView
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, UNKNOWN
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.wire.monitoring.observation import MapPart, NodeActivity, Observation
-from dsm.protocol.wire.monitoring.status import ClusterStatus, PartyStatus, company_state, slow_paths
+from dsm.protocol.wire.monitoring.status import (
+    ClusterStatus,
+    PartyStatus,
+    company_state,
+    own_objects,
+    slow_paths,
+)
 
 
 def companies(cluster: ClusterStatus) -> list[CompanyView]:
@@ -33,6 +39,7 @@ def companies(cluster: ClusterStatus) -> list[CompanyView]:
 def regions(known: Iterable[RegionInfo], parts: Sequence[NodeActivity]) -> list[RegionView]:
     """Describe the regions."""
     slow = slow_paths([part.status for part in parts])
+    lines = {it.region: it.created_at for part in parts[::-1] for it in part.status.regions}
     return [
         RegionView(
             it.region,
@@ -48,6 +55,7 @@ def regions(known: Iterable[RegionInfo], parts: Sequence[NodeActivity]) -> list[
             sum(part.resident.get(it.region, 0) for part in parts),
             it.options.writer,
             slow.get(it.region, []),
+            lines.get(it.region, it.options.created_at),
         )
         for it in known
     ]
@@ -60,7 +68,7 @@ def locks(cluster: ClusterStatus) -> list[LockView]:
     def views(*parties: PartyStatus | None) -> list[PartyView]:
         return [PartyView(it.node, ranks.get((it.node, it.worker)), it.since_s) for it in parties if it]
 
-    objects = {it.object: it for node in cluster.nodes for it in node.objects if it.name != FENCE}
+    objects = {it.object: it for it in own_objects(cluster)}
     return [
         LockView(
             it.name, it.kind, it.home, it.value, it.damaged, views(it.holder, *it.holders), views(*it.waiting)

@@ -53,7 +53,9 @@ def _difference(states: Sequence[Recording]) -> Recording:
     ]
     old_bytes = {it.name: it.moved_bytes for it in earlier.arrays}
     arrays = [replace(it, moved_bytes=it.moved_bytes - old_bytes.get(it.name, 0)) for it in latest.arrays]
-    return replace(latest, began=earlier.ended, ranks=ranks, totals=recent, arrays=arrays)
+    old_s = {(it.file, it.line): it.seconds for it in earlier.serial}
+    serial = [replace(it, seconds=it.seconds - old_s.get((it.file, it.line), 0)) for it in latest.serial]
+    return replace(latest, began=earlier.ended, ranks=ranks, totals=recent, arrays=arrays, serial=serial)
 
 
 def _new_rounds(states: Sequence[Recording]) -> dict[tuple[int, int], dict[int, SampledRound]]:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from dsm.base.text import join_numbers, seconds
-from dsm.base.types import GROUP_PREFIX, JOB_BARRIER
+from dsm.base.types import GROUP_PREFIX, JOB_BARRIER, is_call_barrier
 from dsm.protocol.wire.monitoring.status import (
     STOPPED,
     ClusterStatus,
@@ -98,15 +98,17 @@ class ClusterView:
         self.objects: dict[int, ObjectStatus] = {
             each.object: each for node in cluster.nodes for each in node.objects
         }
-        self._regions = {region.region: region.name for node in cluster.nodes for region in node.regions}
+        self._regions = {
+            it.region: it.name or it.created_at or None for node in cluster.nodes[::-1] for it in node.regions
+        }
 
     def waiting_threads(self, min_s: float) -> list[WaitingThread]:
-        """Return the threads that have waited for at least `min_s` seconds."""
+        """Return the threads that have waited for at least `min_s` seconds, and are not just idle."""
         return [
             WaitingThread(node, number, wait)
             for (node, number), worker in self.workers.items()
             for wait in worker.waits
-            if wait.since_s >= min_s
+            if wait.since_s >= min_s and wait.kind != "idle"
         ]
 
     def not_arrived(self, barrier: ObjectStatus) -> list[tuple[int, int]]:
@@ -149,6 +151,8 @@ class ClusterView:
             )
         if wait.kind == "barrier" and self.object_name(wait) == JOB_BARRIER:
             return "the job's barrier"
+        if wait.kind == "barrier" and is_call_barrier(self.object_name(wait)):
+            return "the end of the parallel call"
         if wait.kind == "barrier" and self.object_name(wait).startswith(GROUP_PREFIX):
             return "a group's barrier"
         if wait.kind in ("open", "destroy"):
@@ -231,6 +235,7 @@ class Blockers:
             return  # the status does not show which of these workers use the barrier
         name = "the job's barrier" if barrier.name == JOB_BARRIER else f"barrier {barrier.name!r}"
         name = "its group's barrier" if barrier.name.startswith(GROUP_PREFIX) else name
+        name = "the end of the parallel call" if is_call_barrier(barrier.name) else name
         first = max((party.since_s for party in barrier.waiting), default=0.0)
         arrived = f"{len(barrier.waiting)} of {barrier.value} have arrived, the first {seconds(first)} ago"
         deed = f"has not reached {name} ({arrived})"

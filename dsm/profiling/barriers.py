@@ -18,6 +18,7 @@ from dsm.profiling.model import Diagnosis
 from dsm.protocol.wire.monitoring.profile import KEY_BITS, SampledRound, Site
 
 _BALANCE = "divide the work evenly, or into small node.tasks()"
+_BALANCE_CALL = "divide the work evenly, or into the items of node.map"
 _VARYING = Diagnosis("late rank", "waiting for the slowest rank, which varies")
 _REACH = "check that every rank reaches this barrier"
 _MAX_NAMED_RANKS = 4
@@ -177,7 +178,9 @@ class BarrierAnalysis:
             return _VARYING
         detail = f", the last in {100 * often:.0f} % of the rounds" if lasts.total() > 1 else ""
         is_uneven = often > 2 / 3 and self._computes_more(rank, site)
-        return self._blame(rank, detail, _BALANCE if is_uneven else "")
+        return self._blame(
+            rank, detail, (_BALANCE_CALL if self._job.is_serial else _BALANCE) if is_uneven else ""
+        )
 
     def _computes_more(self, rank: int, site: Site) -> bool:
         """Return whether a rank clearly has more work than the average other party of a barrier.

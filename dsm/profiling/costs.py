@@ -14,6 +14,7 @@ from dsm.protocol.wire.monitoring.profile import (
     Activity,
     ArrayRecording,
     Recording,
+    SerialLine,
     Site,
     SiteTotal,
 )
@@ -69,6 +70,10 @@ class JobCosts:
         self.arrays: dict[str, dict[int, ArrayRecording]] = defaultdict(dict)
         for recording in recordings:
             self._add(recording)
+        #: True for a job from `dsm.start`.
+        self.is_serial = any(it.serial for it in recordings)
+        if idle := self.sites.pop(Site("", 0, "idle", ""), None):
+            self._charge_serial_lines(idle)
         calls = sum(it.count for site, it in self.sites.items() if site.kind in _SYNCHRONIZING)
         #: How often the average rank has synchronized with others.
         self.steps = calls / max(1, len(self.ranks))
@@ -76,6 +81,14 @@ class JobCosts:
     def moved_bytes(self, name: str) -> int:
         """Return the bytes of an array that have moved between nodes."""
         return sum(it.moved_bytes for it in self.arrays[name].values())
+
+    def _charge_serial_lines(self, idle: SiteCost) -> None:
+        """Divide the time of idle ranks among the lines that rank 0 has run meanwhile."""
+        lines = [it for each in self.recordings for it in each.serial if it.seconds > 0]
+        whole_s = sum(it.seconds for it in lines)
+        for it in lines or [SerialLine("", 0, "", whole_s := 1.0)]:
+            site = Site(it.file, it.line, "idle", "")
+            self.sites[site] = SiteCost(site, it.text, idle.seconds * it.seconds / whole_s, idle.parts)
 
     def _add(self, recording: Recording) -> None:
         for array in recording.arrays:

@@ -43,6 +43,11 @@ _BY_KIND: dict[WaitKind, Diagnosis] = {
         "checkpoint", "saving or restoring a checkpoint", "if it saves too often, raise --every"
     ),
     "file": Diagnosis("file", "reading or writing a file"),
+    "idle": Diagnosis(
+        "serial part",
+        "rank 0 runs this line alone",
+        "divide it with node.parallel_for, node.map or dsm.numpy",
+    ),
 }
 
 
@@ -90,7 +95,10 @@ def _explain(job: JobCosts) -> Iterator[_Charge]:
         yield _Charge(cost, _explain_calls(cost), plain_s)
         yield from (_Charge(cost, diagnosis, seconds) for seconds, diagnosis in times.late)
     for site, diagnosis in diagnoses.items():
-        yield _Charge(job.sites[site], diagnosis, job.sites[site].seconds + induced_s[site], induced_s[site])
+        seconds = job.sites[site].seconds
+        if site.kind == "idle":  # with rank 0's own time, the share is that of the whole run
+            seconds *= len(job.ranks) / max(1, len(job.ranks) - 1)
+        yield _Charge(job.sites[site], diagnosis, seconds + induced_s[site], induced_s[site])
 
 
 def _diagnose_sites(job: JobCosts) -> dict[Site, Diagnosis]:

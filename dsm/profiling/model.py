@@ -11,7 +11,7 @@ from dsm.protocol.wire.monitoring.profile import Activity
 Cause = Literal[
     "false sharing", "true sharing", "scattered reads", "scattered writes", "one holder", "eviction",
     "late rank", "contended lock", "latency", "start", "first use", "transfer", "signal",
-    "checkpoint", "file", "slow path", "transpose", "unclear",
+    "checkpoint", "file", "slow path", "transpose", "serial part", "unclear",
 ]  # fmt: skip
 ACTIVITY_LABELS: dict[Activity, str] = {
     "computing": "computing",
@@ -20,6 +20,7 @@ ACTIVITY_LABELS: dict[Activity, str] = {
     "objects": "at locks and other objects",
     "memory": "at the memory limit",
     "checkpoints": "in checkpoints and files",
+    "idle": "idle during serial lines",
 }
 
 
@@ -102,3 +103,7 @@ class Summary(msgspec.Struct):
     lines: list[LineTimes]
     arrays: list[ArrayTimes]
     format: int = 1
+    #: The name of rank 0's script.
+    program: str = ""
+    #: The share of a serial script's time outside parallel calls; None for a program with ranks.
+    serial_share: float | None = None

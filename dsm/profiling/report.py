@@ -47,6 +47,7 @@ def render_report(summary: Summary, recordings: Sequence[Recording]) -> bytes:
         for name, nodes in arrays.items()
     )
     profile = {
+        "program": summary.program,
         "headline": summary.headline,
         "seconds": summary.seconds,
         "notes": summary.notes,

@@ -55,9 +55,20 @@ def summarize(recordings: Sequence[Recording], incomplete: Sequence[int] = ()) -
     else:
         notes += _early_end([it for it in recordings if it.node not in incomplete], elapsed_s)
     headline = _headline(elapsed_s, len(ranks), seconds)
+    program = next((it.program for each in recordings for it in each.ranks if it.rank == 0), "")
+    if (serial_share := _serial_share(ranks) if job.is_serial else None) is not None:
+        notes.insert(0, f"{percent(serial_share)} of the time was serial: only rank 0 was running.")
     return Summary(
-        headline, elapsed_s, seconds, not findings, notes, findings, ranks, _lines(job), _arrays(job)
-    )
+        headline, elapsed_s, seconds, not findings, notes, findings, ranks, _lines(job), _arrays(job),
+        program=program, serial_share=serial_share,
+    )  # fmt: skip
+
+
+def _serial_share(ranks: Sequence[RankTimes]) -> float | None:
+    """Return the share of the other ranks' time in which they were idle; None without such ranks."""
+    others = [it.seconds for it in ranks if it.rank]
+    whole_s = sum(sum(it.values()) for it in others)
+    return sum(it["idle"] for it in others) / whole_s if whole_s else None
 
 
 def _is_small(seconds: float, total_s: float, ranks: int) -> bool:

@@ -21,6 +21,7 @@ from dsm.errors import UsageError
 from dsm.starter import engines, launcher, serving, versions
 from dsm.system.processes.manager_process import is_of_outer_job
 from dsm.worker.attach import attach, end_checkpoints
+from dsm.worker.compat import exit_status
 from dsm.worker.discovery import launchers, process_tree
 from dsm.worker.loops.calls import Dispatcher
 from dsm.worker.loops.process import settings as loop_settings
@@ -118,8 +119,7 @@ def start(
         if reason := versions.mismatch(node):
             raise UsageError(f"cannot start the job: {reason}")
         dispatcher = Dispatcher(node, loop_settings.of_new_ranks(before, is_launched))
-        atexit.register(node.close)
-        undo.callback(atexit.unregister, node.close)
+        undo.callback(atexit.unregister, atexit.register(lambda: node._close(exit_status.has_failed())))
         dispatcher.after_close = undo.pop_all()
     node._lead(dispatcher)
     _request = request

@@ -14,7 +14,7 @@ HOUR_NS = 3600 * 10**9
 
 
 def test_c_and_python_agree():
-    assert [getattr(lib, f"DSM_WAIT_{it.upper()}") for it in WAIT_KINDS[:-1]] == [*range(lib.DSM_WAIT_KINDS)]
+    assert [getattr(lib, f"DSM_WAIT_{it.upper()}") for it in WAIT_KINDS[:-2]] == [*range(lib.DSM_WAIT_KINDS)]
     assert lib.DSM_USAGE_CELLS == USAGE_CELLS == 8 * lib.DSM_USAGE_BYTES
 
 
@@ -25,7 +25,7 @@ def test_a_month_fits_into_the_timeline_and_keeps_its_longest_waits():
         timelines.add_presence(0, hour * HOUR_NS, (hour + 1) * HOUR_NS)
         waited = np.zeros((BINS, lib.DSM_WAIT_KINDS), np.int64)
         waited[hour * HOUR_NS // timelines.bin_ns, lib.DSM_WAIT_BARRIER] = HOUR_NS // 4
-        timelines.add_bins(0, waited, timelines.bin_ns, 0)
+        timelines.add_bins(0, waited, timelines.bin_ns, 0, 0)
         timelines.add_waits(0, np.stack([0 * lengths, 0 * lengths, lengths], axis=1))
     shares = np.frombuffer(timelines.shares(0, 720 * HOUR_NS), np.uint8).reshape(-1, len(ACTIVITIES)) / 255
     assert BINS // 2 <= len(shares) <= BINS

@@ -89,11 +89,11 @@ def test_a_job_without_ranks_has_only_a_headline(browser, show):
 
 
 def test_the_timeline_aligns_the_nodes(browser, show):
-    early = Recording(0, "ash", BEGAN, BEGAN + 6, [RankRecording(0, timeline=timeline(*ACTIVITIES))])
-    late = Recording(1, "elm", BEGAN + 4, BEGAN + 6, [RankRecording(1, timeline=timeline("pages"))], bin_s=2)
+    early = Recording(0, "ash", BEGAN, BEGAN + 7, [RankRecording(0, timeline=timeline(*ACTIVITIES))])
+    late = Recording(1, "elm", BEGAN + 4, BEGAN + 7, [RankRecording(1, timeline=timeline("pages"))], bin_s=3)
     show([early, late])
     for at, label in enumerate(ACTIVITY_LABELS.values()):
-        first, second = (tooltip(browser, f"[aria-label^='rank {it}']", (at + 0.5) / 6) for it in (0, 1))
+        first, second = (tooltip(browser, f"[aria-label^='rank {it}']", (at + 0.5) / 7) for it in (0, 1))
         assert first.endswith(f"{at}–{at + 1} s 100 % {label}")
         assert second.endswith("not running" if at < 4 else "100 % waiting for pages")
 

@@ -66,7 +66,7 @@ def test_counters_share_one_axis():
 
 
 def test_a_recording_can_end_inside_a_bin():
-    ranks = [RankRecording(0, timeline=timeline("computing") + bytes([128, 0, 0, 0, 0, 0]))]
+    ranks = [RankRecording(0, timeline=timeline("computing") + bytes([128, 0, 0, 0, 0, 0, 0]))]
     node = replace(NODE, ended=BEGAN + 1.5, ranks=ranks)
     assert counters(1, node) == [(0, {"computing": 100}), (1.5, {"computing": 0})]
 

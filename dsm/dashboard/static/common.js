@@ -4,13 +4,13 @@ import { element, number } from "./elements.js";
 
 const TONES = {
   running: "good", alive: "good", protected: "good",
-  dead: "bad", lost: "bad", unreachable: "bad", disconnected: "bad", refused: "bad",
+  dead: "bad", lost: "bad", unreachable: "bad", disconnected: "bad", refused: "bad", stalled: "bad", failed: "bad",
   waiting: "muted", ended: "muted", left: "muted", paused: "muted",
 };
 export const pill = (state) => element(`span.pill.${TONES[state] ?? "warn"}`, state);
 
 export const clock = (time) => new Date(time * 1000).toLocaleTimeString();
-export const regionName = (it) => it.name ?? `${it.heap ?? ""} ${it.use} ${it.region}`.trim();
+export const regionName = (it) => it.name ?? (it.created_at ? `array from ${it.created_at}` : `${it.heap ?? ""} ${it.use} ${it.region}`.trim());
 
 export function duration(seconds) {
   if (seconds < 1) return `${number(seconds * 1000)} ms`;

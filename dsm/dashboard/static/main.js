@@ -6,14 +6,17 @@ import { byId, element, plural } from "./elements.js";
 import { redrawMaps, updateMaps } from "./maps.js";
 import { updatePanels } from "./panels.js";
 
-let view, isPaused = false;
+// An update may come this many seconds late before its figures count as old.
+const GRACE_S = 3;
+let view, state = "waiting", isPaused = false, stallTimer;
 
 const isLive = (state) => state === "running" || state === "degraded";
 const lastSeen = () => view?.time ? ` This is its state at ${clock(view.time)}.` : "";
 
 const NOTICES = {
   waiting: () => ["Waiting for a cluster. Start a job on this machine, for example with: dsm run -n 4 --nodes 2 program.py"],
-  ended: () => [`The job has ended, or has no node left on this machine.${lastSeen()}`],
+  ended: () => [`${view.outcome ? `The job has ended. ${view.outcome}` : "The job has ended, or has no node left on this machine."}${lastSeen()}`],
+  stalled: () => [`No update has arrived. The connection or a node is slow.${lastSeen()}`],
   unreachable: () => [`The cluster's nodes on this machine do not answer.${lastSeen()}`],
   disconnected: () => [`Cannot see the cluster, because dsm dashboard does not answer.${lastSeen()}`],
   refused: () => [`The dashboard has a new token. Open the address that dsm dashboard has printed.${lastSeen()}`],
@@ -36,15 +39,25 @@ const NOTICES = {
   },
 };
 
-function showState(state) {
-  document.title = `dsm · ${state}`;
-  if (document.body.dataset.state !== state || !byId("state").firstChild) byId("state").replaceChildren(pill(state));
-  document.body.dataset.state = state;
-  document.body.classList.toggle("stale", !isLive(state) && !isPaused);
-  byId("administer").disabled = !isLive(state);
+function showState(latest = state) {
+  state = latest;
+  const shown = state === "ended" && view.has_failed ? "failed" : isPaused && isLive(state) ? "paused" : state;
+  document.title = ["dsm", view?.program, shown].filter(Boolean).join(" · ");
+  if (document.body.dataset.state !== shown || !byId("state").firstChild) byId("state").replaceChildren(pill(shown));
+  document.body.dataset.state = shown;
+  document.body.classList.toggle("stale", !isLive(shown));
+  byId("administer").disabled = !isLive(shown);
+  const position = isLive(shown) && view.position ? `Running the ${view.position}` : "";
+  if (byId("position").textContent !== position) byId("position").textContent = position;
   const notices = [...NOTICES[state]?.() ?? [], ...view?.diagnosis.slice(0, 4) ?? []];
+  if (shown === "paused") notices.unshift(`The page is paused.${lastSeen()}`);
   if (view?.left_out) notices.push(`The lists leave out ${plural(view.left_out, "item")}.`);
   if (byId("notice").textContent !== notices.join("")) byId("notice").replaceChildren(...notices.map((it) => element("p", it)));
+}
+
+function expectUpdate() {
+  clearTimeout(stallTimer);
+  stallTimer = setTimeout(() => !isPaused && isLive(state) && showState("stalled"), 1000 * ((view?.interval_s ?? 1) + GRACE_S));
 }
 
 async function update() {
@@ -55,8 +68,10 @@ async function update() {
   if (isPaused) return;
   view = latest ?? view;
   showState(latest?.state ?? failure);
+  expectUpdate();
   if (!latest?.cluster) return;
-  byId("identity").textContent = `cluster ${view.cluster.slice(0, 12)} · epoch ${view.term} · up ${duration(view.uptime_s)}`;
+  const identity = [view.program, `cluster ${view.cluster.slice(0, 12)}`, `epoch ${view.term}`, `up ${duration(view.uptime_s)}`];
+  byId("identity").textContent = identity.filter(Boolean).join(" · ");
   updatePanels(view);
   await updateMaps(view, isLive(view.state));
 }
@@ -85,8 +100,9 @@ byId("theme").onclick = () => {
 byId("pause").onclick = () => {
   isPaused = !isPaused;
   byId("pause").textContent = isPaused ? "Resume" : "Pause";
-  if (isPaused) showState("paused");
-  else update();
+  if (isPaused) return showState();
+  expectUpdate();
+  update();
 };
 for (const link of document.querySelectorAll("header a")) link.search = location.search;
 setUpAdministration(() => view);

@@ -27,7 +27,8 @@ class PageMap {
     ];
     const facts = [region.shape?.map(number).join(" × "), bytes(region.nbytes), region.consistency, region.replicas && plural(region.replicas, "replica")];
     if (region.writer !== null) facts.push(`read-only except for rank ${region.writer}`);
-    const title = [clipped("h3", regionName(region)), clipped("span.muted.grow", facts.filter(Boolean).join(" · "))];
+    this.name = clipped("h3", regionName(region));
+    const title = [this.name, clipped("span.muted.grow", facts.filter(Boolean).join(" · "))];
     this.slowPaths = element("div.muted");
     // An array that needs no zoom takes one line, and has a tooltip instead of a caption.
     this.isSmall = region.pages <= MIN_PAGES;
@@ -45,6 +46,12 @@ class PageMap {
       if (this.visible) this.load();
     });
     this.observer.observe(this.root);
+  }
+
+  // dsm.numpy reuses a region for the results of other lines.
+  label(region) {
+    if (this.name.title !== regionName(region)) this.name.title = this.name.textContent = regionName(region);
+    this.slowPaths.textContent = region.slow_paths.join("; ");
   }
 
   show(middle, count) {
@@ -144,7 +151,7 @@ function arrange() {
     if (root !== present) byId("maps").insertBefore(root, present);
   });
   const more = matches.length - shown.length;
-  byId("maps-note").textContent = more ? `${number(more)} more: use the filter to find them.` : shown.length ? "" : "No arrays.";
+  byId("maps-note").textContent = more ? `${number(more)} more: use the filter to find them.` : shown.length ? "" : filter ? "No array matches." : "No arrays.";
 }
 
 export async function updateMaps(latest, isLive) {
@@ -152,7 +159,7 @@ export async function updateMaps(latest, isLive) {
   const nodes = view.peers.filter((it) => !["dead", "left"].includes(it.state)).map((it) => chip(it.node, `node ${it.node}`));
   byId("legend").replaceChildren(...nodes, chip(UNTOUCHED, "untouched"), chip(LOST, "lost"), "faded: has copies · outlined: bouncing");
   arrange();
-  for (const region of view.regions) maps.get(keyOf(region))?.slowPaths.replaceChildren(region.slow_paths.join("; "));
+  for (const region of view.regions) maps.get(keyOf(region))?.label(region);
   if (isLive) await Promise.all([...maps.values()].filter((it) => it.visible).map((it) => it.load()));
 }
 

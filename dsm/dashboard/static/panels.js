@@ -23,6 +23,8 @@ function trend(values, stroke, top = Math.max(...values)) {
 }
 
 const faults = (peer) => (peer?.rates.faults_read ?? 0) + (peer?.rates.faults_write ?? 0);
+const hasRates = (peer) => Object.keys(peer.rates).length > 0;
+const UNKNOWN = "–";
 const chips = (nodes) => nodes.map((node) => chip(node));
 const parties = (list) => list.map((it) => chip(it.node, `rank ${it.rank ?? "?"} (${duration(it.since_s)})`));
 
@@ -62,16 +64,17 @@ const PANELS = {
   }),
 
   totals(view) {
-    const tile = (title, value, format) => element(
-      "section", element("div.muted", title),
-      element("div.bar", element("strong.grow", format(sum(view.peers, value))), trend(history.map((it) => sum(it.peers, value)), colour(0))),
-    );
+    const tile = (title, value, format, isKnown = () => true) => {
+      const values = history.filter((it) => it.peers.some(isKnown)).map((it) => sum(it.peers, value));
+      const text = view.peers.some(isKnown) ? format(sum(view.peers, value)) : UNKNOWN;
+      return element("section", element("div.muted", title), element("div.bar", element("strong.grow", text), trend(values, colour(0))));
+    };
     const expected = view.peers.filter((it) => it.state !== "left").length;
     return [
       tile("Nodes alive", (it) => ["alive", "draining"].includes(it.state), (count) => `${count} of ${expected}`),
       tile("Workers", (it) => it.workers.length, number),
-      tile("Faults per second", faults, number),
-      tile("Traffic per second", (it) => it.rates.message_bytes_out, bytes),
+      tile("Faults per second", faults, number, hasRates),
+      tile("Traffic per second", (it) => it.rates.message_bytes_out, bytes, hasRates),
       tile("Memory in use", (it) => it.memory_bytes, bytes),
     ];
   },
@@ -82,7 +85,7 @@ const PANELS = {
       Node: (it) => [chip(it.node, it.is_leader ? `${it.node} coordinator` : it.node), clipped("div.host.muted", it.host, `${it.host} ${it.address} pid ${it.pid}`)],
       State: (it) => pill(it.state),
       "#Workers": (it) => it.workers.length,
-      "#Faults/s": (it) => number(faults(it)),
+      "#Faults/s": (it) => hasRates(it) ? number(faults(it)) : UNKNOWN,
       "": (it) => trend(history.map((past) => faults(past.peers.find((peer) => peer.node === it.node))), colour(it.node), top),
       "#Memory": (it) => [bytes(it.memory_bytes), it.memory_limit_bytes ? element("div.muted", `of ${bytes(it.memory_limit_bytes)}`) : ""],
     });
@@ -104,7 +107,7 @@ const PANELS = {
       Array: (pages) => regionName(regions.get(pages[0].region)),
       Pages: (pages) => [pages.slice(0, MAX_LINKS).map(link), pages.length > MAX_LINKS ? `+${pages.length - MAX_LINKS}` : ""],
       Nodes: (pages) => chips([...new Set(pages.flatMap((it) => it.nodes))].sort((a, b) => a - b)),
-      "#Faults/s": (pages) => number(Math.ceil(sum(pages, (it) => it.faults_per_s))),
+      "#Pages requested/s": (pages) => number(Math.ceil(sum(pages, (it) => it.faults_per_s))),
       Source: (pages) => sources(pages.flatMap((it) => it.lines)),
     }, "No page is bouncing between nodes.");
     if (!rows.size || !isBouncingHarmless(view)) return list;
@@ -156,13 +159,29 @@ const PANELS = {
   events: (view) => table([...view.events].reverse(), { Time: (it) => clock(it.time), Event: (it) => it.text }),
 };
 
+const FOCUSABLE = "button, summary";
+const identity = (it) => `${it.tagName} ${it.title}`;
+
+// Replaces a panel's contents, and returns the keyboard's focus to the same control, or else to the panel.
+function refill(root, children) {
+  const focused = root.contains(document.activeElement) && identity(document.activeElement);
+  root.replaceChildren(...children);
+  if (!focused || document.activeElement === root) return;
+  const same = [...root.querySelectorAll(FOCUSABLE)].find((it) => identity(it) === focused);
+  (same ?? Object.assign(root, { tabIndex: -1 })).focus({ preventScroll: true });
+}
+
 export function updatePanels(view) {
-  const { cluster, time, peers } = view;
-  if (history.at(-1)?.time === time) return;
-  history = [...history.filter((it) => it.cluster === cluster), { cluster, time, peers }].slice(-HISTORY);
+  const { cluster, time, peers, state } = view, last = history.at(-1);
+  const isSameJob = last?.cluster === cluster && last.state === state;
+  const isNew = !isSameJob || last.time !== time;
+  if (isNew) history = [...history.filter((it) => it.cluster === cluster), { cluster, time, peers, state }].slice(-HISTORY);
   const selection = getSelection();
   for (const [id, panel] of Object.entries(PANELS)) {
-    const isBeingCopied = !selection.isCollapsed && byId(id).contains(selection.anchorNode);
-    if (!isBeingCopied) byId(id).replaceChildren(...panel(view));
+    const root = byId(id);
+    if (!isNew && !root.classList.contains("held")) continue;
+    // An update would end the selection.  The panel then shows that its figures are old.
+    const isHeld = isSameJob && !selection.isCollapsed && root.contains(selection.anchorNode);
+    if (!root.classList.toggle("held", isHeld)) refill(root, panel(view));
   }
 }

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from dsm.errors import UsageError
 from dsm.manager.core import Core
 from dsm.manager.eviction.evictor import Evictor
@@ -39,6 +41,7 @@ class NodeProfiler:
         self._core = core
         self._members = core.members
         self._evictor = evictor
+        self._frames = pages.frames
         self._targets = Targets(pages, sync)
         self._recorder: Recorder | None = None
         #: The profile that is being recorded, and the workers that have started it but not ended it.
@@ -61,6 +64,7 @@ class NodeProfiler:
         )
         core.sessions.on(wire.StartProfile, self._start)
         core.sessions.on(wire.ProfileSection, self._switch_section)
+        core.sessions.on(wire.Position, self._note_position)
         core.sessions.on(wire.EndProfile, self._end)
         core.sessions.on_leaving.subscribe(self._leave)
 
@@ -147,6 +151,13 @@ class NodeProfiler:
             else:
                 self._in_section.pop(session.worker, None)
                 recorder.remove(session.worker)
+        session.answer(number, control.Done())
+
+    def _note_position(self, session: WorkerSession, number: int, body: wire.Position) -> None:
+        reused = dict([*(session.position.reused if session.position else ()), *body.reused])
+        session.position = replace(body, reused=[it for it in reused.items() if it[0] in self._frames])
+        if self._recorder:
+            self._recorder.add_serial(session.worker, body.serial)
         session.answer(number, control.Done())
 
     def _end(self, session: WorkerSession, number: int, body: wire.EndProfile) -> None:

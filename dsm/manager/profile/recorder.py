@@ -6,7 +6,7 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import numpy as np
@@ -15,11 +15,12 @@ from msgspec.structs import replace
 from dsm._native import ControlBlock, ffi, lib
 from dsm.base.limits import MAX_WORKERS_PER_NODE
 from dsm.manager.peers.messaging import ClusterView
-from dsm.manager.profile.sites import SiteTable
+from dsm.manager.profile.sites import MAX_SITES, SiteTable
 from dsm.manager.profile.targets import Targets
 from dsm.manager.profile.timeline import BINS, Timelines
 from dsm.manager.workers.session import WorkerSession
-from dsm.protocol.wire.monitoring.profile import ACTIVITY_OF, RankRecording, Recording
+from dsm.protocol.wire.monitoring.profile import ACTIVITY_OF, RankRecording, Recording, SerialLine
+from dsm.system.files.source_text import source_text
 from dsm.system.processes import proc
 
 
@@ -53,6 +54,7 @@ class Recorder:
         self.has_sections = False
         self.ranks: dict[int, RankRecording] = {}
         self.workers: dict[int, _Recorded] = {}
+        self._serial: dict[tuple[str, int], SerialLine] = {}
 
     @property
     def age_s(self) -> float:
@@ -71,7 +73,7 @@ class Recorder:
             directory = os.readlink(f"/proc/{session.pid}/cwd")
         self.workers[session.worker] = _Recorded(
             session.pid,
-            self.ranks.setdefault(rank, RankRecording(rank, began=time.time())),
+            self.ranks.setdefault(rank, RankRecording(rank, began=time.time(), program=session.program)),
             directory,
             time.monotonic_ns(),
             proc.runnable_ns(session.pid),
@@ -84,6 +86,14 @@ class Recorder:
             self._drain(worker, is_last=True)
             del self.workers[worker]
             self.sites.add_traffic()
+
+    def add_serial(self, worker: int, lines: Iterable[tuple[str, int, float]]) -> None:
+        """Add the seconds of a recorded worker's serial lines."""
+        for file, line, seconds in lines if worker in self.workers else ():
+            place = (file, line) if (file, line) in self._serial or len(self._serial) < MAX_SITES else ("", 0)
+            path = os.path.join(self.workers[worker].directory, place[0])
+            known = self._serial.get(place) or SerialLine(*place, source_text(path, place[1]), 0.0)
+            self._serial[place] = replace(known, seconds=known.seconds + seconds)
 
     def drain(self, next_s: float = 0.0) -> None:
         """Empty all logs, and make room in them for the next `next_s` seconds."""
@@ -126,8 +136,9 @@ class Recorder:
         for i, number in enumerate(numbers):
             by_activity[ACTIVITY_OF[self.sites.sites[number].kind]] += log.sites[i].totals.ns
         evicted_share = by_activity["memory"] / max(1, by_activity["memory"] + by_activity["pages"])
+        idle_share = by_activity["idle"] / max(1, by_activity["idle"] + by_activity["barriers"])
         bins = np.frombuffer(ffi.buffer(log.timeline), np.int64).reshape(BINS, -1)
-        self._timelines.add_bins(rank, bins, log.options.bin_ns, evicted_share)
+        self._timelines.add_bins(rank, bins, log.options.bin_ns, evicted_share, idle_share)
         waits = np.frombuffer(ffi.buffer(log.waits), np.int64).reshape(-1, 3)[: log.wait_count]
         waits[:, 0] = np.take(numbers, waits[:, 0], mode="clip")
         self._timelines.add_waits(rank, waits)
@@ -154,4 +165,5 @@ class Recorder:
             timelines.waits() if has_timelines else [],
             not self._has_had_peers,
             self.has_sections,
+            list(self._serial.values()),
         )

@@ -94,6 +94,8 @@ class SiteTable:
         if is_evicting and kind == "access" and 2 * lib.dsm_totals_hot_ns(totals) < totals.ns:
             kind = "eviction"
         line = program_line(ffi.buffer(logged.source.stack)[: 4 * logged.source.words])
+        if kind == "barrier" and self._targets.starts_calls(logged.object):
+            kind, line = ("idle", ("", 0)) if rank else ("call", line)
         number = self._find(Site(*line, kind, target), rank, directory)
         known = self._totals[number, rank]
         if logged.began:

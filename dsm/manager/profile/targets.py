@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from dsm.base.fast_paths import by_cost
-from dsm.base.types import FENCE, GROUP_PREFIX, JOB_BARRIER, RegionInfo, SyncObject
+from dsm.base.types import CALL_START, RegionInfo, SyncObject, is_call_barrier, is_internal
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.sync.router import Sync
 from dsm.protocol.wire.monitoring.profile import ArrayRecording
@@ -47,11 +47,12 @@ class Targets:
     def object_name(self, number: int) -> str:
         """Return the name of a synchronization object; empty if it is unknown or belongs to the job."""
         info = self._sync.objects.get(number) or self._objects.get(number)
-        return (
-            info.name
-            if info and info.name != FENCE and not info.name.startswith((GROUP_PREFIX, JOB_BARRIER))
-            else ""
-        )
+        return "" if not info or is_internal(info.kind, info.name, is_waited_for=False) else info.name
+
+    def starts_calls(self, number: int) -> bool:
+        """Return whether an object is the barrier at which ranks wait for the next parallel call."""
+        info = self._sync.objects.get(number) or self._objects.get(number)
+        return bool(info and is_call_barrier(info.name, CALL_START))
 
     def array(self, number: int) -> ArrayRecording | None:
         """Describe a region, without its usage."""
@@ -85,5 +86,5 @@ def _name(region: RegionInfo) -> str:
     if options.heap:
         return f"(heap {options.heap})"
     if options.use == "array":
-        return options.name or f"(unnamed {region.region})"
+        return options.name or f"({options.created_at or f'unnamed {region.region}'})"
     return "(small arrays)" if options.use == "arena" else f"({options.use}s)"

@@ -15,7 +15,11 @@ MAX_WAITS = 4096
 _FIRST_BIN_NS = 4_000_000
 _SHORTEST_WAIT_NS = 20_000
 _COLUMNS = [ACTIVITIES.index(ACTIVITY_OF[kind]) for kind in WAIT_KINDS[: lib.DSM_WAIT_KINDS]]
-_PAGES, _MEMORY = ACTIVITIES.index("pages"), ACTIVITIES.index("memory")
+#: The activities that the shim logs as one, by column.
+_PARTS = [
+    (ACTIVITIES.index("pages"), ACTIVITIES.index("memory")),
+    (ACTIVITIES.index("barriers"), ACTIVITIES.index("idle")),
+]
 
 Table = npt.NDArray[np.int64]
 
@@ -44,13 +48,16 @@ class Timelines:
         """Record that a process of a rank was running between two times."""
         self._bins[rank][:, 0] += np.diff((self.origin + np.arange(BINS + 1) * self.bin_ns).clip(start, end))
 
-    def add_bins(self, rank: int, by_kind: Table, bin_ns: int, evicted_share: float) -> None:
-        """Add the timeline of a wait log.  A share of its waits for pages is due to the memory limit."""
+    def add_bins(
+        self, rank: int, by_kind: Table, bin_ns: int, evicted_share: float, idle_share: float
+    ) -> None:
+        """Add the timeline of a wait log.  The shares are of its waits for pages, and at barriers."""
         added = np.zeros_like(self._bins[rank])
         for kind, column in enumerate(_COLUMNS):
             added[:, column] += by_kind[:, kind]
-        added[:, _MEMORY] = added[:, _PAGES] * evicted_share
-        added[:, _PAGES] -= added[:, _MEMORY]
+        for (whole, part), share in zip(_PARTS, (evicted_share, idle_share), strict=True):
+            added[:, part] = added[:, whole] * share
+            added[:, whole] -= added[:, part]
         self._bins[rank] += _widen(added, min(BINS, self.bin_ns // bin_ns))
 
     def add_waits(self, rank: int, waits: Table) -> None:

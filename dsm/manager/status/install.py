@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dsm.manager.eviction.memory_limit import MemoryWatch
 from dsm.manager.status.administration import AdminRequests
+from dsm.manager.status.ending import EndRequests
 from dsm.manager.status.observation import ObservationRequests
 from dsm.manager.status.page_table import PageTableRequests
 from dsm.manager.status.parts import Parts
@@ -18,6 +19,7 @@ def install_status(parts: Parts, memory: MemoryWatch) -> AdminRequests:
     statistics = StatisticsRequests(parts)
     core.sessions.on_leaving.subscribe(lambda session: statistics.remove_worker(session.worker))
     ObservationRequests(parts, StatusRequests(parts), statistics)
+    EndRequests(core.sessions)
     PageTableRequests(core, pages.engine, pages.frames)
     memory.on_sample.subscribe(SharingHints(core, pages.engine, pages.frames).check)
     return AdminRequests(core, pages, parts.sync.ordering.release_now)

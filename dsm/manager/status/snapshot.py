@@ -20,6 +20,7 @@ from dsm._native import (
     SlotWait,
 )
 from dsm.base.fast_paths import by_cost
+from dsm.base.types import CALL_START, is_call_barrier
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.rpc import Fanout
 from dsm.manager.status.parts import Parts
@@ -204,7 +205,9 @@ class _Lists:
             slots = self._control_block.waits(worker)
             waits = [*(self._wait(worker, slot) for slot in slots), *self._questions(session)]
             known = tuple(wait for wait in waits if wait is not None)
-            yield WorkerStatus(worker, session.rank, session.pid, state, cpu_s, known)
+            yield WorkerStatus(
+                worker, session.rank, session.pid, state, cpu_s, known, session.program, _position(session)
+            )
 
     def _questions(self, session: WorkerSession) -> Iterable[WaitStatus]:
         """Yield a worker's pending requests to create, open or destroy a region."""
@@ -256,8 +259,9 @@ class _Lists:
             return None
         number = slot.b % (1 << CONDITION_BITS) if slot.op in _OF_CONDITION else slot.object
         known = self._sync.objects.get(number)
+        is_idle = known and is_call_barrier(known.name, CALL_START) and self._sessions.workers[worker].rank
         return WaitStatus(
-            kind,
+            "idle" if is_idle else kind,
             number,
             known.name if known else None,
             since_s,
@@ -284,6 +288,9 @@ class _Lists:
 
     def regions(self, left: int) -> Iterable[RegionStatus]:
         """Yield every region, with the number of pages on this node.  Count at most `left` pages."""
+        reused = dict(
+            it for each in self._sessions.workers.values() if each.position for it in each.position.reused
+        )
         for number, kept in sorted(self._engine.regions.items()):
             region = self._pages.frames[number].region
             parts = (
@@ -304,6 +311,7 @@ class _Lists:
                 region.options.replicas or 0,
                 region.options.writer,
                 by_cost(kept.obstacles),
+                reused.get(number, region.options.created_at),
             )
 
     def transactions(self) -> Iterable[TransactionStatus]:
@@ -372,3 +380,9 @@ def _count(table: PageTable, parts: list[slice]) -> tuple[int, int, int]:
         exclusive += sum(counts[state] for state in WRITABLE)
         lost += int(np.count_nonzero(table.owners[part] >= LOST))
     return here, exclusive, lost
+
+
+def _position(session: WorkerSession) -> str:
+    if not (it := session.position):
+        return ""
+    return f"{'serial line' if it.is_serial else 'parallel call at'} {os.path.basename(it.file)}:{it.line}"

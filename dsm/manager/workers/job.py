@@ -112,7 +112,8 @@ class Job:
             self._client.tell(session.worker, meta.TakeRank(0, True))  # reserves the rank
 
         def taken(reply: meta.RankTaken) -> None:
-            session.rank = reply.rank
+            session.rank, session.program = reply.rank, body.program
+            session.holds_rank = not reply.shares_rank
             if self._scripts:
                 self._scripts.add_worker(session)
             log.logger.info(

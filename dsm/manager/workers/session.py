@@ -37,8 +37,8 @@ from dsm.manager.storage.resources import shortage
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.monitoring.administration import Administer
-from dsm.protocol.wire.monitoring.observation import Observe
-from dsm.protocol.wire.monitoring.profile import EndProfile
+from dsm.protocol.wire.monitoring.observation import AwaitEnd, Observe
+from dsm.protocol.wire.monitoring.profile import EndProfile, Position
 from dsm.protocol.wire.races import ReportRaces
 from dsm.system.log import LimitedLog, logger
 from dsm.system.loop import HANGUP, IN, OUT, Loop
@@ -53,6 +53,7 @@ _BEFORE_ATTACH = (
     control.GetStatus,
     control.GetPages,
     Observe,
+    AwaitEnd,
     Administer,
     EndProfile,
     control.FindAncestor,
@@ -76,6 +77,11 @@ class WorkerSession:
         self.rank = -1
         #: True if the worker announced its exit, which distinguishes a normal exit from a crash.
         self.left = False
+        #: False for a child that shares the rank of its parent.
+        self.holds_rank = False
+        self.program = ""
+        #: The latest report of a serial script's rank 0.
+        self.position: Position | None = None
         self.control_block_fd = -1
         #: Wakes the worker's service thread.
         self.nudge_fd = -1
@@ -242,6 +248,8 @@ class Sessions:
         self.on_leaving: Event[WorkerSession] = Event()
         #: The second step: release what the worker holds.
         self.on_gone: Event[WorkerSession] = Event()
+        #: The manager is shutting down, and can still answer.
+        self.on_closing: Event[[]] = Event()
         #: A worker has been admitted or removed.
         self.on_workers_changed: Event[[]] = Event()
         self._log = log
@@ -438,6 +446,7 @@ class Sessions:
 
     def close(self) -> None:
         """Close every connection and the listeners."""
+        self.on_closing()
         for session in list(self._open):
             session.closed = True
             self._loop.unwatch(session.sock.fileno())

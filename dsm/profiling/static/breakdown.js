@@ -9,6 +9,7 @@ export const ACTIVITY_LABELS = {
   objects: "at locks and other objects",
   memory: "at the memory limit",
   checkpoints: "in checkpoints and files",
+  idle: "idle during serial lines",
 };
 export const ACTIVITIES = Object.keys(ACTIVITY_LABELS);
 const MAX_TARGETS = 4;
@@ -46,7 +47,9 @@ export function split(seconds, whole = total(seconds)) {
 
 export function sourceLine({ file, line, text }) {
   if (!file) return element("div.source.muted", "No Python line is known.");
-  return element("div.source", clipped("span.muted", `${file.split("/").at(-1)}:${line}`, `${file}:${line}`), clipped("code", text));
+  // A long name is cut, but never its line's number.
+  const place = element("span.place.muted", clipped("span", file.split("/").at(-1), `${file}:${line}`), element("span.line", `:${line}`));
+  return element("div.source", place, clipped("code", text));
 }
 
 export function finding(it) {

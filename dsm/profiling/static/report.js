@@ -51,7 +51,9 @@ byId("theme").onclick = () => document.documentElement.classList.toggle("dark");
 Object.assign(byId("order"), { onchange: showRanks, hidden: profile.ranks.items.length <= 4 });
 Object.assign(byId("filter"), { oninput: showArrays, hidden: profile.arrays.items.length <= FIRST_ARRAYS });
 
-if (profile.nodes) byId("identity").textContent = `${plural(profile.nodes, "node")} · started ${new Date(profile.axis.began * 1000).toLocaleString()}`;
+if (profile.program) document.title = `${profile.program} · ${document.title}`;
+const facts = [profile.program, plural(profile.nodes, "node"), `started ${new Date(profile.axis.began * 1000).toLocaleString()}`];
+if (profile.nodes) byId("identity").textContent = facts.filter(Boolean).join(" · ");
 byId("overview").replaceChildren(...overview(profile));
 const major = profile.findings.items.filter((it, index) => !index || it.share >= MINOR_SHARE).length;
 showList("findings", profile.findings, Math.min(major, FIRST_FINDINGS), (shown) => shown.map(finding));

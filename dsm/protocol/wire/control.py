@@ -16,10 +16,18 @@ from dsm.base.types import HeapRecord, RegionInfo, RegionOptions, SyncObject
 from dsm.protocol.wire.files import AskAboutFile, FileAnswer
 from dsm.protocol.wire.memory import heaps, mapped_leases
 from dsm.protocol.wire.monitoring.administration import Administer, Administered
-from dsm.protocol.wire.monitoring.observation import Observe
-from dsm.protocol.wire.monitoring.profile import EndProfile, ProfileSection, ProfileText, StartProfile
+from dsm.protocol.wire.monitoring.observation import AwaitEnd, Ended, Observe
+from dsm.protocol.wire.monitoring.profile import (
+    EndProfile,
+    Position,
+    ProfileSection,
+    ProfileText,
+    StartProfile,
+)
 from dsm.protocol.wire.monitoring.status import SilentNode
 from dsm.protocol.wire.races import AccessBatch, ObjectMembers, RaceReport, ReportRaces
+
+MAX_PROGRAM_LENGTH = 100
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
@@ -35,6 +43,8 @@ class Attach(msgspec.Struct, frozen=True, tag=True):
     rank: int | None = None
     #: True for a worker that does not hold its rank, such as a child of fork.
     forked: bool = False
+    #: The name of the script.
+    program: Annotated[str, msgspec.Meta(max_length=MAX_PROGRAM_LENGTH)] = ""
 
 
 class Leave(msgspec.Struct, frozen=True, tag=True):
@@ -432,12 +442,12 @@ Request = (
     | Observe | Administer | AskAboutFile | Linger | OpenChannel | ClaimChannel | CloseSync | DestroySync
     | AwaitRetired | InheritViews | FindUnguarded | KeepViews | AwaitAddresses
     | RegisterFrames | DeregisterFrames
-    | StartProfile | ProfileSection | EndProfile
+    | StartProfile | ProfileSection | EndProfile | Position | AwaitEnd
     | ReportRaces | AccessBatch | ObjectMembers
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
-    | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory | ProfileText
+    | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory | ProfileText | Ended
     | mapped_leases.Reply | heaps.WorkerReply | Administered | FileAnswer | NodeWarning | RegionsRetired
     | RaceReport
 )  # fmt: skip

@@ -43,6 +43,7 @@ from dsm.errors import (
     UsageError,
     WaitTimeoutError,
 )
+from dsm.profiling.frames import calling_line
 from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import mapped_leases
 from dsm.worker.arrays import elements, layouts
@@ -83,6 +84,8 @@ class Region:
         self._was_sent = False
         #: True if the program takes the region's arrays for private ones; see `_pass_as_private`.
         self._seems_private = False
+        #: If the region has been reused for another array: the line that has created that one.
+        self._reused_at = ""
         self._last_memory: Callable[[], np.ndarray[Any, Any] | None] = lambda: None
 
     def _memory(self) -> np.ndarray[Any, Any]:
@@ -338,6 +341,10 @@ class RegionTable:
         """Return the open region with that number, or None."""
         return self._open.get(number) or self._packed.get(number)
 
+    def all(self) -> list[Region]:
+        """Return the open regions.  Any thread may call this."""
+        return [*self._open.values(), *self._packed.values()]
+
     def create(self, requested: RegionOptions, ready: bool = True, address: int = 0) -> tuple[Region, bool]:
         """Create a region, or open the existing region with that name.
 
@@ -358,6 +365,8 @@ class RegionTable:
             True if the region was created, False if it already existed.
         """
         self._check_writer(requested.writer)
+        if requested.name is None and requested.use == "array":
+            requested = replace(requested, created_at=calling_line())
         if requested.consistency == "release":
             requested = replace(requested, keeps_homes=not settings.moves_homes)
         answers: list[control.Opened] = []

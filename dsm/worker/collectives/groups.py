@@ -53,21 +53,21 @@ class Groups:
         self._split: dict[weakref.ref[Collectives], tuple[Rounds, Barriers, list[Atomic]]] = {}
 
     def split(
-        self, parent: Collectives, color: Any, key: Any, timeout: Duration | None
+        self, parent: Collectives, color: Any, key: Any, timeout: Duration | None, suffix: str = ""
     ) -> Collectives | None:
-        """See `Group.split`."""
+        """See `Group.split`.  `suffix` ends the name of the group's barrier."""
         try:
             wish = None if color is None else (_plain_color(color), _plain_key(key, parent.rank))
         except UsageError as error:
             parent.refuse(_CALL, error, timeout)
-        return parent.run(functools.partial(self._try_split, parent), _CALL, wish, None, timeout)
+        return parent.run(functools.partial(self._try_split, parent, suffix), _CALL, wish, None, timeout)
 
     def _try_split(
-        self, parent: Collectives, call: str, wish: Any, _: object, deadline: float
+        self, parent: Collectives, suffix: str, call: str, wish: Any, _: object, deadline: float
     ) -> Collectives | None:
         """The second round ends only once every rank has joined its group, or reports why one could not."""
         self._close_unused()
-        name = f"{GROUP_PREFIX}{self._process.attachment.node_id}.{os.urandom(8).hex()}"
+        name = f"{GROUP_PREFIX}{self._process.attachment.node_id}.{os.urandom(8).hex()}{suffix}"
         wishes = parent.exchange(call, wish and (*wish, name), parent.rounds.room, deadline)
         ranks, group = parent.rounds.ranks, None
         if wish:

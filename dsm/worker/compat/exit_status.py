@@ -102,6 +102,11 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
         _report(failed=False)
 
 
+def has_failed() -> bool:
+    """Return whether this process is exiting because of an uncaught exception."""
+    return _is_failed_child() or (hasattr(sys, "last_exc") and not hasattr(sys, "ps1"))
+
+
 def _at_exit() -> None:
     discarded_errors.check_at_end()
     node = current_node()
@@ -111,8 +116,7 @@ def _at_exit() -> None:
     c_api.keep(node._attachment.session)
     if used := node._used_features:
         used.stop()
-    has_raised = hasattr(sys, "last_exc")
-    failed = _is_failed_child() or (has_raised and not hasattr(sys, "ps1"))
+    failed = has_failed()
     try:
         report_races(node._attachment, failed)
     finally:

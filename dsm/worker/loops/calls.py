@@ -15,26 +15,29 @@ that rank 0 can still wait until each has left the function or died.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Any
 
 import msgspec
 import numpy as np
 
 from dsm._native import lib
-from dsm.base.types import JOB_BARRIER
+from dsm.base.types import CALL_FINISH, CALL_START, JOB_BARRIER
 from dsm.errors import BrokenBarrierError, DSMError, UsageError
+from dsm.profiling.frames import program_place
 from dsm.worker.collectives import encoding
 from dsm.worker.collectives.operations import Collectives
 from dsm.worker.collectives.rounds import Rounds
 from dsm.worker.loops import reports, runners
 from dsm.worker.loops.cancellation import Cancelled, Watch
 from dsm.worker.loops.items import RootItems
+from dsm.worker.loops.position import PositionSampler
 from dsm.worker.loops.process.forwarding import Inbox, Outbox
 from dsm.worker.loops.receiver import Receiver
 from dsm.worker.loops.reports import Report
@@ -51,7 +54,7 @@ _get_handler: Callable[[int], Any] = sys.modules["_signal"].getsignal
 _wrap_handler = lib.dsm_wrap_interrupts
 
 _encode = msgspec.msgpack.Encoder().encode
-#: In the first round, rank 0 brings the call's number, its runner and its `Message`, or else one of these.
+#: In the first round, rank 0 brings the call's number, runner, `Message` and line, or else one of these.
 _LARGE_CALL, _END_OF_JOB = 1, 2
 #: In the second round, a rank brings None if that is its result.  Otherwise, it brings its rank, the kind
 #: of its outcome, and any number that it has returned.
@@ -74,7 +77,7 @@ class _Rank:
         self._serving = node.semaphore(f"{JOB_BARRIER}.serving", self._job.size, bounded=True)
         if self._job.rank:
             self._serving.acquire()
-        start, group = (groups.split(self._job, 0, None, None) for _ in range(2))
+        start, group = (groups.split(self._job, 0, None, None, it) for it in (CALL_START, CALL_FINISH))
         assert start is not None and group is not None
         #: The group for the start of each call, and the one for everything else.
         self._start: Collectives = start
@@ -148,6 +151,7 @@ class Dispatcher(_Rank):
         self._interrupts = 0
         #: Why the job cannot run further calls, if it cannot.
         self.damage = ""
+        self._sampler = PositionSampler(node)
 
     @property
     def is_own(self) -> bool:
@@ -196,7 +200,7 @@ class Dispatcher(_Rank):
         result = failure = None
         notes: list[Note] = []
         try:
-            call = self._watch.number, runner, message
+            call = self._watch.number, runner, message, program_place(sys._getframe())
             data = None if message[-1] else _encode(call)  # large parts travel as arrays
             if data and len(data) < self._start.rounds.root_room:
                 self._announce(data)
@@ -293,6 +297,7 @@ class Dispatcher(_Rank):
     def dismiss(self, is_idle: bool) -> None:
         """Let the other ranks exit.  During a call, only the end of this rank tells them."""
         try:
+            self._sampler.stop()
             if is_idle and not self.damage:
                 self.damage = "the job has ended"
                 with contextlib.suppress(DSMError):
@@ -312,6 +317,13 @@ def _reason(error: DSMError) -> str:
     return (text.partition(": ")[2] if text.startswith("waiting") else text).partition(". ")[0]
 
 
+@functools.lru_cache(1024)
+def _caller_at(file: str, line: int) -> Callable[..., None]:
+    """Return a function that calls another one from the script's line, so that profiles show that line."""
+    code = (lambda function, *args: function(*args)).__code__
+    return FunctionType(code.replace(co_filename=file, co_firstlineno=line), {})
+
+
 class _Server(_Rank):
     def __init__(self, node: Any, output: Outbox) -> None:
         super().__init__(node, output.flush)
@@ -322,18 +334,21 @@ class _Server(_Rank):
     def serve(self) -> None:
         try:
             while (call := self._next_call()) != _END_OF_JOB:
-                number, runner, message = call
-                self._watch.begin(number)
-                outcome, report = self._run(runner, message)
-                self._start.barriers.arrive_early()
-                self._end(outcome, report)
-                self._receiver.tidy(is_setup=runner == runners.ONCE)
+                number, runner, message, place = call
+                _caller_at(*place)(self._take_part, number, runner, message)
         except DSMError:
             self._watch.cancel()
             self._serving.release()
             raise
         finally:
             self._watch.close()
+
+    def _take_part(self, number: int, runner: int, message: Message) -> None:
+        self._watch.begin(number)
+        outcome, report = self._run(runner, message)
+        self._start.barriers.arrive_early()
+        self._end(outcome, report)
+        self._receiver.tidy(is_setup=runner == runners.ONCE)
 
     def _next_call(self) -> Any:
         items = self._start.rounds.listen()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -81,7 +82,7 @@ class Attachment:
         self.session = session.connect(self.address)
         self._watcher = Watcher({self.session.fileno(): self.session.receive}, lambda: self._upkeep())
         try:
-            attach = control.Attach(os.getpid(), self.place.rank, forked)
+            attach = control.Attach(os.getpid(), self.place.rank, forked, _program())
             self.attached, received = self.session.call(attach, control.Attached, timeout_s=timeout_s)
             self._descriptors = received.take(5)
             node_fd, worker_fd, doorbell_fd, nudge_fd, pidfd = self._descriptors
@@ -268,3 +269,13 @@ def _map_limit() -> int:
     """Return the number of memory maps above which the shim starts to merge its maps."""
     allowed = proc.max_map_count()
     return max(allowed - limits.VMA_RESERVE, allowed // 2)
+
+
+def _program() -> str:
+    """Return the name of the script, as valid text.  `dsm.start` has no script on the other ranks."""
+    name = os.path.basename(sys.argv[0]) if sys.argv and not sys.argv[0].startswith("-") else ""
+    return (
+        ""
+        if name == "__main__.py"
+        else os.fsencode(name).decode(errors="replace")[: control.MAX_PROGRAM_LENGTH]
+    )

@@ -91,3 +91,15 @@ class Observation(msgspec.Struct, frozen=True):
     silent: tuple[SilentNode, ...]
     #: Only for an `ActivityQuestion`.
     regions: list[RegionInfo]
+
+
+class AwaitEnd(msgspec.Struct, frozen=True, tag=True):
+    """Wait until this manager shuts down.  Answer: `Ended`."""
+
+
+class Ended(msgspec.Struct, frozen=True, tag=True):
+    """Some of the node's ranks that have not exited normally."""
+
+    #: Those that have raised an exception or were killed, each with the host's monotonic time.
+    failures: dict[int, float]
+    running: list[int]

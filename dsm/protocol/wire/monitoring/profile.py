@@ -9,12 +9,12 @@ import msgspec
 
 from dsm.base.fast_paths import Obstacle
 
-Activity = Literal["computing", "pages", "barriers", "objects", "memory", "checkpoints"]
+Activity = Literal["computing", "pages", "barriers", "objects", "memory", "checkpoints", "idle"]
 ACTIVITIES: tuple[Activity, ...] = get_args(Activity)
-#: What a thread was doing, in the order of `enum dsm_wait_kind`.  Only a manager can tell the last one.
+#: What a thread was doing, in the order of `enum dsm_wait_kind`.  Only a manager can tell the last two.
 WaitKind = Literal[
     "computing", "access", "transfer", "barrier", "collective", "lock", "signal", "call", "checkpoint",
-    "file", "eviction",
+    "file", "eviction", "idle",
 ]  # fmt: skip
 WAIT_KINDS: tuple[WaitKind, ...] = get_args(WaitKind)
 ACTIVITY_OF: dict[WaitKind, Activity] = {
@@ -29,6 +29,7 @@ ACTIVITY_OF: dict[WaitKind, Activity] = {
     "checkpoint": "checkpoints",
     "file": "checkpoints",
     "eviction": "memory",
+    "idle": "idle",
 }
 #: An array's pages are divided into at most this many equal cells.
 USAGE_CELLS = 1024
@@ -108,6 +109,17 @@ class RankRecording(msgspec.Struct, omit_defaults=True):
     timeline: bytes = b""
     #: When its first process attached.
     began: float = 0.0
+    #: The name of its script.
+    program: str = ""
+
+
+class SerialLine(msgspec.Struct, frozen=True, array_like=True):
+    """A line that rank 0 of a serial script has run outside parallel calls."""
+
+    file: str
+    line: int
+    text: str
+    seconds: float
 
 
 class ArrayRecording(msgspec.Struct):
@@ -160,6 +172,20 @@ class Recording(msgspec.Struct, frozen=True):
     is_alone: bool = False
     #: True if it covers only the blocks of `Node.profile`.
     has_sections: bool = False
+    serial: list[SerialLine] = []
+
+
+class Position(msgspec.Struct, frozen=True, tag=True):
+    """Rank 0 of a serial script reports its line about twice a second.  Answer: `Done`."""
+
+    file: str
+    line: int
+    #: False during a parallel call.
+    is_serial: bool
+    #: Since the last message: the file, number and seconds of each serial line.
+    serial: list[tuple[str, int, float]]
+    #: Regions that hold another array now, each with the line that has created it.
+    reused: list[tuple[int, str]]
 
 
 class StartProfile(msgspec.Struct, frozen=True, tag=True):

@@ -12,6 +12,7 @@ import msgspec
 from dsm.base.fast_paths import Obstacle, by_cost, explain
 from dsm.base.public import public
 from dsm.base.text import join_numbers
+from dsm.base.types import is_internal
 from dsm.protocol.wire.companies import Company, GroupConfig
 
 #: Maximum number of entries in each list of a `NodeStatus`.  `NodeStatus.left_out` counts the rest.
@@ -25,6 +26,7 @@ class WaitStatus(msgspec.Struct, frozen=True):
 
     #: For pages: ``"read"``, ``"write"`` (faults), ``"prefetch"`` or ``"pin"``.  For an object: its kind, or
     #: the operation (``"unlock"``, ``"reset"``).  For the coordinator: ``"open"`` or ``"destroy"``.
+    #: ``"idle"`` means that a rank of a serial script waits for the next parallel call.
     kind: str
     #: Number of the region or object, and its name if this node knows it.
     object: int
@@ -56,6 +58,10 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     #: Processor time of all threads.
     cpu_s: float
     waits: tuple[WaitStatus, ...] = ()
+    #: The name of its script; empty if that is unknown.
+    program: str = ""
+    #: For rank 0 of a serial script: ``"serial line heat.py:12"`` or ``"parallel call at heat.py:14"``.
+    position: str = ""
 
 
 class RegionStatus(msgspec.Struct, frozen=True):
@@ -78,6 +84,8 @@ class RegionStatus(msgspec.Struct, frozen=True):
     writer: int | None = None
     #: Why fast paths are off on this node, the costliest reason first.
     obstacles: tuple[Obstacle, ...] = ()
+    #: For an array without a name: the line that has created it.  Only rank 0's node sees a reuse.
+    created_at: str = ""
 
 
 class LeaseStatus(msgspec.Struct, frozen=True):
@@ -391,3 +399,10 @@ def _joined(it: ObjectStatus, borrower: ObjectStatus | None) -> ObjectStatus:
     return msgspec.structs.replace(
         it, holder=borrower.holder, waiting=waiting, damaged=it.damaged or borrower.damaged
     )
+
+
+def own_objects(cluster: ClusterStatus) -> list[ObjectStatus]:
+    """Return the synchronization objects without dsm's own.  A program with ranks uses the job's barrier."""
+    has_ranks = not any(worker.position for node in cluster.nodes for worker in node.workers)
+    objects = (it for node in cluster.nodes for it in node.objects)
+    return [it for it in objects if not is_internal(it.kind, it.name, has_ranks or bool(it.waiting))]
