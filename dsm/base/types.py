@@ -23,6 +23,8 @@ MAX_UNITS = 2**63 - 1
 JOB_BARRIER = "dsm.job"
 #: The names of a group's objects consist of this prefix, the node that should be their home, a dot and more.
 GROUP_PREFIX = "dsm.group."
+#: The prefix of the ticket and the locks with which ranks load an array together.
+LOAD_PREFIX = "dsm.load."
 #: These end the names of the groups whose barriers start and finish the parallel calls of a serial script.
 CALL_START, CALL_FINISH = ".start", ".finish"
 #: Name of the atomic that `Node.acquire` reads and `Node.release` writes.
@@ -113,7 +115,7 @@ class RegionOptions(msgspec.Struct, frozen=True):
     origin: FileOrigin | Literal["checkpoint"] | None = None
     #: Set instead of `layout` if the region holds an object.
     pickled: PickledObject | None = None
-    #: For an array without a name: the program's line that has created it, as ``heat.py:12``.
+    #: For an array without a name: the program's line that created it, as ``heat.py:12``.
     created_at: str = ""
 
     @property
@@ -220,11 +222,11 @@ def is_call_barrier(name: str | None, suffix: str | tuple[str, ...] = (CALL_STAR
     return bool(name and name.startswith(GROUP_PREFIX) and name.endswith(suffix))
 
 
-def is_internal(kind: str, name: str, is_waited_for: bool) -> bool:
+def is_internal(kind: str, name: str, uses_barriers: bool) -> bool:
     """Return whether a synchronization object means nothing to the program's author.
 
-    The barriers of the job and its groups exist in any case, so they matter only while they are in use.
+    The barriers of the job and its groups exist in any case, so they matter only if the program uses them.
     """
     if kind == "barrier" and name.startswith((JOB_BARRIER, GROUP_PREFIX)):
-        return is_call_barrier(name) or not is_waited_for
-    return name.startswith((f"{JOB_BARRIER}.", GROUP_PREFIX, "dsm.load.")) or name == FENCE
+        return is_call_barrier(name) or not uses_barriers
+    return name.startswith((f"{JOB_BARRIER}.", GROUP_PREFIX, LOAD_PREFIX)) or name == FENCE

@@ -215,8 +215,10 @@ class _Tables:
     def workers(self) -> str:
         rows: list[tuple[int, Sequence[str]]] = []
         for (node, _), worker in self._workers.items():
-            waits = [f"(runs the {worker.position})"] * bool(worker.position)
-            waits = waits + [self._wait(wait) for wait in worker.waits] or ["-"]
+            waits = [self._wait(wait) for wait in worker.waits]
+            if worker.position:
+                waits.insert(0, f"(runs the {worker.position})")
+            waits = waits or ["-"]
             about = (_rank(worker), str(worker.pid), str(node), _state(worker.state), seconds(worker.cpu_s))
             rows += [(worker.rank, (*about, waits[0]))]
             rows += [(worker.rank, ("", "", "", "", "", wait)) for wait in waits[1:]]

@@ -4,15 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterable
+import time
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 from dsm.base.text import join_numbers
 from dsm.errors import DSMError
 from dsm.inspection import ManagerConnection
 from dsm.protocol.wire.monitoring.observation import AwaitEnd, Ended
+from dsm.protocol.wire.monitoring.status import NodeStatus
 
 #: A manager answers before it closes its socket, so this only covers the scheduling of a thread.
 _ANSWER_S = 2.0
+
+
+class Outcome(NamedTuple):
+    """How a job has ended.  `text` is empty if that is unknown."""
+
+    text: str
+    has_failed: bool = True
+    killed_nodes: Collection[int] = ()
 
 
 class EndWatch:
@@ -21,17 +32,22 @@ class EndWatch:
     def __init__(self) -> None:
         self._threads: dict[int, threading.Thread] = {}
         self._answers: dict[int, Ended] = {}
+        self._has_remote_nodes = False
 
-    def watch(self, sockets: Iterable[tuple[int, str]]) -> None:
-        """Take nodes with their local sockets.  Those of other hosts are left out."""
-        for node, name in sockets:
-            if node not in self._threads:
+    def watch(self, nodes: Sequence[NodeStatus]) -> None:
+        """Take the live nodes.  Connect again to one that has dropped the request."""
+        for node in nodes:
+            if node.node not in self._threads or not self._threads[node.node].is_alive():
                 with contextlib.suppress(OSError, DSMError):
-                    manager = ManagerConnection(name)
-                    self._threads[node] = threading.Thread(
-                        target=self._wait, args=(node, manager), daemon=True
-                    )
-                    self._threads[node].start()
+                    self._begin(node)
+        self._has_remote_nodes = any(it.node not in self._threads for it in nodes)
+
+    def _begin(self, node: NodeStatus) -> None:
+        manager = ManagerConnection(node.socket)
+        if manager.pid != node.pid:  # the node is on another host, and a local one has its socket's name
+            return manager.close()
+        self._threads[node.node] = threading.Thread(target=self._wait, args=(node.node, manager), daemon=True)
+        self._threads[node.node].start()
 
     def _wait(self, node: int, manager: ManagerConnection) -> None:
         with manager, contextlib.suppress(OSError, DSMError):
@@ -39,16 +55,19 @@ class EndWatch:
             if isinstance(answer := manager.call(AwaitEnd()), Ended):
                 self._answers[node] = answer
 
-    def outcome(self) -> tuple[bool, str]:
-        """Return whether the job has failed, and a sentence about its end."""
+    def outcome(self) -> Outcome:
+        """Return how the job has ended, once its nodes are gone."""
+        deadline = time.monotonic() + _ANSWER_S
         for thread in self._threads.values():
-            thread.join(_ANSWER_S)
+            thread.join(max(0, deadline - time.monotonic()))
         failures = {rank: at for it in self._answers.values() for rank, at in it.failures.items()}
         if killed := self._threads.keys() - self._answers.keys():
-            return True, f"Node {join_numbers(killed)} was killed, or has crashed."
+            which = f"Node {min(killed)} was" if len(killed) == 1 else f"Nodes {join_numbers(killed)} were"
+            return Outcome(f"{which} killed, or crashed.", killed_nodes=killed)
         if failures:
             first = min(failures, key=failures.__getitem__)
-            return True, f"Rank {first} was the first to raise an error or be killed."
+            return Outcome(f"Rank {first} was the first to raise an error or be killed.")
         if running := {rank for it in self._answers.values() for rank in it.running}:
-            return True, f"The nodes were stopped while rank {min(running)} was running."
-        return False, "Its ranks on this machine have exited normally." if self._answers else ""
+            return Outcome(f"The nodes were stopped while rank {min(running)} was running.")
+        is_known = self._answers and not self._has_remote_nodes
+        return Outcome("No rank has raised an error or was killed." if is_known else "", has_failed=False)

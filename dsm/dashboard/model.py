@@ -60,7 +60,7 @@ class RegionView(msgspec.Struct):
     writer: int | None = None
     #: Which fast paths are off, and why.
     slow_paths: list[str] = []
-    #: For an array without a name: the line that has created it.
+    #: For an array without a name: the line that created it.
     created_at: str = ""
 
 
@@ -153,7 +153,7 @@ class ClusterOverview(msgspec.Struct):
     #: The name of rank 0's script and, for a serial script, the line or the parallel call that it runs.
     program: str = ""
     position: str = ""
-    #: Once the state is "ended": a sentence that says how, if that is known.
+    #: Once the state is "ended": a sentence about the cause, if that is known.
     outcome: str = ""
     has_failed: bool = False
 

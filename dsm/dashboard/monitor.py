@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dsm.dashboard import summaries
 from dsm.dashboard.bouncing import BounceFinder
 from dsm.dashboard.contact import ClusterContact
-from dsm.dashboard.ending import EndWatch
+from dsm.dashboard.ending import EndWatch, Outcome
 from dsm.dashboard.model import ClusterEvent, ClusterOverview, MapQuery, PageMap, PageTableQuery, PeerView
 from dsm.dashboard.window import RecordingWindow
 from dsm.diagnosis.chains import MIN_WAIT_S, diagnose
@@ -131,7 +131,7 @@ class ClusterMonitor:
         except NodeLostError:
             if contact.rediscover():
                 return replace(self._view, state="unreachable", diagnosis=[])
-            return _ended(self._view, *self._end.outcome())
+            return _ended(self._view, self._end.outcome())
 
     def _combine(self, seen: Observation) -> ClusterOverview:
         by_node = {node: it for node, it in sorted(seen.parts.items()) if isinstance(it, NodeActivity)}
@@ -142,7 +142,7 @@ class ClusterMonitor:
         waits = (wait for node in nodes for worker in node.workers for wait in worker.waits)
         is_stuck = any(wait.since_s >= MIN_WAIT_S and wait.kind != "idle" for wait in waits)
         first = [worker for node in nodes for worker in node.workers if worker.rank == 0]
-        self._end.watch((node.node, node.socket) for node in nodes)
+        self._end.watch(nodes)
         # The first answer is not typical, because it starts the recorders.
         affordable_s = max(part.cost_s for part in parts) / _COST_SHARE if self._view.cluster else 0
         recent = self._window.update((part.recording for part in parts), time.monotonic())
@@ -213,24 +213,15 @@ class ClusterMonitor:
                 self._heard[node] = now
 
 
-def _ended(view: ClusterOverview, has_failed: bool, outcome: str) -> ClusterOverview:
+def _ended(view: ClusterOverview, outcome: Outcome) -> ClusterOverview:
     """Return the last state of a job.  A rank that exits breaks its barriers, which is harmless."""
-    peers = [replace(it, state="dead" if has_failed or it.state == "dead" else "left") for it in view.peers]
-    locks = (
-        view.locks
-        if has_failed
-        else [replace(it, damaged=False, holders=[], waiters=[]) for it in view.locks]
-    )
-    return replace(
-        view,
-        state="ended",
-        diagnosis=[],
-        position="",
-        peers=peers,
-        locks=locks,
-        has_failed=has_failed,
-        outcome=outcome,
-    )
+    dead = {*outcome.killed_nodes, *(it.node for it in view.peers if it.state == "dead")}
+    view = replace(view, state="ended", diagnosis=[], position="", outcome=outcome.text)
+    view.peers = [replace(it, state="dead" if it.node in dead else "left") for it in view.peers]
+    view.has_failed = outcome.has_failed
+    if not outcome.has_failed:
+        view.locks = [replace(it, damaged=False, holders=[], waiters=[]) for it in view.locks]
+    return view
 
 
 def _changes(before: ClusterOverview, after: ClusterOverview) -> Iterator[str]:

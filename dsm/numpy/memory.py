@@ -26,7 +26,6 @@ import dsm
 from dsm.errors import DSMError, LimitError
 from dsm.numpy import job
 from dsm.numpy.job import Array
-from dsm.profiling.frames import calling_line
 from dsm.worker.arrays.regions import Region
 
 #: With fewer elements, numpy finishes most calls in the half millisecond that a divided one costs.
@@ -157,7 +156,7 @@ class _Pool:
             )
             if pooled := next(fits, None):
                 self._idle.remove(pooled)
-                pooled.region._reused_at = calling_line()
+                pooled.region._note_reuse()
             self._make_room(nbytes)
             return self.lend(pooled or _Pooled(self._create(nbytes), width, repeats)), not pooled
 

@@ -85,8 +85,9 @@ class JobCosts:
     def _charge_serial_lines(self, idle: SiteCost) -> None:
         """Divide the time of idle ranks among the lines that rank 0 has run meanwhile."""
         lines = [it for each in self.recordings for it in each.serial if it.seconds > 0]
+        lines = lines or [SerialLine("", 0, "", 1.0)]
         whole_s = sum(it.seconds for it in lines)
-        for it in lines or [SerialLine("", 0, "", whole_s := 1.0)]:
+        for it in lines:
             site = Site(it.file, it.line, "idle", "")
             self.sites[site] = SiteCost(site, it.text, idle.seconds * it.seconds / whole_s, idle.parts)
 

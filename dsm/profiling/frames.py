@@ -6,11 +6,12 @@ import functools
 import os
 import re
 import sys
+import traceback
 from collections.abc import Iterable
 from types import FrameType
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__))
-_MAX_NAME = 100
+MAX_PATH_LENGTH = 300
 _LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3|^<frozen")
 _NUMPY_OR_DSM = re.compile(rf"/numpy/|^{re.escape(_PACKAGE)}/")
 
@@ -21,17 +22,28 @@ def program_frame(frames: Iterable[tuple[str, int]]) -> tuple[str, int]:
     return ("", 0) if file.endswith("/threading.py") and _LIBRARY.search(file) else (file, line)
 
 
-def program_place(frame: FrameType) -> tuple[str, int]:
-    """Return the innermost file and line of the program in a live stack, or else its outermost one."""
-    while _distance(frame.f_code.co_filename) != (False, False) and frame.f_back:
+def program_place(innermost: FrameType) -> tuple[str, int]:
+    """Like `program_frame` for a live stack, but fast.  The file's name can be sent, and may be empty."""
+    frame: FrameType | None = innermost
+    while frame and _distance(frame.f_code.co_filename) != (False, False):
         frame = frame.f_back
-    return frame.f_code.co_filename, frame.f_lineno or 0
+    if frame:
+        return as_text(frame.f_code.co_filename), frame.f_lineno or 0
+    stack = ((it.f_code.co_filename, line or 0) for it, line in traceback.walk_stack(innermost))
+    file, line = program_frame(stack)
+    return ("", 0) if file.startswith("<frozen") or _distance(file)[0] else (as_text(file), line)
 
 
 def calling_line() -> str:
-    """Return the program's line that has led to this call, as ``heat.py:12``."""
+    """Return the program's line that has led to this call, as ``heat.py:12``; empty if it is unknown."""
     file, line = program_place(sys._getframe(1))
-    return "" if is_library(file) else f"{os.path.basename(file)[-_MAX_NAME:]}:{line}"
+    return f"{os.path.basename(file)}:{line}" if file else ""
+
+
+@functools.lru_cache(1024)
+def as_text(path: str) -> str:
+    """Return the end of a path as valid text, which fits into any message."""
+    return path[-MAX_PATH_LENGTH:].encode(errors="replace").decode()
 
 
 def is_library(file: str) -> bool:

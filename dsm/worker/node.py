@@ -1474,6 +1474,7 @@ class Node(StoreCalls, ParallelCalls, Group):
     def _count_profile_section(self, change: int) -> None:
         if self._is_serial and self._attachment.is_profiled:
             with suppress(DSMError):  # the job has failed, or this is not the main thread
+                self._serial_dispatcher("profile()").sampler.flush()
                 self.parallel(Node._count_profile_section, self, change)
                 return
         self._attachment.count_profile_section(change)
@@ -1555,6 +1556,8 @@ class Node(StoreCalls, ParallelCalls, Group):
 
     def _renew(self) -> None:
         """After a fork, attach the child as a separate worker, and map all regions at the same addresses."""
+        if self._dispatcher:
+            self._dispatcher.sampler.forget()
         self._pins.clear()
         self._held.clear()
         self._barriers.clear()

@@ -131,7 +131,7 @@ def test_status_calls_an_idle_rank_idle(job):
 @pytest.mark.parametrize(
     ("how", "state", "outcome"),
     [
-        ("end", "ended", "exited normally"),
+        ("end", "ended", "No rank has raised"),
         ("fail", "failed", "Rank 0 was the first"),
         ("kill", "failed", "Node 1 was killed"),
     ],
@@ -146,7 +146,7 @@ def test_the_end_is_explained_and_pause_keeps_it(browser, job, how, state, outco
     assert (text(browser, "#state"), is_stale(browser)) == (state, True) and outcome in text(
         browser, "#notice"
     )
-    assert "0 of" in text(browser, "#totals") and (how != "end" or "broken" not in text(browser, "#locks"))
+    assert "0 of" in text(browser, "#totals")
 
 
 def test_selected_and_paused_figures_look_old(browser, job):
@@ -229,8 +229,36 @@ def test_updates_keep_the_focus_and_the_columns_apart(browser):
         assert browser.execute_script(
             "return document.querySelector('#bouncing').contains(document.activeElement)"
         )
-        wait_text(browser, "#locks", "rank 0 (")
+        waiter = cluster.workers[1].start(programs.take_lock, "a lock")
+        wait_text(browser, "#locks", "rank 1 (")
         assert browser.execute_script(overlaps) == 0 and browser.execute_script(FITS)
+        cluster.workers[0].call(programs.release_lock, "a lock")
+        waiter.result()
+
+
+RANKS = """import pathlib, time, dsm
+node = dsm.attach()
+node.barrier()
+if node.rank == 0:
+    print(node._attachment.place.address, flush=True)
+    while not pathlib.Path("end").exists(): time.sleep(0.05)
+"""
+
+
+def test_a_clean_exit_leaves_no_broken_barrier(browser, tmp_path):
+    (tmp_path / "ranks.py").write_text(RANKS)
+    command = [sys.executable, "-m", "dsm", "run", "-n", "2", "ranks.py"]
+    with (
+        subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as job,
+        dashboard(job.stdout.readline().strip(), 0.3) as site,
+    ):
+        try:
+            browser.get(site.url)
+            wait_text(browser, "#locks", "broken")  # rank 1 has exited
+        finally:
+            (tmp_path / "end").touch()
+        wait_text(browser, "#state", "ended")
+        assert "broken" not in text(browser, "#locks") and "ranks.py" in text(browser, "#identity")
 
 
 @pytest.fixture(scope="module")

@@ -151,9 +151,9 @@ class RawPeer:
     def tell(self, kind, body, **fields):
         self.send(Family.METADATA, kind, meta.encode(body), **fields)
 
-    def join(self):
+    def join(self, address="127.0.0.1:9"):
         """Ask to join the cluster; return the `Welcome`."""
-        self.tell(meta.MetaKind.JOIN, meta.Join("127.0.0.1:9"))
+        self.tell(meta.MetaKind.JOIN, meta.Join(address))
         while not isinstance(body := self.message(), meta.Welcome):
             assert body is not None
         return body

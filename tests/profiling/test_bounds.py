@@ -29,7 +29,7 @@ def test_a_month_fits_into_the_timeline_and_keeps_its_longest_waits():
         timelines.add_waits(0, np.stack([0 * lengths, 0 * lengths, lengths], axis=1))
     shares = np.frombuffer(timelines.shares(0, 720 * HOUR_NS), np.uint8).reshape(-1, len(ACTIVITIES)) / 255
     assert BINS // 2 <= len(shares) <= BINS
-    assert shares.mean(axis=0) == pytest.approx([0.75, 0, 0.25, 0, 0, 0], abs=0.01)
+    assert shares.mean(axis=0) == pytest.approx([0.75, 0, 0.25, 0, 0, 0, 0], abs=0.01)
     assert sorted(round(it[3] * 1e9) for it in timelines.waits()) == [*range(72_000 - MAX_WAITS, 72_000)]
 
 

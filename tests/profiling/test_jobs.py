@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import sys
 
 import pytest
@@ -205,3 +206,28 @@ def test_a_section_of_a_serial_program_covers_all_ranks(profile):
 def test_a_section_does_nothing_without_a_profile(profile):
     job = profile(code="with dsm.attach().profile(): print('ran')", launcher=PYTHON, DSM_PROFILE="off")
     assert (job.status(), job.stdout, job.stderr) == (0, "ran\n", "")
+
+
+def test_a_serial_scripts_section_has_its_own_lines_and_arrays(profile):
+    code = """
+        node = dsm.start(consistency="sequential")
+        time.sleep(0.4)
+        a, b = node.array((400, 400)), node.array((400, 400))
+        def columns(part):
+            for _ in range(30):
+                a[:, part] += 1; b[:, part] += 1; node.barrier()
+        with node.profile():
+            node.parallel_for(a, columns, axis=1)
+            time.sleep(0.4)
+    """
+    summary = profile(code=code).summary()
+    serial = [it["line"] for it in summary["lines"] if it["seconds"]["idle"] > 0.2]
+    names = sorted(it["name"] for it in summary["arrays"])
+    assert serial == [11] and len(names) == 2 and all(it.startswith("(program.py:5") for it in names)
+    assert any(it["line"] == 8 and it["moved_bytes"] for it in summary["findings"])
+
+
+def test_a_script_may_have_a_name_that_is_not_utf_8(tmp_path):
+    script = tmp_path / os.fsdecode(b"\xe9.py")
+    script.write_text("import dsm; node = dsm.start(workers=2); print(node.parallel(len, node.array(3)))")
+    assert subprocess.run([sys.executable, script], capture_output=True, timeout=60).stdout == b"[3, 3]\n"

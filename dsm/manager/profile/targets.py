@@ -24,8 +24,16 @@ class Targets:
         self._objects: OrderedDict[int, SyncObject] = OrderedDict()
         #: The traffic of destroyed regions that `take_traffic` has yet to return.
         self._traffic: OrderedDict[int, int] = OrderedDict()
+        self._first_of_line: dict[str, int] = {}
+        pages.events.on_added.subscribe(self._note_line)
         pages.events.on_ending.subscribe(self._remember_array)
         sync.on_removed.subscribe(self._remember_object)
+
+    def _note_line(self, number: int) -> None:
+        if (line := self._pages.frames[number].region.options.created_at) and len(
+            self._first_of_line
+        ) < _MAX_REMEMBERED:
+            self._first_of_line.setdefault(line, number)
 
     def _remember_array(self, number: int) -> None:
         if self.remembers:
@@ -47,7 +55,7 @@ class Targets:
     def object_name(self, number: int) -> str:
         """Return the name of a synchronization object; empty if it is unknown or belongs to the job."""
         info = self._sync.objects.get(number) or self._objects.get(number)
-        return "" if not info or is_internal(info.kind, info.name, is_waited_for=False) else info.name
+        return "" if not info or is_internal(info.kind, info.name, uses_barriers=False) else info.name
 
     def starts_calls(self, number: int) -> bool:
         """Return whether an object is the barrier at which ranks wait for the next parallel call."""
@@ -62,7 +70,7 @@ class Targets:
         region = frames.region
         options, layout = region.options, region.options.layout
         return ArrayRecording(
-            _name(region),
+            self._name(region),
             layout.shape if layout else None,
             options.nbytes,
             region.pages,
@@ -74,17 +82,20 @@ class Targets:
             obstacles=by_cost(self._pages.engine.regions[number].obstacles),
         )
 
+    def _name(self, region: RegionInfo) -> str:
+        options = region.options
+        if options.heap:
+            return f"(heap {options.heap})"
+        if options.use != "array":
+            return "(small arrays)" if options.use == "arena" else f"({options.use}s)"
+        if options.name or not options.created_at:
+            return options.name or f"(unnamed {region.region})"
+        # All nodes see the same regions begin, so they agree on the one that gets the short name.
+        is_first = self._first_of_line.get(options.created_at, region.region) == region.region
+        return f"({options.created_at})" if is_first else f"({options.created_at} #{region.region})"
+
 
 def _remember[T](table: OrderedDict[int, T], number: int, value: T) -> None:
     table[number] = value
     if len(table) > _MAX_REMEMBERED:
         table.popitem(last=False)
-
-
-def _name(region: RegionInfo) -> str:
-    options = region.options
-    if options.heap:
-        return f"(heap {options.heap})"
-    if options.use == "array":
-        return options.name or f"({options.created_at or f'unnamed {region.region}'})"
-    return "(small arrays)" if options.use == "arena" else f"({options.use}s)"

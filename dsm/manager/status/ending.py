@@ -7,6 +7,7 @@ import time
 from dsm.manager.workers.session import Sessions, WorkerSession
 from dsm.protocol.wire.monitoring.observation import AwaitEnd, Ended
 
+#: Only the first rank is named, so a long-lived node need not remember all.
 _MAX_RANKS = 64
 
 

@@ -383,6 +383,6 @@ def _count(table: PageTable, parts: list[slice]) -> tuple[int, int, int]:
 
 
 def _position(session: WorkerSession) -> str:
-    if not (it := session.position):
+    if not (it := session.position) or not it.file:
         return ""
     return f"{'serial line' if it.is_serial else 'parallel call at'} {os.path.basename(it.file)}:{it.line}"

@@ -84,7 +84,7 @@ class Region:
         self._was_sent = False
         #: True if the program takes the region's arrays for private ones; see `_pass_as_private`.
         self._seems_private = False
-        #: If the region has been reused for another array: the line that has created that one.
+        #: If the region has been reused for another array: the line that created that one.
         self._reused_at = ""
         self._last_memory: Callable[[], np.ndarray[Any, Any] | None] = lambda: None
 
@@ -134,6 +134,10 @@ class Region:
     def writable(self) -> bool:
         """Whether this process may write to the region; see `writer` in `Node.array`."""
         return self._writable
+
+    def _note_reuse(self) -> None:
+        """Let the dashboard show the region by the program's current line."""
+        self._reused_at = calling_line()
 
     def _pass_as_private(self) -> None:
         """Keep other processes from changing the arrays: pools get copies, and forked children only read."""
@@ -341,9 +345,11 @@ class RegionTable:
         """Return the open region with that number, or None."""
         return self._open.get(number) or self._packed.get(number)
 
-    def all(self) -> list[Region]:
-        """Return the open regions.  Any thread may call this."""
-        return [*self._open.values(), *self._packed.values()]
+    def reused(self) -> dict[int, str]:
+        """Return the regions that hold another array now, each with its line.  Any thread may call this."""
+        return {
+            it.number: it._reused_at for it in [*self._open.values(), *self._packed.values()] if it._reused_at
+        }
 
     def create(self, requested: RegionOptions, ready: bool = True, address: int = 0) -> tuple[Region, bool]:
         """Create a region, or open the existing region with that name.

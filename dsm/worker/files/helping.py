@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from dsm.base.types import RegionOptions
+from dsm.base.types import LOAD_PREFIX, RegionOptions
 from dsm.errors import ClosedError, OwnerDiedError, UnknownNameError, UsageError
 from dsm.worker.arrays import layouts
 from dsm.worker.arrays.regions import Region
@@ -52,7 +52,7 @@ class Team:
 
     def __init__(self, node: Any, name: object, files: object, read: Callable[[Region, int], None]) -> None:
         self._node, self._files, self._read = node, _checksum(files), read
-        self._name = f"dsm.load.{_checksum(name, node.size):x}"
+        self._name = f"{LOAD_PREFIX}{_checksum(name, node.size):x}"
 
     @contextlib.contextmanager
     def join(self) -> Iterator[Callable[[Region], None] | None]:

@@ -151,7 +151,7 @@ class Dispatcher(_Rank):
         self._interrupts = 0
         #: Why the job cannot run further calls, if it cannot.
         self.damage = ""
-        self._sampler = PositionSampler(node)
+        self.sampler = PositionSampler(node)
 
     @property
     def is_own(self) -> bool:
@@ -297,7 +297,7 @@ class Dispatcher(_Rank):
     def dismiss(self, is_idle: bool) -> None:
         """Let the other ranks exit.  During a call, only the end of this rank tells them."""
         try:
-            self._sampler.stop()
+            self.sampler.stop()
             if is_idle and not self.damage:
                 self.damage = "the job has ended"
                 with contextlib.suppress(DSMError):
@@ -321,7 +321,7 @@ def _reason(error: DSMError) -> str:
 def _caller_at(file: str, line: int) -> Callable[..., None]:
     """Return a function that calls another one from the script's line, so that profiles show that line."""
     code = (lambda function, *args: function(*args)).__code__
-    return FunctionType(code.replace(co_filename=file, co_firstlineno=line), {})
+    return FunctionType(code.replace(co_filename=file, co_firstlineno=line) if file else code, {})
 
 
 class _Server(_Rank):

@@ -273,9 +273,9 @@ def _map_limit() -> int:
 
 def _program() -> str:
     """Return the name of the script, as valid text.  `dsm.start` has no script on the other ranks."""
-    name = os.path.basename(sys.argv[0]) if sys.argv and not sys.argv[0].startswith("-") else ""
+    name = os.path.basename(sys.argv[0]) if sys.argv else ""
     return (
         ""
-        if name == "__main__.py"
-        else os.fsencode(name).decode(errors="replace")[: control.MAX_PROGRAM_LENGTH]
+        if name.startswith("-") or name == "__main__.py"
+        else name[: control.MAX_PROGRAM_LENGTH].encode(errors="replace").decode()
     )

@@ -150,11 +150,12 @@ def test_an_unreachable_peer_is_named_with_its_address(capfd):
 
 
 def test_all_members_can_dial_one_node_at_once():
-    with OpenCluster(2) as cluster:
+    """Another test's `dsm status` makes node 1 dial these members, and a refusal would expel them."""
+    with socket.create_server(("127.0.0.1", 0), backlog=1024) as silent, OpenCluster(2) as cluster:
         numbers = range(2, MAX_HALF_OPEN + 10)
         for number in numbers:
             joiner = cluster.peer()
-            identity = bytes.fromhex(joiner.join().cluster)
+            identity = bytes.fromhex(joiner.join(f"127.0.0.1:{silent.getsockname()[1]}").cluster)
             joiner.send(Family.METADATA, MetaKind.READY, node=number)
         wait_until(lambda: numbers[-1] in cluster.workers[1].call(members))
         sockets = {number: cluster.connect(1) for number in numbers}

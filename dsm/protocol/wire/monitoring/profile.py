@@ -176,7 +176,7 @@ class Recording(msgspec.Struct, frozen=True):
 
 
 class Position(msgspec.Struct, frozen=True, tag=True):
-    """Rank 0 of a serial script reports its line about twice a second.  Answer: `Done`."""
+    """Rank 0 of a serial script reports its line once or twice a second.  Answer: `Done`."""
 
     file: str
     line: int
@@ -184,7 +184,7 @@ class Position(msgspec.Struct, frozen=True, tag=True):
     is_serial: bool
     #: Since the last message: the file, number and seconds of each serial line.
     serial: list[tuple[str, int, float]]
-    #: Regions that hold another array now, each with the line that has created it.
+    #: Regions that hold another array now, each with the line that created it.
     reused: list[tuple[int, str]]
 
 

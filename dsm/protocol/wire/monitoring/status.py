@@ -12,7 +12,7 @@ import msgspec
 from dsm.base.fast_paths import Obstacle, by_cost, explain
 from dsm.base.public import public
 from dsm.base.text import join_numbers
-from dsm.base.types import is_internal
+from dsm.base.types import is_call_barrier, is_internal
 from dsm.protocol.wire.companies import Company, GroupConfig
 
 #: Maximum number of entries in each list of a `NodeStatus`.  `NodeStatus.left_out` counts the rest.
@@ -84,7 +84,7 @@ class RegionStatus(msgspec.Struct, frozen=True):
     writer: int | None = None
     #: Why fast paths are off on this node, the costliest reason first.
     obstacles: tuple[Obstacle, ...] = ()
-    #: For an array without a name: the line that has created it.  Only rank 0's node sees a reuse.
+    #: For an array without a name: the line that created it.  Only rank 0's node sees a reuse.
     created_at: str = ""
 
 
@@ -403,6 +403,6 @@ def _joined(it: ObjectStatus, borrower: ObjectStatus | None) -> ObjectStatus:
 
 def own_objects(cluster: ClusterStatus) -> list[ObjectStatus]:
     """Return the synchronization objects without dsm's own.  A program with ranks uses the job's barrier."""
-    has_ranks = not any(worker.position for node in cluster.nodes for worker in node.workers)
-    objects = (it for node in cluster.nodes for it in node.objects)
+    objects = [it for node in cluster.nodes for it in node.objects]
+    has_ranks = not any(is_call_barrier(it.name) for it in objects)
     return [it for it in objects if not is_internal(it.kind, it.name, has_ranks or bool(it.waiting))]
