@@ -70,4 +70,6 @@ class EndWatch:
         if running := {rank for it in self._answers.values() for rank in it.running}:
             return Outcome(f"The nodes were stopped while rank {min(running)} was running.")
         is_known = self._answers and not self._has_remote_nodes
-        return Outcome("No rank has raised an error or was killed." if is_known else "", has_failed=False)
+        return Outcome(
+            "No rank was killed, or had an uncaught exception." if is_known else "", has_failed=False
+        )

@@ -217,7 +217,7 @@ def _ended(view: ClusterOverview, outcome: Outcome) -> ClusterOverview:
     """Return the last state of a job.  A rank that exits breaks its barriers, which is harmless."""
     dead = {*outcome.killed_nodes, *(it.node for it in view.peers if it.state == "dead")}
     view = replace(view, state="ended", diagnosis=[], position="", outcome=outcome.text)
-    view.peers = [replace(it, state="dead" if it.node in dead else "left") for it in view.peers]
+    view.peers = [replace(it, state="dead" if it.node in dead else "left", workers=()) for it in view.peers]
     view.has_failed = outcome.has_failed
     if not outcome.has_failed:
         view.locks = [replace(it, damaged=False, holders=[], waiters=[]) for it in view.locks]

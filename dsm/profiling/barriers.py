@@ -210,10 +210,11 @@ class BarrierAnalysis:
     def _explain_absence(self, site: Site) -> Diagnosis:
         parties = set(self._waited_s[site.target]) if site.target else {rank for _, rank in self._job.ranks}
         absent = parties - {rank for rank, (at, _) in self._unfinished.items() if at.target == site.target}
+        remedy = "" if self._job.is_serial else _REACH  # the end of a call is no barrier of the script
         if len(absent) == 1:
-            return self._blame(absent.pop(), ", which has not arrived", _REACH)
+            return self._blame(absent.pop(), ", which has not arrived", remedy)
         who = f"ranks {join_numbers(absent)}" if 0 < len(absent) <= _MAX_NAMED_RANKS else "other ranks"
-        return Diagnosis("late rank", f"waiting for {who}, which have not arrived", _REACH)
+        return Diagnosis("late rank", f"waiting for {who}, which have not arrived", remedy)
 
     def _blame(self, rank: int, detail: str, remedy: str) -> Diagnosis:
         site = self._extra_work(rank)

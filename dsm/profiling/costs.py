@@ -14,12 +14,12 @@ from dsm.protocol.wire.monitoring.profile import (
     Activity,
     ArrayRecording,
     Recording,
-    SerialLine,
     Site,
     SiteTotal,
 )
 
 _SYNCHRONIZING = "barrier", "collective", "lock", "signal"
+_IDLE = Site("", 0, "idle", "")
 
 
 @dataclass(eq=False)
@@ -70,9 +70,13 @@ class JobCosts:
         self.arrays: dict[str, dict[int, ArrayRecording]] = defaultdict(dict)
         for recording in recordings:
             self._add(recording)
+        self.serial = [it for each in recordings for it in each.serial if it.seconds > 0]
+        idle = self.sites.pop(_IDLE, None)
         #: True for a job from `dsm.start`.
-        self.is_serial = any(it.serial for it in recordings)
-        if idle := self.sites.pop(Site("", 0, "idle", ""), None):
+        self.is_serial = bool(self.serial or idle)
+        #: The idle time for which no line is known, as at a prompt.
+        self.unexplained_idle_s = 0.0
+        if idle:
             self._charge_serial_lines(idle)
         calls = sum(it.count for site, it in self.sites.items() if site.kind in _SYNCHRONIZING)
         #: How often the average rank has synchronized with others.
@@ -84,12 +88,12 @@ class JobCosts:
 
     def _charge_serial_lines(self, idle: SiteCost) -> None:
         """Divide the time of idle ranks among the lines that rank 0 has run meanwhile."""
-        lines = [it for each in self.recordings for it in each.serial if it.seconds > 0]
-        lines = lines or [SerialLine("", 0, "", 1.0)]
-        whole_s = sum(it.seconds for it in lines)
-        for it in lines:
-            site = Site(it.file, it.line, "idle", "")
-            self.sites[site] = SiteCost(site, it.text, idle.seconds * it.seconds / whole_s, idle.parts)
+        whole_s, self.unexplained_idle_s = sum(it.seconds for it in self.serial), idle.seconds
+        for it in self.serial:
+            if it.file:
+                site = Site(it.file, it.line, "idle", "")
+                self.sites[site] = SiteCost(site, it.text, idle.seconds * it.seconds / whole_s, idle.parts)
+                self.unexplained_idle_s -= self.sites[site].seconds
 
     def _add(self, recording: Recording) -> None:
         for array in recording.arrays:

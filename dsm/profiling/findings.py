@@ -46,7 +46,7 @@ _BY_KIND: dict[WaitKind, Diagnosis] = {
     "idle": Diagnosis(
         "serial part",
         "rank 0 runs this line alone",
-        "divide it with node.parallel_for, node.map or dsm.numpy",
+        "use node.parallel_for, node.map, or calls that dsm.numpy divides",
     ),
 }
 

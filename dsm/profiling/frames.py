@@ -27,6 +27,9 @@ def program_place(innermost: FrameType) -> tuple[str, int]:
     frame: FrameType | None = innermost
     while frame and _distance(frame.f_code.co_filename) != (False, False):
         frame = frame.f_back
+    if hasattr(sys, "ps1") and not (frame and (frame.f_back or frame.f_code.co_filename.startswith("<"))):
+        # A shell is at its prompt.  Its own script, such as bin/ipython, is no line of the program.
+        return "", 0
     if frame:
         return as_text(frame.f_code.co_filename), frame.f_lineno or 0
     stack = ((it.f_code.co_filename, line or 0) for it, line in traceback.walk_stack(innermost))

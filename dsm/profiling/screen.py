@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 
 from dsm.base.text import printable, table
 from dsm.base.units import show_bytes
@@ -12,6 +13,8 @@ from dsm.profiling.summary import percent
 
 _MAX_FINDINGS, _MAX_ARRAYS = 5, 3
 _TEXT_WIDTH, _TARGET_WIDTH = 30, 16
+#: The end of a name such as ``(heat.py:12)``.
+_LINE_OF_ARRAY = re.compile(r":\d+( #\d+)?\)$")
 
 
 def render_screen(summary: Summary) -> str:
@@ -52,4 +55,5 @@ def _bytes(nbytes: int) -> str:
 
 def _shorten(text: str, width: int) -> str:
     text = printable(text)
-    return text if len(text) <= width else f"{text[: width - 3]}..."
+    end = found[0] if (found := _LINE_OF_ARRAY.search(text)) else ""
+    return text if len(text) <= width else f"{text[: max(1, width - 3 - len(end))]}...{end}"

@@ -33,7 +33,7 @@ def summarize(recordings: Sequence[Recording], incomplete: Sequence[int] = ()) -
     ranks.sort(key=lambda it: it.rank)
     seconds = {activity: sum(it.seconds[activity] for it in ranks) for activity in ACTIVITIES}
     total_s = sum(seconds.values())
-    waited_s = total_s - seconds["computing"]
+    waited_s = total_s - seconds["computing"] - job.unexplained_idle_s
     causes = find_causes(job, total_s)
     if _is_small(waited_s, total_s, len(ranks)) and not _slow_lines(causes, len(ranks)):
         findings: list[Finding] = []
@@ -56,19 +56,20 @@ def summarize(recordings: Sequence[Recording], incomplete: Sequence[int] = ()) -
         notes += _early_end([it for it in recordings if it.node not in incomplete], elapsed_s)
     headline = _headline(elapsed_s, len(ranks), seconds)
     program = next((it.program for each in recordings for it in each.ranks if it.rank == 0), "")
-    if (serial_share := _serial_share(ranks) if job.is_serial else None) is not None:
-        notes.insert(0, f"{percent(serial_share)} of the time was serial: only rank 0 was running.")
+    serial_share = _serial_share(ranks, job.unexplained_idle_s) if job.is_serial else None
+    if serial_share and serial_share >= _LISTED_SHARE:
+        notes.insert(0, f"{percent(serial_share)} of the script's time was serial: only rank 0 was running.")
     return Summary(
         headline, elapsed_s, seconds, not findings, notes, findings, ranks, _lines(job), _arrays(job),
         program=program, serial_share=serial_share,
     )  # fmt: skip
 
 
-def _serial_share(ranks: Sequence[RankTimes]) -> float | None:
+def _serial_share(ranks: Sequence[RankTimes], left_out_s: float) -> float | None:
     """Return the share of the other ranks' time in which they were idle; None without such ranks."""
     others = [it.seconds for it in ranks if it.rank]
-    whole_s = sum(sum(it.values()) for it in others)
-    return sum(it["idle"] for it in others) / whole_s if whole_s else None
+    whole_s = sum(sum(it.values()) for it in others) - left_out_s
+    return max(0.0, sum(it["idle"] for it in others) - left_out_s) / whole_s if whole_s > SMALL_S else None
 
 
 def _is_small(seconds: float, total_s: float, ranks: int) -> bool:
@@ -146,6 +147,9 @@ def _lines(job: JobCosts) -> list[LineTimes]:
         line = lines.setdefault((site.file, site.line), LineTimes(site.file, site.line, cost.text, no_time()))
         line.seconds[ACTIVITY_OF[site.kind]] += cost.seconds
         line.moved_bytes += cost.moved_bytes
+    for it in job.serial:  # without a profile, only these samples have rank 0's own time
+        if known := lines.get((it.file, it.line)) if it.file else None:
+            known.seconds["computing"] = max(known.seconds["computing"], it.seconds - known.seconds["pages"])
     return _costliest(lines.values())
 
 

@@ -17,6 +17,7 @@ import numpy as np
 
 from dsm.base import arguments
 from dsm.errors import UnknownNameError, UsageError
+from dsm.profiling.frames import calling_line
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.synchronization.table import ObjectTable, OpenObject
@@ -104,6 +105,10 @@ class SerialNames:
     def invent(self) -> str:
         """Return a name for a synchronization object that has none."""
         return f"dsm.unnamed.{next(self._unnamed)}"
+
+    def invent_for_lock(self) -> str:
+        """Return a name with the program's line.  Other objects keep theirs, which checkpoints store."""
+        return f"lock {next(self._unnamed)} from {calling_line() or 'the script'}"
 
     def check_region(self, name: str | None, what: str, has_checkpoints: bool, stacklevel: int) -> None:
         """Raise `UsageError` if creating `what` would return old contents, other than a checkpoint's."""

@@ -168,7 +168,7 @@ class Node(StoreCalls, ParallelCalls, Group):
             self._names.check_region(name, what, self._on_step is not None, stacklevel + 1)
 
     def _lock_name(self, name: str | None) -> Any:
-        return self._names.invent() if name is None and self._has_serial_names else name
+        return self._names.invent_for_lock() if name is None and self._has_serial_names else name
 
     def _stateful(self, kind: str, name: Any, value: int = 0, bounded: bool = False) -> OpenObject:
         get = self._names.create_object if self._has_serial_names else self._objects.get

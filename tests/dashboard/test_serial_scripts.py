@@ -26,7 +26,7 @@ NAME = "a_script_with_a_rather_long_name_for_a_narrow_window.py"
 SCRIPT = """import os, pathlib, time, dsm
 import dsm.numpy as np
 node = dsm.start(workers=2, nodes=2)
-lock, field = node.lock("mine"), np.ones(2**20)
+lock, field = node.lock(), np.ones(2**20)
 phase = lambda: pathlib.Path("phase").read_text()
 def body(rows):
     while node.allreduce(phase() == "parallel"): time.sleep(0.05)
@@ -48,7 +48,7 @@ FITS = "return document.documentElement.scrollWidth <= innerWidth"
 NUMBERS_ARE_VISIBLE = """
     const numbers = [...document.querySelectorAll(".place .line")];
     const right = (it) => it.getBoundingClientRect().right;
-    const limit = (it) => Math.min(innerWidth, right(it.closest(".source"))) + 1;
+    const limit = (it) => Math.min(innerWidth, right(it.closest(".source, section"))) + 1;
     return numbers.length && numbers.every((it) => right(it) <= limit(it));
 """
 SELECT = "getSelection().selectAllChildren(document.querySelector(arguments[0]))"
@@ -102,7 +102,7 @@ def test_the_dashboard_follows_a_serial_script(browser, job):
         )
     )
     assert job.site.get("/api/cluster")["diagnosis"] == [] and text(browser, "#notice") == ""
-    assert "dsm." not in text(browser, "#locks") and "mine" in text(browser, "#locks")
+    assert "dsm." not in text(browser, "#locks") and f"from {NAME}:4" in text(browser, "#locks")
     assert NAME in text(browser, "#identity") and NAME in browser.title
     assert browser.execute_script(FITS) and browser.execute_script(NUMBERS_ARE_VISIBLE)
     job.enter("reuse")
@@ -131,7 +131,7 @@ def test_status_calls_an_idle_rank_idle(job):
 @pytest.mark.parametrize(
     ("how", "state", "outcome"),
     [
-        ("end", "ended", "No rank has raised"),
+        ("end", "ended", "No rank was killed"),
         ("fail", "failed", "Rank 0 was the first"),
         ("kill", "failed", "Node 1 was killed"),
     ],
@@ -276,7 +276,9 @@ def test_the_profile_of_a_half_serial_script_names_the_serial_line(half_serial):
     first = summary["findings"][0]
     assert (first["cause"], first["line"], summary["program"]) == ("serial part", 5, NAME)
     assert abs(first["share"] - 0.5) < 0.1 and abs(summary["serial_share"] - 0.5) < 0.1
-    assert "of the time was serial" in half_serial[1] and "frozen" not in json.dumps(summary["findings"])
+    assert "of the script's time was serial" in half_serial[1] and "frozen" not in json.dumps(
+        summary["findings"]
+    )
 
 
 def test_the_report_fits_the_window_and_shows_line_numbers(browser, half_serial):

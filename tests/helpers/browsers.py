@@ -44,7 +44,8 @@ def find(browser, selector):
 
 
 def wait_text(browser, selector, text, meanwhile=lambda: None):
-    kind = "textContent" if selector == "#bouncing" else "innerText"  # harmless pages are collapsed
+    # Harmless pages are collapsed, and the parts of an array's name are separate boxes.
+    kind = "textContent" if selector in ("#bouncing", "#maps") else "innerText"
 
     def is_shown(_):
         meanwhile()

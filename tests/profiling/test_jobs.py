@@ -231,3 +231,14 @@ def test_a_script_may_have_a_name_that_is_not_utf_8(tmp_path):
     script = tmp_path / os.fsdecode(b"\xe9.py")
     script.write_text("import dsm; node = dsm.start(workers=2); print(node.parallel(len, node.array(3)))")
     assert subprocess.run([sys.executable, script], capture_output=True, timeout=60).stdout == b"[3, 3]\n"
+
+
+def test_the_wait_at_a_prompt_is_no_finding(profile):
+    code = """
+        sys.ps1 = ">>> "
+        node = dsm.start()
+        exec(compile("node.parallel(int, 0); time.sleep(0.5)", "<cell>", "exec"))
+        time.sleep(1.5)
+    """
+    findings = profile(code=code).summary()["findings"]
+    assert [it["file"] for it in findings if it["cause"] == "serial part"] == ["<cell>"]

@@ -2,7 +2,7 @@
 
 import { total } from "./breakdown.js";
 import { regionName, request } from "./common.js";
-import { LOST, UNTOUCHED, button, byId, bytes, chip, clipped, colour, element, number, plural } from "./elements.js";
+import { LOST, UNTOUCHED, button, byId, bytes, chip, clipped, colour, element, number, placed, plural } from "./elements.js";
 
 const CELLS = 2048, MIN_PAGES = 32, MAX_MAPS = 24, ZOOM = 8, HARMLESS_SHARE = 0.05;
 const maps = new Map();
@@ -27,7 +27,7 @@ class PageMap {
     ];
     const facts = [region.shape?.map(number).join(" × "), bytes(region.nbytes), region.consistency, region.replicas && plural(region.replicas, "replica")];
     if (region.writer !== null) facts.push(`read-only except for rank ${region.writer}`);
-    this.name = clipped("h3", regionName(region));
+    this.name = placed("h3", regionName(region));
     const title = [this.name, clipped("span.muted.grow", facts.filter(Boolean).join(" · "))];
     this.slowPaths = element("div.muted");
     // An array that needs no zoom takes one line, and has a tooltip instead of a caption.
@@ -50,7 +50,7 @@ class PageMap {
 
   // dsm.numpy reuses a region for the results of other lines.
   label(region) {
-    if (this.name.title !== regionName(region)) this.name.title = this.name.textContent = regionName(region);
+    if (this.name.title !== regionName(region)) this.name.replaceWith(this.name = placed("h3", regionName(region)));
     this.slowPaths.textContent = region.slow_paths.join("; ");
   }
 

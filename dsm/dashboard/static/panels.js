@@ -69,7 +69,7 @@ const PANELS = {
       const text = view.peers.some(isKnown) ? format(sum(view.peers, value)) : UNKNOWN;
       return element("section", element("div.muted", title), element("div.bar", element("strong.grow", text), trend(values, colour(0))));
     };
-    const expected = view.peers.filter((it) => it.state !== "left").length;
+    const expected = view.peers.filter((it) => it.state !== "left" || view.state === "ended").length;
     return [
       tile("Nodes alive", (it) => ["alive", "draining"].includes(it.state), (count) => `${count} of ${expected}`),
       tile("Workers", (it) => it.workers.length, number),

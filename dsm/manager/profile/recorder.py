@@ -20,7 +20,6 @@ from dsm.manager.profile.targets import Targets
 from dsm.manager.profile.timeline import BINS, Timelines
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.wire.monitoring.profile import ACTIVITY_OF, RankRecording, Recording, SerialLine
-from dsm.system.files.source_text import source_text
 from dsm.system.processes import proc
 
 
@@ -87,13 +86,13 @@ class Recorder:
             del self.workers[worker]
             self.sites.add_traffic()
 
-    def add_serial(self, worker: int, lines: Iterable[tuple[str, int, float]]) -> None:
+    def add_serial(self, worker: int, lines: Iterable[SerialLine]) -> None:
         """Add the seconds of a recorded worker's serial lines."""
-        for file, line, seconds in lines if worker in self.workers else ():
-            place = (file, line) if (file, line) in self._serial or len(self._serial) < MAX_SITES else ("", 0)
-            path = os.path.join(self.workers[worker].directory, place[0])
-            known = self._serial.get(place) or SerialLine(*place, source_text(path, place[1]), 0.0)
-            self._serial[place] = replace(known, seconds=known.seconds + seconds)
+        for it in lines if worker in self.workers else ():
+            if known := self._serial.get((it.file, it.line)):
+                self._serial[it.file, it.line] = replace(known, seconds=known.seconds + it.seconds)
+            elif len(self._serial) < MAX_SITES:
+                self._serial[it.file, it.line] = it
 
     def drain(self, next_s: float = 0.0) -> None:
         """Empty all logs, and make room in them for the next `next_s` seconds."""

@@ -1,6 +1,6 @@
 // The parts of a summary (dsm/profiling/model.py) that both the report and the dashboard show.
 
-import { bytes, clipped, element, number, sum } from "./elements.js";
+import { bytes, clipped, element, number, placed, sum } from "./elements.js";
 
 export const ACTIVITY_LABELS = {
   computing: "computing",
@@ -47,19 +47,17 @@ export function split(seconds, whole = total(seconds)) {
 
 export function sourceLine({ file, line, text }) {
   if (!file) return element("div.source.muted", "No Python line is known.");
-  // A long name is cut, but never its line's number.
-  const place = element("span.place.muted", clipped("span", file.split("/").at(-1), `${file}:${line}`), element("span.line", `:${line}`));
-  return element("div.source", place, clipped("code", text));
+  return element("div.source", placed("span.muted", `${file.split("/").at(-1)}:${line}`, `${file}:${line}`), clipped("code", text));
 }
 
 export function finding(it) {
-  const targets = it.targets.filter(Boolean).slice(0, MAX_TARGETS).map((name) => clipped("code.pill", name));
+  const targets = it.targets.filter(Boolean).slice(0, MAX_TARGETS).map((name) => placed("code.pill", name));
   const more = it.targets.length > MAX_TARGETS ? `+${it.targets.length - MAX_TARGETS}` : "";
   const induced = it.induced_s > it.seconds / 20 ? `includes ${timeSpent(it.induced_s)} that other ranks lost at barriers` : "";
   const facts = [it.moved_bytes && `${bytes(it.moved_bytes)} moved`, it.own_share && `waits for ${percent(it.own_share)} of its own time`, induced];
   return element(
     "article.finding",
-    element("div.number", element("div.share", percent(it.share)), element("div.muted", timeSpent(it.seconds))),
+    element("div.number", element("div.share", percent(it.share)), Object.assign(element("div.muted", timeSpent(it.seconds)), { title: "Summed over all ranks" })),
     element(
       "div",
       element("div.bar", element("h3", it.cause), targets, element("span.grow", more), element("span.muted", facts.filter(Boolean).join(" · "))),

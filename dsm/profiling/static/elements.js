@@ -50,6 +50,13 @@ export function svg(tag, attributes, ...children) {
 // One line of text, which ends in an ellipsis if it is too long.
 export const clipped = (description, text, title = text) => Object.assign(element(`${description}.clipped`, text), { title });
 
+// The same for a name that may end in the number of a source line, which is never cut.
+export function placed(description, text, title = text) {
+  const [, name, line] = /^(.*)(:\d+(?: #\d+)?\)?)$/s.exec(text) ?? [];
+  if (!line) return clipped(description, text, title);
+  return Object.assign(element(`${description}.place`, element("span.clipped", name), element("span.line", line)), { title });
+}
+
 // `columns` maps headings to functions of a row.  A heading that starts with # marks a column of numbers.
 export function table(rows, columns, empty, maxRows = 100) {
   if (!rows.length) return empty ? [element("p.muted", empty)] : [];

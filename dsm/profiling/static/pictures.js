@@ -3,7 +3,7 @@
 // If the writers divide an inner axis, a further picture has that axis from left to right.
 
 import { percent, timeSpent, waited } from "./breakdown.js";
-import { bytes, clipped, colour, element, number, plural, sum, svg } from "./elements.js";
+import { bytes, colour, element, number, placed, plural, sum, svg } from "./elements.js";
 import { withTooltip } from "./timeline.js";
 
 const WIDTH = 240, STRIP_HEIGHT = 22, MIN_SIDE = 72, MAX_HEIGHT = 180, MIN_SHARED = 3, LETTER_WIDTH = 7;
@@ -75,7 +75,7 @@ function usageFigure(verb, parts, layout, title = `${verb} pages`, kind = verb) 
 
 export function arrayRow({ name, seconds, moved_bytes, picture }) {
   const cost = [waited(seconds) && `${timeSpent(waited(seconds))} of waiting`, moved_bytes && `${bytes(moved_bytes)} moved`].filter(Boolean).join(", ");
-  const about = element("div", element("div.title", clipped("h3", name), element("span.number", cost)));
+  const about = element("div", element("div.title", placed("h3", name), element("span.number", cost)));
   if (!picture) return element("article.array", about);
   const { shape, order, nbytes, pages, cells, consistency, written, read, axis, divided } = picture, layout = layoutOf(picture);
   const facts = [shape?.map(number).join(" × "), order === "F" && "Fortran order", bytes(nbytes), plural(pages, "page"), consistency];

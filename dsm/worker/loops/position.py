@@ -6,6 +6,7 @@ The other ranks only know that they are idle.  These samples give the lines that
 from __future__ import annotations
 
 import contextlib
+import linecache
 import random
 import sys
 import threading
@@ -15,7 +16,7 @@ from typing import Any
 
 from dsm.errors import DSMError
 from dsm.profiling.frames import program_place
-from dsm.protocol.wire.monitoring.profile import Position
+from dsm.protocol.wire.monitoring.profile import Position, SerialLine
 from dsm.worker.runtime.threads import Watcher
 
 #: The pause is a tenth of the time for which the line has not changed, so an idle notebook hardly wakes.  The
@@ -23,14 +24,19 @@ from dsm.worker.runtime.threads import Watcher
 _MIN_PAUSE_S, _MAX_PAUSE_S = 0.05, 1.0
 #: Several messages arrive between two updates of the dashboard.
 _SEND_S = 0.5
-#: Keeps a message within a datagram.
-_MAX_ARRAYS = 64
+#: These keep a message within a datagram.
+_MAX_ARRAYS, _MAX_TEXT = 64, 200
 
 
 def _main_place() -> tuple[str, int]:
     """Return only the place.  A frame that outlived its function would keep that function's objects."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     return program_place(frame) if frame else ("", 0)
+
+
+def _text(file: str, line: int) -> str:
+    """Only this process has the text of a notebook's cells."""
+    return linecache.getline(file, line).strip()[:_MAX_TEXT].encode(errors="replace").decode()
 
 
 class PositionSampler:
@@ -86,7 +92,7 @@ class PositionSampler:
         lines = self._node._regions.reused()
         changed = [it for it in lines.items() if self._sent.get(it[0]) != it[1]][:_MAX_ARRAYS]
         self._sent = {number: it for number, it in self._sent.items() if number in lines} | dict(changed)
-        serial = [(*place, seconds) for place, seconds in self._serial_s.items()]
+        serial = [SerialLine(*place, _text(*place), seconds) for place, seconds in self._serial_s.items()]
         self._serial_s.clear()
         self._sent_at = time.monotonic()
         with contextlib.suppress(DSMError, OSError):  # the program's next call reports a lost node

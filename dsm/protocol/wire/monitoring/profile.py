@@ -114,7 +114,7 @@ class RankRecording(msgspec.Struct, omit_defaults=True):
 
 
 class SerialLine(msgspec.Struct, frozen=True, array_like=True):
-    """A line that rank 0 of a serial script has run outside parallel calls."""
+    """A line that rank 0 of a serial script has run outside parallel calls.  A prompt has no file."""
 
     file: str
     line: int
@@ -182,8 +182,8 @@ class Position(msgspec.Struct, frozen=True, tag=True):
     line: int
     #: False during a parallel call.
     is_serial: bool
-    #: Since the last message: the file, number and seconds of each serial line.
-    serial: list[tuple[str, int, float]]
+    #: Since the last message.
+    serial: list[SerialLine]
     #: Regions that hold another array now, each with the line that created it.
     reused: list[tuple[int, str]]
 
