@@ -149,6 +149,8 @@ class Dispatcher(_Rank):
         encoding.codec = self.sender.codec
         self._thread = os.getpid(), threading.get_ident()
         self._interrupts = 0
+        #: The line of the running call.
+        self._place = "", 0
         #: Why the job cannot run further calls, if it cannot.
         self.damage = ""
         self.sampler = PositionSampler(node)
@@ -171,6 +173,7 @@ class Dispatcher(_Rank):
         if self.damage:
             raise BrokenBarrierError(f"cannot make a parallel call: {self.damage}. {_START_AGAIN}")
         calls.check_unpinned("cannot make a parallel call")
+        self._place = program_place(sys._getframe(3))  # above the method of `Node`, and its `_dispatch`
         sender, items = self.sender, columns and RootItems(self._node, columns)
         try:
             message = sender.pack(given, labels, items)
@@ -200,7 +203,7 @@ class Dispatcher(_Rank):
         result = failure = None
         notes: list[Note] = []
         try:
-            call = self._watch.number, runner, message, program_place(sys._getframe())
+            call = self._watch.number, runner, message, self._place
             data = None if message[-1] else _encode(call)  # large parts travel as arrays
             if data and len(data) < self._start.rounds.root_room:
                 self._announce(data)
