@@ -278,14 +278,14 @@ from dsm.worker.files import reading
 node, read = dsm.attach(), reading._read_rows
 arrived, rows = node.atomic("arrived"), []
 
-def read_together(*arguments):
-    rows.append(arguments[-1].start)
+def read_together(request, source, array, part=None):
+    rows.append(part and part.start)
     if len(rows) == 1:
         arrived.fetch_add(1)
         deadline = time.monotonic() + 60
         while arrived.load() < CALLERS and time.monotonic() < deadline:
             time.sleep(0.01)
-    read(*arguments)
+    read(request, source, array, part)
 reading._read_rows = read_together
 """
 
