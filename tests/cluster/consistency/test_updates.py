@@ -12,7 +12,7 @@ from dsm.testing.cluster import Worker
 
 needs_fast_path = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 
-#: An item that arrives together with other work for Python, such as a heartbeat, goes to Python too.
+#: An item that arrives together with other work for Python, such as a timer, goes to Python too.
 STRAY_EVENTS = 20
 #: A copy becomes dormant after 2, 32 and 256 further updates, and then only after 2,048.
 WARM_UP, STEPS = 320, 100
@@ -34,24 +34,28 @@ class Cost(NamedTuple):
     message_bytes_out: int
 
 
-def _repeat(node, program, name, warm_up, steps):
-    step = program(node, name)
+def _repeat(node, program, name, warm_up, steps, stretches):
+    step, costs = program(node, name), []
     for _ in range(warm_up):
         step()
-    before = node.statistics()
-    for _ in range(steps):
-        step()
-    after = node.statistics()
-    node.barrier()  # the end of a call must not count on another node
-    return [getattr(after, it) - getattr(before, it) for it in Cost._fields]
+    for _ in range(stretches):
+        before = node.statistics()
+        for _ in range(steps):
+            step()
+        after = node.statistics()
+        node.barrier()  # the end of a call must not count on another node
+        costs.append([getattr(after, it) - getattr(before, it) for it in Cost._fields])
+    return costs
+
+
+def costs(cluster, program, warm_up=WARM_UP, steps=STEPS, stretches=1):
+    """Return the cost of each stretch of steps after a warm-up.  ``program(node, name)`` returns the step."""
+    found = cluster.all(_repeat, program, program.__name__, warm_up, steps, stretches, timeout=100)
+    return [Cost(*it) for it in np.max(found, axis=0).tolist()]
 
 
 def cost(cluster, program, warm_up=WARM_UP, steps=STEPS):
-    """Return the cost of some steps after a warm-up.  ``program(node, name)`` returns the step."""
-    name = program.__name__
-    return Cost(
-        *map(max, zip(*cluster.all(_repeat, program, name, warm_up, steps, timeout=100), strict=True))
-    )
+    return costs(cluster, program, warm_up, steps)[0]
 
 
 def grid(node, name, side):
@@ -171,10 +175,11 @@ def _total(node, name):
 @needs_fast_path
 @pytest.mark.parametrize("program", [lock, semaphore, atomic])
 def test_synchronization_beside_an_array_runs_no_python(cluster, program):
-    found = cost(cluster, program)
-    # These steps wait twice, so more of their items meet a heartbeat.  Python would see hundreds.
-    assert found.faults == 0 and found.python_events <= 2 * STRAY_EVENTS
-    assert set(cluster.all(_total, program.__name__)) == {len(cluster.workers) * (WARM_UP + STEPS)}
+    found = costs(cluster, program, stretches=3)
+    assert not any(it.faults for it in found)
+    # On a busy machine, a timer starts a burst of stray events.  A step's own would be in every stretch.
+    assert min(it.python_events for it in found) <= STRAY_EVENTS
+    assert set(cluster.all(_total, program.__name__)) == {len(cluster.workers) * (WARM_UP + 3 * STEPS)}
 
 
 # -- subscriptions -----------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from helpers.waiting import wait_until
 pytestmark = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 
 STEPS = 200
-#: An item that arrives together with other work for Python, such as a heartbeat, goes to Python too.
+#: An item that arrives together with other work for Python, such as a timer, goes to Python too.
 STRAY_EVENTS = 20
 
 
