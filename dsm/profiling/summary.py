@@ -148,7 +148,7 @@ def _lines(job: JobCosts) -> list[LineTimes]:
         line.seconds[ACTIVITY_OF[site.kind]] += cost.seconds
         line.moved_bytes += cost.moved_bytes
     for it in job.serial:  # without a profile, only these samples have rank 0's own time
-        if known := lines.get((it.file, it.line)) if it.file else None:
+        if it.file and (known := lines.get((it.file, it.line))):
             known.seconds["computing"] = max(known.seconds["computing"], it.seconds - known.seconds["pages"])
     return _costliest(lines.values())
 

@@ -457,7 +457,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         def options_for(header: npy.NpyHeader) -> RegionOptions:
             return layouts.array_options(name, header.shape, header.dtype, fill=0, order="C", **given)
 
-        # A name that may exist needs all values at once, to compare them.
+        # If the name may exist, the whole array is needed, to compare its values.
         may_read_in_pieces = (name is None or self._has_serial_names) and not isinstance(
             array, np.ndarray | list
         )

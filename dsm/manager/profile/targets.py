@@ -30,9 +30,8 @@ class Targets:
         sync.on_removed.subscribe(self._remember_object)
 
     def _note_line(self, number: int) -> None:
-        if (line := self._pages.frames[number].region.options.created_at) and len(
-            self._first_of_line
-        ) < _MAX_REMEMBERED:
+        line = self._pages.frames[number].region.options.created_at
+        if line and len(self._first_of_line) < _MAX_REMEMBERED:
             self._first_of_line.setdefault(line, number)
 
     def _remember_array(self, number: int) -> None:
@@ -54,12 +53,12 @@ class Targets:
 
     def object_name(self, number: int) -> str:
         """Return the name of a synchronization object; empty if it is unknown or belongs to the job."""
-        info = self._sync.objects.get(number) or self._objects.get(number)
+        info = self._object(number)
         return "" if not info or is_internal(info.kind, info.name, uses_barriers=False) else info.name
 
     def starts_calls(self, number: int) -> bool:
         """Return whether an object is the barrier at which ranks wait for the next parallel call."""
-        info = self._sync.objects.get(number) or self._objects.get(number)
+        info = self._object(number)
         return bool(info and is_call_barrier(info.name, CALL_START))
 
     def array(self, number: int) -> ArrayRecording | None:
@@ -81,6 +80,9 @@ class Targets:
             has_aligned_rows=bool(layout and layout.align),
             obstacles=by_cost(self._pages.engine.regions[number].obstacles),
         )
+
+    def _object(self, number: int) -> SyncObject | None:
+        return self._sync.objects.get(number) or self._objects.get(number)
 
     def _name(self, region: RegionInfo) -> str:
         options = region.options

@@ -30,7 +30,7 @@ def is_worthwhile(node: Any, options: RegionOptions) -> bool:
     if options.name is None or options.writer is not None or options.nbytes < _MIN_BYTES or node._is_serial:
         return False
     try:
-        return bool(node.rank < node.size > 1)
+        return bool(node.size > 1 and node.rank < node.size)
     except UsageError:  # the size of the job is unknown
         return False
 
@@ -56,7 +56,7 @@ class Team:
 
     @contextlib.contextmanager
     def join(self) -> Iterator[Callable[[Region], None] | None]:
-        """Help an earlier caller.  Or else provide the function that fills the array, once it is created."""
+        """Give the first caller a function that fills the array.  A later caller helps, and gets None."""
         options = layouts.array_options(
             self._name, _FLAGS + self._node.size, "i8", consistency="sequential", fill=0, home="first-touch",
             page_size=4096, order="C", max_staleness=None, replicas=None, writer=None,
