@@ -128,3 +128,19 @@ changes = [(model, lambda it: it(torch.ones(3, 2)).sum().backward()), (model, la
 def test_only_real_changes_are_refused(run, library):
     pytest.importorskip(library)
     run(SCRIPTS[library] + CHECK, "workers=2")
+
+
+def test_a_library_from_pip_with_a_target_is_no_own_module(run, tmp_path):
+    files = {
+        "counting/calls.py": "count = 0\ndef double(x):\n    global count\n    count += 1\n    return 2 * x",
+        "counting-1.0.dist-info/RECORD": "counting/calls.py,,\n",
+        "physics.py": "GRAVITY = 9.8",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    run("""
+        import counting.calls, physics
+        physics.GRAVITY = 1.6
+        assert node.parallel_for(3, lambda _: counting.calls.double(physics.GRAVITY)) == [3.2] * 3
+    """)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import csv
 import functools
 import re
 import sys
 import sysconfig
+from pathlib import Path
 from typing import Any
 
 #: The value of a variable that does not exist.
@@ -18,9 +21,20 @@ _HEAP_TYPE, _IMMUTABLE_TYPE = 1 << 9, 1 << 8
 
 def is_library_path(path: str) -> bool:
     """Return whether a file, or a folder with a final slash, has been installed."""
-    return path.startswith((*_LIBRARY_FOLDERS, _DSM_FOLDER)) or bool(
-        re.search("/(site|dist)-packages/", path)
-    )
+    if path.startswith((*_LIBRARY_FOLDERS, _DSM_FOLDER)) or re.search("/(site|dist)-packages/", path):
+        return True
+    return any(Path(path) in _installed_in(folder) for folder in Path(path).parents)
+
+
+@functools.lru_cache(1024)
+def _installed_in(folder: Path) -> set[Path]:
+    """Return the files that ``pip install --target`` has put below a folder, and the folders between."""
+    found: set[Path] = set()
+    for record in folder.glob("*.dist-info/RECORD"):
+        with contextlib.suppress(OSError), record.open(encoding="utf-8", newline="") as lines:
+            for file in (Path(row[0]) for row in csv.reader(lines) if row and row[0].endswith(".py")):
+                found.update(folder / it for it in (file, *file.parents[:-1]))
+    return found
 
 
 @functools.lru_cache(4096)
