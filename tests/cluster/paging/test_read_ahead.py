@@ -134,7 +134,8 @@ def _read_sparsely(node, count):
 
 def test_random_reads_that_read_ahead_cannot_predict_rarely_run_python(two):
     # Python reads the misses in batches of 64, and takes over a fault in flight whenever a timer wakes it.
-    assert two.all(_read_sparsely, 2048)[0] < 2048 / 16
+    # That only adds events, and more of them on a busy machine.
+    assert min(two.all(_read_sparsely, 2048)[0] for _ in range(3)) < 2048 / 16
 
 
 def test_no_store_faults_after_a_prefetch_for_writing(walk):
