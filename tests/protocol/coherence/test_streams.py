@@ -81,6 +81,13 @@ def test_a_writer_leaves_the_rows_between_its_own_alone(step):
     assert all((page - MIDDLE) % step == 0 for page in walker.fetched)
 
 
+def test_a_part_that_was_filled_backward_does_not_spoil_the_distance_of_rows():
+    walker, row, part = Walker(write=True), 705, range(529, 705)
+    walker.record.strides[0] = row * PAGE
+    walker.walk([*part[::-1], *(page + row * it for it in range(1, 200) for page in part)])
+    assert len(walker.fetched) <= 1.1 * 200 * len(part)
+
+
 def test_a_scan_passes_over_the_copies_that_the_node_has():
     walker = Walker()
     walker.states[MIDDLE + 10 : MIDDLE + 1000 : 3] = State.SHARED

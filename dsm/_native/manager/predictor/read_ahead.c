@@ -167,6 +167,13 @@ static uint64_t rows_after(const struct call *call, const stream_t *stream, uint
   return distance % stride <= width + 2 * margin ? distance / stride : 0;
 }
 
+/* The number of rows by which the fault is ahead of a stream; 0 if it is not.  An unsure stride must lead to the start
+ * of a row.  Otherwise a wide stream would confirm any stride, and drift over other nodes' parts of the rows. */
+static uint64_t rows_ahead(const struct call *call, const stream_t *stream) {
+  const stream_t start = {.low = stream->low, .high = stream->low};
+  return is_frugal(call->record) ? 0 : rows_after(call, stream->is_unsure ? &start : stream, stream->stride);
+}
+
 /* Later rows that went unused before are probably still being written by other nodes. */
 static void guess_rows(struct call *call, const stream_t *stream) {
   const record_t *record = call->record;
@@ -194,6 +201,7 @@ static void next_row(struct call *call, stream_t *stream, uint64_t rows) {
     stream->slack = (uint32_t)dsm_min(2 * stream->slack + 256, page_bytes(call->record) / 4);
   move_down(call, stream, rows * stream->stride);
   stream->passed += (uint32_t)rows;
+  stream->is_unsure = false;
   if (rows > stream->rows) {
     stream->rows = (uint32_t)dsm_min(stream->rows ? 4 * stream->rows : 2, MOST_ROWS);
   } else if (stream->rows > MOST_ROWS) {
@@ -222,7 +230,7 @@ static void return_to_row(const struct call *call, stream_t *stream) {
 static stream_t new_stream(const struct call *call) {
   const record_t *record = call->record;
   uint64_t offset = call->miss.offset, fewest = MOST_ROWS;
-  stream_t stream = {.low = offset, .high = offset, .write = call->miss.write};
+  stream_t stream = {.low = offset, .high = offset, .write = call->miss.write, .is_unsure = true};
   EACH_STREAM(it, call) {
     if (it->used_at + 1 == record->faults && offset > it->low && !stream.stride) stream.stride = offset - it->low;
     for (const uint64_t *stride = record->strides; stride < END_OF(record->strides); stride++) {
@@ -295,7 +303,7 @@ static stream_t *continue_stream(struct call *call) {
   }
   EACH_STREAM(it, call) {
     return_to_row(call, it);
-    uint64_t rows = is_frugal(call->record) ? 0 : rows_after(call, it, it->stride);
+    uint64_t rows = rows_ahead(call, it);
     if (!rows || rows > it->rows + 1) continue;
     next_row(call, it, rows);
     return it;

@@ -26,7 +26,8 @@ struct dsm_stream {
   uint32_t used_at;    /* the region's `faults` at the stream's latest fault */
   uint8_t kind;        /* of its latest window */
   _Bool write;
-  _Bool skips; /* its steps pass over missing pages */
+  _Bool skips;     /* its steps pass over missing pages */
+  _Bool is_unsure; /* its stride is only the distance between two faults */
 };
 
 /* The record of one region on one node.  Python fills in the fields up to `notes`. */
