@@ -104,6 +104,9 @@ class RayEngine(TaskEngine):
         (Path.home() / "ray_bootstrap_config.yaml").write_text("{}")
         os.environ.update(RAY_USAGE_STATS_ENABLED="0", RAY_TMPDIR=str(Path.home().parent))
         os.environ.update(RAY_enable_worker_prestart="0", RAY_prestart_worker_first_driver="0")
+        # These hosts share their processors with other tests.  At Ray's default of 15, its workers would get
+        # a thirtieth of the time of any other process.
+        os.environ.update(RAY_worker_niceness="0")
         super().__init__()
 
     def start(self, beta=0, alpha=0, **workers):
