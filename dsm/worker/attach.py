@@ -14,7 +14,7 @@ from dsm.base.public import public
 from dsm.base.settings import CHECKPOINT_VARIABLES, Settings, settings
 from dsm.errors import DSMError, LimitError, UsageError
 from dsm.system.processes import fork_lock
-from dsm.worker.compat import exit_status, numpy_subscripts, pandas_blocks, picklers
+from dsm.worker.compat import discarded_errors, exit_status, numpy_subscripts, pandas_blocks, picklers
 from dsm.worker.discovery import find_node, process_tree
 from dsm.worker.node import Node
 from dsm.worker.runtime import current, deferred, os_limits, races, system_calls
@@ -199,6 +199,7 @@ def _prepare() -> None:
     picklers.install(_reduce)
     pandas_blocks.install()
     exit_status.install()
+    discarded_errors.watch_interrupts()
     os.register_at_fork(
         before=_before_fork, after_in_parent=fork_lock.leave_to_child, after_in_child=_after_fork
     )

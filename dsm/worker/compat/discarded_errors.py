@@ -1,4 +1,4 @@
-"""Raises the exception of a failed access again if Python has discarded it.
+"""Raises the exception of a failed access, or an interrupt, again if Python has discarded it.
 
 The failed operation may have stored poison, so the program must not continue unless it has seen the error.
 
@@ -10,6 +10,9 @@ The failed operation may have stored poison, so the program must not continue un
   when the program ends.
 
 Each failed access installs the hooks if necessary, because the program may have replaced them.
+
+A signal handler can run inside any finalizer, where Python would discard its exception and so lose Ctrl-C.
+The same trace function raises such an interrupt.  The rest of the interrupted finalizer does not run.
 """
 
 from __future__ import annotations
@@ -55,6 +58,11 @@ def _wrap(owner: object, name: str, hook: Callable[..., None]) -> None:
     previous = getattr(owner, name, None)
     if previous is not None and not isinstance(previous, _Hook):
         setattr(owner, name, _Hook(hook, previous))
+
+
+def watch_interrupts() -> None:
+    """From now on, raise an interrupt that ends a finalizer again in the calling function."""
+    _wrap(sys, "unraisablehook", _on_unraisable)
 
 
 def watch(error: BaseException) -> BaseException:
@@ -144,13 +152,32 @@ def on_thread_end(uncaught: BaseException | None) -> None:
 
 
 def _on_unraisable(previous: Callable[[Any], object], ignored: Any) -> None:
-    try:
+    defined: object = _failed_access
+    if defined is None:  # Python clears the module during the shutdown
         previous(ignored)
-    finally:
-        error = callable(_failed_access) and _failed_access(ignored.exc_value)  # None during the shutdown
-        # A finalizer's unrelated exception has the one that the program is handling as its context.
-        if error and error is not _failed_access(sys.exception()):
-            _raise_in(_caller(sys._getframe()), error)
+        return
+    error, caller = _failed_access(ignored.exc_value), _caller(sys._getframe())
+    # A finalizer's unrelated exception has the one that the program is handling as its context.
+    if error and error is not _failed_access(sys.exception()):
+        try:
+            previous(ignored)
+        finally:
+            _raise_in(caller, error)
+    elif caller and _is_lost_interrupt(ignored):
+        _raise_on_resuming(caller, ignored.exc_value)
+    else:
+        previous(ignored)
+
+
+def _is_lost_interrupt(ignored: Any) -> bool:
+    """Return whether a signal handler may have raised a discarded exception in order to end the program."""
+    return (
+        isinstance(ignored.exc_value, KeyboardInterrupt | SystemExit)
+        and threading.get_ident() == threading.main_thread().ident
+        # The process is ending already, and a child of `multiprocessing` must reach its `os._exit`.
+        and "atexit callback" not in (ignored.err_msg or "")
+        and not sys.is_finalizing()
+    )
 
 
 def _caller(hook: FrameType) -> FrameType | None:
@@ -195,25 +222,45 @@ def _raise_in_main_thread(error: BaseException) -> None:
 
 
 def _raise_in(frame: FrameType | None, error: BaseException) -> None:
-    """Raise an exception when a frame of this thread continues.  A pending one could hit a finalizer."""
+    """Raise the exception of a failed access in a frame of this thread, or else exit."""
     if frame is None or this_thread.is_service:
         exit_process(error)
     _due.setdefault(threading.get_ident(), error)
+    _raise_on_resuming(frame)
+
+
+def _raise_on_resuming(frame: FrameType, interrupt: BaseException | None = None) -> None:
+    """Raise the due exception or `interrupt` when a frame continues.  A pending one could hit a finalizer."""
+    interrupts = [interrupt] if interrupt else []
     instructions = list(dis.get_instructions(frame.f_code))
     uses = {each.offset for each in instructions if each.opname.startswith(_USES)}
+    uses |= {each.offset for each in instructions if each.opname == "JUMP_BACKWARD"}
+    # No handler covers the instruction for a `try` line, not even that of an enclosing statement.
+    no_ops = {each.offset for each in instructions if each.opname == "NOP"}
     # A `with` statement returns to its first line to call `__exit__`, which must not be skipped.
     handlers = (each.positions for each in instructions if each.opname == "WITH_EXCEPT_START")
     exits = {at.lineno for at in handlers if at and at.lineno and at.lineno <= (frame.f_lineno or 0)}
+    if interrupt:  # unlike a failed access, it can wait for the cleanup
+        exits |= _finally_lines(instructions)
 
     def trace(frame: FrameType, event: str, value: object) -> Any:
-        is_skipped = frame.f_lineno in exits or (event == "opcode" and frame.f_lasti not in uses)
-        if is_skipped and event != "return":
+        is_skipped = frame.f_lasti not in uses if event == "opcode" else frame.f_lasti in no_ops
+        if (is_skipped or frame.f_lineno in exits) and event != "return":
             return trace
         frame.f_trace_opcodes = False
         if due := take_due():
             raise due  # this also ends the tracing
+        if interrupts:
+            raise interrupts.pop()  # a variable would form a cycle, which keeps the traceback's arrays
         sys.settrace(None)
         return None
 
     frame.f_trace, frame.f_trace_opcodes = trace, True
     sys.settrace(lambda *event: None)
+
+
+def _finally_lines(instructions: list[dis.Instruction]) -> set[int]:
+    """Return the lines that Python has compiled twice: for the normal path, and for a handler at the end."""
+    lines = [each.line_number for each in instructions]
+    first = next((at for at, each in enumerate(instructions) if each.opname == "PUSH_EXC_INFO"), 0)
+    return set(filter(None, lines[:first])).intersection(lines[first:])

@@ -12,7 +12,6 @@ import importlib.util
 import itertools
 import os
 import pickle
-import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -23,6 +22,7 @@ from dsm.base.arguments import short_repr
 from dsm.errors import DSMError, UsageError
 from dsm.system.files import staging
 from dsm.worker.arrays import paging
+from dsm.worker.compat import discarded_errors
 from dsm.worker.files import formats, loading, reading
 from dsm.worker.files.formats.source import Description, Source, Tile
 from dsm.worker.files.formats.target import Array, Sink, Target
@@ -42,6 +42,7 @@ def save(node: Any, path: str, data: Any, key: str | None, like: Any) -> bool:
                 path, "a .npy file has one array and no key. Use a suffix such as .zarr, .h5 or .nc"
             )
         return False
+    discarded_errors.watch_interrupts()  # h5py has many finalizers, and this process may have no node
     arrays = _arrays(path, data, key)
     targets = {name: Target(it.shape, it.dtype, _model(like, name)) for name, it in arrays.items()}
     real = os.path.realpath(path)
@@ -135,22 +136,11 @@ def _store(sink: Sink, tile: Tile, values: list[Array]) -> None:
 
 
 def _with_progress[T](path: str, steps: list[T], is_shown: bool) -> Iterator[T]:
-    """Yield the steps.  After each, raise any interrupt that a finalizer, such as h5py's, has swallowed."""
-    total, hook = len(steps) * is_shown, sys.unraisablehook
-    swallowed: list[Any] = []
-    bar = ProgressBar("saving", path, total, lambda done: f"{done / total:.0%}")
-    try:
-        sys.unraisablehook = lambda it: (
-            hook(it) if issubclass(it.exc_type, Exception) else swallowed.append(it.exc_type)
-        )
+    total = len(steps) * is_shown
+    with contextlib.closing(ProgressBar("saving", path, total, lambda done: f"{done / total:.0%}")) as bar:
         for step in steps:
             yield step
-            if swallowed:
-                raise swallowed[0]
             bar.advance(1)
-    finally:
-        sys.unraisablehook = hook
-        bar.close()
 
 
 class _Job(NamedTuple):

@@ -16,6 +16,7 @@ threads compete for a step, a single dict operation (`popitem` or `setdefault`) 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import itertools
 import os
 import select
@@ -25,7 +26,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from dsm._native import lib
+from dsm._native import ffi, lib
 from dsm.errors import (
     AuthenticationError,
     DSMError,
@@ -47,15 +48,16 @@ _SIGNAL_CHECK_S = 1.0
 #: Advice to include in an error message when the manager has exited.
 _AFTER_LOSS = "Its arrays are lost. Start the program again, or call dsm.attach() for a new node"
 
+#: `os.close` does not accept an integer of cffi.
+_close = ffi.cast("int (*)(int)", ctypes.cast(ctypes.CDLL(None).close, ctypes.c_void_p).value or 0)
+
 
 class Descriptors:
     """The descriptors that arrived with an answer.  The object closes any that are not taken."""
 
-    #: A default for `__del__`, in case a signal handler interrupts `__init__`.
-    _descriptors: list[int] = []  # noqa: RUF012
-
     def __init__(self, descriptors: list[int], cut: bool = False, withheld: str = "") -> None:
-        self._descriptors = descriptors
+        #: Each closes itself when it is freed.  That runs no Python code, which Ctrl-C could cut short.
+        self._descriptors = [ffi.gc(ffi.cast("int", each), _close) for each in descriptors]
         #: True if some are missing, because this process has too many open files or they were withheld.
         self.cut = cut or bool(withheld)
         #: Why the manager could not send them.
@@ -79,15 +81,14 @@ class Descriptors:
                 reason = self._withheld or os_limits.explain_descriptors()
                 raise LimitError(f"cannot open {count} more files for shared memory: {reason}")
             raise InternalError(f"the manager sent {len(self)} descriptors instead of {count}")
-        taken, self._descriptors = tuple(self._descriptors), []
-        return taken
+        taken, self._descriptors = self._descriptors, []
+        for each in taken:
+            ffi.gc(each, None)
+        return tuple(map(int, taken))
 
     def close(self) -> None:
         """Close the descriptors that were not taken."""
-        while self._descriptors:
-            os.close(self._descriptors.pop())
-
-    __del__ = close
+        self._descriptors.clear()
 
 
 class _Waiting:

@@ -59,8 +59,6 @@ def interrupted_by(interrupt):
         yield
 
 
-# Python drops a KeyboardInterrupt that is raised in a finalizer.
-@pytest.mark.filterwarnings("ignore:.*(Descriptors.close|_on_free):pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("use", [use_barrier, use_semaphore, use_event, use_rwlock])
 def test_an_object_works_after_ctrl_c_at_any_step(node, use):
     for at in itertools.count(1):
