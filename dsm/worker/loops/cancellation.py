@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import queue
 import signal
 import threading
 import time
@@ -58,7 +59,8 @@ class Watch:
         #: The latest exception for the function, and its time.
         self._pending: tuple[BaseException, float] | None = None
         self._is_asleep = self._is_closed = False
-        self._wake = threading.Event()
+        #: Not a `threading.Event`, whose `set` keeps a lock if it is interrupted.
+        self._wake = queue.SimpleQueue[None]()
         self._previous = signal.signal(_SIGNAL, self._on_signal)
         self._thread = threading.Thread(target=self._watch, name="dsm-calls", daemon=True)
         self._thread.start()
@@ -71,7 +73,7 @@ class Watch:
         """Call a function that `interrupt` can end."""
         self._state = _RUNNING
         if self._is_asleep:
-            self._wake.set()
+            self._wake.put(None)
         if self._pending:
             raise self._pending[0]
         result = function(node, *arguments)
@@ -122,19 +124,21 @@ class Watch:
     def _watch(self) -> None:
         while not self._is_closed:
             number = self.number
-            self._wake.wait(_INTERVAL_S)
+            with contextlib.suppress(queue.Empty):
+                self._wake.get(timeout=_INTERVAL_S)
             if number != self.number or self._is_closed:
                 continue
             self._is_asleep = self._state == _IDLE
             if self._state == _IDLE and self._is_asleep:
-                self._wake.wait()
+                self._wake.get()
             elif self._state == _RUNNING and (self._read_cancellation(number) or lib.dsm_take_interrupt()):
                 # Python overlooks a SIGINT that arrives just before a blocking system call, until that ends.
                 signal.pthread_kill(threading.main_thread().ident or 0, _SIGNAL)
             elif self._state == _RETURNED:
                 self._publish_return(number)
             self._is_asleep = False
-            self._wake.clear()
+            while not self._wake.empty():
+                self._wake.get()
 
     def _read_cancellation(self, number: int) -> bool:
         with contextlib.suppress(DSMError):
@@ -153,7 +157,7 @@ class Watch:
     def close(self) -> None:
         """Stop the thread."""
         self._is_closed = True
-        self._wake.set()
+        self._wake.put(None)
         self._thread.join(_INTERVAL_S)  # it may be waiting for a stopped node
         if threading.current_thread() is threading.main_thread() and not self._thread.is_alive():
             signal.signal(_SIGNAL, self._previous or signal.SIG_DFL)
