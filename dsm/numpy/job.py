@@ -143,8 +143,8 @@ def noting_warnings() -> Iterator[Notes]:
     notes: Notes = {}
     filters: Any = warnings.filters
     show = warnings.showwarning
-    filters.insert(0, _ALWAYS)
     try:
+        filters.insert(0, _ALWAYS)
         warnings.showwarning = lambda text, kind, *_: notes.setdefault((kind, str(text)))
         yield notes
     finally:

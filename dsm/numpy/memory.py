@@ -15,9 +15,8 @@ import sys
 import threading
 import time
 import weakref
-from collections import deque
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, Concatenate
 
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
@@ -122,6 +121,8 @@ class _Pooled:
     #: The addresses of the latest array.  Unlike the region's size, they do not depend on timing.
     extent: range = range(0)
     is_inherited: bool = False
+    #: The bytes that the program has; None once the pool has found them freed.
+    user: weakref.ref[Any] | None = None
     idle_since: float = 0.0
 
     def fits(self, nbytes: int) -> bool:
@@ -133,44 +134,58 @@ class _Pooled:
         return bool(self.width) and not (self.is_inherited or self.region._was_sent or self.region.closed)
 
 
+def _locked[**P, R](method: Callable[Concatenate[_Pool, P], R]) -> Callable[Concatenate[_Pool, P], R]:
+    """Hold the pool's lock.  In Python 3.14, Ctrl-C at the start of a `with` block would leave it held."""
+
+    def locked(pool: _Pool, /, *args: P.args, **options: P.kwargs) -> R:
+        try:
+            pool.lock.acquire()
+            return method(pool, *args, **options)
+        finally:
+            try:  # noqa: SIM105, a context manager could be interrupted too
+                pool.lock.release()
+            except RuntimeError:  # Ctrl-C ended the wait for the lock
+                pass
+
+    return locked
+
+
 class _Pool:
+    """A region stays in `regions` until it is destroyed, so Ctrl-C cannot lose it between two states."""
+
     def __init__(self) -> None:
         self.regions: dict[Region, _Pooled] = {}
-        self._lent: dict[int, tuple[object, _Pooled]] = {}
-        #: The callback runs no Python code, because a finalizer would swallow Ctrl-C.
-        self._returned: deque[object] = deque()
-        #: The oldest comes first.
-        self._idle: list[_Pooled] = []
-        self._lock = threading.RLock()
+        self.lock = threading.RLock()
         self._is_watched = False
         self._peak = 0
 
+    @_locked
     def take(self, nbytes: int, width: int, repeats: int) -> tuple[Array, bool]:
         """Return the bytes of a region, and whether it is new."""
-        with self._lock:
-            self._collect()
-            fits = (
-                pooled
-                for pooled in reversed(self._idle)
-                if (pooled.width, pooled.repeats) == (width, repeats) and pooled.fits(nbytes)
-            )
-            if pooled := next(fits, None):
-                self._idle.remove(pooled)
-                pooled.region._note_reuse()
-            self._make_room(nbytes)
-            return self.lend(pooled or _Pooled(self._create(nbytes), width, repeats)), not pooled
+        self._collect()
+        claim = set[None]()  # keeps the region from a nested call, and expires if this one is interrupted
+        fits = (
+            pooled
+            for pooled in reversed(self._idle())
+            if (pooled.width, pooled.repeats) == (width, repeats) and pooled.fits(nbytes) and not pooled.user
+        )
+        if pooled := next(fits, None):
+            pooled.user = weakref.ref(claim)
+            pooled.region._note_reuse()
+        self._make_room(0 if pooled else nbytes)
+        return self.lend(pooled or _Pooled(self._create(nbytes), width, repeats)), not pooled
 
+    @_locked
     def lend(self, pooled: _Pooled) -> Array:
         """Return a region's bytes.  The region is idle once they and all their views are gone."""
-        with self._lock:
-            pooled.region._pass_as_private()
-            memory = pooled.region._memory()
-            reference = weakref.ref(memory, self._returned.append)
-            self.regions[pooled.region], self._lent[id(reference)] = pooled, (reference, pooled)
-            if not self._is_watched:
-                self._is_watched = True
-                threading.Thread(target=self._watch, name="dsm-arrays", daemon=True).start()
-            return memory
+        pooled.region._pass_as_private()
+        memory = pooled.region._memory()
+        pooled.user = weakref.ref(memory)
+        self.regions[pooled.region] = pooled
+        if not self._is_watched:
+            threading.Thread(target=self._watch, name="dsm-arrays", daemon=True).start()
+            self._is_watched = True  # last, because a second thread does less harm than none
+        return memory
 
     def _create(self, nbytes: int) -> Region:
         try:
@@ -178,46 +193,49 @@ class _Pool:
         except LimitError as error:
             raise MemoryError(f"cannot allocate an array of {nbytes} bytes: {error}") from None
 
+    def _idle(self) -> list[_Pooled]:
+        """Return the idle regions, with the oldest first."""
+        return sorted((it for it in list(self.regions.values()) if not it.user), key=lambda it: it.idle_since)
+
     def _collect(self) -> None:
-        while self._returned:
-            _, pooled = self._lent.pop(id(self._returned.popleft()), (None, None))
-            if pooled:  # Ctrl-C can interrupt `lend`
-                pooled.idle_since = time.monotonic()
-                self._idle.append(pooled)
-        for pooled in [it for it in self._idle if not it.is_reusable]:
-            self._destroy(pooled)
+        for pooled in list(self.regions.values()):
+            if pooled.user and pooled.user() is None:
+                pooled.user, pooled.idle_since = None, time.monotonic()
+            if not pooled.user and not pooled.is_reusable:
+                self._destroy(pooled)
 
     def _make_room(self, nbytes: int) -> None:
-        used = nbytes + sum(pooled.region.size for _, pooled in self._lent.values())
+        used = nbytes + sum(it.region.size for it in list(self.regions.values()) if it.user)
         self._peak = max(self._peak, used)
-        if self._idle:
+        while idle := self._idle():
             room = min(_ROOMY * _capacity(job.node())[1], _SURPLUS * self._peak) - used
-            while self._idle and sum(pooled.region.size for pooled in self._idle) > room:
-                self._destroy(self._idle[0])
+            if sum(pooled.region.size for pooled in idle) <= room:
+                return
+            self._destroy(idle[0])
 
     def _destroy(self, pooled: _Pooled) -> None:
-        self._idle.remove(pooled)
-        del self.regions[pooled.region]
+        pooled.width = 0  # it is no longer reusable, so `_collect` finishes an interrupted call
         with contextlib.suppress(DSMError):  # the job has ended, or the program has destroyed the array
             pooled.region.destroy()
+        self.regions.pop(pooled.region, None)
 
     def _watch(self) -> None:
         while True:
             time.sleep(_IDLE_S / 4)
-            with self._lock:
+            with self.lock:
                 self._collect()
-                while self._idle and self._idle[0].idle_since < time.monotonic() - _IDLE_S:
-                    self._destroy(self._idle[0])
+                while (idle := self._idle()) and idle[0].idle_since < time.monotonic() - _IDLE_S:
+                    self._destroy(idle[0])
                 if not self.regions:
                     self._is_watched = False
                     return
 
+    @_locked
     def after_fork(self) -> None:
         """Note that a new child has views of all arrays."""
-        with self._lock:
-            self._collect()
-            for _, pooled in self._lent.values():
-                pooled.is_inherited = True
+        self._collect()
+        for pooled in list(self.regions.values()):
+            pooled.is_inherited |= bool(pooled.user)
 
 
 _pool = _Pool()

@@ -164,6 +164,36 @@ def test_ctrl_c_at_any_moment_leaves_the_job_usable(run):
     run(source, "workers=2")
 
 
+def test_ctrl_c_at_any_step_leaves_no_lock_and_loses_no_array(run):
+    source = """
+        import gc
+
+        def step(frame, event, _):
+            global left
+            if event in ("call", "c_return") and not (left := left - 1):
+                signal.getsignal(signal.SIGINT)(signal.SIGINT, frame)
+
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        a, filters = np.ones(N), list(warnings.filters)
+        for at in range(1, 10**6):
+            a + a
+            left, node._dispatcher._watch._is_asleep = at, True  # as after a pause of the script
+            try:
+                sys.setprofile(step)
+                a + a
+                sys.setprofile(None)
+            except KeyboardInterrupt:
+                continue
+            assert left > 0, f"lost at step {at}"
+            break
+        assert at > 100 and (a + a).sum() == 2 * N and warnings.filters == filters
+        del a
+        gc.collect()
+        wait_until(lambda: not memory._pool.regions)
+    """
+    assert not run(source, "workers=2").stderr
+
+
 def test_arrays_of_twice_a_nodes_limit_are_spread_evenly(run):
     source = """
         u = np.random.default_rng(0).random((8192, 1024))
