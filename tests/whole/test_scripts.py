@@ -194,6 +194,20 @@ def test_ctrl_c_at_any_step_leaves_no_lock_and_loses_no_array(run):
     assert not run(source, "workers=2").stderr
 
 
+def test_ctrl_c_during_a_creation_leaves_no_region(run):
+    source = """
+        def interrupted(requested, opened, ready):
+            numbers.append(opened.region.region)
+            raise KeyboardInterrupt
+
+        numbers, node._regions._finish_creating = [], interrupted
+        with pytest.raises(KeyboardInterrupt):
+            np.ones(N)
+        wait_until(lambda: numbers[0] not in [it.region for it in node._attachment.inventory().regions])
+    """
+    run(source, "workers=2")
+
+
 def test_arrays_of_twice_a_nodes_limit_are_spread_evenly(run):
     source = """
         u = np.random.default_rng(0).random((8192, 1024))

@@ -382,8 +382,8 @@ class RegionTable:
             self._arrived(opened, received)
 
         def undo(opened: control.Opened) -> control.DestroyRegion | None:
-            is_unready = opened.created and (opened.is_unfilled or not ready)
-            return control.DestroyRegion(opened.region.region) if is_unready else None
+            is_useless = opened.created and (opened.is_unfilled or not ready or requested.name is None)
+            return control.DestroyRegion(opened.region.region) if is_useless else None
 
         ask = partial(
             self._ask, control.CreateRegion(requested, ready, address), control.Opened, arrived, undo
