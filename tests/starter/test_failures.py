@@ -73,6 +73,32 @@ def test_an_error_in_cleanup_code_does_not_hide_the_first_one(run):
     """)
 
 
+@pytest.mark.parametrize("rank", [0, 2])
+def test_a_failed_access_that_the_cancellation_overtakes_ends_with_its_call(run, rank):
+    run(f"""
+        def wait_for_the_cancellation(raiser):
+            del raiser.collect
+            node.event("failed").set()
+            time.sleep(1000)
+
+        def body():
+            if node.rank == 1:
+                node.event("failed").wait()
+                raise ValueError
+            if node.rank == {rank}:
+                gone, raiser = node.array("gone", 1 << 20), node._attachment.raiser
+                node.destroy("gone")
+                raiser.collect = lambda: wait_for_the_cancellation(raiser)
+                gone[0] += 1
+
+        with pytest.raises((ValueError, dsm.ClosedError)):
+            node.parallel(body)
+        array = node.array("next", (3, 1024))
+        node.parallel(lambda: array[node.rank].fill(1))
+        assert array.all()
+    """)
+
+
 KEPT_GROUP = """
         import functools
 

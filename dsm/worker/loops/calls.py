@@ -108,8 +108,13 @@ class _Rank:
         except BaseException as error:
             self._watch.end()
             is_cancelled = self._watch.is_cancelled
-            self._watch.cancel()
-            self._node._release_acquired(kept)
+            try:
+                # An interrupt can replace the exception of a failed access before Python has created it.
+                # That error would stay queued, and fail an unrelated access after this call.
+                self._node._attachment.raiser.check()
+            finally:
+                self._watch.cancel()
+                self._node._release_acquired(kept)
             if is_cancelled:  # an error in cleanup code must not hide that of the first rank
                 raise Cancelled from error
             raise
