@@ -401,6 +401,26 @@ def test_a_fork_server_imports_the_script_with_plain_numpy(run, launcher):
     run(source, None, launcher)
 
 
+def test_a_call_that_fails_on_another_rank_frees_its_result(run):
+    run("""
+        import gc
+        from dsm.numpy import blocks
+
+        def sabotage():
+            def run(task, rows, results):
+                if node.rank == 1:
+                    raise dsm.LimitError("full")
+                time.sleep(1000)
+            blocks.Task.run = run
+
+        node.parallel(sabotage)
+        gc.disable()
+        with pytest.raises(dsm.LimitError):
+            np.ones(N)
+        wait_until(lambda: not memory._pool.regions)
+    """)
+
+
 def test_arrays_that_fit_work_after_the_limit_was_hit(run):
     source = """
         with pytest.raises(dsm.LimitError):

@@ -283,7 +283,9 @@ class Dispatcher(_Rank):
         if self._interrupts:
             raise failure if type(failure) is KeyboardInterrupt else KeyboardInterrupt
         if failures:
-            raise min(failures, key=_is_consequence)
+            first = min(failures, key=_is_consequence)
+            _drop_consequences(failure, first)
+            raise first
         for rank, report in sent:
             results[rank] = report.read(rank, self.sender.codec)
 
@@ -317,6 +319,20 @@ class Dispatcher(_Rank):
 
 def _is_consequence(error: BaseException) -> tuple[bool, bool]:
     return isinstance(error, Cancelled), isinstance(error, BrokenBarrierError)
+
+
+def _drop_consequences(own: BaseException | None, raised: BaseException) -> None:
+    """Drop the tracebacks that another rank's failure has caused on rank 0.
+
+    Their frames refer to their exceptions, so the callers' arrays would stay until a garbage collection.
+    """
+    is_hidden = own is not raised
+    seen = {id(sys.exception())}  # the chain ends with the exception that the caller is handling
+    while own is not None and id(own) not in seen:
+        seen.add(id(own))
+        if is_hidden or type(own) is Cancelled:
+            own.__traceback__ = None
+        own = own.__context__
 
 
 def _reason(error: DSMError) -> str:
