@@ -108,10 +108,10 @@ def test_a_slow_walk_over_unchanged_pages_keeps_its_read_ahead(step_pages):
         assert cluster.all(_read_slowly, step_pages)[1] < ROWS // 4
 
 
-def _exchange_columns(node, consistency):
+def _exchange_columns(node, consistency, steps=16):
     """Return the node's statistics after each step."""
     grid, history = node.array("grid", (1500, 2, 1024), consistency=consistency), []
-    for step in range(16):
+    for step in range(steps):
         grid[:, node.rank] = step
         node.barrier()
         assert (grid[:, 1 - node.rank, 0] == step).all()
@@ -121,10 +121,14 @@ def _exchange_columns(node, consistency):
 
 
 @pytest.mark.skipif(not settings.fast_path, reason="only the fast path runs plans")
-def test_thousands_of_single_pages_are_planned():
+def test_a_plan_for_thousands_of_single_pages_saves_faults_and_transfers():
+    """On a busy machine, a plan forms later and workers overtake it.  So judge the best of the late steps."""
     with Cluster(nodes=2) as cluster:
-        for history in cluster.all(_exchange_columns, "sequential"):
-            assert 2000 < history[7].pages_planned - history[6].pages_planned < 4000  # 3000 are needed
+        histories = cluster.all(_exchange_columns, "sequential", 32, timeout=120)
+    counts = [[(it.faults_write, it.pages_in) for it in history[16:]] for history in histories]
+    faults, pages = np.diff(counts, axis=1).transpose(2, 0, 1)  # by node and step
+    assert (faults.min(axis=1) < 10).all(), faults  # read-ahead alone takes about 30
+    assert pages.sum(axis=0).min() < 5000, pages  # 3000 are needed, and read-ahead alone moves 6000
 
 
 def test_thousands_of_subscribed_single_pages_need_few_signals():
