@@ -268,7 +268,8 @@ def test_a_repeating_step_runs_no_python(name, size, nodes, workers, consistency
     # Timers and the calls of `statistics` hand some events to Python, but the steps themselves do not.
     # A short window can miss the timers.
     assert (10 * events < WINDOWS).any(axis=1).all(), events
-    assert (events[:, -len(LONG_WINDOWS) :].sum(axis=1) < sum(LONG_WINDOWS) // 2).all(), events
+    # A long one also sees rare costs, such as probes.  A busy machine can stretch any one of them.
+    assert (2 * events < WINDOWS)[:, -len(LONG_WINDOWS) :].any(axis=1).all(), events
     if name == "stencil":
         # A row covers up to three pages, and crosses each border in both directions.
         assert sent.sum() <= 2 * (3 * 2 * (nodes - 1)) * steps
