@@ -443,7 +443,7 @@ enum dsm_cell_state {
   DSM_CELL_FREE,
   DSM_CELL_HELD
 };
-enum dsm_record_kind { DSM_RECORD_LOCK = 1, DSM_RECORD_SEMAPHORE, DSM_RECORD_ATOMIC };
+enum dsm_record_kind { DSM_RECORD_LOCK = 1, DSM_RECORD_SEMAPHORE, DSM_RECORD_ATOMIC, DSM_RECORD_EVENT };
 enum { DSM_CALLERS = 64 };
 
 /* A call with its operands.  For locks and semaphores, `a` is the thread's token. */
@@ -467,9 +467,10 @@ struct dsm_record {
   int32_t last_node;
   uint64_t streak, loan_streak, handovers;
   struct dsm_caller owner;
-  uint32_t convoy; /* only C counts this (fast_sync.c) */
-  /* At the home of an atomic or a semaphore (PlainSemaphore in dsm/protocol/sync/semaphore.py): */
-  uint64_t value; /* the atomic's word, or the free units */
+  uint32_t has_conditions, has_sleepers; /* it is never lent; threads are waiting for a notification */
+  uint32_t convoy;                       /* only C counts this (fast_sync.c) */
+  /* At the home of an atomic, an event or a semaphore (PlainSemaphore in dsm/protocol/sync/semaphore.py): */
+  uint64_t value; /* the atomic's word, the event's flag, or the free units */
   uint64_t max_units;
   uint32_t is_bounded;
   struct dsm_callers waiting; /* at the home, the queue; elsewhere, the calls that have no reply yet */

@@ -26,6 +26,7 @@
 #define DSM_OP_EVENT_IS_SET 51u
 #define DSM_OP_EVENT_WAIT 52u
 #define DSM_OP_CONDITION_WAIT 53u
+#define DSM_OP_CONDITION_NOTIFY 54u
 
 #define DSM_STATUS_CLOSED 1u    /* the region or the worker is closed */
 #define DSM_STATUS_NODE_LOST 2u /* the manager has died */

@@ -1,4 +1,4 @@
-"""Delegates locks, semaphores and atomics to C code in the workers or the manager, and reclaims them.
+"""Delegates locks, semaphores, events and atomics to C code in the workers or the manager, and reclaims them.
 
 * A cached lock goes into a *cell* of the node control block, where workers acquire and release it
   (``cell.h``).
@@ -7,8 +7,8 @@
 
 While an object is delegated, its Python state is stale.  So the manager reclaims an object before it reads or
 changes that state (ordering rule 46).  Before the manager waits again, it delegates the reclaimed objects
-that are in a simple state.  Deaths, cancellations, timeouts, errors, conditions, loans and memory ordering
-thus stay in Python.
+that are in a simple state.  Deaths, cancellations, timeouts, errors, waits for conditions, loans and memory
+ordering thus stay in Python.
 """
 
 from __future__ import annotations
@@ -65,9 +65,8 @@ class Delegation:
         self.is_running = False
         self._path: Any = None
         self._owner = ffi.new("struct dsm_caller *")
-        #: Objects that may be delegated.  Locks with conditions are not among them.
+        #: Objects that may be delegated.
         self._eligible: dict[int, SyncObject] = {}
-        self._with_conditions: set[int] = set()
         #: Eligible objects that Python has used since the last `delegate`.
         self._used: set[int] = set()
         #: The object that was last delegated to each table entry.
@@ -95,12 +94,8 @@ class Delegation:
     def add_object(self, info: SyncObject) -> None:
         """Register an object that was created or opened on this node."""
         if info.kind == "condition":
-            self._evict(info.value)
-            if self.is_running and (info.value in self._objects or self._home.state(info.value)):
-                self._with_conditions.add(info.value)
-            self._eligible.pop(info.value, None)
-            self._used.discard(info.value)
-        elif info.kind in records.KINDS and self.is_running and info.object not in self._with_conditions:
+            self.reclaim(info.value)
+        elif info.kind in records.KINDS and self.is_running:
             self._eligible[info.object] = info
 
     def remove_object(self, number: int) -> None:
@@ -108,7 +103,6 @@ class Delegation:
         self._evict(number)
         if number not in self._objects and self._home.state(number) is None:
             self._eligible.pop(number, None)
-            self._with_conditions.discard(number)
             self._used.discard(number)
             if self._places.get(number % PLACES) == number:
                 del self._places[number % PLACES]

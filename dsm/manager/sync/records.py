@@ -1,4 +1,4 @@
-"""Copies the state of a lock, a semaphore or an atomic into a ``struct dsm_record``, and back.
+"""Copies the state of a lock, semaphore, event or atomic into a ``struct dsm_record``, and back.
 
 `dsm.manager.sync.delegation` decides when the home of an object does so.
 """
@@ -12,6 +12,7 @@ from dsm._native import lib
 from dsm.manager.sync.calls import NO_TICKET
 from dsm.protocol.sync import lock as locks
 from dsm.protocol.sync.atomic import AtomicState
+from dsm.protocol.sync.event import EventState
 from dsm.protocol.sync.lock import LockState, PlainLock
 from dsm.protocol.sync.queue import Waiter
 from dsm.protocol.sync.semaphore import PlainSemaphore, SemaphoreState, Share, UnitsWaiter
@@ -20,6 +21,7 @@ from dsm.protocol.sync.semaphore import PlainSemaphore, SemaphoreState, Share, U
 KINDS: dict[str, int] = {
     "lock": lib.DSM_RECORD_LOCK,
     "semaphore": lib.DSM_RECORD_SEMAPHORE,
+    "event": lib.DSM_RECORD_EVENT,
     "atomic": lib.DSM_RECORD_ATOMIC,
 }
 
@@ -43,6 +45,8 @@ def _write_lock(record: Any, lock: LockState) -> bool:
         record.is_held, record.owner = True, _caller(plain.owner)
     record.last_node, record.handovers = plain.last_node, plain.handovers
     record.streak, record.loan_streak = plain.streak, locks.LOAN_STREAK
+    record.has_conditions = bool(lock.conditions)
+    record.has_sleepers = any(it.waiting for it in lock.conditions.values())
     fill(record.waiting, [_caller(it) for it in plain.waiting])
     return True
 
@@ -67,6 +71,18 @@ def _read_semaphore(record: Any, semaphore: SemaphoreState) -> None:
     shares = {(it.node, it.worker): Share(it.b, it.since) for it in items(record.shares)}
     waiting = [UnitsWaiter(*_waiter(it), it.b) for it in items(record.waiting)]
     semaphore.resume(PlainSemaphore(record.value, shares, waiting))
+
+
+def _write_event(record: Any, event: EventState) -> bool:
+    record.value, waiting = event.plain()
+    if not _fits(waiting):
+        return False
+    fill(record.waiting, [_caller(it) for it in waiting])
+    return True
+
+
+def _read_event(record: Any, event: EventState) -> None:
+    event.resume(bool(record.value), [Waiter(*_waiter(it)) for it in items(record.waiting)])
 
 
 def _write_atomic(record: Any, atomic: AtomicState) -> bool:
@@ -97,11 +113,13 @@ def _waiter(caller: Any) -> tuple[int, int, tuple[int, int], int]:
 WRITERS: dict[str, Callable[[Any, Any], bool]] = {
     "lock": _write_lock,
     "semaphore": _write_semaphore,
+    "event": _write_event,
     "atomic": _write_atomic,
 }
 #: Copy a record back into the state of its object.
 READERS: dict[str, Callable[[Any, Any], None]] = {
     "lock": _read_lock,
     "semaphore": _read_semaphore,
+    "event": _read_event,
     "atomic": _read_atomic,
 }

@@ -51,6 +51,16 @@ class EventState(SyncState):
         self._waiting.add(caller)
         return []
 
+    def plain(self) -> tuple[bool, list[Waiter]]:
+        """Return the flag and the waiters, for the fast path."""
+        return self._is_set, list(self._waiting)
+
+    def resume(self, is_set: bool, waiting: list[Waiter]) -> None:
+        """Continue from the state that the fast path has reached."""
+        self._is_set = is_set
+        self._waiting.clear()
+        self._waiting.restore(0, waiting)
+
     def describe(self) -> Description:
         """Describe the event; its value is 1 if it is set."""
         return self._describe(value=int(self._is_set))

@@ -54,7 +54,7 @@ class _ConditionWaiter(Waiter, frozen=True, gc=False):
 
 
 class PlainLock(NamedTuple):
-    """The whole state of a lock that has been used, is not lent, and has no conditions or death to report."""
+    """The state of a lock that has been used, is not lent, and has no notified waiter or death to report."""
 
     owner: Waiter | None
     last_node: int
@@ -289,7 +289,9 @@ class LockState(SyncState):
 
     def plain(self) -> PlainLock | None:
         """Return the state for the fast path; None if the lock is not plain."""
-        if self._died or self.conditions or self._lent_to != NO_NODE or self._last_node == NO_NODE:
+        if self._died or self._lent_to != NO_NODE or self._last_node == NO_NODE:
+            return None
+        if self.conditions and any(isinstance(it, _ConditionWaiter) for it in self._waiting):
             return None
         owner = None
         if self._owner is not None and self._node is not None:

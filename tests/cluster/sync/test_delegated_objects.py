@@ -1,4 +1,4 @@
-"""Atomics, semaphores and moving locks on the fast path, with real processes."""
+"""Atomics, semaphores, events and moving locks on the fast path, with real processes."""
 
 import itertools
 import os
@@ -80,18 +80,40 @@ def take_turns(node, name, steps):
             time.sleep(random.random() / 5000)
 
 
-@pytest.mark.parametrize("step", [use_atomics, pass_units, share_units, take_turns])
+def pass_events(node, name, steps):
+    own, following = (node.event(f"{name} {rank % node.size}") for rank in (node.rank, node.rank + 1))
+    for _ in range(steps):
+        following.set()
+        assert own.wait() and own.is_set()
+        own.clear()
+        node.barrier()
+
+
+@patch("dsm.worker.synchronization.locks._NATIVE_WAIT_NS", 10**10)
+def notify_in_vain(node, name, steps):
+    condition = node.condition(name)
+    for _ in range(steps):
+        node.barrier()
+        with condition:
+            condition.notify()
+
+
+@pytest.mark.parametrize(
+    "step", [use_atomics, pass_units, share_units, take_turns, pass_events, notify_in_vain]
+)
 def test_a_repeating_step_runs_no_python(cluster, step):
     assert python_events(cluster, step, step.__name__) <= STRAY_EVENTS
 
 
-def read_event(node, name, steps):
+def read_under_rwlock(node, name, steps):
+    lock = node.rwlock(name)
     for _ in range(steps):
-        node.event(name).is_set()
+        with lock.read():
+            pass
 
 
 def test_the_counter_counts_what_python_handles(two):
-    assert python_events(two, read_event, "counted") >= 2 * STEPS  # a call and a message in each step
+    assert python_events(two, read_under_rwlock, "counted") >= 2 * STEPS  # a call and a message in each step
 
 
 def use_lock(node, name, times, is_tight=False):

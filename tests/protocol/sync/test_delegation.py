@@ -28,7 +28,7 @@ from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.sync import lock as lock_module
-from dsm.protocol.wire.calls import WORD_MASK, Op
+from dsm.protocol.wire.calls import WORD_MASK, Op, notify_word
 from dsm.protocol.wire.header import HEADER_BYTES, Family, pack, unpack
 from helpers import lockmutants
 from helpers.matrix import repeats
@@ -38,12 +38,13 @@ NODES, WORKERS, STEPS, SLOT = 3, 3, 500, 5
 #: Both locks have their home on node 0, and compete for one place.
 LOCKS = (7, 7 + PLACES)
 ACQUIRE, RELEASE = Op.LOCK_ACQUIRE, Op.LOCK_RELEASE | OP_NO_REPLY
-ATOMIC, SEMAPHORE, BOUNDED = 20, 21, 22
+ATOMIC, SEMAPHORE, BOUNDED, EVENT, CONDITION = range(20, 25)
 OBJECTS = [
     *(SyncObject(lock, "lock", str(lock), 0) for lock in LOCKS),
     SyncObject(ATOMIC, "atomic", "atomic", 0, -1),
     SyncObject(SEMAPHORE, "semaphore", "semaphore", 0, 2),
     SyncObject(BOUNDED, "semaphore", "bounded", 0, 4, True),
+    SyncObject(EVENT, "event", "event", 0),
 ]
 ATOMIC_OPS = [op for op in Op if op.name.startswith("ATOMIC")]
 #: Calls expire after this many ticks.
@@ -313,7 +314,49 @@ class SemaphoreSchedule(AtomicSchedule):
     cancel = Schedule.cancel
 
 
+class EventSchedule(AtomicSchedule):
+    """The threads use an event."""
+
+    def choose(self, number, worker):
+        op = self.random.choice([op for op in Op if op.name.startswith("EVENT")])
+        return op, EVENT, self.tokens[number, worker] + 1, 0, 0
+
+    cancel = Schedule.cancel
+
+
+class ConditionSchedule(Schedule):
+    """The holder of the lock may wait for a notification, or send one."""
+
+    def __init__(self, seed, hooks):
+        super().__init__(seed, hooks)
+        self.locks = LOCKS[:1]
+        info = SyncObject(CONDITION, "condition", "condition", 0, LOCKS[0])
+        for number, pair in self.pairs.items():
+            for node in pair:
+                node.sync.add_object(info)
+                if number == 0:
+                    node.sync.create(info)
+
+    def work(self, number, worker):
+        thread, chance = (number, worker), self.random.random()
+        if thread in self.waiting:
+            return
+        if thread not in self.holding or chance > 0.5:
+            super().work(number, worker)
+            return
+        if chance < 0.1:
+            op, b, self.waiting[thread] = Op.CONDITION_WAIT, CONDITION, self.holding.pop(thread)
+        else:
+            op, b, self.waiting[thread] = Op.CONDITION_NOTIFY, notify_word(CONDITION, 1), CONDITION
+        self.posted[number].append((op, LOCKS[0], worker, self.tokens[thread] + 1, b, 0))
+
+    def cancel(self, number, worker):
+        if self.waiting.get((number, worker)) != CONDITION:
+            super().cancel(number, worker)
+
+
 SCHEDULES = {"lock": Schedule, "atomic": AtomicSchedule, "semaphore": SemaphoreSchedule}
+SCHEDULES |= {"event": EventSchedule, "condition": ConditionSchedule}
 
 
 def run_seeds(hooks, count, kind="lock"):
@@ -325,8 +368,8 @@ def test_delegated_locks_behave_like_the_others(hooks):
     assert len(counts) == 5 and min(counts.values()) > 100, "cells and both hooks, at the home and elsewhere"
 
 
-@pytest.mark.parametrize("kind", ["atomic", "semaphore"])
-def test_delegated_atomics_and_semaphores_behave_like_the_others(hooks, kind):
+@pytest.mark.parametrize("kind", ["atomic", "semaphore", "event", "condition"])
+def test_other_delegated_objects_behave_like_the_others(hooks, kind):
     counts = run_seeds(hooks, repeats(150), kind)
     assert len(counts) == 4 and min(counts.values()) > 100, "both hooks, at the home and elsewhere"
 

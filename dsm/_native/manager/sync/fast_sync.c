@@ -1,4 +1,4 @@
-/* The fast path for locks, semaphores and atomics, and the manager's side of cells (cell.h).
+/* The fast path for locks, semaphores, events and atomics, and the manager's side of cells (cell.h).
  *
  * Python delegates an object by filling in its record, and reads the record back before it uses the object again
  * (ordering rule 46).  In between, the hooks handle the calls that succeed.  At the object's home, they decide as
@@ -91,7 +91,7 @@ static bool is_owner(const struct dsm_record *lock, const struct dsm_caller *cal
 
 /* True if Python lends the lock with the next grant to `node`, unless other nodes are waiting. */
 static bool earns_loan(const struct dsm_record *lock, uint32_t node) {
-  return (int32_t)node == lock->last_node && lock->streak + 1 >= lock->loan_streak;
+  return !lock->has_conditions && (int32_t)node == lock->last_node && lock->streak + 1 >= lock->loan_streak;
 }
 
 /* In a convoy, each acquire costs a round trip.  The result 1 asks one thread to back off, which ends the convoy. */
@@ -101,7 +101,7 @@ static void grant(struct dsm_records *records, struct dsm_record *lock, struct d
   lock->owner = caller;
   lock->owner.since = now;
   lock->streak = moves ? 1 : lock->streak + 1;
-  lock->convoy = caller.b && moves ? lock->convoy + 1 : 0;
+  lock->convoy = caller.b && moves && !lock->has_conditions ? lock->convoy + 1 : 0;
   lock->last_node = (int32_t)caller.node;
   reply(records, lock, &caller, lock->convoy == CONVOY_MOVES);
   lock->convoy %= CONVOY_MOVES;
@@ -113,7 +113,7 @@ static bool acquire_lock(struct dsm_records *records, struct dsm_record *lock, c
     insert(&lock->waiting, line_end(&lock->waiting, caller->node), caller);
     return true;
   }
-  bool is_looping = caller->b && (int32_t)caller->node == lock->last_node;
+  bool is_looping = caller->b && !lock->has_conditions && (int32_t)caller->node == lock->last_node;
   if (is_looping || earns_loan(lock, caller->node)) return false;
   lock->handovers = 0;
   grant(records, lock, *caller, caller->since);
@@ -137,6 +137,30 @@ static bool release_lock(struct dsm_records *records, struct dsm_record *lock, c
   if (!reaches(records, queue->items[next].node)) return false;
   lock->handovers = neighbours ? lock->handovers + 1 : 0;
   grant(records, lock, take(queue, next), caller->since);
+  return true;
+}
+
+/* Python has the threads that wait for a notification. */
+static bool notify(struct dsm_records *records, struct dsm_record *lock, const struct dsm_caller *caller) {
+  if (!lock->has_conditions || lock->has_sleepers || !is_owner(lock, caller)) return false;
+  reply(records, lock, caller, 0);
+  return true;
+}
+
+/* ---- an event at its home ---- */
+
+static bool apply_event(struct dsm_records *records, struct dsm_record *event, const struct dsm_caller *caller) {
+  if (caller->op == DSM_OP_EVENT_WAIT && !event->value) {
+    if (is_full(event)) return false;
+    append(&event->waiting, caller);
+    return true;
+  }
+  if (caller->op == DSM_OP_EVENT_SET || caller->op == DSM_OP_EVENT_CLEAR) event->value = caller->op == DSM_OP_EVENT_SET;
+  while (event->value && event->waiting.count) {
+    struct dsm_caller waiter = take(&event->waiting, 0);
+    reply(records, event, &waiter, 0);
+  }
+  reply(records, event, caller, caller->op == DSM_OP_EVENT_IS_SET && event->value);
   return true;
 }
 
@@ -221,6 +245,11 @@ static const struct operation {
     [DSM_OP_ATOMIC_COMPARE_EXCHANGE] = {DSM_RECORD_ATOMIC, apply_atomic},
     [DSM_OP_SEMAPHORE_ACQUIRE] = {DSM_RECORD_SEMAPHORE, acquire_units},
     [DSM_OP_SEMAPHORE_RELEASE] = {DSM_RECORD_SEMAPHORE, release_units},
+    [DSM_OP_EVENT_SET] = {DSM_RECORD_EVENT, apply_event},
+    [DSM_OP_EVENT_CLEAR] = {DSM_RECORD_EVENT, apply_event},
+    [DSM_OP_EVENT_IS_SET] = {DSM_RECORD_EVENT, apply_event},
+    [DSM_OP_EVENT_WAIT] = {DSM_RECORD_EVENT, apply_event},
+    [DSM_OP_CONDITION_NOTIFY] = {DSM_RECORD_LOCK, notify},
 };
 
 /* Only a lock's release gets no reply.  With operand b, it reports inconsistent data. */
