@@ -13,7 +13,7 @@ from helpers.matrix import repeats
 MEMBERS = struct.pack("<3Q", 1, 0b11, 0b11)
 INVALID = {
     "no kind": message(0),
-    "an unknown kind": message(19),
+    "an unknown kind": message(len(UpdateKind) + 1),
     "no pages": message(UpdateKind.JOIN, count=0),
     "a page after the end": message(UpdateKind.MARKER, 8),
     "a range that wraps around": message(UpdateKind.MARKER, 255, count=2),

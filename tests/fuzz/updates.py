@@ -19,6 +19,8 @@ from simulator.updates.program import Program, Step
 #: Sender, kind, flags, node, region, count, request, page, time, and the length of the payload that follows.
 _MESSAGE = struct.Struct("<9BH")
 _PAGES, _PAGE_BYTES = 8, 4096
+#: The first and the last one are invalid.
+_KINDS = len(UpdateKind) + 2
 _STEPS = [
     step
     for page in range(_PAGES)
@@ -52,7 +54,7 @@ def _messages(data: bytes) -> Iterator[tuple[int, bytes, bytes]]:
         sender, kind, flags, node, region, count, request, page, time, length = _MESSAGE.unpack_from(data)
         payload, data = data[_MESSAGE.size :][:length], data[_MESSAGE.size + length :]
         header = headers.pack(
-            Family.UPDATES, kind % 20, flags, _widen(node, 16), 0, len(payload), region % 4,
+            Family.UPDATES, kind % _KINDS, flags, _widen(node, 16), 0, len(payload), region % 4,
             _widen(count, 32), _widen(request, 32), _widen(page, 64), _widen(time, 64),
         )  # fmt: skip
         yield 1 + sender % 2, header, payload
@@ -125,4 +127,8 @@ def valid_messages() -> list[bytes]:
         message(UpdateKind.RETRY, remote, node=2),
         message(UpdateKind.RECOVER),
         message(UpdateKind.RECOVERED),
+        message(UpdateKind.DISPLACE, node=1),
+        message(UpdateKind.YIELDED, node=1, sender=2),
+        message(UpdateKind.YIELD, remote, node=2),
+        message(UpdateKind.DISPLACED, remote),
     ]

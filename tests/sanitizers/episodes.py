@@ -18,13 +18,14 @@ from sanitizers.workers import Worker
 
 NODES = 3
 _PAGES = ("read", "write", "write", "scan", "announce", "move")
-_SYNC = ("lock", "semaphore", "atomic")
+_SYNC = ("lock", "semaphore", "atomic", "event", "notify")
 #: The regions and actions of the workers, the families whose messages are damaged, and the nodes' settings.
 STYLES = (
     ("abc", _PAGES, {Family.COHERENCE}, {}),
     ("ac", ("read", "write"), {Family.COHERENCE}, {}),
     ("def", (*_PAGES, "lock"), {Family.UPDATES}, {}),
     ("d", ("write", "write", "read", "move"), {Family.UPDATES}, {"DSM_CHECK_RACES": "on"}),
+    ("f", ("rewrite", "read", "lock"), {Family.UPDATES}, {}),
     ("e", ("load",), {Family.UPDATES}, {}),
     ("d", ("write", "read"), {Family.SYNC}, {}),
     ("a", _SYNC, {Family.SYNC}, {}),

@@ -139,11 +139,12 @@ class Worker:
         for request in (
             control.OpenSync("barrier", JOB_BARRIER, self._size), control.OpenSync("lock", "lock"),
             control.OpenSync("semaphore", "semaphore", 2, True), control.OpenSync("atomic", "atomic"),
+            control.OpenSync("event", "event"), control.OpenSync("lock", "guard"),
         ):  # fmt: skip
             opened, _ = yield from self._ask(request)
-            self._objects[request.kind] = (
-                opened.object.object if isinstance(opened, control.SyncOpened) else 0
-            )
+            key = "barrier" if request.kind == "barrier" else request.name
+            self._objects[key] = opened.object.object if isinstance(opened, control.SyncOpened) else 0
+        yield from self._ask(control.OpenSync("condition", "condition", self._objects["guard"]))
 
     def _note_width(self, number):
         """Choose the size of the elements that diffs must keep whole."""
@@ -202,6 +203,12 @@ class Worker:
             old = np.frombuffer(os.pread(region.frames_fd, BLOCK, at).ljust(BLOCK), "u1")
             os.pwrite(region.frames_fd, old + random_changes(self._random), at)
 
+    def rewrite(self, region):
+        """Change all of a page, which asks its other subscribers to leave."""
+        page = self._random.randrange(region.pages)
+        if (yield from self._touch(region, page, WRITE)):
+            os.pwrite(region.frames_fd, self._random.randbytes(region.page_size), page * region.page_size)
+
     def announce(self, region):
         page, count = self._run_of(region)
         lib.test_set_announced(self._block, self._number, 0, page, page + count)
@@ -215,6 +222,17 @@ class Worker:
         if (yield from self._call(Op.LOCK_ACQUIRE, self._objects["lock"], self._rank + 1)):
             yield from self.write(region)
             yield from self._call(Op.LOCK_RELEASE | OP_NO_REPLY, self._objects["lock"], self._rank + 1)
+
+    def notify(self, _):
+        operands = self._objects["guard"], self._rank + 1
+        if (yield from self._call(Op.LOCK_ACQUIRE, *operands)):
+            yield from self._call(Op.CONDITION_NOTIFY, *operands)
+            yield from self._call(Op.LOCK_RELEASE | OP_NO_REPLY, *operands)
+
+    def event(self, _):
+        """A wait ends when another worker sets the event, or is abandoned."""
+        op = self._random.choice((Op.EVENT_SET, Op.EVENT_SET, Op.EVENT_CLEAR, Op.EVENT_IS_SET, Op.EVENT_WAIT))
+        yield from self._call(op, self._objects["event"], self._rank + 1)
 
     def semaphore(self, _):
         operands = self._objects["semaphore"], self._rank + 1, self._random.randint(1, 2)

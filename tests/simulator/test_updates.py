@@ -23,7 +23,7 @@ PARTS = MODELS["updates"].parts
 PAGE_BYTES = 4096
 WANTS_ACK, ENDS_ROUND = 1, 2
 #: The steps in which the nodes of a stencil subscribe, acknowledge updates and wake their dormant copies.
-WARM_UP = 8
+WARM_UP = 12
 
 
 def check_seeds(seeds, **options):

@@ -50,6 +50,14 @@ class UpdateKind(IntEnum):
     #: S to D, after a death: answer with RECOVERED after your RESET messages for it.
     RECOVER = 17
     RECOVERED = 18
+    #: W to D: I have rewritten these pages, so ask their other subscribers to leave.  Answered by DISPLACED.
+    DISPLACE = 19
+    #: D to each S: that request of `node`.  Answered by YIELDED.
+    YIELD = 20
+    #: S to D, after the LEAVE messages that need no release.
+    YIELDED = 21
+    #: D to W, after each YIELDED.
+    DISPLACED = 22
 
 
 LENGTH_LIMITS: Final = {

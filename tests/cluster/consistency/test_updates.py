@@ -14,7 +14,7 @@ needs_fast_path = pytest.mark.skipif(not settings.fast_path, reason="the fast pa
 
 #: An item that arrives together with other work for Python, such as a timer, goes to Python too.
 STRAY_EVENTS = 20
-#: A copy becomes dormant after 2, 32 and 256 further updates, and then only after 2,048.
+#: A copy is tested at growing intervals (unused.c), and none of these tests falls into the measured steps.
 WARM_UP, STEPS = 320, 100
 SIDE = 128
 

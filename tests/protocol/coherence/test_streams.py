@@ -18,12 +18,14 @@ PAGE, PAGES, MIDDLE = 4096, 1 << 22, 1 << 21
 class Walker:
     """A worker whose node gets every guessed page immediately.  Other nodes hold the pages in `owned`."""
 
-    def __init__(self, write=False, owned=()):
+    def __init__(self, write=False, owned=(), has_one_writer=True):
         engine = Engine(0)
         engine.add_region(RegionInfo(1, RegionOptions(PAGES * PAGE, page_size=PAGE), ADDRESS_LOW, (0, 1)))
         self.region = engine.regions[1]
         self.states, self.record = self.region.table.states, self.region.read_ahead.native
-        self.write, self.owned = write, owned
+        self.write, self.owned, self.record.has_one_writer = write, owned, has_one_writer
+        #: Changes when the node synchronizes.
+        self.step = 0
         #: The pages that have ever arrived.
         self.fetched = set()
 
@@ -36,7 +38,7 @@ class Walker:
                 continue
             faults += 1
             was_here = page in self.fetched
-            miss = int(position * PAGE), self.write, was_here, self.write and not was_here
+            miss = int(position * PAGE), self.write, was_here, self.write and not was_here, self.step
             pages = [page]
             for it in guesses[0 : lib.dsm_read_ahead(self.record, [miss], guesses)]:
                 skipped = self.owned if it.kind == lib.DSM_GUESS_UNTOUCHED else ()
@@ -157,3 +159,48 @@ def test_a_node_that_is_evicting_pages_keeps_its_windows_within_a_chunk(write):
     walker.region.set_obstacle("evicting", True)
     walker.walk(column(1, 5000))
     assert max(walker.fetched) < MIDDLE + 5120
+
+
+# -- under the update protocol -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("length", [12, 37])
+def test_more_scans_than_streams_share_their_faults(length):
+    walker, starts = Walker(has_one_writer=False), shuffled([it * 100 + it * it % 31 for it in range(500)])
+    faults = walker.walk(start + page for page in range(length) for start in starts)
+    assert faults <= 500 * length / 4 and len(walker.fetched) <= 500 * length * 1.3
+
+
+def test_a_scan_that_repeats_in_each_step_has_two_faults():
+    walker = Walker(has_one_writer=False)
+    for walker.step in range(4):
+        walker.states[MIDDLE : MIDDLE + 1000] = State.INVALID
+        faults = walker.walk(column(1, 200))
+    assert faults == 2 and max(walker.fetched) < MIDDLE + 400
+
+
+def test_a_slow_scan_over_changing_pages_stays_close_to_its_worker():
+    walker = Walker(has_one_writer=False)
+    for walker.step in range(50):
+        first = MIDDLE + 20 * walker.step
+        walker.states[first : first + 2000] = State.INVALID
+        walker.walk(range(first, first + 20))
+        assert max(walker.fetched) < first + 100
+
+
+def test_a_scan_begins_with_a_window_like_those_of_the_latest_two():
+    walker = Walker(has_one_writer=False)
+    faults = [walker.walk(column(1, 120, first)) for first in (10**5, 10**6, 50_000)]
+    assert faults[2] <= 4 < faults[0]
+
+
+def test_a_short_range_that_is_read_from_both_ends_is_fetched_whole():
+    walker = Walker(has_one_writer=False)
+    assert walker.walk(MIDDLE + page for it in range(25) for page in (it, 49 - it)) == 2
+    assert len(walker.fetched) == 50
+
+
+def test_sparse_random_reads_fetch_little_else_with_many_writers():
+    walker, pages = Walker(has_one_writer=False), Random(0).sample(range(1 << 17), 2000)
+    walker.walk(pages)
+    assert len(walker.fetched) <= 1.6 * len(pages)

@@ -70,6 +70,8 @@ class UpdateCluster:
         self._queues = defaultdict(deque)
         #: Node -> the messages that it has sent and received, by their other node.
         self.traffic = defaultdict(Counter)
+        #: Kind of message of the update protocol -> the bytes that have been sent, with their headers.
+        self.sent_bytes = Counter()
 
     def start(self, program):
         """Create the nodes."""
@@ -94,6 +96,8 @@ class UpdateCluster:
         for receiver, message in node.apply(what):
             self.traffic[number][receiver] += 1
             self.traffic[receiver][number] += 1
+            if message[3] == "on_update":
+                self.sent_bytes[unpack(message[4])[3]] += len(message[4]) + len(message[5])
             if receiver in self.nodes:
                 self._queues[receiver, number].append(message)
         self._inputs[number] = node.inputs()

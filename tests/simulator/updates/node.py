@@ -335,6 +335,7 @@ class Node:
             memory.applied[worker][:] = bytes(map(min, memory.applied[worker], memory.wanted))
 
     def _answer(self, index):
+        self.updates.status.acquires = (self.updates.status.acquires + 1) % 256
         self._withheld.append(index)
 
     def on_signal(self, number):

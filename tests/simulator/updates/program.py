@@ -140,6 +140,15 @@ class ChurningRounds(Rounds):
     loads, releases, congestions, slow_shares = 0, 0, (0, 0.02, 0.1), (0.3, 0.5)
 
 
+class Migrating(UpdateStyle):
+    """Nodes rewrite a long page in turn, and so ask its other subscribers to leave."""
+
+    nodes, regions, pages, page_sizes = (3, 4), (1,), (1, 2), (32768,)
+    weights: ClassVar = {
+        "rewrite": (4,), "access": (10,), "burst": (0, 5), "barrier": (0, 3), "evict": (2, 6), "pin": (0, 1),
+    }  # fmt: skip
+
+
 class Checked(UpdateStyle):
     """The race check is on."""
 
@@ -164,6 +173,7 @@ STYLES = (
     PrivatePages,
     Rounds,
     ChurningRounds,
+    Migrating,
     Checked,
     CheckedChurn,
 )
@@ -261,6 +271,16 @@ class _Generator:
             thread = random.choice([it for it in range(3) if it != self._runner])
             self._signal(self._runner, thread)
             self._access(thread, 1, 5, True)
+            self._runner = thread
+        elif kind == "rewrite":  # in all the places that displacement.c looks at
+            self._signal(self._runner, thread)
+            for eighth in range(8):
+                self._access(
+                    thread,
+                    region,
+                    offset - offset % shape.page_size + eighth * shape.page_size // 8 + 60,
+                    True,
+                )
             self._runner = thread
         elif kind == "barrier":
             firsts = [shape.threads[node][0] for node in shape.parties]

@@ -12,6 +12,9 @@
  *
  * A window ends where the pages stop looking like the one that faulted, because another node's part usually begins
  * there.
+ *
+ * Under the update protocol, a wrong guess takes no page from another node.  There, a fault may also risk as many pages
+ * as its round trip costs: for a new scan, for the gap between two streams, and for scans that have no stream.
  */
 #include "manager/predictor/read_ahead.h"
 #include "common/signal_safe/os.h"
@@ -23,10 +26,13 @@
 #define WINDOW_BYTES (UINT64_C(4) << 20)
 #define TAKEN_BYTES (UINT64_C(1) << 20) /* a window for writing, unless it is untouched: it may take others' pages */
 #define SHARED_BYTES 131072             /* a window that other nodes also write to */
+#define TRIP_BYTES 262144 /* moving these takes about as long as a fault's round trip, so a guess may risk them */
 #define MOST_ROWS 64
 #define STRIDE_PAGES 3   /* at least; a shorter stride is a scan */
 #define SKIPPED_PAGES 16 /* that a scan may pass over without a fault */
 #define GAP_PAGES 4      /* between rows; with one writer, reading them costs less than a further request */
+#define MIXED_BORDERS 2  /* that make a scan mixed; the first may be the end of the part that it reads */
+#define MANY_STRAYS 16   /* as many as there are streams */
 #define DENSE_FAULTS 16  /* in a chunk; its other pages then cost less together than the next few faults */
 #define DENSE_UPGRADES 8 /* the same for pages that the node can already read, which need no transfer */
 
@@ -49,10 +55,17 @@ struct call {
   for (stream_t *it = (call)->record->streams; it < END_OF((call)->record->streams); it++) \
     if (it->end && it->write == (call)->miss.write)
 
+static uint32_t age_of(const record_t *record, const stream_t *stream) { return record->faults - stream->used_at; }
+
 static uint64_t page_bytes(const record_t *record) { return UINT64_C(1) << record->page_shift; }
 
 /* True if a wrong guess could cost memory that the node needs. */
 static bool is_frugal(const record_t *record) { return record->paths_off & DSM_PATH_READ_AHEAD; }
+
+/* True if a wrong guess costs only its bytes.  With one writer, plans do these jobs in a loop. */
+static bool is_bold(const record_t *record) { return !record->has_one_writer && !is_frugal(record); }
+
+static uint64_t trip_pages(const record_t *record) { return TRIP_BYTES >> record->page_shift; }
 
 static void guess(struct call *call, enum dsm_guess_kind kind, uint64_t page, uint64_t end) {
   end = dsm_min(end, call->record->pages);
@@ -60,6 +73,10 @@ static void guess(struct call *call, enum dsm_guess_kind kind, uint64_t page, ui
 }
 
 /* ---- scans ---- */
+
+static uint64_t length_of(const record_t *record, const stream_t *stream) {
+  return (stream->high >> record->page_shift) - (stream->low >> record->page_shift);
+}
 
 static bool has_access(const struct call *call, uint64_t page) {
   uint8_t state = call->record->states[page];
@@ -77,7 +94,8 @@ static bool is_alike(const struct call *call, uint64_t other) {
 }
 
 /* The end of the pages that are like the faulting one, but at most `limit`. */
-static uint64_t alike_end(const struct call *call, uint64_t limit) {
+static uint64_t alike_end(const struct call *call, const stream_t *stream, uint64_t limit) {
+  if (stream->kind == DSM_GUESS_MIXED) return dsm_min(limit, call->record->pages);
   uint64_t end = call->page + 1;
   while (end < limit && is_alike(call, end)) end++;
   return end;
@@ -90,17 +108,26 @@ static void choose_kind(const struct call *call, stream_t *stream) {
   bool is_inside = stream->start <= call->page && call->page < stream->end;
   bool wants_all = call->record->has_one_writer && (is_inside || stream->kind == DSM_GUESS_SCAN);
   stream->kind = call->miss.may_be_untouched && !wants_all ? DSM_GUESS_UNTOUCHED : DSM_GUESS_SCAN;
+  if (!is_bold(call->record) || stream->write || call->miss.may_be_untouched) return;
+  stream->borders += stream->borders < MIXED_BORDERS && (is_inside || call->page > stream->end);
+  if (stream->borders == MIXED_BORDERS) stream->kind = DSM_GUESS_MIXED;
 }
 
 static uint64_t window_of(const struct call *call, const stream_t *stream, uint64_t progress) {
   const record_t *record = call->record;
-  uint64_t window = 2 * progress, most = stream->write && stream->kind == DSM_GUESS_SCAN ? TAKEN_BYTES : WINDOW_BYTES;
-  /* Waking a dormant page counts as using it, and an unused page may take memory that cannot be evicted. */
-  if (record->states[call->page] == DORMANT || is_frugal(record)) {
-    window = ((stream->high - stream->low) >> record->page_shift) / 4;
-  } else if (stream->kind == DSM_GUESS_SHARED) {
-    most = SHARED_BYTES;
+  uint64_t most = stream->write && stream->kind == DSM_GUESS_SCAN ? TAKEN_BYTES : WINDOW_BYTES;
+  uint64_t length = length_of(record, stream), window = 2 * progress;
+  if (length < stream->reach && is_bold(record)) {
+    window = stream->reach - length;
+  } else if (record->states[call->page] == DORMANT || is_frugal(record)) {
+    window =
+        length / 4; /* waking a page counts as using it, and an unused one may take memory that cannot be evicted */
+  } else if (stream->kind == DSM_GUESS_MIXED) {
+    window = length / 2;
+  } else if (stream->reach) {
+    window = dsm_min(window, length + 1); /* as if it had doubled from the start */
   }
+  if (stream->kind == DSM_GUESS_SHARED && record->states[call->page] != DORMANT) most = SHARED_BYTES;
   window = dsm_min(window, most >> record->page_shift);
   return window ? window : 1;
 }
@@ -118,7 +145,8 @@ static bool is_short_step(const struct call *call, stream_t *stream, uint64_t mi
 static bool is_next(const struct call *call, stream_t *stream) {
   uint64_t first = stream->low >> call->record->page_shift, last = stream->high >> call->record->page_shift;
   /* A first write can open a whole block.  Taken for a stride, that would claim blocks all over other nodes' parts. */
-  uint64_t skipped = stream->write && !call->miss.was_here ? call->record->chunk_pages : 0;
+  bool skips_far = stream->write ? !call->miss.was_here : stream->kind == DSM_GUESS_MIXED;
+  uint64_t skipped = skips_far ? call->record->chunk_pages : 0;
   if (skipped < SKIPPED_PAGES) skipped = SKIPPED_PAGES;
   if (call->page <= first || call->page < last + !stream->write || call->page > stream->end + skipped) return false;
   uint64_t next = stream->end;
@@ -136,9 +164,9 @@ static void scan_up(struct call *call, stream_t *stream) {
   } else {
     choose_kind(call, stream);
     stream->high = call->miss.offset;
-    stream->end = alike_end(call, call->page + window_of(call, stream, progress));
+    stream->end = alike_end(call, stream, call->page + window_of(call, stream, progress));
   }
-  guess(call, stream->kind, call->page, alike_end(call, stream->end));
+  guess(call, stream->kind, call->page, alike_end(call, stream, stream->end));
 }
 
 static bool is_previous(const struct call *call, stream_t *stream) {
@@ -155,6 +183,37 @@ static void scan_down(struct call *call, stream_t *stream) {
   stream->start = call->page;
   while (call->page - stream->start + 1 < window && is_alike(call, stream->start - 1)) stream->start--;
   guess(call, stream->kind, stream->start, call->page);
+}
+
+/* A scan starts anew if a later step returns to its first page, or lacks a page that it has fetched ahead.  Other nodes
+ * are then changing these pages, so its windows must not grow from step to step. */
+static bool restarts(const struct call *call, const stream_t *stream) {
+  uint64_t first = stream->low >> call->record->page_shift, last = stream->high >> call->record->page_shift;
+  if (stream->step == call->miss.step || stream->rows || first == last || !call->miss.was_here) return false;
+  return call->page == first || (last < call->page && call->page < stream->end);
+}
+
+/* It will probably get as far as last time. */
+static void restart(struct call *call, stream_t *stream) {
+  uint64_t offset = call->miss.offset, page = call->page, length = length_of(call->record, stream);
+  uint64_t most = page == stream->low >> call->record->page_shift ? UINT32_MAX : trip_pages(call->record);
+  *stream = (stream_t){.low = offset, .high = offset, .start = page, .end = page, .write = stream->write};
+  stream->reach = (uint32_t)dsm_min(length, most);
+  scan_up(call, stream);
+}
+
+/* Any other new scan is probably as long as the latest two. */
+static uint32_t usual_reach(const struct call *call) {
+  const record_t *record = call->record;
+  const stream_t *latest = NULL, *previous = NULL;
+  EACH_STREAM(it, call) {
+    if (!length_of(record, it) || (previous && age_of(record, it) > age_of(record, previous))) continue;
+    bool is_latest = !latest || age_of(record, it) < age_of(record, latest);
+    previous = is_latest ? latest : it;
+    if (is_latest) latest = it;
+  }
+  if (!previous || !is_bold(record)) return 0;
+  return (uint32_t)dsm_min(dsm_min(length_of(record, latest), length_of(record, previous)), trip_pages(record));
 }
 
 /* ---- rows ---- */
@@ -241,6 +300,7 @@ static stream_t new_stream(const struct call *call) {
       move_down(call, &stream, stream.stride);
     }
   }
+  stream.reach = usual_reach(call);
   stream.start = call->page;
   stream.end = call->page + 1;
   return stream;
@@ -249,7 +309,7 @@ static stream_t new_stream(const struct call *call) {
 static stream_t *oldest_stream(record_t *record) {
   stream_t *oldest = record->streams;
   for (stream_t *it = oldest; it < END_OF(record->streams); it++) {
-    if (record->faults - it->used_at > record->faults - oldest->used_at) oldest = it;
+    if (age_of(record, it) > age_of(record, oldest)) oldest = it;
   }
   return oldest;
 }
@@ -289,9 +349,70 @@ static void guess_chunk(struct call *call) {
   guess(call, DSM_GUESS_CHUNK, first, end);
 }
 
+/* Fetch the pages between two streams once their faults in this step have cost twice as much. */
+static void guess_gaps(struct call *call, const stream_t *stream) {
+  const record_t *record = call->record;
+  uint8_t state = record->states[call->page];
+  if (!is_bold(record) || stream->rows || call->miss.may_be_untouched || (stream->write && state != SHARED)) return;
+  EACH_STREAM(it, call) {
+    uint64_t page = dsm_min(it->end, stream->end), end = dsm_max(it->start, stream->start), at = page;
+    if (it->step != stream->step || it->rows || page >= end) continue;
+    if (2 * (end - page) > (it->faults + stream->faults) * trip_pages(record)) continue;
+    while (at < end && record->states[at] == state) at++;
+    if (at == end) guess(call, DSM_GUESS_SCAN, page, end);
+  }
+}
+
+/* ---- strays: scans for which there is no stream ---- */
+
+/* How many of the pages directly before `page` are accessible, up to `most`. */
+static uint64_t pages_behind(const struct call *call, uint64_t page, uint64_t most) {
+  uint64_t count = 0;
+  while (count < most && count < page && has_access(call, page - count - 1)) count++;
+  return count;
+}
+
+/* Many strays share one round trip, so their windows can be short.  Returns the window's pages. */
+static uint64_t extend_stray(struct call *call, uint64_t page, uint64_t length) {
+  const record_t *record = call->record;
+  uint64_t end = page + 1, limit = dsm_min(page + 2 + length / 8, record->pages);
+  while (end < limit && record->states[end] == record->states[page]) end++;
+  guess(call, DSM_GUESS_MIXED, page, end);
+  return end - page;
+}
+
+/* If faults keep coming directly after pages that the node has, those pages show how far each scan has got.  Such scans
+ * advance together, so a fault also extends the nearby ones of the same length.  Returns false for a random fault. */
+static bool guess_strays(struct call *call, stream_t *stream) {
+  record_t *record = call->record;
+  uint64_t budget = trip_pages(record), behind = is_bold(record) ? pages_behind(call, call->page, budget) : 0;
+  if (!behind) {
+    record->strays -= record->strays > 0;
+    return false;
+  }
+  record->strays += record->strays < 2 * MANY_STRAYS;
+  uint64_t length = dsm_min(behind, record->stray_pages); /* one may have grown together with its neighbour */
+  record->stray_pages = (uint32_t)behind;
+  if (record->strays < MANY_STRAYS) return false;
+  uint64_t spent = extend_stray(call, call->page, length), distance = WINDOW_BYTES >> record->page_shift;
+  stream->end = call->page + spent;
+  uint64_t end = dsm_min(call->page + distance, record->pages);
+  for (uint64_t page = call->page - dsm_min(call->page, distance); page < end && spent < budget; page++) {
+    bool is_missing = page != call->page && record->states[page] == record->states[call->page];
+    if (is_missing && pages_behind(call, page, length + 1) == length) spent += extend_stray(call, page, length);
+  }
+  return true;
+}
+
+/* ---- the entry point ---- */
+
 /* Returns NULL if the fault continues no stream. */
 static stream_t *continue_stream(struct call *call) {
   EACH_STREAM(it, call) {
+    if (restarts(call, it)) {
+      restart(call, it);
+      return it;
+    }
     if (is_next(call, it)) {
       scan_up(call, it);
       return it;
@@ -318,9 +439,13 @@ uint32_t dsm_read_ahead(record_t *record, const struct dsm_miss *miss, struct ds
   if (!stream) {
     const stream_t fresh = new_stream(&call);
     *(stream = oldest_stream(record)) = fresh;
-    guess_chunk(&call);
+    if (!guess_strays(&call, stream)) guess_chunk(&call);
   }
   stream->used_at = record->faults;
+  if (stream->step != miss->step) stream->faults = 0;
+  stream->faults += stream->faults < UINT8_MAX;
+  stream->step = miss->step;
+  guess_gaps(&call, stream);
   if (stream->high - stream->low + page_bytes(record) < stream->stride) guess_rows(&call, stream);
   return call.count;
 }

@@ -23,6 +23,10 @@ struct dsm_stream {
   uint32_t rows;       /* that it has requested ahead */
   uint32_t passed;     /* rows before the latest one */
   uint32_t slack;      /* bytes beyond `high` that it requests as well */
+  uint32_t reach;      /* the pages that an earlier scan had covered at its last fault */
+  uint8_t step;        /* of its latest fault */
+  uint8_t faults;      /* in that step */
+  uint8_t borders;     /* between different owners, at which its windows were cut off */
   uint32_t used_at;    /* the region's `faults` at the stream's latest fault */
   uint8_t kind;        /* of its latest window */
   _Bool write;
@@ -40,6 +44,8 @@ struct dsm_read_ahead {
   const uint8_t *states; /* State in states.py */
   uint8_t *notes;
   uint32_t faults;
+  uint32_t strays; /* rises with each fault that continues a scan for which `streams` had no room, and else falls */
+  uint32_t stray_pages; /* the length of the latest such scan */
   struct dsm_stream streams[16];
 };
 
@@ -49,12 +55,14 @@ struct dsm_miss {
   _Bool write;
   _Bool was_here;         /* the node has had the page before */
   _Bool may_be_untouched; /* the next pages may have no owner yet */
+  uint8_t step;           /* changes when the node synchronizes; 0 for protocols with plans */
 };
 
 enum dsm_guess_kind {
   DSM_GUESS_UNTOUCHED, /* a window of a scan, to be taken only as far as no node has touched it */
   DSM_GUESS_SCAN,      /* any other window ... */
   DSM_GUESS_SHARED,    /* ... unless other nodes write along with the scan */
+  DSM_GUESS_MIXED,     /* ... or it has passed through the pages of several owners */
   DSM_GUESS_ROW,       /* the same columns of another row */
   DSM_GUESS_CHUNK      /* the surroundings of many random faults */
 };

@@ -1,17 +1,7 @@
-/* A node's own copies: its workers' access to them, their twins, and whether they are still in use.
- *
- * Loads leave no trace, so a copy that keeps getting updates becomes DORMANT now and then.  A fault wakes it, and
- * postpones the next such test.  If more updates come first, the node unsubscribes (competitive updating: Karlin,
- * Manasse, Rudolph and Sleator, 1988).
- */
+/* A node's own copies: its workers' access to them, their twins, and the first step of unsubscribing. */
 #include "manager/updates/state.h"
 
 #include <stdlib.h>
-
-/* The updates that make a copy dormant, by its `uses`.  They grow so fast that a loop soon has no faults. */
-static const uint16_t PATIENCE[] = {1, 2, 32, 256, 2048, 16384};
-#define MOST_USES (sizeof PATIENCE / sizeof *PATIENCE - 1)
-#define DORMANT_UPDATES 2 /* at least; with one, a worker that alternates two arrays would lose the idle one */
 
 /* ---- access ---- */
 
@@ -41,7 +31,6 @@ void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum st
   }
   updates->revoking.end = page + 1;
   region->states[page] = (uint8_t)state;
-  region->copies[page].updates = 0;
 }
 
 /* Ordering rule 26.  A dead writer's last changes may have reached only the copy, or only a backup.  A store of the
@@ -100,6 +89,11 @@ void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
   region->twin_count--;
 }
 
+bool dsm_differs(const struct dsm_twin *twin) {
+  const region_t *region = twin->region;
+  return memcmp(twin->bytes, region->frames + (twin->page << region->page_shift), page_bytes(region));
+}
+
 void dsm_load_settled(updates_t *updates, region_t *region, uint64_t offset, uint64_t end, uint8_t *to) {
   while (offset < end) {
     uint64_t page = offset >> region->page_shift, stop = (page + 1) << region->page_shift;
@@ -116,30 +110,7 @@ void dsm_load_settled(updates_t *updates, region_t *region, uint64_t offset, uin
   }
 }
 
-/* ---- unused copies ---- */
-
-void dsm_note_use(copy_t *copy) {
-  copy->uses = copy->uses == GUESSED ? NEEDED_AGAIN : copy->uses + (copy->uses < MOST_USES);
-  copy->updates = 0;
-  copy->flags &= ~DSM_IS_LEAVING;
-}
-
-void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint32_t round) {
-  copy_t *copy = &region->copies[page];
-  if (round && copy->updates && copy->round == (uint8_t)round) return; /* however many nodes write in one step */
-  copy->round = (uint8_t)round;
-  copy->updates += copy->updates < UINT16_MAX;
-  if (copy->flags & (DSM_IS_PINNED | DSM_IS_PRIVATE) || region->states[page] == LEAVING) return;
-  if (region->keeps_homes && copy->flags & DSM_IS_OWNER) return;
-  if (region->states[page] != DORMANT) {
-    /* A node that writes in every step can get one more update before its own release resets the count. */
-    uint32_t patience = PATIENCE[copy->uses] + (copy->uses && copy->twin);
-    if (copy->updates >= patience) dsm_lower_page(updates, region, page, DORMANT);
-  } else if (copy->updates >= DORMANT_UPDATES + PATIENCE[copy->uses] / 16) {
-    region->invalidations += !(copy->flags & DSM_IS_LEAVING);
-    dsm_unsubscribe(updates, region, page, page + 1);
-  }
-}
+/* ---- unsubscribing ---- */
 
 void dsm_begin_leaving(updates_t *updates, region_t *region, uint64_t page) {
   if (has_access(region, page, false)) dsm_lower_page(updates, region, page, DORMANT);

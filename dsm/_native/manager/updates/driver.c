@@ -156,6 +156,7 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const header_t *h
 
 static bool on_answer(struct dsm_path *path, uint32_t worker, uint32_t slot) {
   struct dsm_update_driver *driver = (struct dsm_update_driver *)path;
+  driver->updates->status.acquires++;
   if (dsm_may_acquire(driver->updates)) return false;
   *ADD(driver->withheld, uint32_t) = worker * DSM_SLOTS + slot;
   return true;

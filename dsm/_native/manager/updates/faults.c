@@ -22,10 +22,10 @@ static void request_window(updates_t *updates, struct run window, enum dsm_guess
   window = admitted(updates, window);
   if (kind == DSM_GUESS_UNTOUCHED) flags |= IF_UNTOUCHED;
   if (window.page == page) {
-    bool is_long = (window.end - page) << region->page_shift >= MOVED_BYTES;
+    bool may_move = (window.end - page) << region->page_shift >= MOVED_BYTES;
     /* A node that must evict pages could not drop the only copy. */
-    if (is_long && !(flags & FOR_WRITING) && !(region->paths_off & DSM_PATH_READ_AHEAD)) flags |= MOVES;
-    flags |= WHILE_ALIKE | NEEDS_FIRST;
+    if (may_move && !(flags & FOR_WRITING) && !(region->paths_off & DSM_PATH_READ_AHEAD)) flags |= MOVES;
+    flags |= NEEDS_FIRST | (kind == DSM_GUESS_MIXED ? 0 : WHILE_ALIKE);
   }
   dsm_request(updates, window, flags, kind == DSM_GUESS_SHARED ? NEEDED_AGAIN : GUESSED);
 }
@@ -46,7 +46,7 @@ void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bo
   if (is_in_flight || has_access(region, page, write)) return;
   copy->faults[write]++;
   const struct dsm_miss miss = {offset, write, copy->version,
-                                is_claimed(region, page - 1) || is_claimed(region, page + 1)};
+                                is_claimed(region, page - 1) || is_claimed(region, page + 1), updates->status.acquires};
   struct dsm_guess guesses[DSM_MOST_GUESSES];
   uint32_t count = dsm_read_ahead(region->read_ahead, &miss, guesses);
   uint8_t flags = write ? FOR_WRITING : 0;

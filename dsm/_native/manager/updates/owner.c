@@ -6,7 +6,6 @@
  */
 #include "manager/updates/state.h"
 
-#define LONG_RUN_BYTES 32768 /* revoking access to such a run costs less than its twins */
 #define BYTES_AT_ONCE 262144 /* then the link sends them, so that the receiver works at the same time */
 
 static struct transfer *transfer_of(updates_t *updates, const header_t *header, struct run run) {
@@ -29,15 +28,15 @@ static bool is_zero(const uint8_t *bytes, uint64_t count) { return !bytes[0] && 
 /* A private page becomes shared, so its further changes must be found.  It needs a twin, unless workers lose write
  * access.  If it still has only zeros when another node wants to write to it, read-ahead has probably claimed it in
  * vain. */
-static void share(updates_t *updates, region_t *region, uint64_t page, bool is_long, bool for_writing) {
+static void share(updates_t *updates, region_t *region, uint64_t page, bool is_in_long_run, bool for_writing) {
   copy_t *copy = &region->copies[page];
   bool may_rest = !(copy->flags & DSM_IS_PINNED);
   bool is_guess = for_writing && copy->flags & DSM_IS_CLAIMED && !copy->uses;
   copy->flags &= ~(DSM_IS_PRIVATE | DSM_IS_CLAIMED);
   if (tracks_changes(region)) { /* it has a twin or is read-only already */
     bool is_unused = is_guess && is_zero(region->frames + (page << region->page_shift), page_bytes(region));
-    if (!may_rest || !for_writing || !(is_long || is_unused)) return;
-  } else if (!is_long || !may_rest) {
+    if (!may_rest || !for_writing || !(is_in_long_run || is_unused)) return;
+  } else if (!is_in_long_run || !may_rest) {
     dsm_make_twin(updates, region, page);
     if (!may_rest || !is_guess || !is_zero(copy->twin->bytes, page_bytes(region))) return;
     dsm_end_twin(updates, region, page);
@@ -70,11 +69,10 @@ void dsm_begin_transfer(updates_t *updates, const header_t *header, struct run r
   add_node(&transfer->marked, updates->node);
   add_node(&transfer->marked, header->node);
   if (updates->time < transfer->time) transfer->time = updates->time;
-  bool is_long = (run.end - run.page) << run.region->page_shift >= LONG_RUN_BYTES;
   bool moves = header->flags & MOVES && should_move(run);
   for (uint64_t page = run.page; page < run.end; page++) {
     if (run.region->copies[page].flags & DSM_IS_PRIVATE)
-      share(updates, run.region, page, is_long, header->flags & FOR_WRITING);
+      share(updates, run.region, page, is_long(run), header->flags & FOR_WRITING);
   }
   if (moves) begin_move(updates, transfer);
 }

@@ -63,23 +63,20 @@ bool dsm_is_valid_update(const updates_t *updates, const uint8_t *payload, uint3
 }
 
 void dsm_on_update(updates_t *updates, struct input in) {
-  uint64_t stamp = stamp_of(in.header->value, in.sender), counted = UINT64_MAX;
+  uint64_t stamp = stamp_of(in.header->value, in.sender);
   struct entry_prefix prefix;
   region_t *region = NULL;
   for (uint64_t at = 0, bytes; at < in.header->length; at += sizeof prefix + bytes) {
     memcpy(&prefix, in.payload + at, sizeof prefix);
     const uint8_t *entry = in.payload + at + sizeof prefix;
     bytes = dsm_entry_bytes(entry);
-    if (!region || region->number != prefix.region) {
-      region = dsm_update_region(updates, prefix.region);
-      counted = UINT64_MAX;
-    }
+    if (!region || region->number != prefix.region) region = dsm_update_region(updates, prefix.region);
     uint64_t page = region ? page_of_block(region, dsm_entry_block(entry)) : 0;
     if (!region || region->states[page] == INVALID || is_lost(region, page)) continue;
     dsm_count_moved(region->tables, bytes, false);
     if (region->states[page] != READING) {
       store_entry(updates, region, entry, prefix.width, stamp);
-      if (page != counted) dsm_count_update(updates, region, counted = page, in.header->request);
+      dsm_count_update(updates, region, page, sizeof prefix + bytes, in);
     } else {
       uint8_t *copy = memcpy(dsm_allocate(bytes), entry, bytes);
       *ADD(updates->early_changes, struct early_change) =

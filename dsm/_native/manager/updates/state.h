@@ -8,7 +8,8 @@
  *   writer.c       compares twins, and releases       UPDATE to the other subscribers
  *   receiver.c     stores other nodes' changes        ACK, unless the barrier's round replaces it (rounds.c)
  *
- * recovery.c adds the steps after a death, backups.c those for replicas, and checked.c those for the race check.
+ * unused.c decides when to unsubscribe.  recovery.c adds the steps after a death, backups.c those for replicas, and
+ * checked.c those for the race check.
  *
  * A copy passes through these states.  Only DORMANT hides a valid copy from workers, mainly to find out if they use it.
  *
@@ -45,7 +46,11 @@ enum kind {
   RESET,
   RETRY,
   RECOVER,
-  RECOVERED
+  RECOVERED,
+  DISPLACE,
+  YIELD,
+  YIELDED,
+  DISPLACED
 };
 enum {
   FOR_WRITING = 1,
@@ -63,7 +68,7 @@ enum { WANTS_ACK = 1, ENDS_ROUND = 2 };
 enum state { INVALID = 0, SHARED = 1, EXCLUSIVE = 2, READING = 3, LEAVING = 8, DORMANT = 9 }; /* states.py */
 #define LOST_OWNER (1u << 14)                                                                 /* table.py */
 
-/* The lowest values of a copy's `uses`.  A higher one delays the test for unused copies (copies.c). */
+/* The lowest values of a copy's `uses`.  A higher one delays the test for unused copies (unused.c). */
 enum uses { GUESSED, NEEDED, NEEDED_AGAIN };
 
 #define MASK_WORDS (DSM_BLOCK / 64)
@@ -118,6 +123,13 @@ struct join {
   struct run run;
   uint32_t node, owner;
   uint8_t flags;
+};
+
+/* A message of displacement.c to `node` that has no answer yet, or an answer that is not due yet. */
+struct question {
+  struct run run;
+  enum kind kind;
+  uint32_t node, writer;
 };
 
 /* A join as the page's owner sees it.  A MARKER may arrive before MEMBERS. */
@@ -186,6 +198,7 @@ struct dsm_updates {
   struct list joins, postponed; /* the directory's joins in flight, and the messages that wait for them */
   uint32_t serial;
   struct list transfers;
+  struct list questions, answers;
 
   struct list early_changes;
   struct logged_change *log;
@@ -202,6 +215,8 @@ struct dsm_updates {
     uint64_t wasted;           /* comparisons of idle blocks, since a release last ended their twins */
     bool ends_twins;           /* of the started release */
     uint32_t round;            /* in which it started */
+    uint32_t sampled;          /* the position of displacement.c in `twins` */
+    uint64_t confirmed;        /* no change of this release or an earlier one is in flight */
     uint32_t next, end, block; /* positions in `twins`, and within the current one */
     uint64_t settled_at;       /* a time after which all its unconfirmed changes were made */
     nodes_t receivers;         /* of the started release, so far */
@@ -252,6 +267,11 @@ static inline struct dsm_widths widths_of(const region_t *region, uint64_t page)
 /* The copy now has contents from another node. */
 static inline void note_received(copy_t *copy) { copy->flags = (copy->flags | DSM_HAS_RECEIVED) & ~DSM_IS_ONLY_AUTHOR; }
 
+/* The sharing has changed, so earlier tests of this copy no longer count. */
+static inline void forget_uses(copy_t *copy) { copy->uses = copy->uses < NEEDED ? copy->uses : NEEDED; }
+
+static inline void clear_costs(copy_t *copy) { copy->untested = copy->unused = 0; }
+
 static inline bool has_replicas(const region_t *region) { return region->savers; }
 /* True if even a private page is writable only while it has a twin. */
 static inline bool tracks_changes(const region_t *region) { return region->is_checked || has_replicas(region); }
@@ -273,6 +293,10 @@ static inline uint64_t chunk_end(const region_t *region, uint64_t page, uint64_t
   return least(end, (page / region->chunk_pages + 1) * region->chunk_pages);
 }
 
+/* True if revoking access to a run costs less than its twins or diffs.  Shorter ones are mostly borders between parts.
+ */
+static inline bool is_long(struct run run) { return (run.end - run.page) << run.region->page_shift >= 32768; }
+
 static inline bool overlaps(struct run a, struct run b) {
   return a.region == b.region && a.page < b.end && b.page < a.end;
 }
@@ -283,6 +307,12 @@ static inline uint64_t stamp_of(uint64_t time, uint32_t node) { return time * DS
 /* True if every subscriber has this node's earlier changes, or will wait for them before it uses its copy. */
 static inline bool is_released(const updates_t *updates) {
   return updates->status.released == updates->release.started && is_empty(&updates->release.unconfirmed);
+}
+
+/* The same for one page.  A ticket that has wrapped around only makes the page wait for the current release. */
+static inline bool is_page_released(const updates_t *updates, const copy_t *copy) {
+  uint32_t age = (uint32_t)updates->release.started - copy->changed_in;
+  return is_released(updates) || age >= updates->release.started - updates->release.confirmed;
 }
 
 /* No change of this node with a timestamp up to this time is in flight. */
@@ -338,13 +368,35 @@ void dsm_grant(updates_t *updates, struct run run);
 void dsm_lower_page(updates_t *updates, region_t *region, uint64_t page, enum state state);
 void dsm_flush_revocation(updates_t *updates);
 void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page);
+/* True if the frame has changes that no release has found yet. */
+bool dsm_differs(const struct dsm_twin *twin);
 /* Copy some bytes of a region without this node's unreleased changes. */
 void dsm_load_settled(updates_t *updates, region_t *region, uint64_t offset, uint64_t end, uint8_t *to);
 void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page);
 /* Revoke access to a page, and unsubscribe from it as soon as possible. */
 void dsm_begin_leaving(updates_t *updates, region_t *region, uint64_t page);
+
+/* ---- unused.c ---- */
+
+/* A dormant copy is needed. */
 void dsm_note_use(copy_t *copy);
-void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint32_t round);
+/* A release has found a change of this node. */
+void dsm_note_change(copy_t *copy);
+/* A page without a copy is needed. */
+void dsm_note_return(updates_t *updates, copy_t *copy);
+/* An entry of `bytes` in this UPDATE has changed the page. */
+void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint64_t bytes, struct input update);
+/* A new writer has rewritten the page. */
+void dsm_yield_page(updates_t *updates, region_t *region, uint64_t page);
+
+/* ---- displacement.c ---- */
+
+handler_t dsm_on_displace, dsm_on_yield, dsm_on_yielded, dsm_on_displaced;
+/* Look for rewritten pages among the twins of the started release. */
+enum dsm_progress dsm_advance_displacement(updates_t *updates);
+bool dsm_is_displacing(const updates_t *updates);
+/* `is_revoking`: workers still have access to pages that this node is leaving. */
+void dsm_send_answers(updates_t *updates, bool is_revoking);
 
 /* ---- change_log.c ---- */
 

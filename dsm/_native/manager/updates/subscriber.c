@@ -1,8 +1,6 @@
 /* A node's requests to the directory, and the answers: joining a page, becoming its writer, and leaving it. */
 #include "manager/updates/state.h"
 
-#define HOME_USES 2 /* a home keeps a page that it does not use for four updates, and then lets it move */
-
 /* ---- requests ---- */
 
 /* Adjacent pages for one message to their directory. */
@@ -38,6 +36,7 @@ static void make_writable(updates_t *updates, struct batch *upgrades, uint64_t p
   region->states[page] = EXCLUSIVE;
   if (copy->flags & (DSM_IS_WRITER | DSM_WILL_WRITE)) return;
   copy->flags |= DSM_WILL_WRITE;
+  copy->is_new_writer = true;
   add_to_batch(updates, upgrades, page);
 }
 
@@ -62,6 +61,8 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses us
     region->has_moved_in_vain |= copy->flags & DSM_HAS_MOVED;
     if (state == INVALID) {
       region->states[page] = READING;
+      copy->is_new_writer = flags & FOR_WRITING;
+      dsm_note_return(updates, copy);
       if (flags & FOR_WRITING) copy->flags |= DSM_WILL_WRITE;
       if (copy->uses < uses) copy->uses = (uint8_t)uses;
       if (!copy->uses && page == run.page && flags & NEEDS_FIRST) copy->uses = NEEDED;
@@ -118,7 +119,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
   if (!is_wanted) return;
   for (uint64_t page = run.page; page < run.end; page++) {
     region->states[page] = SHARED;
-    region->copies[page].updates = 0;
+    clear_costs(&region->copies[page]);
     region->copies[page].version++;
     note_received(&region->copies[page]);
   }
@@ -140,7 +141,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
 
 static void forget_copy(updates_t *updates, region_t *region, uint64_t page) {
   if (region->copies[page].twin) dsm_end_twin(updates, region, page);
-  region->copies[page].flags &= DSM_IS_PINNED | DSM_HAS_MOVED;
+  region->copies[page].flags &= DSM_IS_PINNED | DSM_HAS_MOVED | DSM_HAS_YIELDED | DSM_HAS_REGRETTED | DSM_HAS_WASTED;
   region->states[page] = INVALID;
   updates->status.has_news = true;
 }
@@ -187,6 +188,7 @@ void dsm_on_lost(updates_t *updates, struct input in) {
 static void make_private(updates_t *updates, region_t *region, uint64_t page) {
   copy_t *copy = &region->copies[page];
   copy->flags = (copy->flags & ~(DSM_IS_LEAVING | DSM_MUST_LEAVE)) | DSM_IS_PRIVATE;
+  copy->is_new_writer = false;
   if (copy->twin) copy->twin->is_final = false;
   if (copy->twin && !tracks_changes(region)) dsm_end_twin(updates, region, page);
   region->states[page] = tracks_changes(region) && !copy->twin ? SHARED : EXCLUSIVE;
@@ -206,7 +208,7 @@ static void claim(updates_t *updates, struct run run, bool for_writing) {
     make_private(updates, region, page);
     copy->flags |= DSM_IS_CLAIMED | DSM_IS_ONLY_AUTHOR | (region->has_recovered ? DSM_HAS_RECEIVED : 0);
     if (for_writing && copy->uses == NEEDED) copy->uses = GUESSED;
-    if (region->has_homes) copy->uses = HOME_USES;
+    if (region->has_homes) copy->uses = NEEDED_AGAIN;
     copy->version++;
   }
   dsm_grant(updates, run);
@@ -218,7 +220,7 @@ static void keep_at_home(updates_t *updates, struct run run) {
   bool is_filled = fill(updates, run);
   for (uint64_t page = run.page; page < run.end; page++) {
     run.region->states[page] = is_filled ? DORMANT : READING;
-    run.region->copies[page].uses = HOME_USES;
+    run.region->copies[page].uses = NEEDED_AGAIN;
   }
 }
 
@@ -231,8 +233,9 @@ static void complete_leaving(updates_t *updates, struct run run) {
 /* A LEAVE in flight may still succeed, so only its answer makes such a page private. */
 static void keep_alone(updates_t *updates, struct run run, bool is_answer) {
   for (uint64_t page = run.page; page < run.end; page++) {
-    if (has_copy(run.region, page) && (is_answer || run.region->states[page] != LEAVING))
-      make_private(updates, run.region, page);
+    if (!has_copy(run.region, page) || (!is_answer && run.region->states[page] == LEAVING)) continue;
+    make_private(updates, run.region, page);
+    forget_uses(&run.region->copies[page]);
   }
   dsm_grant(updates, run);
 }
@@ -283,6 +286,14 @@ void dsm_on_members(updates_t *updates, struct input in) {
 
 /* ---- leaving ---- */
 
+/* Ordering rule 60: a comparison after the revocation is the last one.  If it finds nothing, it needs no release. */
+static bool keeps_twin(updates_t *updates, region_t *region, uint64_t page) {
+  const copy_t *copy = &region->copies[page];
+  if (copy->twin && copy->twin->idle && copy->flags & DSM_IS_WRITER && !dsm_differs(copy->twin))
+    dsm_end_twin(updates, region, page);
+  return copy->twin;
+}
+
 /* Ordering rule 62.  Returns true if the run has no further page to leave. */
 static bool leave(updates_t *updates, struct run run, enum dsm_progress *progress) {
   struct batch batch = {LEAVE, 0, {run.region, 0, 0}};
@@ -295,7 +306,8 @@ static bool leave(updates_t *updates, struct run run, enum dsm_progress *progres
     } else if (!updates->host.is_revoked(run.region, page, 1, DSM_NONE)) {
       *progress = DSM_AWAITS_WORKERS;
       is_done = false;
-    } else if (copy->twin || (copy->flags & DSM_IS_WRITER && !is_released(updates))) {
+    } else if (keeps_twin(updates, run.region, page) ||
+               (copy->flags & DSM_IS_WRITER && !is_page_released(updates, copy))) {
       bool awaits_round = !copy->twin && updates->round.stage != NO_ROUND && !updates->status.is_watched;
       if (updates->status.released == updates->release.requested && !awaits_round) dsm_request_release(updates, true);
       is_done = false;

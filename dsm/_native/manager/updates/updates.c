@@ -30,10 +30,10 @@ void dsm_updates_free(updates_t *updates) {
   EACH(struct early_change, it, updates->early_changes) free(it->entry);
   free_messages(&updates->inbox);
   free_messages(&updates->postponed);
-  struct list *lists[] = {&updates->regions,        &updates->leaving,       &updates->joins,
-                          &updates->transfers,      &updates->early_changes, &updates->release.twins,
-                          &updates->recovery.runs,  &updates->found.changes, &updates->found.regions,
-                          &updates->release.unsaved};
+  struct list *lists[] = {&updates->regions,         &updates->leaving,       &updates->joins,
+                          &updates->transfers,       &updates->early_changes, &updates->release.twins,
+                          &updates->recovery.runs,   &updates->found.changes, &updates->found.regions,
+                          &updates->release.unsaved, &updates->questions,     &updates->answers};
   for (size_t i = 0; i < sizeof lists / sizeof *lists; i++) free(lists[i]->items);
   free(updates->log);
   free(updates);
@@ -81,6 +81,8 @@ static void remove_messages(struct list *messages, const region_t *region) {
 void dsm_forget_requests(updates_t *updates, region_t *region) {
   dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0, NULL);
   remove_runs(&updates->joins, sizeof(struct join), region);
+  remove_runs(&updates->answers, sizeof(struct question), region);
+  remove_runs(&updates->questions, sizeof(struct question), region);
   remove_runs(&updates->transfers, sizeof(struct transfer), region);
   remove_messages(&updates->postponed, region);
   remove_messages(&updates->inbox, region);
@@ -125,6 +127,10 @@ static const struct {
     [RETRY] = {FROM_DIRECTORY, dsm_on_retry},
     [RECOVER] = {NO_PAGES, dsm_on_request},
     [RECOVERED] = {NO_PAGES, dsm_on_recovered},
+    [DISPLACE] = {TO_DIRECTORY, dsm_on_displace},
+    [DISPLACED] = {FROM_DIRECTORY, dsm_on_displaced},
+    [YIELD] = {FROM_DIRECTORY, dsm_on_yield},
+    [YIELDED] = {TO_DIRECTORY, dsm_on_yielded},
 };
 
 static bool has_valid_payload(const region_t *region, const header_t *header, const uint8_t *payload) {
@@ -224,7 +230,9 @@ enum dsm_progress dsm_updates_advance(updates_t *updates) {
   dsm_flush_revocation(updates);
   enum dsm_progress progress = dsm_advance_recovery(updates);
   progress = most(progress, dsm_advance_transfers(updates));
-  progress = most(progress, dsm_advance_leaving(updates));
+  enum dsm_progress leaving = dsm_advance_leaving(updates);
+  dsm_send_answers(updates, leaving == DSM_AWAITS_WORKERS);
+  progress = most(progress, leaving);
   progress = most(progress, dsm_advance_release(updates));
   dsm_flush_revocation(updates);
   return dsm_has_mail(updates) ? DSM_HAS_MORE : progress;

@@ -34,9 +34,13 @@ enum dsm_copy_flag {
   DSM_HAS_MOVED = 128,        /* the page has moved from here to its first reader */
   DSM_AWAITS_DIRECTORY = 256, /* requests wait for RETRY or MEMBERS */
   DSM_MUST_LEAVE = 512,       /* the page is being reset, so a fault does not keep it here (recovery.c) */
-  DSM_IS_FROZEN = 1024,    /* copies may differ and no directory can reset them, so workers only read (recovery.c) */
-  DSM_HAS_RECEIVED = 2048, /* another company may have an older backup; cleared when this node saves the page */
-  DSM_IS_ONLY_AUTHOR = 4096 /* it got the page untouched, and has had no other node's change to it since */
+  DSM_IS_FROZEN = 1024,       /* copies may differ and no directory can reset them, so workers only read (recovery.c) */
+  DSM_HAS_RECEIVED = 2048,    /* another company may have an older backup; cleared when this node saves the page */
+  DSM_IS_ONLY_AUTHOR = 4096,  /* it got the page untouched, and has had no other node's change to it since */
+  /* These outlast the copy (unused.c): */
+  DSM_HAS_YIELDED = 8192,    /* it has left the page to a new writer */
+  DSM_HAS_REGRETTED = 16384, /* it then needed the page again soon, so it no longer yields */
+  DSM_HAS_WASTED = 32768     /* it has received updates in vain, so it prefers yielding */
 };
 
 /* A node's record of its own copy of a page.  All zeros for a page that it has never used. */
@@ -45,10 +49,13 @@ struct dsm_copy {
   uint32_t version, faults[2]; /* for the page table that users see; faults for reading and for writing */
   uint32_t change;             /* the number of its latest entry in the log of changes */
   uint16_t flags;
-  uint16_t updates;       /* since it was last used */
-  uint8_t round;          /* the low bits of the last round that counted as an update */
-  uint8_t uses, rewrites; /* how often it was needed after becoming dormant, and after losing its twin */
-  _Bool is_resetting;     /* in the directory: no node may join yet */
+  uint16_t untested, unused; /* the cost of the updates since it was known to be used, and since it may have been */
+  uint8_t acquires;          /* the node's count at the latest update, or when it gave the copy up */
+  uint8_t sender;            /* the low bits of the node that sent that update */
+  uint8_t uses, rewrites;    /* how often it was needed after becoming dormant, and after losing its twin */
+  _Bool is_new_writer;       /* it has asked for write access, and no release has found a change since */
+  _Bool is_resetting;        /* in the directory: no node may join yet */
+  uint32_t changed_in;       /* the low bits of the ticket of the latest release that has found a change */
 };
 
 /* A set of nodes for each page.  Plane n has the bits of nodes 64 n to 64 n + 63, or is NULL if they are all 0. */
@@ -127,6 +134,7 @@ struct dsm_update_status {
   struct dsm_update_counts counts;
   uint64_t released;        /* the latest ticket of dsm_release that is complete */
   uint64_t tolerated_waste; /* idle twins end together, after so many comparisons; the simulator lowers it */
+  uint8_t acquires;         /* the host counts the synchronization calls that end, modulo 256 */
   struct dsm_nodes awaited; /* the nodes that have yet to acknowledge the current release */
   _Bool has_news;           /* a waiting call may be able to continue */
   _Bool is_watched;         /* Python has waiting calls */

@@ -61,7 +61,8 @@ static void review_twin(updates_t *updates, struct dsm_twin *twin) {
   copy_t *copy = &region->copies[twin->page];
   if (twin->idle++ == 0) {
     copy->version++;
-    copy->updates = 0;
+    copy->changed_in = (uint32_t)updates->release.started;
+    dsm_note_change(copy);
     if (has_replicas(region)) dsm_extend_runs(&updates->release.unsaved, region, twin->page);
   }
   if (region->states[twin->page] != EXCLUSIVE) {
@@ -110,6 +111,7 @@ static void compare_block(updates_t *updates, struct slice *slice, struct dsm_tw
   uint64_t bytes = dsm_diff_block(block_of(twin, index), next_block(updates, twin, index), widths, block, entry);
   if (!bytes) return;
   twin->idle = 0;
+  region->copies[twin->page].changed_in = (uint32_t)updates->release.started;
   if (region->is_checked) dsm_note_entry(updates, region, entry);
   if (region->copies[twin->page].flags & DSM_IS_PRIVATE) return;
   memcpy(out, &prefix, sizeof prefix);
@@ -206,6 +208,7 @@ static void begin_release(updates_t *updates) {
   __auto_type release = &updates->release;
   tidy_twins(updates);
   release->settled_at = settled_time(updates);
+  if (is_released(updates)) release->confirmed = release->started;
   release->started = release->requested;
   release->is_counted = !release->needs_acks && updates->round.stage == AWAITS_ROOT;
   release->round = updates->round.number;
@@ -213,7 +216,7 @@ static void begin_release(updates_t *updates) {
   release->is_comparing = true;
   if (release->ends_twins) release->wasted = 0;
   release->ends_twins = release->wasted >= updates->status.tolerated_waste;
-  release->next = release->block = 0;
+  release->sampled = release->next = release->block = 0;
   release->end = release->twins.count;
   release->receivers = (nodes_t){0};
   if (release->is_counted) return;
@@ -235,8 +238,8 @@ enum dsm_progress dsm_advance_release(updates_t *updates) {
   for (uint32_t slices = 0; updates->status.released != release->requested && !updates->status.is_paused;) {
     if (updates->status.released == release->started) begin_release(updates);
     if (release->is_comparing) {
-      if (slices++ == SLICES_AT_ONCE) return DSM_HAS_MORE;
-      if (!release_slice(updates)) break;
+      if (slices++ == SLICES_AT_ONCE || dsm_advance_displacement(updates) == DSM_HAS_MORE) return DSM_HAS_MORE;
+      if (dsm_is_displacing(updates) || !release_slice(updates)) break;
     } else if (is_empty(&updates->status.awaited) && !awaits_backups(updates)) {
       updates->status.released = release->started;
       updates->status.has_news = true;

@@ -23,7 +23,7 @@ from dsm.protocol.coherence.updates.node import Updates, node_set, nodes_of
 from dsm.protocol.coherence.updates.table import UpdateTable
 from dsm.protocol.coherence.updates.waits import UpdateWaits
 
-#: A region's only member claims this much at creation, and the rest on use.  Each page costs 60 bytes.
+#: A region's only member claims this much at creation, and the rest on use.  Each page costs about 70 bytes.
 _CLAIMED_BYTES = 256 << 20
 _KINDS = frozenset(map(int, (Kind.EVICT, Kind.PROBE, Kind.ABSENT)))
 

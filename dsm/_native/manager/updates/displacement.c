@@ -1,0 +1,114 @@
+/* Lets data that moves from node to node do without updates.
+ *
+ * If a node has rewritten a long run for the first time, its other subscribers have usually finished with it, and the
+ * diffs would be as large as the pages.  So before the release sends anything, it asks them to unsubscribe:
+ *
+ *     writer                  directory                 subscriber
+ *       DISPLACE ---------------> |
+ *                                 |  YIELD ---------------> revokes access, unless it wants to stay (unused.c)
+ *       <--------------- MEMBERS  |  <--------------- LEAVE
+ *       <------------- DISPLACED  |  <------------- YIELDED
+ *
+ * This is only advice.  The subscribers change through LEAVE and MEMBERS, as always.
+ */
+#include "manager/updates/state.h"
+
+#define SAMPLES 8           /* cache lines of a page ... */
+#define REWRITTEN_SAMPLES 6 /* ... and how many of them must have changed */
+#define TWINS_AT_ONCE 4096  /* so that the manager stays responsive */
+
+static void ask(updates_t *updates, uint32_t node, enum kind kind, struct run run, uint32_t writer) {
+  *ADD(updates->questions, struct question) = (struct question){run, kind, node, writer};
+  dsm_send(updates, node, dsm_about(kind, 0, run, writer), NULL, 0);
+}
+
+static bool awaits_answer(const updates_t *updates, enum kind kind, uint32_t writer) {
+  EACH(struct question, it, updates->questions) {
+    if (it->kind == kind && it->writer == writer && !has_node(&updates->dead, it->node)) return true;
+  }
+  return false;
+}
+
+static void note_answer(updates_t *updates, enum kind kind, struct input in) {
+  EACH(struct question, it, updates->questions) {
+    if (it->kind != kind || it->node != in.sender || it->writer != in.header->node || !overlaps(it->run, in.run))
+      continue;
+    REMOVE_ITEM(updates->questions, it);
+    return;
+  }
+}
+
+/* ---- the writer ---- */
+
+static bool is_rewritten(const struct dsm_twin *twin) {
+  const region_t *region = twin->region;
+  const uint8_t *frame = region->frames + (twin->page << region->page_shift);
+  uint32_t changed = 0;
+  for (uint64_t at = 0; at < page_bytes(region); at += page_bytes(region) / SAMPLES)
+    changed += memcmp(frame + at, twin->bytes + at, 64) != 0;
+  return changed >= REWRITTEN_SAMPLES;
+}
+
+static bool displaces(const struct dsm_twin *twin) {
+  const copy_t *copy = twin->bytes ? &twin->region->copies[twin->page] : NULL;
+  return copy && copy->is_new_writer && !(copy->flags & DSM_IS_PRIVATE) && is_rewritten(twin);
+}
+
+static void displace(updates_t *updates, struct run run) {
+  if (run.region && is_long(run)) ask(updates, directory_of(run.region, run.page), DISPLACE, run, updates->node);
+}
+
+enum dsm_progress dsm_advance_displacement(updates_t *updates) {
+  __auto_type release = &updates->release;
+  struct run run = {0};
+  for (uint64_t end = least(release->sampled + TWINS_AT_ONCE, release->end); release->sampled < end;) {
+    const struct dsm_twin *twin = *ITEM(release->twins, struct dsm_twin *, release->sampled++);
+    if (!displaces(twin)) continue;
+    if (run.region != twin->region || run.end != twin->page || chunk_end(run.region, run.page, UINT64_MAX) == run.end) {
+      displace(updates, run);
+      run = (struct run){twin->region, twin->page, twin->page};
+    }
+    run.end++;
+  }
+  displace(updates, run);
+  return release->sampled < release->end ? DSM_HAS_MORE : DSM_IDLE;
+}
+
+bool dsm_is_displacing(const updates_t *updates) { return awaits_answer(updates, DISPLACE, updates->node); }
+
+void dsm_on_displaced(updates_t *updates, struct input in) { note_answer(updates, DISPLACE, in); }
+
+/* ---- the directory ---- */
+
+void dsm_on_displace(updates_t *updates, struct input in) {
+  nodes_t others = {0};
+  for (uint64_t page = in.run.page; page < in.run.end; page++) {
+    nodes_t subscribers = set_at(&in.run.region->subscribers, page);
+    add_nodes(&others, &subscribers);
+  }
+  remove_node(&others, in.sender);
+  EACH_NODE(node, &others) ask(updates, node, YIELD, in.run, in.sender);
+  *ADD(updates->answers, struct question) = (struct question){in.run, DISPLACED, in.sender, in.sender};
+}
+
+void dsm_on_yielded(updates_t *updates, struct input in) { note_answer(updates, YIELD, in); }
+
+/* ---- the subscribers ---- */
+
+void dsm_on_yield(updates_t *updates, struct input in) {
+  for (uint64_t page = in.run.page; page < in.run.end; page++) dsm_yield_page(updates, in.run.region, page);
+  *ADD(updates->answers, struct question) = (struct question){in.run, YIELDED, in.sender, in.header->node};
+}
+
+/* YIELDED follows only the LEAVE messages that need no release, because that may be waiting for such an answer. */
+void dsm_send_answers(updates_t *updates, bool is_revoking) {
+  uint32_t kept = 0;
+  EACH(struct question, it, updates->answers) {
+    if (it->kind == YIELDED ? is_revoking : awaits_answer(updates, YIELD, it->writer)) {
+      *ITEM(updates->answers, struct question, kept++) = *it;
+    } else {
+      dsm_send(updates, it->node, dsm_about(it->kind, 0, it->run, it->writer), NULL, 0);
+    }
+  }
+  updates->answers.count = kept;
+}
