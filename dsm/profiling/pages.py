@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import json
 from collections import Counter, defaultdict
+from collections.abc import Sequence
 from functools import reduce
 from operator import and_, or_
 from typing import Literal
@@ -34,6 +35,9 @@ _HELD_SHARE = 0.9
 _SHARED_CELLS = 0.75
 #: The same for its sampled pages, and if it thrashes.  Rows of a few pages share only their ends.
 _SHARED_PAGES, _THRASHING_SHARED_PAGES = 1 / 4, 1 / 16
+#: A page that spans the end of a row has two rows even if ranks divide the columns.  So rows are to blame
+#: only if such pages outnumber those with several writers in one row by this factor.
+_OTHER_ROWS_FACTOR = 4
 #: With more rows in a page, aligning them would waste too much memory.
 _MOST_ALIGNED_ROWS = 8
 #: Latency dominates while a step moves at most this share of an array, or this many pages for each rank.
@@ -56,7 +60,7 @@ _CONTIGUOUS = "give each rank one contiguous block with node.part(); in a reshap
 _FIRST_USE = Diagnosis("first use", "the first access to a page allocates or fetches it")
 
 #: How several nodes write to one page.
-_Overlap = Literal["same bytes", "other rows", "unclear"]
+_Overlap = Literal["same bytes", "same row", "other rows", "unclear"]
 
 
 def explain_accesses(job: JobCosts) -> dict[Site, Diagnosis]:
@@ -135,7 +139,7 @@ class _ArrayAnalysis:
     # -- the layout --------------------------------------------------------------------------------------
 
     def _divides(self, division: Division) -> str:
-        return f"ranks divide axis {division.axis} of {self._name}"
+        return f"ranks divide {_name_axes(division.axes)} of {self._name}"
 
     def _explain_transpose(self) -> Diagnosis | None:
         """Recognize recurring lines that divide different axes, so that no layout suits both."""
@@ -147,23 +151,45 @@ class _ArrayAnalysis:
             first, second = self._divisions.get(writer), self._divisions.get(other)
             if not (first and first.has_blocks):
                 continue
-            if not second or second.axis == first.axis:
-                second = read_division(other, self._array, besides=first.axis)
+            if not (second and _conflict(first, second)):
+                second = read_division(other, self._array, besides=first.axes)
             if second and second.has_blocks:
                 return Diagnosis(
                     "transpose",
                     f"{self._divides(first)} at {short_place(writer.site)}, "
-                    f"but axis {second.axis} at {short_place(other.site)}",
+                    f"but {_name_axes(second.axes)} at {short_place(other.site)}",
                     "keep each rank's block in a private array, and transpose with node.alltoall()",
                 )
         return None
 
-    def _move_axis(self, division: Division) -> str:
-        """Return how to make an inner axis the slowest, or nothing if the ranks would still share as much."""
+    def _explain_inner_axis(self, cost: SiteCost, division: Division) -> Diagnosis:
         array, axis = self._array, division.axis
         assert array.shape
-        if not division.has_blocks and array.nbytes // array.shape[axis] < 2 * array.page_size:
-            return ""
+        explanation = f"ranks divide axis {axis} of {self._name}, so their parts alternate in memory"
+        if others := [it for it in division.axes if it != axis]:
+            explanation += f"; they also divide {_name_axes(others)}"
+            remedy = self._divide_one_axis(division)
+        elif division.has_blocks or array.nbytes // array.shape[axis] >= 2 * array.page_size:
+            remedy = self._move_axis(axis)
+        else:
+            remedy = ""  # the ranks would still share as much
+        return self._false_sharing(cost, explanation, remedy, self._thrashes(cost))
+
+    def _divide_one_axis(self, division: Division) -> str:
+        """Return how to replace a grid.  In any order of the axes, it would still divide an inner one."""
+        shape = self._array.shape
+        assert shape
+        kept = max(division.axes, key=lambda it: min(shape[it], len(self._job.ranks)))
+        dropped = _name_axes([it for it in division.axes if it != kept])
+        remedy = f"do not divide {dropped}: give each rank one block of axis {kept}"
+        if kept == memory_axes(self._array)[0]:
+            return f"{remedy} with node.part({shape[kept]})"
+        return f"{remedy}, and {self._move_axis(kept)}"
+
+    def _move_axis(self, axis: int) -> str:
+        """Return how to make an inner axis the slowest."""
+        array = self._array
+        assert array.shape
         if axis in (0, len(array.shape) - 1):
             return f'create {self._name} with order="{"F" if axis else "C"}"'
         moved = [axis, *(it for it in range(len(array.shape)) if it != axis)]
@@ -203,8 +229,7 @@ class _ArrayAnalysis:
             division = read_division(cost, self._array)
         is_costly = are_many or recurs or cost.moved_bytes > self._array.nbytes / 3
         if division and division.is_inner and is_costly:
-            explanation = f"{self._divides(division)}, so their parts alternate in memory"
-            return self._false_sharing(cost, explanation, self._move_axis(division), self._thrashes(cost))
+            return self._explain_inner_axis(cost, division)
         if not are_many or (division and not is_small):
             return None
         if is_small and not all(map(_writes, self._recurring)):
@@ -217,7 +242,7 @@ class _ArrayAnalysis:
                 if recurs
                 else None
             )
-        if overlap == "unclear":
+        if overlap != "other rows" or overlaps["other rows"] < _OTHER_ROWS_FACTOR * overlaps["same row"]:
             return self._false_sharing(cost, f"several ranks write to the same pages of {self._name}", "")
         axes = memory_axes(self._array)
         parts = f"indices of axis {axes[0]}" if len(axes) > 1 else "elements"
@@ -254,7 +279,9 @@ class _ArrayAnalysis:
         vary = sum(it.writes for it in pages) >= _VARIED_WRITES * sum(it.first_writes for it in pages)
         start = key % (1 << KEY_BITS) * self._array.page_size
         rows = {(start + it.first_written) // self._row_bytes for it in pages}
-        return "unclear" if (overlap and vary) or len(rows) < len(pages) else "other rows"
+        if len(rows) < len(pages):
+            return "same row"
+        return "unclear" if overlap and vary else "other rows"
 
     def _is_written_by_all(self) -> bool:
         """Return whether all writers use the same cells.  In a transpose, each node has some of its own."""
@@ -335,6 +362,16 @@ class _ArrayAnalysis:
         held = int.from_bytes(array.initialized).bit_count() / min(array.pages, USAGE_CELLS)
         own_s = sum(total.seconds for recording, total in cost.parts if recording.node == node)
         return node if held >= _HELD_SHARE and 2 * own_s < cost.seconds else None
+
+
+def _name_axes(axes: Sequence[int]) -> str:
+    *others, last = sorted(axes)
+    return f"axes {', '.join(map(str, others))} and {last}" if others else f"axis {last}"
+
+
+def _conflict(first: Division, second: Division) -> bool:
+    """Return whether each divides an axis that the other does not.  A line may use only a part of a grid."""
+    return not (set(first.axes) <= set(second.axes) or set(second.axes) <= set(first.axes))
 
 
 def _most_faults(cost: SiteCost) -> int:

@@ -68,6 +68,17 @@ def column_blocks(node, cure):
     return box[..., node.part(400)]
 
 
+def grid_blocks(node, cure):
+    """Four ranks update a grid in 2 x 2 blocks."""
+    grid = node.array("grid", (400, 400), consistency=_consistency(cure))
+    top, left = (200 * it for it in divmod(node.rank, 2))
+    mine = node.part(400) if cure == "rows" else np.s_[top : top + 200, left : left + 200]
+    for _ in range(30):
+        grid[mine] += 1  # slow
+        node.barrier()
+    return grid[node.part(400)]
+
+
 def reshaped(node, cure):
     """Each rank updates columns in a view of a flat array.  dsm does not know the view's shape."""
     flat = node.array("flat", 200_000, consistency=_consistency(cure))

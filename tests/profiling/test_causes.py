@@ -67,6 +67,15 @@ def test_the_first_advice_halves_the_bytes_or_the_faults(profile, name):
         assert costs[cure]["checksum"] == pytest.approx(costs["none"]["checksum"], rel=1e-12), cure
 
 
+def test_dividing_only_the_rows_of_a_grid_halves_the_bytes_or_the_faults(profile):
+    words = "-n", "4", "--nodes", "4", slow_programs.__file__, "grid_blocks", "none", "rows"
+    findings, costs = run(profile, *words)
+    first = on_arrays(findings)[0]
+    assert first["text"].endswith("# slow") and "ranks divide axis 1 of 'grid'" in first["explanation"]
+    assert first["remedy"].startswith("do not divide axis 1: give each rank one block of axis 0")
+    assert halves(costs["none"], costs["rows"]) and costs["rows"]["checksum"] == costs["none"]["checksum"]
+
+
 def test_more_memory_halves_the_bytes_of_eviction(profile):
     findings, costs = run(profile, "--memory", "40M", slow_programs.__file__, "eviction", "none")
     first = on_arrays(findings)[0]
