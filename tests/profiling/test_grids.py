@@ -148,7 +148,7 @@ def test_rows_are_not_blamed_if_ranks_also_share_single_rows():
     rows = np.r_[0:150, 300:450]
     parts = [np.s_[rows + top, left : left + 600] for top in (0, 150) for left in (0, 600)]
     for seed in range(5):
-        diagnosis = diagnose((600, 1200), parts, most=[500] * 4, seed=seed)
+        diagnosis = diagnose((600, 1200), parts, most=[400] * 4, seed=seed)
         assert diagnosis.cause == "false sharing" and "axis 0" not in diagnosis.explanation
 
 
