@@ -112,6 +112,9 @@ class _Rank:
                 # An interrupt can replace the exception of a failed access before Python has created it.
                 # That error would stay queued, and fail an unrelated access after this call.
                 self._node._attachment.raiser.check()
+            except DSMError:
+                if not is_cancelled:
+                    raise
             finally:
                 self._watch.cancel()
                 self._node._release_acquired(kept)
