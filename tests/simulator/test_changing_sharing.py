@@ -69,6 +69,11 @@ def test_a_former_reader_gets_updates_in_proportion_to_those_that_it_has_used(us
     assert sent_bytes(0, 4096, steps)[UpdateKind.UPDATE] <= (FACTOR * used + 2) * 4300
 
 
+def test_a_former_reader_leaves_the_largest_page():
+    steps = [(0, 2 << 20, [1] * (step == 0)) for step in range(6)]
+    assert sent_bytes(0, 2 << 20, steps)[UpdateKind.UPDATE] <= 3.1 * (2 << 20)
+
+
 def test_a_page_that_each_node_rewrites_in_turn_moves_without_updates():
     steps = [(NODES[step // 3 % 4], 32768, []) for step in range(60)]
     assert sent_bytes(0, 32768, steps).total() <= 1.1 * least_bytes(32768, steps)

@@ -64,7 +64,7 @@ def test_a_column_walk_needs_few_faults_and_messages(walk, model, width, step, a
     counts = walk(width, slice(None, None, step), access)
     assert counts["faults"] < ROWS / 4
     is_sparse = model == "release" and width == 1600  # it subscribes only to the column's own pages
-    assert counts["messages_out"] <= (2 * ROWS if is_sparse else ROWS / 4)
+    assert counts["messages_out"] <= (2 * ROWS + 32 if is_sparse else ROWS / 4)  # heartbeats count too
 
 
 def test_long_steps_fetch_only_their_own_pages(walk):

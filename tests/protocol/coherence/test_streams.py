@@ -196,11 +196,11 @@ def test_a_scan_begins_with_a_window_like_those_of_the_latest_two():
 
 def test_a_short_range_that_is_read_from_both_ends_is_fetched_whole():
     walker = Walker(has_one_writer=False)
-    assert walker.walk(MIDDLE + page for it in range(25) for page in (it, 49 - it)) == 2
+    assert walker.walk(MIDDLE + page for it in range(25) for page in (it, 49 - it)) == 3
     assert len(walker.fetched) == 50
 
 
 def test_sparse_random_reads_fetch_little_else_with_many_writers():
     walker, pages = Walker(has_one_writer=False), Random(0).sample(range(1 << 17), 2000)
     walker.walk(pages)
-    assert len(walker.fetched) <= 1.6 * len(pages)
+    assert len(walker.fetched) <= 1.15 * len(pages)

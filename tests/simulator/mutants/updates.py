@@ -121,9 +121,9 @@ _add(61, "recovered-before-the-news", "A directory answers before it has heard o
 _add(61, "orphan-stays-writable", "Copies that may differ stay writable after their directory has died",
      "(!may_differ && same_nodes(&receivers, &survivors))", "true", faults=AlwaysFaults, style=Churn)
 _add(62, "left-with-twin", "A node unsubscribes before it has sent its changes",
-     "keeps_twin(updates, run.region, page) ||", "")
+     "if (copy->twin || (copy->flags", "if ((copy->flags")
 _add(60, "changed-twin-ended", "A node that unsubscribes ends a twin without comparing it",
-     "&& !dsm_differs(copy->twin)", "")
+     "if (dsm_differs(copy->twin)) {", "if (false) {")
 _add(62, "left-before-acknowledgement", "A writer unsubscribes while its changes are in flight",
      "&& !is_page_released(updates, copy)", "&& false", style=Churn)
 _add(62, "left-while-mapped", "A node unsubscribes while a worker can still read its copy",

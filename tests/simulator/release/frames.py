@@ -185,6 +185,7 @@ class UpdatingNode(SyncNode):
         _nodes[native] = self
         self.updates = Updates(ffi.gc(native, lib.dsm_updates_free), self._round, self._bind)
         self.engine.updates, self.updates.status.tolerated_waste = self.updates, 0
+        self.updates.status.displaces_always = self.number % 2
         self.receivers[UpdateMessage] = self._update_arrived
         self._heard_deaths = 0
         self._has_more = self._is_rechecking = False

@@ -13,7 +13,7 @@
  * A window ends where the pages stop looking like the one that faulted, because another node's part usually begins
  * there.
  *
- * Under the update protocol, a wrong guess takes no page from another node.  There, a fault may also risk as many pages
+ * Under the update protocol, other nodes keep the pages that they use.  There, a fault may also risk as many pages
  * as its round trip costs: for a new scan, for the gap between two streams, and for scans that have no stream.
  */
 #include "manager/predictor/read_ahead.h"
@@ -120,8 +120,8 @@ static uint64_t window_of(const struct call *call, const stream_t *stream, uint6
   if (length < stream->reach && is_bold(record)) {
     window = stream->reach - length;
   } else if (record->states[call->page] == DORMANT || is_frugal(record)) {
-    window =
-        length / 4; /* waking a page counts as using it, and an unused one may take memory that cannot be evicted */
+    /* Waking a dormant page counts as using it, and an unused page may take memory that cannot be evicted. */
+    window = length / 4;
   } else if (stream->kind == DSM_GUESS_MIXED) {
     window = length / 2;
   } else if (stream->reach) {
@@ -349,14 +349,16 @@ static void guess_chunk(struct call *call) {
   guess(call, DSM_GUESS_CHUNK, first, end);
 }
 
-/* Fetch the pages between two streams once their faults in this step have cost twice as much. */
+/* If a scan heads for another stream, fetch the gap once their faults in this step have cost twice as much. */
 static void guess_gaps(struct call *call, const stream_t *stream) {
   const record_t *record = call->record;
   uint8_t state = record->states[call->page];
-  if (!is_bold(record) || stream->rows || call->miss.may_be_untouched || (stream->write && state != SHARED)) return;
+  if (!is_bold(record) || stream->rows || !length_of(record, stream)) return;
+  if (call->miss.may_be_untouched || (stream->write && state != SHARED)) return;
+  bool ascends = call->page == stream->high >> record->page_shift;
   EACH_STREAM(it, call) {
     uint64_t page = dsm_min(it->end, stream->end), end = dsm_max(it->start, stream->start), at = page;
-    if (it->step != stream->step || it->rows || page >= end) continue;
+    if (it->step != stream->step || it->rows || page >= end || ascends != (page == stream->end)) continue;
     if (2 * (end - page) > (it->faults + stream->faults) * trip_pages(record)) continue;
     while (at < end && record->states[at] == state) at++;
     if (at == end) guess(call, DSM_GUESS_SCAN, page, end);

@@ -140,7 +140,7 @@ static bool release_lock(struct dsm_records *records, struct dsm_record *lock, c
   return true;
 }
 
-/* Python has the threads that wait for a notification. */
+/* The queues of conditions stay in Python, so this only answers a notification that wakes no thread. */
 static bool notify(struct dsm_records *records, struct dsm_record *lock, const struct dsm_caller *caller) {
   if (!lock->has_conditions || lock->has_sleepers || !is_owner(lock, caller)) return false;
   reply(records, lock, caller, 0);

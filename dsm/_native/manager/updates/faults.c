@@ -24,7 +24,8 @@ static void request_window(updates_t *updates, struct run window, enum dsm_guess
   if (window.page == page) {
     bool may_move = (window.end - page) << region->page_shift >= MOVED_BYTES;
     /* A node that must evict pages could not drop the only copy. */
-    if (may_move && !(flags & FOR_WRITING) && !(region->paths_off & DSM_PATH_READ_AHEAD)) flags |= MOVES;
+    if (may_move && kind != DSM_GUESS_MIXED && !(flags & FOR_WRITING) && !(region->paths_off & DSM_PATH_READ_AHEAD))
+      flags |= MOVES;
     flags |= NEEDS_FIRST | (kind == DSM_GUESS_MIXED ? 0 : WHILE_ALIKE);
   }
   dsm_request(updates, window, flags, kind == DSM_GUESS_SHARED ? NEEDED_AGAIN : GUESSED);

@@ -8,8 +8,8 @@
  *   writer.c       compares twins, and releases       UPDATE to the other subscribers
  *   receiver.c     stores other nodes' changes        ACK, unless the barrier's round replaces it (rounds.c)
  *
- * unused.c decides when to unsubscribe.  recovery.c adds the steps after a death, backups.c those for replicas, and
- * checked.c those for the race check.
+ * unused.c decides when to unsubscribe, and displacement.c asks others to.  recovery.c adds the steps after a death,
+ * backups.c those for replicas, and checked.c those for the race check.
  *
  * A copy passes through these states.  Only DORMANT hides a valid copy from workers, mainly to find out if they use it.
  *
@@ -126,7 +126,7 @@ struct join {
 };
 
 /* A message of displacement.c to `node` that has no answer yet, or an answer that is not due yet. */
-struct question {
+struct exchange {
   struct run run;
   enum kind kind;
   uint32_t node, writer;
@@ -293,9 +293,9 @@ static inline uint64_t chunk_end(const region_t *region, uint64_t page, uint64_t
   return least(end, (page / region->chunk_pages + 1) * region->chunk_pages);
 }
 
-/* True if revoking access to a run costs less than its twins or diffs.  Shorter ones are mostly borders between parts.
- */
-static inline bool is_long(struct run run) { return (run.end - run.page) << run.region->page_shift >= 32768; }
+/* Revoking access to such a run costs less than its twins or diffs.  Shorter ones are mostly borders between parts. */
+#define LONG_RUN_BYTES 32768
+static inline bool is_long(struct run run) { return (run.end - run.page) << run.region->page_shift >= LONG_RUN_BYTES; }
 
 static inline bool overlaps(struct run a, struct run b) {
   return a.region == b.region && a.page < b.end && b.page < a.end;
@@ -395,7 +395,9 @@ handler_t dsm_on_displace, dsm_on_yield, dsm_on_yielded, dsm_on_displaced;
 /* Look for rewritten pages among the twins of the started release. */
 enum dsm_progress dsm_advance_displacement(updates_t *updates);
 bool dsm_is_displacing(const updates_t *updates);
-/* `is_revoking`: workers still have access to pages that this node is leaving. */
+/* Stop waiting for a dead node's answers. */
+void dsm_forget_questions(updates_t *updates, uint32_t node);
+/* `is_revoking`: workers still have access to some page that this node is leaving. */
 void dsm_send_answers(updates_t *updates, bool is_revoking);
 
 /* ---- change_log.c ---- */

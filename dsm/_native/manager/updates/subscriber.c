@@ -287,11 +287,14 @@ void dsm_on_members(updates_t *updates, struct input in) {
 /* ---- leaving ---- */
 
 /* Ordering rule 60: a comparison after the revocation is the last one.  If it finds nothing, it needs no release. */
-static bool keeps_twin(updates_t *updates, region_t *region, uint64_t page) {
+static void end_unchanged_twin(updates_t *updates, region_t *region, uint64_t page) {
   const copy_t *copy = &region->copies[page];
-  if (copy->twin && copy->twin->idle && copy->flags & DSM_IS_WRITER && !dsm_differs(copy->twin))
+  if (!copy->twin || !copy->twin->idle || !(copy->flags & DSM_IS_WRITER)) return;
+  if (dsm_differs(copy->twin)) {
+    copy->twin->idle = 0; /* the next pass need not compare it again */
+  } else {
     dsm_end_twin(updates, region, page);
-  return copy->twin;
+  }
 }
 
 /* Ordering rule 62.  Returns true if the run has no further page to leave. */
@@ -301,13 +304,14 @@ static bool leave(updates_t *updates, struct run run, enum dsm_progress *progres
   for (uint64_t page = run.page; page < run.end; page++) {
     copy_t *copy = &run.region->copies[page];
     if (!(copy->flags & DSM_IS_LEAVING)) continue;
-    if (run.region->states[page] == READING) {
+    bool is_arriving = run.region->states[page] == READING;
+    if (is_arriving || !updates->host.is_revoked(run.region, page, 1, DSM_NONE)) {
+      if (!is_arriving) *progress = DSM_AWAITS_WORKERS;
       is_done = false;
-    } else if (!updates->host.is_revoked(run.region, page, 1, DSM_NONE)) {
-      *progress = DSM_AWAITS_WORKERS;
-      is_done = false;
-    } else if (keeps_twin(updates, run.region, page) ||
-               (copy->flags & DSM_IS_WRITER && !is_page_released(updates, copy))) {
+      continue;
+    }
+    end_unchanged_twin(updates, run.region, page);
+    if (copy->twin || (copy->flags & DSM_IS_WRITER && !is_page_released(updates, copy))) {
       bool awaits_round = !copy->twin && updates->round.stage != NO_ROUND && !updates->status.is_watched;
       if (updates->status.released == updates->release.requested && !awaits_round) dsm_request_release(updates, true);
       is_done = false;

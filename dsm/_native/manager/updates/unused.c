@@ -4,17 +4,18 @@
  * not used have cost more than fetching the page again.  Loads leave no trace, so it has two ways to know that:
  *
  *   - No thread has synchronized since the updates arrived, so none may have read them.
- *   - The copy is DORMANT.  It becomes so whenever the updates since its last known use have cost as much as that test.
- *     A fault wakes it, and postpones the next test.
+ *   - The copy was DORMANT.  The node starts this test when the updates since the last known use have cost as much as
+ *     the test.  A fault wakes the copy, and postpones the next test.
  *
- * A node also leaves a page that a new writer has rewritten (displacement.c).  If it soon regrets that, it stays from
- * then on.
+ * A node also *yields* a page that a new writer has rewritten (displacement.c).  If it soon needs the page again, it
+ * stops yielding it until it has received updates in vain.
  */
 #include "manager/updates/state.h"
 
 /* Costs are counted in these units. */
-#define UNIT_BYTES 64
+#define UNIT_BYTES 128
 #define UNITS(bytes) (((bytes) + UNIT_BYTES - 1) / UNIT_BYTES)
+_Static_assert(2 * UNITS(2 << 20) <= UINT16_MAX, "the counters must reach twice the largest page");
 #define MESSAGE_BYTES 2048 /* a message costs at least as much time as these bytes in another one */
 
 /* The updates that make a copy dormant, in blocks and by its `uses`.  Each is at most four times the previous one, so
@@ -30,7 +31,7 @@ static uint8_t acquires_since(const updates_t *updates, const copy_t *copy) {
 
 static void add_cost(uint16_t *total, uint64_t cost) { *total = (uint16_t)least(*total + cost, UINT16_MAX); }
 
-static void give_up(updates_t *updates, region_t *region, uint64_t page) {
+static void leave_unused(updates_t *updates, region_t *region, uint64_t page) {
   copy_t *copy = &region->copies[page];
   region->invalidations += !(copy->flags & DSM_IS_LEAVING);
   copy->acquires = updates->status.acquires;
@@ -76,7 +77,7 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint6
   /* One page's worth may be the latest values, which a thread is about to read. */
   if (copy->unused >= 2 * whole && (is_dormant || !is_counted)) {
     copy->flags = (copy->flags & ~DSM_HAS_REGRETTED) | DSM_HAS_WASTED;
-    give_up(updates, region, page);
+    leave_unused(updates, region, page);
   } else if (!is_dormant) {
     /* A node that writes in every step can get one more update before its own release resets the costs. */
     uint64_t patience = PATIENCE[copy->uses] * UNITS(DSM_BLOCK) + (copy->uses && copy->twin ? whole : 0);
@@ -91,7 +92,7 @@ void dsm_yield_page(updates_t *updates, region_t *region, uint64_t page) {
   if (!has_copy(region, page) || must_keep(region, page) || copy->flags & DSM_HAS_REGRETTED) return;
   if (copy->twin && dsm_differs(copy->twin)) return; /* both nodes are writing to it */
   copy->flags |= DSM_HAS_YIELDED;
-  give_up(updates, region, page);
+  leave_unused(updates, region, page);
 }
 
 void dsm_note_return(updates_t *updates, copy_t *copy) {

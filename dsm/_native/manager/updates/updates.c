@@ -81,8 +81,8 @@ static void remove_messages(struct list *messages, const region_t *region) {
 void dsm_forget_requests(updates_t *updates, region_t *region) {
   dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0, NULL);
   remove_runs(&updates->joins, sizeof(struct join), region);
-  remove_runs(&updates->answers, sizeof(struct question), region);
-  remove_runs(&updates->questions, sizeof(struct question), region);
+  remove_runs(&updates->answers, sizeof(struct exchange), region);
+  remove_runs(&updates->questions, sizeof(struct exchange), region);
   remove_runs(&updates->transfers, sizeof(struct transfer), region);
   remove_messages(&updates->postponed, region);
   remove_messages(&updates->inbox, region);
@@ -243,6 +243,7 @@ enum dsm_progress dsm_updates_advance(updates_t *updates) {
 void dsm_updates_mark_dead(updates_t *updates, uint32_t node) {
   add_node(&updates->dead, node);
   remove_node(&updates->status.awaited, node);
+  dsm_forget_questions(updates, node);
   dsm_check_round(updates);
   updates->status.has_news = true;
 }

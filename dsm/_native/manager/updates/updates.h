@@ -50,7 +50,7 @@ struct dsm_copy {
   uint32_t change;             /* the number of its latest entry in the log of changes */
   uint16_t flags;
   uint16_t untested, unused; /* the cost of the updates since it was known to be used, and since it may have been */
-  uint8_t acquires;          /* the node's count at the latest update, or when it gave the copy up */
+  uint8_t acquires;          /* the node's count at the latest update, or when it unsubscribed */
   uint8_t sender;            /* the low bits of the node that sent that update */
   uint8_t uses, rewrites;    /* how often it was needed after becoming dormant, and after losing its twin */
   _Bool is_new_writer;       /* it has asked for write access, and no release has found a change since */
@@ -134,6 +134,7 @@ struct dsm_update_status {
   struct dsm_update_counts counts;
   uint64_t released;        /* the latest ticket of dsm_release that is complete */
   uint64_t tolerated_waste; /* idle twins end together, after so many comparisons; the simulator lowers it */
+  _Bool displaces_always;   /* also for short runs and few changes; the simulator sets it */
   uint8_t acquires;         /* the host counts the synchronization calls that end, modulo 256 */
   struct dsm_nodes awaited; /* the nodes that have yet to acknowledge the current release */
   _Bool has_news;           /* a waiting call may be able to continue */
