@@ -127,7 +127,7 @@ _add(60, "changed-twin-ended", "A node that unsubscribes ends a twin without com
 _add(62, "left-before-acknowledgement", "A writer unsubscribes while its changes are in flight",
      "&& !is_page_released(updates, copy)", "&& false", style=Churn)
 _add(62, "left-while-mapped", "A node unsubscribes while a worker can still read its copy",
-     "!updates->host.is_revoked(run.region, page, 1, DSM_NONE)", "false")
+     "|| !updates->host.is_revoked(run.region, page, 1, DSM_NONE)", "")
 _add(63, "early-change-dropped", "A change that overtakes its page is lost",
      "&& !is_included", "&& false", style=Churn)
 _add(63, "early-change-acknowledged", "A change is acknowledged before its page has arrived",
