@@ -13,6 +13,7 @@ import pytest
 import dsm
 from dsm.base.limits import OBJECT_STREAM_BYTES
 from dsm.testing import Cluster
+from helpers.matrix import repeats
 from helpers.waiting import wait_until
 
 
@@ -57,8 +58,8 @@ def _churn(node, count):
     assert card.active == {}
 
 
-@pytest.mark.parametrize("count", [1000, pytest.param(100_000, marks=pytest.mark.slow)])
-@pytest.mark.timeout(800)  # 80 s on an idle machine
+@pytest.mark.parametrize("count", [1000, pytest.param(repeats(100_000), marks=pytest.mark.slow)])
+@pytest.mark.timeout(800)  # the long form takes 80 s on an idle machine
 def test_an_eager_pool_registers_each_extent_once(call, count):
     call(_churn, count, timeout=780)
 
