@@ -102,7 +102,7 @@ def hold(node):
 def hold_before(node, step):
     """Stop before one step of the next move, and continue only when the lease's memory is gone."""
     owner, is_gone = {
-        "map_region": (regions, lambda _, received: os.fstat(received._descriptors[0]).st_size == 0),
+        "map_region": (regions, lambda _, received: os.fstat(int(received._descriptors[0])).st_size == 0),
         "_found": (node._regions, lambda opened: node._regions.get(opened.region.region) is None),
         "region_of": (paging, lambda array, _: real(array, node._regions) is None),
     }[step]
