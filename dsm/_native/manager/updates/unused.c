@@ -63,11 +63,12 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint6
   copy_t *copy = &region->copies[page];
   uint64_t whole = UNITS(page_bytes(region));
   bool is_dormant = region->states[page] == DORMANT, is_counted = update.header->request;
-  bool has_acquired = acquires_since(updates, copy);
+  bool has_acquired = acquires_since(updates, copy), is_same_sender = copy->sender == (uint8_t)update.sender;
   if (has_acquired && !is_dormant) copy->unused = 0;
-  if (!has_acquired && is_counted && copy->unused >= whole) return; /* however many nodes race in one round */
+  /* However many nodes race for the page in one round, they cost about one copy. */
+  if (!has_acquired && is_counted && !is_same_sender && copy->unused >= whole) return;
   /* The nodes that write to a page in one step count as one message, because all of them may be reading it too. */
-  bool is_new_step = has_acquired || (!is_counted && copy->sender == (uint8_t)update.sender);
+  bool is_new_step = has_acquired || (!is_counted && is_same_sender);
   uint64_t cost = bytes + (is_new_step ? MESSAGE_BYTES * bytes / update.header->length : 0);
   copy->acquires = updates->status.acquires;
   copy->sender = (uint8_t)update.sender;
