@@ -26,6 +26,7 @@ STYLES = (
     ("def", (*_PAGES, "lock"), {Family.UPDATES}, {}),
     ("d", ("write", "write", "read", "move"), {Family.UPDATES}, {"DSM_CHECK_RACES": "on"}),
     ("f", ("rewrite", "read", "lock"), {Family.UPDATES}, {}),
+    ("e", ("publish",), {Family.UPDATES}, {}),
     ("e", ("load",), {Family.UPDATES}, {}),
     ("d", ("write", "read"), {Family.SYNC}, {}),
     ("a", _SYNC, {Family.SYNC}, {}),

@@ -197,8 +197,15 @@ class Worker:
         for page in range(first, first + region.pages // self._size):
             yield from self._touch(region, page, READ if self._rank else WRITE)
 
-    def write(self, region):
-        at = self._random.randrange(region.blocks) * BLOCK
+    def publish(self, region):
+        """Each rank is the only author of one page, which the next rank reads."""
+        part = region.pages // self._size
+        yield from self.write(region, self._rank * part * region.page_size)
+        yield from self._call(Op.BARRIER_WAIT, self._objects["barrier"], self._rank + 1, Parties.RANKS)
+        yield from self._touch(region, (self._rank - 1) % self._size * part, READ)
+
+    def write(self, region, at=None):
+        at = self._random.randrange(region.blocks) * BLOCK if at is None else at
         if (yield from self._touch(region, at // region.page_size, WRITE)):
             old = np.frombuffer(os.pread(region.frames_fd, BLOCK, at).ljust(BLOCK), "u1")
             os.pwrite(region.frames_fd, old + random_changes(self._random), at)
