@@ -44,7 +44,7 @@ struct dsm_read_ahead {
   const uint8_t *states; /* State in states.py */
   uint8_t *notes;
   uint32_t faults;
-  uint32_t strays; /* rises with each fault that continues a scan for which `streams` had no room, and else falls */
+  uint32_t strays; /* rises when a fault continues a scan that has no stream; other new streams lower it */
   uint32_t stray_pages; /* the length of the latest such scan */
   struct dsm_stream streams[16];
 };

@@ -126,7 +126,7 @@ static bool awaits_workers(const updates_t *updates, struct run run) {
   return false;
 }
 
-/* YIELDED follows only the LEAVE messages that need no release, because that may be waiting for such an answer. */
+/* YIELDED never waits for this node's own release.  Two nodes that displace each other would deadlock. */
 void dsm_send_answers(updates_t *updates, bool is_revoking) {
   uint32_t kept = 0;
   EACH(struct exchange, it, updates->answers) {

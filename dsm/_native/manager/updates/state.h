@@ -309,7 +309,7 @@ static inline bool is_released(const updates_t *updates) {
   return updates->status.released == updates->release.started && is_empty(&updates->release.unconfirmed);
 }
 
-/* The same for one page.  A ticket that has wrapped around only makes the page wait for the current release. */
+/* Like is_released, for one page.  If `changed_in` has wrapped around, the page merely waits longer. */
 static inline bool is_page_released(const updates_t *updates, const copy_t *copy) {
   uint32_t age = (uint32_t)updates->release.started - copy->changed_in;
   return is_released(updates) || age >= updates->release.started - updates->release.confirmed;
