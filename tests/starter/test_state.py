@@ -54,6 +54,25 @@ def test_a_setting_is_current_behind_any_wrapper(run):
     """)
 
 
+def test_a_dict_of_global_variables_has_all_their_current_values(run):
+    run("""
+        config = module("config", "scale = 1")
+        source = "scale = _hidden = 1\\nclass Model:\\n    def run(self): return scale"
+        exec(source, named_first := {})
+        exec(source, used_first := {})
+        model, scale, _hidden = used_first["Model"](), 1, 1
+        check_serial(lambda: model.run())
+        for variables in globals(), vars(config), named_first, used_first:
+            box = [variables]
+            for _ in range(3):
+                variables["scale"] += 1
+                variables["_hidden"] = -variables["scale"]
+                check_serial(lambda: (variables.get("scale"), variables.get("_hidden"), model.run()))
+                check_serial(lambda: box[0].get("scale"))
+        check_serial(lambda: named_first["Model"]().run())
+    """)
+
+
 def test_a_module_has_its_current_variables_classes_and_code(run):
     run("""
         import importlib

@@ -329,6 +329,16 @@ def _kind_of_class(cls: type) -> Kind | None:
     return None if is_native or type(cls) in copyreg.dispatch_table else _unless_imported(CLASS, cls)
 
 
+def of_globals(variables: dict[str, Any]) -> Kind:
+    """Return the kind of a dict with global variables."""
+    return NAMESPACE if program.is_own(program.owner_of(variables)) else LIBRARY_NAMESPACE
+
+
+def _kind_of_dict(items: dict[Any, Any]) -> Kind | None:
+    is_of_module = type(items) is dict and "__builtins__" in items and program.owner_of(items)
+    return of_globals(items) if is_of_module else None
+
+
 def _kind_of_array(array: Any) -> Kind | None:
     is_plain = type(array).__module__.partition(".")[0] in ("numpy", "dsm") and not hasattr(array, "mask")
     return ARRAY if is_plain and array.size and (is_shared(array) or mapped.locate(array)) else None
@@ -340,6 +350,7 @@ _TESTS: dict[str, Callable[[Any], Kind | None]] = {
     ),
     "builtins.type": _kind_of_class,
     "builtins.module": lambda it: MODULE if program.is_own(it) else None,
+    "builtins.dict": _kind_of_dict,
     "builtins.cell": lambda _: CELL,
     "builtins.code": lambda _: CODE,
     "contextlib.ContextDecorator": lambda it: None if program.is_own_class(type(it)) else CHANGEABLE,

@@ -53,7 +53,7 @@ class Packer:
         self.entries: dict[Entry, dict[str, Any]] = {}
         #: The reference to each copy and member, by its id.
         self.members: dict[int, tuple[int, int]] = {}
-        #: The holders whose variables have yet to be reached; a module only if it is used as a whole.
+        #: The holders whose variables have yet to be reached; a namespace only if it is used as a whole.
         self.pending: list[Entry] = []
         self._in_progress: set[int] = set()
 
@@ -63,19 +63,21 @@ class Packer:
             return pickling.pickled_atom(value)
         return self.members.get(id(value)) or self._linked(self.entry(value, None, label, origin))
 
-    def inner_reference(self, obj: Any, label: str) -> pickling.Reference | None:
+    def inner_reference(self, obj: Any, label: str, outer: Entry | None = None) -> pickling.Reference | None:
         """Reach an object inside a pickle and return its reference, unless it belongs in that pickle."""
         key = id(obj)
         if member := self.members.get(key):
             return member
         entry = self.catalog.by_id.get(key)
         kind = entry.kind if entry and entry.kind is not kinds.COPY else self.catalog.kind_of(obj)
-        return (
-            None if kind is None or key in self._in_progress else self._linked(self.entry(obj, kind, label))
-        )
+        if kind is None or (key in self._in_progress and entry not in self.entries):
+            return None
+        return self._linked(self.entry(obj, kind, label), outer)
 
-    def _linked(self, entry: Entry) -> int:
-        if entry.kind is kinds.MODULE:
+    def _linked(self, entry: Entry, outer: Entry | None = None) -> int:
+        """Code that gets a module or a namespace as a value may use all of its variables."""
+        is_globals = outer and outer.kind is kinds.FUNCTION and outer.value.__globals__ is entry.value
+        if entry.kind in (kinds.MODULE, kinds.NAMESPACE) and not is_globals:
             self.pending.append(entry)
         return entry.number
 
@@ -93,8 +95,8 @@ class Packer:
 
     def namespace(self, variables: dict[str, Any]) -> Entry:
         """Reach the global variables of a function or module."""
-        is_own = id(variables) in self.catalog.by_id or program.is_own(program.owner_of(variables))
-        return self.entry(variables, kinds.NAMESPACE if is_own else kinds.LIBRARY_NAMESPACE, "a module")
+        is_known = id(variables) in self.catalog.by_id
+        return self.entry(variables, kinds.NAMESPACE if is_known else kinds.of_globals(variables), "a module")
 
     def _confirm(self, entry: Entry) -> bool:
         """Reach an entry if the ranks' copy is still right."""
@@ -109,7 +111,7 @@ class Packer:
                 link.number in self.catalog.by_number and self._confirm(link)
             ):
                 return False
-            self._linked(link)
+            self._linked(link, entry)
         self._reach(entry)
         return True
 
@@ -137,6 +139,8 @@ class Packer:
             opaque.check_same(origin.leaves or entry.leaves, entry.leaves)
             origin.leaves = entry.leaves
             self._pickle(entry)
+        if (inner := self.catalog.by_id.get(id(value))) in self.entries:
+            return inner  # a function in this dict has it as its globals
         self.catalog.add(entry)
         self._reach(entry)
         return entry
@@ -152,7 +156,7 @@ class Packer:
             key = id(obj)
             if key in seen:
                 return seen[key]
-            if (reference := self.inner_reference(obj, entry.label)) is not None:
+            if (reference := self.inner_reference(obj, entry.label, entry)) is not None:
                 links[self.catalog.by_number[number_of(reference)]] = None
                 seen[key], foreign[key] = reference, obj
             elif may_change and is_mutable(obj):

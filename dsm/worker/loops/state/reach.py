@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
+import re
 import sys
 import types
 from collections.abc import Iterable
@@ -31,7 +32,8 @@ _WHOLE: set[Path] = {()}
 _EVALUATING, _QUERYING = {"eval", "exec", "globals"}, {"query", "eval", "evaluate"}
 _IMPORTING = {"import_module", "__import__"}
 _FROZEN_BYTES = 10**6
-_OF_NOTEBOOKS = {"In", "Out", "get_ipython", "exit", "quit"}
+#: IPython's own variables, and those with the inputs and results of earlier cells.
+_OF_NOTEBOOKS = re.compile(r"In|Out|get_ipython|exit|quit|_+|_i*\d*|_[dio]h")
 
 
 class Reach(Packer):
@@ -71,8 +73,8 @@ class Reach(Packer):
         return bool(self.pending)
 
     def _expand(self, entry: Entry) -> None:
-        if entry.kind is kinds.MODULE:
-            self._use_all(entry, self._holder_of(entry))
+        if entry.kind in (kinds.MODULE, kinds.NAMESPACE):
+            self._use_all(entry, self._holder_of(entry) if entry.kind is kinds.MODULE else entry)
             return
         for name in self.entries[entry] | entry.variables:
             self._use(entry, entry.variable(name), _WHOLE)
@@ -192,7 +194,7 @@ class Reach(Packer):
         if holder not in self._whole:
             self._whole.add(holder)
             for name in self.entries[holder] | holder.variables:
-                is_hidden = holder.is_of_script and (name in _OF_NOTEBOOKS or name.startswith("_"))
+                is_hidden = holder.is_of_script and _OF_NOTEBOOKS.fullmatch(name)
                 if name in holder.variables or not (is_hidden or program.is_special(name)):
                     self._possible.append((user, holder.variable(name)))
 
