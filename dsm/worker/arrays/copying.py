@@ -1,4 +1,4 @@
-"""Copies into shared memory that may be new, in a way that lets the shim fill it with huge pages."""
+"""Touches shared memory in scans, so that the shim reads ahead, and fills new memory with huge pages."""
 
 from __future__ import annotations
 
@@ -23,6 +23,24 @@ def assign(target: np.ndarray[Any, Any], values: Any) -> None:
         target.shape,
     )
     if is_alike and target.nbytes > _FORWARD_BYTES and target.flags.forc:
-        step = max(1, _PAGE_BYTES // target.itemsize)
-        target.ravel("K")[::step] = values.ravel("K")[::step]
+        _one_per_page(target)[...] = _one_per_page(values)
     target[...] = values
+
+
+def prepare(target: np.ndarray[Any, Any]) -> None:
+    """Overwrite some items in a scan, before all are stored in another order."""
+    if target.nbytes > _FORWARD_BYTES and target.flags.forc:
+        _one_per_page(target)[...] = np.zeros((), target.dtype)
+
+
+def present(array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    """Return read-only values in C order, after this thread has read all their pages.  Avoid a copy."""
+    items = array.ravel()
+    items.flags.writeable = False
+    _one_per_page(items.view(np.uint8)).copy()
+    items[-1:].copy()
+    return items.reshape(array.shape)
+
+
+def _one_per_page(array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    return array.ravel("K")[:: max(1, _PAGE_BYTES // array.itemsize)]

@@ -80,6 +80,15 @@ class Request:
             values = values.astype(source.dtype, casting="safe", copy=False)
             return values.reshape([it.stop - it.start for it in tile])
 
+    def read_into(self, source: Source, tile: Tile, target: Array) -> None:
+        """Store a tile's values."""
+        if source.read_into and target.ndim and target.flags.c_contiguous:
+            copying.prepare(target)
+            with self.naming_errors():
+                source.read_into(tile, target)
+        else:
+            copying.assign(target, self.read(source, tile))
+
     def version(self, source: Source) -> Version:
         """Return what distinguishes these files from others with the same path."""
         if not self.is_file:  # only this host surely has the object's files
@@ -198,8 +207,8 @@ def _read_rows(request: Request, source: Source, array: Array, rows: slice | Non
     total = array.nbytes if rows is None else 0 if rows.start else array[rows].nbytes
     with contextlib.closing(ProgressBar("loading", request.path, total)) as bar:
         for tile in source.tiles(rows):
-            copying.assign(array[tile] if tile else array, values := request.read(source, tile))
-            bar.advance(values.nbytes)
+            request.read_into(source, tile, target := array[*tile, ...])
+            bar.advance(target.nbytes)
 
 
 def _read_for_others(parts: list[tuple[int, int] | None], number: int) -> None:

@@ -54,6 +54,8 @@ class Source:
     #: The files that have the values, if the path does not change with them.
     files: Sequence[str] = ()
     describe: Callable[[], Description] = Description
+    #: Takes a tile and an array for its values, if the library can decode into that.  This saves a copy.
+    read_into: Callable[[Tile, Any], object] | None = None
 
     def tiles(self, rows: slice | None) -> Iterator[Tile]:
         """Cover some or all rows with tiles that divide no chunk, except at the ends of the rows."""

@@ -57,6 +57,8 @@ def open_array(path: str, key: str | None) -> Iterator[Source]:
     else:
         like = Description(array.dtype, array.chunks, dict(array.attrs), _dimensions(array), options=options)
         found = Source(array.shape, array.dtype, array.__getitem__, array.chunks, describe=lambda: like)
+        wrap = zarr.core.buffer.default_buffer_prototype().nd_buffer.from_numpy_array
+        found.read_into = lambda tile, out: array.get_basic_selection(tile, out=wrap(out))
     yield dataclasses.replace(found, files=sorted(files))
 
 
@@ -148,12 +150,9 @@ def _sink(zarr: Any, store: str, key: str, name: str, version: int, it: Target) 
         store, name=name or None, shape=it.shape, dtype=encoding.dtype, chunks=it.chunks or "auto",
         fill_value=unwritten, attributes=attributes, zarr_format=version, overwrite=True, **options,
     )  # fmt: skip
-    return Sink(
-        [key],
-        functools.partial(_write, store, name, encoding),
-        array.shards or array.chunks,
-        is_parallel=True,
-    )
+    # A chunk that equals the fill value is written too, because format 2 may have no such value.
+    write = functools.partial(_write, array.with_config({"write_empty_chunks": True}), store, encoding)
+    return Sink([key], write, array.shards or array.chunks, is_parallel=True)
 
 
 def _plain(value: Any) -> Any:
@@ -175,11 +174,9 @@ def _add_coordinates(coordinates: Any, store: str, group: str, version: int) -> 
     coordinates.to_zarr(store, mode="a", group=group or None, consolidated=False, zarr_format=version)
 
 
-def _write(store: str, name: str, encoding: target.Encoding, tile: source.Tile, values: Any) -> None:
-    """A chunk that equals the fill value is written too, because format 2 may have no such value."""
-    array = source.library("zarr", "zarr", store).open_array(store, path=name, mode="r+")
+def _write(array: Any, store: str, encoding: target.Encoding, tile: source.Tile, values: Any) -> None:
     try:
-        array.with_config({"write_empty_chunks": True})[tile] = encoding.encode(values)
+        array[tile] = encoding.encode(values)
     except BaseException:
         source.library("zarr.core.sync", "zarr", store).sync(_other_tasks())  # they would recreate the folder
         raise
