@@ -36,7 +36,7 @@ _sys.meta_path.insert(0, names.Submodules())
 
 def __getattr__(name: str) -> Any:
     """Return numpy's own object."""
-    found = _importlib.import_module("dsm.numpy.random") if name == "random" else getattr(_numpy, name)
+    found = _importlib.import_module(f"{__name__}.{name}") if name in names.MODULES else getattr(_numpy, name)
     globals()[name] = found
     return found
 

@@ -184,6 +184,8 @@ def run_across(
     """
     assert source.axis is not None
     own, results = along(source.array, front.axis, front.parts[node.rank]), []
+    if back:
+        copying.prepare(along(task.outputs[0].array, back.axis, back.parts[node.rank]))
     for columns in _rounds(node, task.bounds, task.rows):
         block = np.concatenate(_exchanged(node, own, source.axis, columns), front.axis)
         result = _with_block(task.call, source, block)() if block.size else None

@@ -33,6 +33,8 @@ threshold = 2**19
 _PAGE_ITEMS = 512
 #: A result may leave this share of a region unused.  Its rows then lie that much beside their ranks' pages.
 _SLACK = 1 / 16
+#: A new region is larger by this share, so that it also fits a result with a few more rows or columns.
+_HEADROOM = 1 / 64
 #: Seconds after which an idle region is destroyed.
 _IDLE_S = 3.0
 #: Idle regions stay only while all regions together take less than this share of the nodes' limits.
@@ -173,7 +175,9 @@ class _Pool:
             pooled.user = weakref.ref(claim)
             pooled.region._note_reuse()
         self._make_room(0 if pooled else nbytes)
-        return self.lend(pooled or _Pooled(self._create(nbytes), width, repeats)), not pooled
+        return self.lend(
+            pooled or _Pooled(self._create(nbytes + int(nbytes * _HEADROOM)), width, repeats)
+        ), not pooled
 
     @_locked
     def lend(self, pooled: _Pooled) -> Array:

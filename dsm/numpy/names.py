@@ -18,6 +18,8 @@ from dsm.numpy.divided import Arguments, Divided
 from dsm.numpy.replacement import replacement
 
 _PREFIX = "dsm.numpy."
+#: The modules of numpy that this package has its own version of.
+MODULES = "ma", "random"
 #: numpy runs these, and their large results are spread afterwards.
 _SPREAD = (
     "block", "column_stack", "concatenate", "diag", "eye", "fromfile", "fromfunction", "fromiter",
@@ -98,7 +100,7 @@ class Submodules(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
     def find_spec(self, name: str, *_: Any, **__: Any) -> importlib.machinery.ModuleSpec | None:
         """Accept the modules that numpy has and this package lacks."""
-        if not name.startswith(_PREFIX) or name == __name__ or name == f"{_PREFIX}random":
+        if not name.startswith(_PREFIX) or name == __name__ or name.removeprefix(_PREFIX) in MODULES:
             return None
         try:
             found = importlib.util.find_spec(name.removeprefix("dsm."))

@@ -272,6 +272,24 @@ def test_xarrays_arithmetic_and_reductions_are_divided(run):
     """)
 
 
+def test_a_masked_array_has_its_own_spread_copy(run):
+    run("""
+        from dsm.numpy import job
+        a = np.arange(4.0 * N)
+        masked = np.ma.masked_greater(a, 10)
+        assert job.region_of(masked.data) and not np.shares_memory(masked, a) and masked.mean() == 5
+        assert np.shares_memory(np.ma.masked_where(a > 10, a, copy=False), a)
+    """)
+
+
+def test_a_result_with_a_few_more_rows_reuses_memory(run):
+    run("""
+        from dsm.numpy import job
+        first = job.region_of(np.ones((1000, 1000))).number
+        assert job.region_of(np.ones((1002, 1002))).number == first
+    """)
+
+
 def test_numba_compiles_functions_that_use_the_module(run):
     pytest.importorskip("numba")
     run("""
