@@ -123,6 +123,9 @@ def _memory() -> int:
 @contextlib.contextmanager
 def _measuring(results: dict[str, tuple[float, int]], name: str) -> Iterator[None]:
     """Record the seconds, and the largest growth of memory."""
+    # A hypervisor takes free memory away, and returning it can take longer than a load.  Without this, the
+    # time would depend on how much each way happens to have freed in its previous step.
+    np.ones(2 * _ELEMENTS)
     samples, done = [_memory()], threading.Event()
 
     def sample() -> None:
