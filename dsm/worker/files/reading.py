@@ -207,7 +207,7 @@ def _read_rows(request: Request, source: Source, array: Array, rows: slice | Non
     total = array.nbytes if rows is None else 0 if rows.start else array[rows].nbytes
     with contextlib.closing(ProgressBar("loading", request.path, total)) as bar:
         for tile in source.tiles(rows):
-            request.read_into(source, tile, target := array[*tile, ...])
+            request.read_into(source, tile, target := array[tile] if tile else array)
             bar.advance(target.nbytes)
 
 

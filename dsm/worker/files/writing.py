@@ -128,7 +128,7 @@ def _write(node: Any, path: str, folder: str, sink: Sink, arrays: list[Array]) -
 
 def _values(arrays: list[Array], tile: Tile) -> list[Array]:
     """Fetch a tile.  A library's own threads could not report a page that is lost."""
-    return [copying.present(it[*tile, ...]) for it in arrays]
+    return [copying.present(it[tile] if tile else it) for it in arrays]
 
 
 def _store(sink: Sink, tile: Tile, values: list[Array]) -> None:
