@@ -64,7 +64,7 @@ WITHDRAW_S = 0.5
 _SYNC = int(Family.SYNC)
 _OPS = frozenset(int(op) for op in Op if op >= Op.LOCK_ACQUIRE)
 _CANCEL, _REPLY, _REMOVE_WORKER = int(Op.CANCEL), int(SyncKind.REPLY), int(SyncKind.REMOVE_WORKER)
-_PROCEED, _FORGET = int(SyncKind.PROCEED), int(SyncKind.FORGET)
+_NOTIFY, _PROCEED, _FORGET = int(Op.CONDITION_NOTIFY), int(SyncKind.PROCEED), int(SyncKind.FORGET)
 _RECALL, _RETURN = int(SyncKind.RECALL), int(SyncKind.RETURN)
 #: Operand `a` of a REPLY that lends the lock.
 _LENT = 1
@@ -415,7 +415,10 @@ class Sync:
             self._serve(op, number, home, ticket, worker, a, b, time_here, value)
         elif self.reach(home) is not None:
             payload = b"" if relaxed else self.ordering.call_payload()
-            self._send(home, op, number, worker, ticket, a, b, *append_values(payload, 0, value))
+            sent = NO_TICKET if op == _NOTIFY else ticket  # its thread holds the lock, so it cannot fail
+            self._send(home, op, number, worker, sent, a, b, *append_values(payload, 0, value))
+            if sent != ticket:
+                self._finish(ticket, Status.OK, 0)
         else:
             self._finish_lost(ticket, home)
 

@@ -231,6 +231,20 @@ def test_a_call_in_a_record_times_out_while_the_home_is_stopped(monkeypatch):
         assert worker.call(add, name, 2) == [4, 5]
 
 
+def notify_while_stopped(node, name, home):
+    with node.condition(name) as condition:
+        os.kill(home, signal.SIGSTOP)
+        try:
+            condition.notify()
+        finally:
+            os.kill(home, signal.SIGCONT)
+
+
+def test_a_notification_does_not_wait_for_the_home(two):
+    name = two.workers[0].call(open_at, "condition", 1)
+    two.workers[0].call(notify_while_stopped, name, two.managers[1].pid)
+
+
 def wait_for_units(node, name):
     semaphore = node.semaphore(name, 0)
     semaphore.release(3)

@@ -58,6 +58,7 @@ static void reply(struct dsm_records *records, const struct dsm_record *record, 
     dsm_complete(records->path.control_block, caller->worker, caller->slot, 0, result);
     return;
   }
+  if (!caller->ticket) return;
   struct dsm_header header = {
       .family = DSM_FAMILY_SYNC,
       .kind = REPLY,
@@ -252,17 +253,22 @@ static const struct operation {
     [DSM_OP_CONDITION_NOTIFY] = {DSM_RECORD_LOCK, notify},
 };
 
-/* Only a lock's release gets no reply.  With operand b, it reports inconsistent data. */
+/* A lock's release gets no reply.  With operand b, it reports inconsistent data. */
 static bool is_plain(const struct dsm_record *record, uint64_t op, bool wants_reply, uint64_t b) {
   if (op >= sizeof OPERATIONS / sizeof OPERATIONS[0] || OPERATIONS[op].kind != record->kind) return false;
   if (op == DSM_OP_LOCK_RELEASE) return !wants_reply && !b;
-  return wants_reply && (op != DSM_OP_LOCK_ACQUIRE || b <= 1);
+  return (wants_reply || op == DSM_OP_CONDITION_NOTIFY) && (op != DSM_OP_LOCK_ACQUIRE || b <= 1);
 }
 
 /* ---- on other nodes ---- */
 
-static bool forward(struct dsm_records *records, struct dsm_record *record, const struct dsm_caller *caller) {
+/* A notification needs no reply: its thread holds the lock, and the lock's release follows on the same link. */
+static bool forward(struct dsm_records *records, struct dsm_record *record, struct dsm_caller *caller) {
   if (is_full(record) || !reaches(records, record->home)) return false;
+  if (caller->op == DSM_OP_CONDITION_NOTIFY && caller->ticket) {
+    reply(records, record, caller, 0);
+    caller->ticket = 0;
+  }
   if (caller->ticket) append(&record->waiting, caller);
   struct dsm_header call = {
       .family = DSM_FAMILY_SYNC,
