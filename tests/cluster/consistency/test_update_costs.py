@@ -5,6 +5,7 @@ import pytest
 
 from dsm.base.settings import settings
 from dsm.testing import Cluster
+from helpers.waiting import wait_until
 
 PAGE_ITEMS = 512
 #: One row in each of 300 pages of a table with short rows.
@@ -158,3 +159,23 @@ def _user_adds(node, table):
 def test_a_repeated_load_sees_the_writes_in_between(cluster, change):
     cluster.workers[1].call(_fill_table, change.__name__)
     assert cluster.all(_change_between_loads, change.__name__, change)[2] == [5]
+
+
+def _write_and_hold_a_lock(node):
+    """Rank 0 races on purpose: it sees a change that rank 1 has not released."""
+    array, seen = _loaded(node, "before a lock", 1), node.atomic("seen", relaxed=True)
+    assert node.rank != 0 or array[0] == 1
+    node.barrier()
+    if node.rank == 1:
+        array[0] = 2
+        with node.lock("a"), node.lock("b"), node.lock("c"):  # Python may get a call before the fast path
+            wait_until(seen.load)
+    elif node.rank == 0:
+        wait_until(lambda: array[0] == 2)
+        seen.store(1)
+    node.barrier()
+
+
+@pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
+def test_changes_from_before_a_lock_travel_without_waiting_for_its_release(cluster):
+    cluster.all(_write_and_hold_a_lock)

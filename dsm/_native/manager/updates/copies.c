@@ -71,7 +71,7 @@ void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
                             .is_pooled = pooled};
   updates->host.load(region, page << region->page_shift, twin->bytes, page_bytes(region));
   *ADD(updates->release.twins, struct dsm_twin *) = twin;
-  updates->release.is_unsorted = true;
+  updates->release.has_new_twins = true;
   if (!pooled) *total += page_bytes(region);
   region->twin_count++;
 }

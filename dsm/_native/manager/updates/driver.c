@@ -122,6 +122,7 @@ static bool awaits_runs(struct dsm_update_driver *driver, region_t *region, stru
 
 /* `ip` is the ticket of the call's release.  `c` is 1 for a relaxed atomic, which needs none. */
 static bool awaits_release(updates_t *updates, struct dsm_event *call, bool is_new) {
+  if (is_new && call->op == DSM_OP_LOCK_ACQUIRE) dsm_release_early(updates);
   if (!dsm_is_among((uint32_t)call->op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS) || call->c == 1) return false;
   if (is_new) call->ip = dsm_release(updates);
   return updates->status.released < call->ip;

@@ -205,10 +205,10 @@ struct dsm_updates {
   uint32_t logged;
 
   struct {
-    struct list twins;   /* pointers */
-    struct list pool;    /* twin_pool.c */
-    struct list unsaved; /* with replicas: the runs that the started release has changed */
-    bool is_unsorted;
+    struct list twins;           /* pointers */
+    struct list pool;            /* twin_pool.c */
+    struct list unsaved;         /* with replicas: the runs that the started release has changed */
+    bool has_new_twins;          /* since the latest release began; `twins` is then unsorted */
     uint64_t requested, started; /* tickets */
     bool needs_acks, is_counted; /* of the requested release, and of the started one */
     bool is_comparing;
@@ -456,6 +456,8 @@ enum dsm_progress dsm_advance_transfers(updates_t *updates);
 
 handler_t dsm_on_ack;
 uint64_t dsm_request_release(updates_t *updates, bool needs_acks);
+/* A thread asks for a lock.  Start on its earlier changes now, so that other threads need not wait for them. */
+void dsm_release_early(updates_t *updates);
 enum dsm_progress dsm_advance_release(updates_t *updates);
 
 /* ---- receiver.c ---- */

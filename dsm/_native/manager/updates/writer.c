@@ -39,8 +39,8 @@ static void tidy_twins(updates_t *updates) {
     }
   }
   twins->count = kept;
-  if (updates->release.is_unsorted && kept) qsort(twins->items, kept, sizeof(struct dsm_twin *), by_place);
-  updates->release.is_unsorted = false;
+  if (updates->release.has_new_twins && kept) qsort(twins->items, kept, sizeof(struct dsm_twin *), by_place);
+  updates->release.has_new_twins = false;
 }
 
 /* ---- comparing ---- */
@@ -259,6 +259,11 @@ uint64_t dsm_request_release(updates_t *updates, bool needs_acks) {
 }
 
 uint64_t dsm_release(updates_t *updates) { return dsm_request_release(updates, true); }
+
+/* New twins are the expensive part of a release, because they may displace subscribers. */
+void dsm_release_early(updates_t *updates) {
+  if (updates->release.has_new_twins) dsm_release(updates);
+}
 
 void dsm_on_ack(updates_t *updates, struct input in) {
   remove_node(&updates->status.awaited, in.sender);
