@@ -18,6 +18,12 @@ KERNEL_ROWS = [
     "tasks",
     "embedding",
     "lu",
+    "drift",
+    "radix",
+    "quicksort",
+    "search",
+    "cholesky",
+    "strips",
 ]
 #: Each row, and the module that has it in its ``ROWS``.
 ROWS = {

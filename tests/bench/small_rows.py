@@ -31,7 +31,7 @@ def shrink():
     from dsm.bench.harness import rows
     from dsm.bench.jobs import advice, dashboard, profile, programs, races, replicas, starting
     from dsm.bench.kernels import loops
-    from dsm.bench.kernels.programs import KERNELS
+    from dsm.bench.kernels.running import KERNELS
     from dsm.bench.services import memory, store
     from helpers.kernels import SMALL
 

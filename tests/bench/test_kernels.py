@@ -10,9 +10,8 @@ import pytest
 from dsm.bench.harness.mpi import find_mpi
 from dsm.bench.harness.rows import combine
 from dsm.bench.kernels import loops, rows, serial
-from dsm.bench.kernels.programs import KERNELS
 from dsm.bench.kernels.rewritten import REWRITTEN
-from dsm.bench.kernels.running import run_shared
+from dsm.bench.kernels.running import KERNELS, run_shared
 from dsm.cli import bench
 from dsm.errors import DSMError, NodeLostError
 from dsm.testing import Cluster
@@ -46,7 +45,7 @@ def run_with_hook(node, name, consistency):
 def test_a_kernel_is_correct_with_four_workers_and_reports_each_step(cluster, name, consistency):
     runs, steps = zip(*cluster.all(run_with_hook, name, consistency), strict=True)
     runs[0].check()
-    ranks_per_step = 1 if name == "tasks" else 4
+    ranks_per_step = 1 if name in ("tasks", "search") else 4
     assert sorted(step for each in steps for step in each) == sorted(
         [*range(SMALL[name][1])] * ranks_per_step
     )

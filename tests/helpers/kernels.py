@@ -12,4 +12,10 @@ SMALL = {
     "tasks": (100, 50),
     "embedding": (2001, 3),
     "lu": (101, 30),
+    "drift": (50, 6),
+    "radix": (3001, 2),
+    "quicksort": (1001, 1),
+    "search": (20, 30),
+    "cholesky": (9, 7),
+    "strips": (101, 4),
 }

@@ -15,7 +15,7 @@ import numpy as np
 
 from dsm.bench.harness.mpi import find_mpi, run_with_dsm, run_with_mpi
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
-from dsm.bench.kernels.programs import draw_batches
+from dsm.bench.kernels.steady import draw_batches
 from dsm.bench.kernels.trial import Trial
 from dsm.errors import DSMError
 

@@ -18,7 +18,7 @@ from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
-from dsm.bench.kernels.programs import grid_rows, inner_rows, sweep
+from dsm.bench.kernels.steady import grid_rows, inner_rows, sweep
 from dsm.errors import UsageError
 from dsm.system.processes.interpreter import module_command, search_path
 from dsm.testing import Cluster

@@ -14,10 +14,10 @@ from typing import Any
 from dsm.base.settings import LAUNCHER_PRINTS_PROFILE
 from dsm.bench.harness.mpi import run_with_dsm
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
-from dsm.bench.kernels.programs import KERNELS
-from dsm.bench.kernels.running import run_shared
+from dsm.bench.kernels.running import KERNELS, run_shared
+from dsm.bench.kernels.steady import STEADY
 
-_NAMES = tuple(KERNELS)
+_NAMES = tuple(STEADY)
 _GOAL = 1.05
 #: A round has this many pairs of runs, each with this part of the kernel's steps.
 _PAIRS, _PART = 6, 5

@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from dsm.bench.harness.mpi import STEADY_ENVIRONMENT
 from dsm.bench.harness.processes import output_of
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
-from dsm.bench.kernels.programs import KERNELS
-from dsm.bench.kernels.running import run_shared
+from dsm.bench.kernels.running import KERNELS, run_shared
+from dsm.bench.kernels.steady import STEADY
 from dsm.system.processes.interpreter import module_command, search_path
 from dsm.worker.attach import attach
 
-_NAMES = tuple(KERNELS)
+_NAMES = tuple(STEADY)
 _ROUNDS = 3
 _TIMEOUT_S = 120.0
 

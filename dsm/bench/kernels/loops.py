@@ -13,14 +13,14 @@ import msgspec
 from dsm.bench.harness.mpi import STEADY_ENVIRONMENT, run_with_dsm
 from dsm.bench.harness.processes import output_of
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
-from dsm.bench.kernels import programs, serial
-from dsm.bench.kernels.running import KernelRun, run_shared
+from dsm.bench.kernels import serial, steady
+from dsm.bench.kernels.running import KERNELS, KernelRun, run_shared
 from dsm.system.processes.interpreter import module_command, search_path
 
 _CALLS = 5000
 _TIMEOUT_S = 120.0
 #: The functions that only the version with ranks needs.
-_HELPERS: dict[str, Any] = {"stencil": [programs.inner_rows], "cg": [programs.conjugate_gradients]}
+_HELPERS: dict[str, Any] = {"stencil": [steady.inner_rows], "cg": [steady.conjugate_gradients]}
 
 
 def _run_serial(name: str, size: int, steps: int) -> Any:
@@ -36,11 +36,11 @@ def count_lines(name: str) -> tuple[int, int]:
         lines = (line.strip() for each in functions for line in inspect.getsourcelines(each)[0])
         return sum(bool(line) and not line.startswith('"""') for line in lines)
 
-    return count([serial.SERIAL[name]]), count([programs.KERNELS[name].with_dsm, *_HELPERS.get(name, ())])
+    return count([serial.SERIAL[name]]), count([KERNELS[name].with_dsm, *_HELPERS.get(name, ())])
 
 
 def _kernel(name: str, progress: Progress) -> BenchRow:
-    kernel, values, baselines = programs.KERNELS[name], [], []
+    kernel, values, baselines = KERNELS[name], [], []
     for _ in rounds(f"{name} with loops", progress):
         own = KernelRun(**_run_serial(name, kernel.size, kernel.steps))
         own.check()

@@ -1,6 +1,6 @@
 """The kernels, rewritten with collective operations, rows by index and array options.
 
-They compute with the same functions as the versions in `programs`, and none is longer than its MPI version.
+They compute with the same functions as the plain versions, and none is longer than its MPI version.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from dsm.bench.kernels.programs import (
+from dsm.bench.kernels import changing
+from dsm.bench.kernels.steady import (
     BANDWIDTH,
     OUTPUTS,
     WIDTH,
@@ -133,6 +134,68 @@ def _lu(trial: Trial, shared: Shared, node: Any) -> Any:
     return matrix
 
 
+def _drift(trial: Trial, shared: Shared, node: Any) -> Any:
+    """No operation would help."""
+    return changing.drift(trial, shared)
+
+
+def _radix(trial: Trial, shared: Shared, node: Any) -> Any:
+    keys = changing.draw_keys(trial.size, node.rank)
+    with trial.timed():
+        for step in trial.each_step():
+            ordered, own = changing.by_digit(keys, step)
+            cuts = changing.cuts_between_ranks(trial, np.transpose(node.allgather(own)))
+            keys = changing.by_digit(np.concatenate(node.alltoall(np.split(ordered, cuts[1:-1]))), step)[0]
+    return np.concatenate(node.allgather(keys))
+
+
+def _partition_at(keys: Any, borders: Any) -> None:
+    """Like ``keys.partition(borders)``, which is several times slower with more than one border."""
+    if len(borders):
+        lower, (middle, *upper) = np.array_split(borders, [len(borders) // 2])
+        keys.partition(middle)
+        _partition_at(keys[:middle], lower)
+        _partition_at(keys[middle:], np.array(upper) - middle)
+
+
+def _quicksort(trial: Trial, shared: Shared, node: Any) -> Any:
+    table, borders = noise(60, trial.steps, trial.size), np.arange(1, node.size) * trial.size // node.size
+    parts = []
+    with trial.timed():
+        for step in trial.each_step():
+            if node.rank == 0:
+                _partition_at(table[step], borders)
+            parts.append(node.scatter(np.split(table[step], borders) if node.rank == 0 else None))
+            changing.sort_alone(parts[-1], trial.size)
+    return np.hstack(node.allgather(np.array(parts)))
+
+
+def _search(trial: Trial, shared: Shared, node: Any) -> Any:
+    solve = solver(trial.size)
+    with trial.timed():
+        values = [solve(task).sum() for task in node.tasks(trial.steps)]
+        counts, bests = zip(*node.allgather((len(values), max(values, default=0))), strict=True)
+    return [sum(counts), max(bests)]
+
+
+def _cholesky(trial: Trial, shared: Shared, node: Any) -> Any:
+    rows = changing.tile_rows(trial)
+    with trial.timed():
+        for step in trial.each_step():
+            if step % node.size == node.rank:
+                changing.factor_diagonal(rows[step], step)
+            finished = node.broadcast(rows[step, :, : (step + 1) * trial.size], step % node.size)
+            changing.factor_column(trial, rows[node.rank :: node.size], finished, step)
+    for rank, own in enumerate(node.allgather(rows[node.rank :: node.size])):
+        rows[rank :: node.size] = own
+    return rows
+
+
+def _strips(trial: Trial, shared: Shared, node: Any) -> Any:
+    """The grids are in Fortran order, so each strip has its own pages."""
+    return changing.strips(trial, shared.array("grids", (2, trial.size, trial.size)).swapaxes(1, 2))
+
+
 #: Each is called with the run, its shared objects and the caller's node.
 REWRITTEN: dict[str, Callable[[Trial, Shared, Any], Any]] = {
     "stencil": _stencil,
@@ -145,4 +208,10 @@ REWRITTEN: dict[str, Callable[[Trial, Shared, Any], Any]] = {
     "tasks": _tasks,
     "embedding": _embedding,
     "lu": _lu,
+    "drift": _drift,
+    "radix": _radix,
+    "quicksort": _quicksort,
+    "search": _search,
+    "cholesky": _cholesky,
+    "strips": _strips,
 }

@@ -14,8 +14,7 @@ from statistics import geometric_mean
 
 from dsm.bench.harness.mpi import find_mpi, run_with_dsm, run_with_mpi
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
-from dsm.bench.kernels.programs import KERNELS
-from dsm.bench.kernels.running import KernelRun, run_shared
+from dsm.bench.kernels.running import KERNELS, KernelRun, run_shared
 
 _MODELS = ("sequential", "release")
 #: (is rewritten, model) -> the largest acceptable geometric mean of the ratios to MPI.

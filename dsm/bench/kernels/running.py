@@ -16,12 +16,14 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from dsm.bench.kernels.programs import KERNELS
+from dsm.bench.kernels.changing import CHANGING
 from dsm.bench.kernels.rewritten import REWRITTEN
+from dsm.bench.kernels.steady import STEADY
 from dsm.bench.kernels.trial import Shared, Trial
 from dsm.errors import DSMError
 from dsm.worker.runtime import deferred
 
+KERNELS = STEADY | CHANGING
 #: The versions add numbers in different orders.  Their digests may differ by this part of the result's norm.
 _TOLERANCE = 1e-9
 

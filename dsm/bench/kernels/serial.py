@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from dsm.bench.kernels.programs import BANDWIDTH, grid_rows, noise, sweep, vertices
 from dsm.bench.kernels.running import report_of
+from dsm.bench.kernels.steady import BANDWIDTH, grid_rows, noise, sweep, vertices
 from dsm.bench.kernels.trial import Trial
 from dsm.starter import start
 

@@ -1,11 +1,11 @@
-"""The parameters, clock and shared objects of one run of a kernel."""
+"""A kernel, and the parameters, clock and shared objects of one run."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -76,10 +76,31 @@ class Shared:
         return self._copies[-1]
 
     def open(self, kind: str, name: str, *arguments: int) -> Any:
-        """Return a lock, a semaphore or an atomic."""
+        """Return a synchronization object."""
         return getattr(self._node, kind)(self._prefix + name, *arguments)
 
     def destroy_arrays(self) -> None:
         """Destroy the arrays, which no rank may use any more.  Every rank must call this."""
         for each in self._copies + (self._arrays if self._node.rank == 0 else []):
             self._node.destroy(each)
+
+
+class Kernel(NamedTuple):
+    """The versions of a kernel, and its default size and number of steps.
+
+    The dsm version is a plain program without hints such as `prefetch` or `home=`.  The MPI version computes
+    with the same functions, so they differ only in how data moves.  Each returns the result on rank 0, and
+    the version in plain numpy checks both.
+    """
+
+    with_dsm: Callable[[Trial, Shared], Any]
+    with_mpi: Callable[[Trial, Any], Any]
+    with_numpy: Callable[[Trial], Any]
+    size: int
+    steps: int
+    #: True if all ranks need blocks of one size, as for MPI's ``Allgather`` and ``Alltoall``.
+    needs_equal_blocks: bool = False
+
+    def fitted(self, size: int, ranks: int) -> int:
+        """Return the largest size up to `size` that this number of ranks can run."""
+        return size - size % ranks if self.needs_equal_blocks else size

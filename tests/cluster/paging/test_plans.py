@@ -11,8 +11,7 @@ import numpy as np
 import pytest
 
 from dsm.base.settings import settings
-from dsm.bench.kernels.programs import KERNELS
-from dsm.bench.kernels.running import run_shared
+from dsm.bench.kernels.running import KERNELS, run_shared
 from dsm.testing import Cluster
 from helpers.matrix import EVERYTHING, repeats
 from helpers.planned_programs import (

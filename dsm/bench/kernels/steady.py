@@ -1,25 +1,21 @@
-"""The kernels.  Each has a dsm version, an MPI version, and a version in plain numpy that checks both.
-
-The dsm versions are plain programs without hints such as `prefetch` or `home=`.  Both versions of a kernel
-compute with the same functions, so they differ only in how data moves.  Each returns the result on rank 0.
-"""
+"""The kernels in which the ranks share their data in the same way in every step."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
-from dsm.bench.kernels.trial import Shared, Trial
+from dsm.bench.kernels.trial import Kernel, Shared, Trial
 
 
 def noise(seed: int, *shape: int) -> Any:
     return np.random.default_rng(seed).random(shape)
 
 
-def _gather(world: Any, part: Any) -> Any:
+def gather(world: Any, part: Any) -> Any:
     parts = world.gather(part)
     return parts and np.concatenate(parts)
 
@@ -79,7 +75,7 @@ def _stencil_mpi(trial: Trial, world: Any) -> Any:
             sweep(old, new, 1, len(old) - 1)
             _swap_borders(world, new, 1)
             old, new = new, old
-    return _gather(world, old[1:-1])
+    return gather(world, old[1:-1])
 
 
 def _stencil_numpy(trial: Trial) -> Any:
@@ -304,7 +300,7 @@ def _transpose_mpi(trial: Trial, world: Any) -> Any:
             world.Alltoall(np.stack(np.hsplit(rows, trial.ranks)), columns)
             sums += columns.T
             rows += 1.0
-    return _gather(world, sums)
+    return gather(world, sums)
 
 
 def _transpose_numpy(trial: Trial) -> Any:
@@ -347,7 +343,7 @@ def _buckets_mpi(trial: Trial, world: Any) -> Any:
             bucket = np.empty(received.sum())
             world.Alltoallv((keys, sent), (bucket, received))
             bucket.sort()
-    return _gather(world, bucket)
+    return gather(world, bucket)
 
 
 def _buckets_numpy(trial: Trial) -> Any:
@@ -432,7 +428,7 @@ def _embedding_mpi(trial: Trial, world: Any) -> Any:
             changes = world.alltoall(np.split(through_layers(values, layers), cuts))
             for each, change in zip(wanted, changes, strict=True):
                 table[each] += change
-    return _gather(world, table[:, -1])
+    return gather(world, table[:, -1])
 
 
 def _embedding_numpy(trial: Trial) -> Any:
@@ -487,23 +483,7 @@ def _lu_numpy(trial: Trial) -> Any:
     return matrix
 
 
-class Kernel(NamedTuple):
-    """The versions of a kernel, and its default size and number of steps."""
-
-    with_dsm: Callable[[Trial, Shared], Any]
-    with_mpi: Callable[[Trial, Any], Any]
-    with_numpy: Callable[[Trial], Any]
-    size: int
-    steps: int
-    #: True if all ranks need blocks of one size, as for MPI's ``Allgather`` and ``Alltoall``.
-    needs_equal_blocks: bool = False
-
-    def fitted(self, size: int, ranks: int) -> int:
-        """Return the largest size up to `size` that this number of ranks can run."""
-        return size - size % ranks if self.needs_equal_blocks else size
-
-
-KERNELS = {
+STEADY = {
     "stencil": Kernel(_stencil, _stencil_mpi, _stencil_numpy, 1000, 200),
     "cg": Kernel(_cg, _cg_mpi, _cg_numpy, 400_000, 200),
     "pagerank": Kernel(_pagerank, _pagerank_mpi, _pagerank_numpy, 500_000, 30, needs_equal_blocks=True),
