@@ -73,6 +73,43 @@ def test_a_dict_of_global_variables_has_all_their_current_values(run):
     """)
 
 
+def test_a_variable_that_is_found_by_its_name_is_current(run):
+    run("""
+        A, __version__ = np.ones((1, 1)), 1
+        check_serial(lambda: A.sum())
+        for function in (
+            lambda: sys.modules["__main__"].A.sum(), lambda: sys._getframe().f_globals["A"].sum(),
+            lambda: np.bmat("A, A").sum(), lambda: globals().get("__version__"),
+        ):
+            for _ in range(3):
+                A, __version__ = A + 1, __version__ + 1
+                check_serial(function)
+    """)
+
+
+def test_a_word_in_a_cached_function_is_no_input(run):
+    run("""
+        import functools
+
+        @functools.cache
+        def title():
+            return "the step"
+
+        for step in range(3):
+            check_serial(lambda: step)
+            check_serial(lambda: title())
+    """)
+
+
+def test_a_copy_of_a_modules_variables_cannot_differ_between_ranks(run):
+    run("""
+        copy = dict(vars(module("config", "scale = 1")))
+        exec("def read(): return scale", copy)
+        with pytest.raises(dsm.UsageError, match="'scale'"):
+            node.parallel(lambda: copy.update(scale=node.rank))
+    """)
+
+
 def test_a_module_has_its_current_variables_classes_and_code(run):
     run("""
         import importlib

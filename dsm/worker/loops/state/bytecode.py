@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import functools
+import inspect
 import re
 import types
 from collections.abc import Iterator
@@ -29,12 +30,13 @@ class Usage:
         self.assigned: dict[str, str] = {}
         #: The modules in import statements, with leading dots if they are relative, and the imported names.
         self.imports: list[tuple[str, tuple[str, ...]]] = []
-        #: All names of attributes and global variables, and all words in strings.
+        #: All names of attributes and global variables, and all words in strings other than docstrings.
         self.names: set[str] = set()
         self.words: set[str] = set()
         for each, free in _nested(code, set(code.co_freevars)):
             self.names.update(each.co_names)
-            self.words.update(re.findall(r"\w+", " ".join(it for it in each.co_consts if type(it) is str)))
+            constants = each.co_consts[bool(each.co_flags & inspect.CO_HAS_DOCSTRING) :]
+            self.words.update(re.findall(r"\w+", " ".join(it for it in constants if type(it) is str)))
             self._read([it for it in dis.get_instructions(each) if it.opname != "EXTENDED_ARG"], free)
 
     def _read(self, instructions: list[dis.Instruction], free: set[str]) -> None:

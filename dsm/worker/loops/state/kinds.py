@@ -95,7 +95,7 @@ class _Namespace(Kind):
     is_holder = is_named_by_code = True
 
     def module_name(self, obj: Any) -> str | None:
-        return str(obj.get("__name__"))
+        return obj["__name__"] if program.owner_of(obj) else "__main__"  # no rank imports any other one
 
     def readers(self, obj: Any, names: Iterable[str]) -> list[Callable[[], Any]]:
         return [functools.partial(obj.get, name, UNBOUND) for name in names]
@@ -334,11 +334,6 @@ def of_globals(variables: dict[str, Any]) -> Kind:
     return NAMESPACE if program.is_own(program.owner_of(variables)) else LIBRARY_NAMESPACE
 
 
-def _kind_of_dict(items: dict[Any, Any]) -> Kind | None:
-    is_of_module = type(items) is dict and "__builtins__" in items and program.owner_of(items)
-    return of_globals(items) if is_of_module else None
-
-
 def _kind_of_array(array: Any) -> Kind | None:
     is_plain = type(array).__module__.partition(".")[0] in ("numpy", "dsm") and not hasattr(array, "mask")
     return ARRAY if is_plain and array.size and (is_shared(array) or mapped.locate(array)) else None
@@ -350,7 +345,6 @@ _TESTS: dict[str, Callable[[Any], Kind | None]] = {
     ),
     "builtins.type": _kind_of_class,
     "builtins.module": lambda it: MODULE if program.is_own(it) else None,
-    "builtins.dict": _kind_of_dict,
     "builtins.cell": lambda _: CELL,
     "builtins.code": lambda _: CODE,
     "contextlib.ContextDecorator": lambda it: None if program.is_own_class(type(it)) else CHANGEABLE,
@@ -371,5 +365,7 @@ def kind_of(obj: Any) -> Kind | None:
     cls: type = type(obj)
     if cls is str or cls is bytes:
         return FIXED if len(obj) >= LARGE_BYTES else None
+    if cls is dict:
+        return of_globals(obj) if "__builtins__" in obj and program.owner_of(obj) else None
     test = _test_for(cls)
     return test(obj) if test else None

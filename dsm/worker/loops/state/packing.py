@@ -139,8 +139,9 @@ class Packer:
             opaque.check_same(origin.leaves or entry.leaves, entry.leaves)
             origin.leaves = entry.leaves
             self._pickle(entry)
+        # Pickling a dict makes it a namespace if one of its functions has it as its globals.
         if (inner := self.catalog.by_id.get(id(value))) in self.entries:
-            return inner  # a function in this dict has it as its globals
+            return inner
         self.catalog.add(entry)
         self._reach(entry)
         return entry

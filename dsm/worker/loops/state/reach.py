@@ -8,6 +8,7 @@ variable.  Such a variable travels too, but the call is not refused if it cannot
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import importlib.util
 import re
@@ -32,6 +33,10 @@ _WHOLE: set[Path] = {()}
 _EVALUATING, _QUERYING = {"eval", "exec", "globals"}, {"query", "eval", "evaluate"}
 _IMPORTING = {"import_module", "__import__"}
 _FROZEN_BYTES = 10**6
+#: The variables that the interpreter keeps in a module.
+_OF_PYTHON = re.compile(
+    r"__(builtins|name|loader|spec|package|file|cached|path|warningregistry|\w*annot\w+)__"
+)
 #: IPython's own variables, and those with the inputs and results of earlier cells.
 _OF_NOTEBOOKS = re.compile(r"In|Out|get_ipython|exit|quit|_+|_i*\d*|_[dio]h")
 
@@ -118,20 +123,24 @@ class Reach(Packer):
         )
         if uses_modules or not _IMPORTING.isdisjoint(usage.names):
             self._use_all_modules(entry)
-        if not _EVALUATING.isdisjoint(usage.globals):
+        if not _EVALUATING.isdisjoint(usage.globals) or "f_globals" in usage.names:
             self._use_all(entry, namespace)
         elif not (_QUERYING.isdisjoint(usage.names) or sys.modules.keys().isdisjoint(["pandas", "numexpr"])):
             self.is_volatile = True
             # The ranks must not find the old value of a variable from an earlier call.
             for name in (usage.words & self.entries[namespace].keys()) | namespace.variables.keys():
                 self._possible.append((entry, namespace.variable(name)))
+        else:  # another library may look up a formula's names in its caller, and must not find old values
+            named = [it for it in map(namespace.variables.get, usage.words) if it]
+            # Most such words are chance, so they must not count among the inputs of a cache.
+            self._possible += [(dataclasses.replace(entry, uses=[]), it) for it in named]
 
     def _use_all_modules(self, user: Entry) -> None:
         self.is_volatile = True
+        usage = bytecode.usage_of(user.value.__code__)
+        names_script = "__main__" in usage.words or (user.is_of_script and "__name__" in usage.names)
         for name, module in list(sys.modules.items()):
-            is_wanted = name != "__main__" or (
-                user.is_of_script and "__name__" in user.value.__code__.co_names
-            )
+            is_wanted = name != "__main__" or names_script
             if is_wanted and type(module) is types.ModuleType and program.is_own(module):
                 self._use_all(user, self._holder_of(self._module(module)))
 
@@ -195,7 +204,7 @@ class Reach(Packer):
             self._whole.add(holder)
             for name in self.entries[holder] | holder.variables:
                 is_hidden = holder.is_of_script and _OF_NOTEBOOKS.fullmatch(name)
-                if name in holder.variables or not (is_hidden or program.is_special(name)):
+                if name in holder.variables or not (is_hidden or _OF_PYTHON.fullmatch(name)):
                     self._possible.append((user, holder.variable(name)))
 
     def is_whole(self, holder: Entry) -> bool:
