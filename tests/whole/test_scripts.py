@@ -279,6 +279,8 @@ def test_a_masked_array_has_its_own_spread_copy(run):
         masked = np.ma.masked_greater(a, 10)
         assert job.region_of(masked.data) and not np.shares_memory(masked, a) and masked.mean() == 5
         assert np.shares_memory(np.ma.masked_where(a > 10, a, copy=False), a)
+        import pickle
+        assert pickle.loads(pickle.dumps(masked)).mean() == 5
     """)
 
 

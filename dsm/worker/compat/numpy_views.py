@@ -37,8 +37,18 @@ def wrap(after_view: Callable[[Any], None]) -> bool:
     *functions, setter = (ffi.cast("void **", it) for it in addresses)
     fields = {"functions": functions, "dtype_setter": setter}
     fields |= {"after_view": c_api.keep(after_view), "memoryview_type": c_api.keep(memoryview)}
+    original = _word(id(np.ndarray) + _NEW_AT)
     lib.dsm_views_wrap(ffi.new("struct dsm_view_abi *", _OFFSETS | fields))
+    _inherit_new(np.ndarray, original)
     return True
+
+
+def _inherit_new(base: type, original: int) -> None:
+    """A subclass copies its base's constructor.  If the two differ, ``ndarray.__new__`` refuses the class."""
+    for cls in type.__subclasses__(base):
+        if (slot := ctypes.c_size_t.from_address(id(cls) + _NEW_AT)).value == original:
+            slot.value = _word(id(np.ndarray) + _NEW_AT)
+        _inherit_new(cls, original)
 
 
 def find_functions() -> list[int]:
