@@ -33,7 +33,7 @@ def prepare(target: np.ndarray[Any, Any]) -> None:
         _one_per_page(target)[...] = np.zeros((), target.dtype)
 
 
-def present(array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+def fetched(array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
     """Return read-only values in C order, after this thread has read all their pages.  Avoid a copy."""
     items = array.ravel()
     items.flags.writeable = False

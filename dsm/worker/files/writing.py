@@ -114,7 +114,7 @@ def _write(node: Any, path: str, folder: str, sink: Sink, arrays: list[Array]) -
     is_divided = node and reading.has_idle_ranks(node) and widest.ndim
     if not (is_divided and all(it.size and paging.region_of(it, node._regions) for it in arrays)):
         for tile in _with_progress(path, tiles, True):
-            _store(sink, tile, _values(arrays, tile))
+            _store(sink, tile, _copies(arrays, tile))
         return
     _open.append(sink)
     try:
@@ -126,9 +126,14 @@ def _write(node: Any, path: str, folder: str, sink: Sink, arrays: list[Array]) -
         _open.pop()
 
 
-def _values(arrays: list[Array], tile: Tile) -> list[Array]:
-    """Fetch a tile.  A library's own threads could not report a page that is lost."""
-    return [copying.present(it[tile] if tile else it) for it in arrays]
+def _copies(arrays: list[Array], tile: Tile) -> list[Array]:
+    """Copy a tile, because other ranks could change it while it is being compressed."""
+    return [np.array(it[tile]) for it in arrays]
+
+
+def _views(arrays: list[Array], tile: Tile) -> list[Array]:
+    """Fetch a tile in this thread.  A library's own threads could not report a page that is lost."""
+    return [copying.fetched(it[tile]) for it in arrays]
 
 
 def _store(sink: Sink, tile: Tile, values: list[Array]) -> None:
@@ -160,14 +165,14 @@ def _write_on_rank(job: _Job, arrays: list[Array]) -> None:
     own, work = node.part(len(arrays[0])), pickle.loads(job.work) if _can_help(job) else None
     *shares, rest = _shares(job.tiles, node.allgather(own if work else slice(0, 0)))
     for tiles in _with_progress(job.path, list(itertools.zip_longest(*shares)), not node.rank):
-        done = work(tile, *_values(arrays, tile)) if work and (tile := tiles[node.rank]) else None
+        done = work(tile, *_views(arrays, tile)) if work and (tile := tiles[node.rank]) else None
         if job.folder is None:
             for tile, chunks in zip(tiles, node.gather(done) or (), strict=False):
                 if tile:
                     _open[-1].write(tile, chunks)
     for tile in _with_progress(job.path, rest, not node.rank):
         rows = slice(max(own.start, tile[0].start), min(own.stop, tile[0].stop))
-        if pieces := node.gather([np.array(it[rows, *tile[1:]]) for it in arrays]):
+        if pieces := node.gather(_copies(arrays, (rows, *tile[1:]))):
             _store(_open[-1], tile, list(map(np.concatenate, zip(*pieces, strict=True))))
 
 

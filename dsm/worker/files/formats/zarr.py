@@ -57,9 +57,14 @@ def open_array(path: str, key: str | None) -> Iterator[Source]:
     else:
         like = Description(array.dtype, array.chunks, dict(array.attrs), _dimensions(array), options=options)
         found = Source(array.shape, array.dtype, array.__getitem__, array.chunks, describe=lambda: like)
-        wrap = zarr.core.buffer.default_buffer_prototype().nd_buffer.from_numpy_array
-        found.read_into = lambda tile, out: array.get_basic_selection(tile, out=wrap(out))
+        found.read_into = functools.partial(_read_into, zarr, array)
     yield dataclasses.replace(found, files=sorted(files))
+
+
+def _read_into(zarr: Any, array: Any, tile: source.Tile, out: Any) -> None:
+    buffer = zarr.core.buffer.default_buffer_prototype().nd_buffer.from_numpy_array(out)
+    with _finishing_tasks():
+        array.get_basic_selection(tile, out=buffer)
 
 
 def _dimensions(array: Any) -> Any:
@@ -151,7 +156,7 @@ def _sink(zarr: Any, store: str, key: str, name: str, version: int, it: Target) 
         fill_value=unwritten, attributes=attributes, zarr_format=version, overwrite=True, **options,
     )  # fmt: skip
     # A chunk that equals the fill value is written too, because format 2 may have no such value.
-    write = functools.partial(_write, array.with_config({"write_empty_chunks": True}), store, encoding)
+    write = functools.partial(_write, array.with_config({"write_empty_chunks": True}), encoding)
     return Sink([key], write, array.shards or array.chunks, is_parallel=True)
 
 
@@ -174,11 +179,18 @@ def _add_coordinates(coordinates: Any, store: str, group: str, version: int) -> 
     coordinates.to_zarr(store, mode="a", group=group or None, consolidated=False, zarr_format=version)
 
 
-def _write(array: Any, store: str, encoding: target.Encoding, tile: source.Tile, values: Any) -> None:
-    try:
+def _write(array: Any, encoding: target.Encoding, tile: source.Tile, values: Any) -> None:
+    with _finishing_tasks():
         array[tile] = encoding.encode(values)
+
+
+@contextlib.contextmanager
+def _finishing_tasks() -> Iterator[None]:
+    """After an error, zarr continues with the other chunks.  They must not outlive their array or folder."""
+    try:
+        yield
     except BaseException:
-        source.library("zarr.core.sync", "zarr", store).sync(_other_tasks())  # they would recreate the folder
+        importlib.import_module("zarr.core.sync").sync(_other_tasks())
         raise
 
 
