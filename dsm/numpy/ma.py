@@ -1,7 +1,7 @@
 """`numpy.ma`, whose functions that mask an array leave it spread over the ranks.
 
-They begin with a copy that numpy does not pass to the hooks of a subclass.  It would lie on rank 0, and so
-would all later work on the masked array.
+They begin with a copy that numpy does not pass to the hooks of a subclass.  That copy would stay on rank 0,
+and so would all later work on the masked array.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from dsm.numpy import division
 from dsm.numpy.divided import Divided
 from dsm.numpy.replacement import replacement
 
+#: Their ``copy`` applies only to the data.  That of `numpy.ma.fix_invalid` also protects the given mask.
 _COPYING = (
-    "fix_invalid", "masked_equal", "masked_greater", "masked_greater_equal", "masked_inside",
-    "masked_invalid", "masked_less", "masked_less_equal", "masked_not_equal", "masked_outside",
-    "masked_values", "masked_where",
+    "masked_equal", "masked_greater", "masked_greater_equal", "masked_inside", "masked_invalid",
+    "masked_less", "masked_less_equal", "masked_not_equal", "masked_outside", "masked_values", "masked_where",
 )  # fmt: skip
 
 

@@ -91,7 +91,7 @@ np.nanquantile(a, [0.1, 0.9]); np.nanpercentile(a, 40, axes); np.median(tall); n
 
 OTHERS = """
 np.ma.masked_where(mask, a).std(); a + np.ma.masked_greater(c, 1); np.ma.array(a) * c; np.kron(a, v); np.linalg.norm(a, "nuc")
-np.ma.masked_invalid(a); np.ma.fix_invalid(a, fill_value=1); np.ma.masked_values(c, 1); np.ma.masked_inside(x=c, v1=0, v2=1)
+np.ma.masked_invalid(a); np.ma.fix_invalid(a, mask, fill_value=1); np.ma.masked_values(c, 1); np.ma.masked_inside(x=c, v1=0, v2=1)
 a * np.ma.masked_equal(c, 0); a / np.ma.masked_equal(c, 0); a < np.ma.masked_equal(c, 0); tall * np.matrix(stack[0])
 pickle.loads(pickle.dumps(a)); repr(a); a.tolist(); list(a)[-1]; np.moveaxis(a, 0, -1); np.split(a, [1]); np.trace(a); np.flip(a)
 np.apply_along_axis(np.sum, axis, a); np.array([a, c]); np.triu(a); np.put(a, index, 1); np.broadcast_arrays(a, b); a.view("u1")
