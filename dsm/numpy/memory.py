@@ -175,9 +175,7 @@ class _Pool:
             pooled.user = weakref.ref(claim)
             pooled.region._note_reuse()
         self._make_room(0 if pooled else nbytes)
-        return self.lend(
-            pooled or _Pooled(self._create(nbytes + int(nbytes * _HEADROOM)), width, repeats)
-        ), not pooled
+        return self.lend(pooled or _Pooled(self._create(nbytes), width, repeats)), not pooled
 
     @_locked
     def lend(self, pooled: _Pooled) -> Array:
@@ -193,7 +191,7 @@ class _Pool:
 
     def _create(self, nbytes: int) -> Region:
         try:
-            return job.node().region(None, nbytes)
+            return job.node().region(None, nbytes + int(nbytes * _HEADROOM))
         except LimitError as error:
             raise MemoryError(f"cannot allocate an array of {nbytes} bytes: {error}") from None
 

@@ -144,7 +144,7 @@ _LEAVES = 256
 
 
 def _halve(keys: Any, leaf: int, then: Callable[[int, int], object]) -> None:
-    """Sort the lowest `leaf` keys at most.  Call `then` with the start and length of each other range."""
+    """Sort at most the lowest `leaf` keys.  Call `then` with the start and length of each other range."""
     while len(keys) > leaf:
         middle = len(keys) // 2
         keys.partition(middle)

@@ -415,7 +415,7 @@ class Sync:
             self._serve(op, number, home, ticket, worker, a, b, time_here, value)
         elif self.reach(home) is not None:
             payload = b"" if relaxed else self.ordering.call_payload()
-            sent = NO_TICKET if op == _NOTIFY else ticket  # its thread holds the lock, so it cannot fail
+            sent = NO_TICKET if op == _NOTIFY else ticket  # its thread has checked that it holds the lock
             self._send(home, op, number, worker, sent, a, b, *append_values(payload, 0, value))
             if sent != ticket:
                 self._finish(ticket, Status.OK, 0)

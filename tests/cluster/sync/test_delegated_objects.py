@@ -6,6 +6,7 @@ import random
 import signal
 import sys
 import time
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -235,6 +236,7 @@ def notify_while_stopped(node, name, home):
     with node.condition(name) as condition:
         os.kill(home, signal.SIGSTOP)
         try:
+            wait_until(lambda: Path(f"/proc/{home}/stat").read_text().rpartition(") ")[2][0] == "T")
             condition.notify()
         finally:
             os.kill(home, signal.SIGCONT)

@@ -54,11 +54,11 @@ static bool reaches(const struct dsm_records *records, uint32_t node) {
 
 static void reply(struct dsm_records *records, const struct dsm_record *record, const struct dsm_caller *caller,
                   uint64_t result) {
+  if (!caller->ticket) return;
   if (caller->node == records->node) {
     dsm_complete(records->path.control_block, caller->worker, caller->slot, 0, result);
     return;
   }
-  if (!caller->ticket) return;
   struct dsm_header header = {
       .family = DSM_FAMILY_SYNC,
       .kind = REPLY,
@@ -262,7 +262,7 @@ static bool is_plain(const struct dsm_record *record, uint64_t op, bool wants_re
 
 /* ---- on other nodes ---- */
 
-/* A notification needs no reply: its thread holds the lock, and the lock's release follows on the same link. */
+/* A notification needs no reply: its thread has checked that it holds the lock, whose release follows it. */
 static bool forward(struct dsm_records *records, struct dsm_record *record, struct dsm_caller *caller) {
   if (is_full(record) || !reaches(records, record->home)) return false;
   if (caller->op == DSM_OP_CONDITION_NOTIFY && caller->ticket) {
