@@ -46,7 +46,7 @@ def test_no_module_of_the_package_hides_a_name_of_numpy():
     import dsm.numpy
 
     replaced = {name for name in dir(numpy) if getattr(dsm.numpy, name) is not getattr(numpy, name)}
-    assert {it for it in replaced if not it.startswith("_")} == {*dsm.numpy.names.REPLACED, "random"}
+    assert {it for it in replaced if not it.startswith("_")} == {*dsm.numpy.names.REPLACED, "ma", "random"}
 
 
 @pytest.mark.timeout(660)
