@@ -45,7 +45,7 @@ def wrap(after_view: Callable[[Any], None]) -> bool:
 
 def _inherit_new(base: type, original: int) -> None:
     """A subclass copies its base's constructor.  If the two differ, ``ndarray.__new__`` refuses the class."""
-    for cls in type.__subclasses__(base):
+    for cls in list[type](type.__subclasses__(base)):
         if (slot := ctypes.c_size_t.from_address(id(cls) + _NEW_AT)).value == original:
             slot.value = _word(id(np.ndarray) + _NEW_AT)
         _inherit_new(cls, original)
