@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from dsm.bench.kernels.steady import dominant_matrix, gather, grid_rows, noise, solver, sweep
+from dsm.bench.kernels.steady import dominant_matrix, final_grid, gather, grid_rows, noise, solver, sweep
 from dsm.bench.kernels.trial import Kernel, Shared, Trial
 
 # -- drift: each step smooths a band of `size` rows that moves down, so a row's rank keeps changing --------
@@ -375,11 +375,7 @@ def _strips_mpi(trial: Trial, world: Any) -> Any:
 
 
 def _strips_numpy(trial: Trial) -> Any:
-    old, new = (grid_rows(0, trial.size, trial.size) for _ in range(2))
-    for _ in trial.each_step():
-        sweep(old, new, 1, trial.size - 1)
-        old, new = new, old
-    return old[:, 1:-1]
+    return final_grid(trial)[:, 1:-1]
 
 
 CHANGING = {

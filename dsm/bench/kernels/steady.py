@@ -78,12 +78,17 @@ def _stencil_mpi(trial: Trial, world: Any) -> Any:
     return gather(world, old[1:-1])
 
 
-def _stencil_numpy(trial: Trial) -> Any:
+def final_grid(trial: Trial) -> Any:
+    """Return the whole grid after all steps."""
     old, new = (grid_rows(0, trial.size, trial.size) for _ in range(2))
     for _ in trial.each_step():
         sweep(old, new, 1, trial.size - 1)
         old, new = new, old
-    return old[1:-1]
+    return old
+
+
+def _stencil_numpy(trial: Trial) -> Any:
+    return final_grid(trial)[1:-1]
 
 
 # -- cg: conjugate gradients with `size` unknowns; a step has a border exchange and two global sums --------

@@ -95,7 +95,7 @@ class _Namespace(Kind):
     is_holder = is_named_by_code = True
 
     def module_name(self, obj: Any) -> str | None:
-        return obj["__name__"] if program.owner_of(obj) else "__main__"  # no rank imports any other one
+        return obj["__name__"] if program.owner_of(obj) else "__main__"  # ranks cannot import such a dict
 
     def readers(self, obj: Any, names: Iterable[str]) -> list[Callable[[], Any]]:
         return [functools.partial(obj.get, name, UNBOUND) for name in names]
