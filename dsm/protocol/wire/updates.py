@@ -34,7 +34,8 @@ class UpdateKind(IntEnum):
     MARKER = 8
     #: O to S, before DATA: the timestamps of the bytes that a change in flight must not replace.
     CHANGES = 9
-    #: O to S: part `node` of the pages, without its trailing zeros.  `request` is O's latest round.
+    #: O to S: the next `MAX_UPDATE_BYTES` of the pages, without the zeros at their ends.  The payload begins
+    #: at block `node` of the pages.  `request` is O's latest round.
     DATA = 10
     #: W to S: changes of any regions.  `request` is the round that replaces their acknowledgement, or 0.
     UPDATE = 11

@@ -104,9 +104,11 @@ static uint64_t send_pages(updates_t *updates, const struct transfer *transfer) 
     uint32_t length = total - at < PAYLOAD_BYTES ? (uint32_t)(total - at) : PAYLOAD_BYTES;
     dsm_load_settled(updates, run.region, start + at, start + at + length, updates->buffer);
     while (length && is_zero(updates->buffer + length - 256, 256)) length -= 256;
-    header_t header = dsm_about(DATA, transfer->flags, run, (uint32_t)(at / PAYLOAD_BYTES));
+    uint32_t zeros = 0;
+    while (zeros + DSM_BLOCK < length && is_zero(updates->buffer + zeros, DSM_BLOCK)) zeros += DSM_BLOCK;
+    header_t header = dsm_about(DATA, transfer->flags, run, (uint32_t)((at + zeros) / DSM_BLOCK));
     header.request = *updates->round.latest;
-    dsm_send(updates, transfer->node, header, updates->buffer, length);
+    dsm_send(updates, transfer->node, header, updates->buffer + zeros, length - zeros);
   }
   updates->status.counts.pages_out += run.end - run.page;
   updates->status.counts.bytes_out += total;

@@ -101,7 +101,8 @@ static void await_move(updates_t *updates, struct run run) {
 void dsm_on_data(updates_t *updates, struct input in) {
   struct run run = in.run;
   region_t *region = run.region;
-  uint64_t at = (run.page << region->page_shift) + in.header->node * (uint64_t)PAYLOAD_BYTES;
+  uint64_t zeros = in.header->node % PAYLOAD_BLOCKS * (uint64_t)DSM_BLOCK; /* before the payload */
+  uint64_t at = (run.page << region->page_shift) + in.header->node * (uint64_t)DSM_BLOCK - zeros;
   uint64_t rest = (run.end << region->page_shift) - at, span = rest < PAYLOAD_BYTES ? rest : PAYLOAD_BYTES;
   bool is_wanted = true; /* after a death, another owner may send the pages again */
   for (uint64_t page = run.page; page < run.end; page++) is_wanted &= region->states[page] == READING;
@@ -111,8 +112,9 @@ void dsm_on_data(updates_t *updates, struct input in) {
       in.payload = memcpy(updates->buffer, in.payload, in.header->length);
       memset(updates->buffer + in.header->length, 0, whole - in.header->length);
     }
-    if (whole) updates->host.store(region, at, in.payload, whole);
-    if (whole < span) updates->host.store(region, at + whole, NULL, span - whole);
+    if (zeros) updates->host.store(region, at, NULL, zeros);
+    if (whole) updates->host.store(region, at + zeros, in.payload, whole);
+    if (zeros + whole < span) updates->host.store(region, at + zeros + whole, NULL, span - zeros - whole);
   }
   if (span < rest) return;
   dsm_send(updates, directory_of(region, run.page), dsm_about(JOINED, 0, run, in.sender), NULL, 0);

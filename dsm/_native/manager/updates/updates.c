@@ -141,7 +141,9 @@ static bool has_valid_payload(const region_t *region, const header_t *header, co
       memcpy(&owner, payload, sizeof owner);
       return owner < DSM_NODES;
     case CHANGES: return header->length % sizeof(struct change) == 0;
-    case DATA: return header->node * (uint64_t)PAYLOAD_BYTES + (header->length ? header->length : 1) <= bytes;
+    case DATA:
+      if (header->node % PAYLOAD_BLOCKS * DSM_BLOCK + header->length > PAYLOAD_BYTES) return false;
+      return header->node * (uint64_t)DSM_BLOCK + (header->length ? header->length : 1) <= bytes;
     default: return !header->length;
   }
 }
