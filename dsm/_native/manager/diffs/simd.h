@@ -235,6 +235,10 @@ __attribute__((constructor)) static void dsm_choose_shuffles(void) {
 DSM_AVX2 static uint8_t *dsm_gather_avx2(const uint64_t *changed, const uint8_t *snapshot, uint8_t *out) {
   for (uint32_t i = 0; i < DSM_WORDS; i++, snapshot += 64) {
     if (!changed[i]) continue;
+    if (changed[i] == UINT64_MAX) {
+      out = (uint8_t *)memcpy(out, snapshot, 64) + 64;
+      continue;
+    }
 #pragma GCC unroll 8
     for (size_t word = 0; word < 8; word++) {
       uint64_t bits = ((const uint8_t *)&changed[i])[word];
