@@ -305,6 +305,13 @@ struct dsm_node_control_block {
   _Atomic uint32_t destructions[DSM_CELLS];
 };
 
+/* The addresses that a subscript has selected (subscripts.c).  They only guide read-ahead, so they may be torn. */
+struct dsm_view {
+  _Atomic uint64_t start, end;
+  _Atomic bool is_dense; /* it has elements on every page */
+};
+#define DSM_VIEWS 8 /* an expression rarely has more */
+
 struct dsm_worker_control_block {
   _Atomic uint32_t identity; /* the worker's number plus one; 0 once the manager has removed it */
   _Alignas(64) _Atomic uint64_t pending[DSM_SLOTS / 64]; /* slots that the manager has yet to collect */
@@ -335,7 +342,9 @@ struct dsm_worker_control_block {
   struct dsm_sample samples[DSM_SAMPLES];
   _Atomic uint32_t announced_locked; /* guards `announced`; if it is taken, other threads announce nothing */
   struct dsm_page_run announced[DSM_ANNOUNCED_RUNS];
-  _Atomic uint32_t rows_locked; /* guards `rows`; other threads wait on this futex */
+  _Alignas(64) _Atomic uint32_t views_made;
+  struct dsm_view views[DSM_VIEWS]; /* a ring */
+  _Atomic uint32_t rows_locked;     /* guards `rows`; other threads wait on this futex */
   _Alignas(64) struct dsm_row_area rows;
   _Alignas(64) _Atomic bool is_timing; /* set by the manager: fill the log */
   _Atomic bool is_main_waiting, has_step;

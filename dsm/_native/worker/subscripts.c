@@ -3,7 +3,7 @@
  *
  * If a shared array is indexed with an array or a list, they call dsm/worker/arrays/indices.py, which announces the
  * pages or accesses the rows remotely.  If a plain array is indexed with an array of dsm.numpy, that package gets the
- * subscript, because numpy has no hook for an index.
+ * subscript, because numpy has no hook for an index.  Other subscripts return views, whose addresses guide read-ahead.
  */
 #include "worker/worker.h"
 
@@ -11,6 +11,8 @@
 #define OUT_OF_LINE __attribute__((noinline))
 
 #define MOST_IDLE_SUBSCRIPTS 8 /* after so many in a row that needed no pages, skip Python until one faults */
+
+#define SHORTEST_VIEW_BYTES 4096 /* the smallest page */
 
 static struct dsm_subscript_abi abi;
 
@@ -84,11 +86,50 @@ OUT_OF_LINE static int store_fancy(void *array, void *index, void *values) {
   return result;
 }
 
+/* The public fields of an array, from its data pointer on. */
+struct layout {
+  uint64_t address;
+  int axes;
+  const int64_t *lengths, *strides;
+};
+
+/* Add a view to the control block's ring, unless it is private or too short to need read-ahead. */
+static void note_view(const void *view) {
+  const struct layout *layout = (const void *)((const char *)view + abi.data_at);
+  uint64_t start = layout->address, bytes = 0, pieces = 1, piece_bytes = SHORTEST_VIEW_BYTES;
+  for (int axis = 0; axis < layout->axes; axis++) {
+    int64_t length = layout->lengths[axis], stride = layout->strides[axis];
+    if (!length) return;
+    uint64_t step = (uint64_t)(stride < 0 ? -stride : stride), span = step * (uint64_t)(length - 1);
+    bytes += span;
+    if (stride < 0) start -= span;
+    if (step > SHORTEST_VIEW_BYTES) {
+      pieces *= (uint64_t)length;
+    } else {
+      piece_bytes += span;
+    }
+  }
+  if (bytes < SHORTEST_VIEW_BYTES || !region_of(view)) return;
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
+  uint32_t number = load_relaxed(&control_block->views_made);
+  struct dsm_view *noted = &control_block->views[number % DSM_VIEWS];
+  store_relaxed(&noted->start, start);
+  store_relaxed(&noted->end, start + bytes + 1);
+  store_relaxed(&noted->is_dense, pieces * piece_bytes >= bytes);
+  store_relaxed(&control_block->views_made, number + 1);
+}
+
+static void *load_view(void *array, void *index) {
+  void *items = abi.load(array, index);
+  if (items && word_at(items, abi.type_at) == word_at(array, abi.type_at)) note_view(items);
+  return items;
+}
+
 static void *load_items(void *array, void *index) {
   unsigned kinds = kinds_of(index);
   if (kinds & DIVIDED && word_at(array, abi.type_at) == abi.array_type)
     return dsm_python.PyObject_CallFunctionObjArgs(load_divided, array, index, NULL);
-  return kinds ? load_fancy(array, index) : abi.load(array, index);
+  return kinds ? load_fancy(array, index) : load_view(array, index);
 }
 
 static int store_items(void *array, void *index, void *values) {

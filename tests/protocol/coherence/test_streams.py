@@ -26,6 +26,8 @@ class Walker:
         self.write, self.owned, self.record.has_one_writer = write, owned, has_one_writer
         #: Changes when the node synchronizes.
         self.step = 0
+        #: The pages of the program's latest view.
+        self.view = range(0)
         #: The pages that have ever arrived.
         self.fetched = set()
 
@@ -38,7 +40,9 @@ class Walker:
                 continue
             faults += 1
             was_here = page in self.fetched
-            miss = int(position * PAGE), self.write, was_here, self.write and not was_here, self.step
+            view = (self.view.start * PAGE, self.view.stop * PAGE) if page in self.view else (0, 0)
+            is_new = self.write and not was_here and not view[1]
+            miss = int(position * PAGE), self.write, was_here, is_new, self.step, view
             pages = [page]
             for it in guesses[0 : lib.dsm_read_ahead(self.record, [miss], guesses)]:
                 skipped = self.owned if it.kind == lib.DSM_GUESS_UNTOUCHED else ()
@@ -169,6 +173,56 @@ def test_more_scans_than_streams_share_their_faults(length):
     walker, starts = Walker(has_one_writer=False), shuffled([it * 100 + it * it % 31 for it in range(500)])
     faults = walker.walk(start + page for page in range(length) for start in starts)
     assert faults <= 500 * length / 4 and len(walker.fetched) <= 500 * length * 1.3
+
+
+@pytest.mark.parametrize("nodes", [2, 4, 7])
+def test_nodes_that_scatter_into_one_array_fetch_their_shares_in_bulk(nodes):
+    walker = Walker(write=True, has_one_writer=False)
+    walker.record.rivals = 2**nodes - 2
+    starts = shuffled([it * 20 * nodes + it * it % 3 for it in range(500)])
+    faults = walker.walk(start + page for page in range(20) for start in starts)
+    assert faults <= 500 * 1.2 and len(walker.fetched) <= 500 * 20 * 1.15
+
+
+@pytest.mark.parametrize("write", [False, True])
+@pytest.mark.parametrize("step", [1, -1])
+@pytest.mark.parametrize(("length", "most_faults"), [(2, 1), (40, 1), (256, 1), (5000, 20)])
+def test_a_scan_of_a_view_fetches_exactly_that_view(length, most_faults, step, write):
+    walker = Walker(write, has_one_writer=False)
+    walker.view = range(MIDDLE, MIDDLE + length)
+    assert walker.walk(walker.view[::step]) <= most_faults
+    assert walker.fetched == set(walker.view)
+
+
+def test_adjacent_views_of_different_steps_fetch_nothing_beyond_them():
+    walker = Walker(has_one_writer=False)
+    for walker.step in range(20):
+        walker.view = range(MIDDLE + 30 * walker.step, MIDDLE + 30 * (walker.step + 1))
+        assert walker.walk(walker.view) == 1 and max(walker.fetched) == walker.view[-1]
+
+
+@pytest.mark.parametrize("stride", [4, 20])
+def test_a_loop_over_rows_reads_ahead_across_their_views(stride):
+    walker, faults = Walker(has_one_writer=False), 0
+    for first in range(MIDDLE, MIDDLE + 1000 * stride, stride):
+        walker.view = range(first, first + 4)
+        faults += walker.walk(walker.view)
+    assert faults <= 40 and len(walker.fetched) <= 5500
+
+
+def test_a_border_in_the_middle_of_a_view_fetches_little():
+    walker = Walker(has_one_writer=False)
+    walker.view = range(MIDDLE - 500, MIDDLE + 500)
+    walker.states[MIDDLE - 500 : MIDDLE] = State.EXCLUSIVE
+    walker.walk(column(1, 2))
+    assert len(walker.fetched) <= 4
+
+
+def test_random_access_to_a_long_view_fetches_little():
+    walker = Walker(has_one_writer=False)
+    walker.view = range(MIDDLE, MIDDLE + 100_000)
+    walker.walk(shuffled(walker.view)[:300])
+    assert len(walker.fetched) <= 900
 
 
 def test_a_scan_that_repeats_in_each_step_has_two_faults():

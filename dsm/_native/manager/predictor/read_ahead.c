@@ -14,7 +14,8 @@
  * there.
  *
  * Under the update protocol, other nodes keep the pages that they use.  There, a fault may also risk as many pages
- * as its round trip costs: for a new scan, for the gap between two streams, and for scans that have no stream.
+ * as its round trip costs: for a new scan, for the gap between two streams, and for scans that have no stream.  And if
+ * the fault is in a view that the program has just made, that view replaces the guesswork about where a scan ends.
  */
 #include "manager/predictor/read_ahead.h"
 #include "common/signal_safe/os.h"
@@ -27,6 +28,7 @@
 #define TAKEN_BYTES (UINT64_C(1) << 20) /* a window for writing, unless it is untouched: it may take others' pages */
 #define SHARED_BYTES 131072             /* a window that other nodes also write to */
 #define TRIP_BYTES 262144 /* moving these takes about as long as a fault's round trip, so a guess may risk them */
+#define VIEW_BYTES (4 * TRIP_BYTES) /* the first window in a view, which is seldom a wrong guess */
 #define MOST_ROWS 64
 #define STRIDE_PAGES 3   /* at least; a shorter stride is a scan */
 #define SKIPPED_PAGES 16 /* that a scan may pass over without a fault */
@@ -374,11 +376,25 @@ static uint64_t pages_behind(const struct call *call, uint64_t page, uint64_t mo
   return count;
 }
 
-/* Many strays share one round trip, so their windows can be short.  Returns the window's pages. */
+/* The number of nodes that probably have such scans. */
+static uint64_t count_scanners(const struct call *call) {
+  return 1 + (call->miss.write ? (uint64_t)__builtin_popcountll(call->record->rivals) : 0);
+}
+
+/* If several nodes scatter into one array, their scans take turns in it.  Returns where a stray has had its share of
+ * the pages before this node's next one, or 0.  Even if this is wrong, all nodes together fetch the array only once. */
+static uint64_t share_end(const struct call *call, uint64_t page, uint64_t length) {
+  uint64_t nodes = count_scanners(call), start = page - length, next = page;
+  if (nodes == 1) return 0;
+  uint64_t limit = dsm_min(start + nodes * trip_pages(call->record), call->record->pages);
+  while (next < limit && !has_access(call, next)) next++;
+  return next < limit ? start + (next - start + nodes - 1) / nodes + 1 : 0;
+}
+
+/* Beyond their shares, the windows are short, because many strays share one round trip.  Returns the window's pages. */
 static uint64_t extend_stray(struct call *call, uint64_t page, uint64_t length) {
-  const record_t *record = call->record;
-  uint64_t end = page + 1, limit = dsm_min(page + 2 + length / 8, record->pages);
-  while (end < limit && record->states[end] == record->states[page]) end++;
+  uint64_t end = page + 1, limit = dsm_max(page + 2 + length / 8, share_end(call, page, length));
+  while (end < dsm_min(limit, call->record->pages) && !has_access(call, end)) end++;
   guess(call, DSM_GUESS_MIXED, page, end);
   return end - page;
 }
@@ -387,7 +403,7 @@ static uint64_t extend_stray(struct call *call, uint64_t page, uint64_t length) 
  * advance together, so a fault also extends the nearby ones of the same length.  Returns false for a random fault. */
 static bool guess_strays(struct call *call, stream_t *stream) {
   record_t *record = call->record;
-  uint64_t budget = trip_pages(record), behind = is_bold(record) ? pages_behind(call, call->page, budget) : 0;
+  uint64_t behind = is_bold(record) ? pages_behind(call, call->page, trip_pages(record)) : 0;
   if (!behind) {
     record->strays -= record->strays > 0;
     return false;
@@ -396,7 +412,8 @@ static bool guess_strays(struct call *call, stream_t *stream) {
   uint64_t length = dsm_min(behind, record->stray_pages); /* one may have grown together with its neighbour */
   record->stray_pages = (uint32_t)behind;
   if (record->strays < MANY_STRAYS) return false;
-  uint64_t spent = extend_stray(call, call->page, length), distance = WINDOW_BYTES >> record->page_shift;
+  uint64_t spent = extend_stray(call, call->page, length), budget = WINDOW_BYTES >> record->page_shift;
+  uint64_t distance = budget * count_scanners(call);
   stream->end = call->page + spent;
   uint64_t end = dsm_min(call->page + distance, record->pages);
   for (uint64_t page = call->page - dsm_min(call->page, distance); page < end && spent < budget; page++) {
@@ -404,6 +421,62 @@ static bool guess_strays(struct call *call, stream_t *stream) {
     if (is_missing && pages_behind(call, page, length + 1) == length) spent += extend_stray(call, page, length);
   }
   return true;
+}
+
+/* ---- views ---- */
+
+/* True if the thread may have come from `edge`, because the node lacks few pages between that and the fault. */
+static bool comes_from(const struct call *call, uint64_t edge) {
+  uint64_t low = dsm_min(edge, call->page), high = dsm_max(edge, call->page), skipped = 0;
+  if (high - low > WINDOW_BYTES >> call->record->page_shift) return false;
+  for (uint64_t page = low; page <= high; page++) skipped += !has_access(call, page);
+  return skipped <= SKIPPED_PAGES;
+}
+
+/* Shorten a view's pages to those that the thread will probably use next.  Returns false if the fault is far from
+ * both ends, as when a worker passes a view of the whole grid to a function that reads its neighbour's first row. */
+static bool choose_view_window(const struct call *call, uint64_t *page, uint64_t *end) {
+  uint64_t before = call->page - *page, after = *end - 1 - call->page, most = VIEW_BYTES >> call->record->page_shift;
+  if ((before <= SKIPPED_PAGES || after <= most) && comes_from(call, *page)) {
+    *end = call->page + dsm_min(after, most) + 1;
+  } else if ((after <= SKIPPED_PAGES || before <= most) && comes_from(call, *end - 1)) {
+    *page = call->page - dsm_min(before, most);
+  } else {
+    return false;
+  }
+  return true;
+}
+
+static void clip_guesses(struct call *call, uint64_t page, uint64_t end) {
+  const struct dsm_guess *last = call->guesses + call->count;
+  call->count = 0;
+  for (const struct dsm_guess *it = call->guesses; it < last; it++)
+    guess(call, it->kind, dsm_max(it->page, page), dsm_min(it->end, end));
+}
+
+/* A thread that uses a view from one end will probably use all of it.  And it will use nothing beyond the view, unless
+ * its stream has come through other views in this step. */
+static void guess_view(struct call *call, stream_t *stream) {
+  const record_t *record = call->record;
+  struct dsm_bytes view = call->miss.view;
+  if (call->miss.offset < view.start || call->miss.offset >= view.end) return;
+  if (!is_bold(record) || record->paths_off & DSM_PATH_LONG_WINDOWS || call->miss.may_be_untouched) return;
+  uint64_t page = view.start >> record->page_shift;
+  uint64_t limit = dsm_min(((view.end - 1) >> record->page_shift) + 1, record->pages);
+  bool stays = stream->faults == 1 || (stream->low >= view.start && stream->high < view.end && !stream->rows);
+  if (stays) {
+    clip_guesses(call, page, limit);
+    stream->start = dsm_max(stream->start, page);
+    stream->end = dsm_min(stream->end, limit);
+  }
+  if (!choose_view_window(call, &page, &limit)) return;
+  if (stays) call->count = 0;
+  stream->start = stays ? page : dsm_min(stream->start, page);
+  stream->end = stays ? limit : dsm_max(stream->end, limit);
+  for (uint64_t end; page < limit; page = end + 1) {
+    for (end = page; end < limit && !has_access(call, end);) end++;
+    guess(call, DSM_GUESS_VIEW, page, end);
+  }
 }
 
 /* ---- the entry point ---- */
@@ -449,5 +522,6 @@ uint32_t dsm_read_ahead(record_t *record, const struct dsm_miss *miss, struct ds
   stream->step = miss->step;
   guess_gaps(&call, stream);
   if (stream->high - stream->low + page_bytes(record) < stream->stride) guess_rows(&call, stream);
+  guess_view(&call, stream);
   return call.count;
 }

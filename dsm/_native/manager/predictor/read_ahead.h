@@ -43,10 +43,16 @@ struct dsm_read_ahead {
   _Bool has_one_writer;  /* write access takes a page away from other nodes */
   const uint8_t *states; /* State in states.py */
   uint8_t *notes;
+  uint64_t rivals; /* a bit for each other node that is known to fetch pages for writing, modulo 64 */
   uint32_t faults;
-  uint32_t strays; /* rises when a fault continues a scan that has no stream; other new streams lower it */
+  uint32_t strays;      /* rises when a fault continues a scan that has no stream; other new streams lower it */
   uint32_t stray_pages; /* the length of the latest such scan */
   struct dsm_stream streams[16];
+};
+
+/* The bytes [start, end) of a region. */
+struct dsm_bytes {
+  uint64_t start, end;
 };
 
 /* A fault on a page that the node has not requested yet. */
@@ -56,6 +62,7 @@ struct dsm_miss {
   _Bool was_here;         /* the node has had the page before */
   _Bool may_be_untouched; /* the next pages may have no owner yet */
   uint8_t step;           /* changes when the node synchronizes; 0 for protocols with plans */
+  struct dsm_bytes view;  /* the program's latest view that has this byte; empty if that is unknown or sparse */
 };
 
 enum dsm_guess_kind {
@@ -64,7 +71,8 @@ enum dsm_guess_kind {
   DSM_GUESS_SHARED,    /* ... unless other nodes write along with the scan */
   DSM_GUESS_MIXED,     /* ... or it has passed through the pages of several owners */
   DSM_GUESS_ROW,       /* the same columns of another row */
-  DSM_GUESS_CHUNK      /* the surroundings of many random faults */
+  DSM_GUESS_CHUNK,     /* the surroundings of many random faults */
+  DSM_GUESS_VIEW       /* pages of the view that the thread is using */
 };
 
 /* The pages [page, end), which may include some that the node has. */

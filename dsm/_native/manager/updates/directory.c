@@ -6,6 +6,7 @@
  * Joins do not wait for each other, so many readers get a page as quickly as one does.  Upgrades and departures wait
  * for the joins of their pages (ordering rule 61).
  */
+#include "manager/predictor/read_ahead.h"
 #include "manager/updates/state.h"
 
 /* The directory's entry of a run of pages. */
@@ -116,6 +117,8 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
   header_t header = dsm_about(MEMBERS, flags | (is_untouched ? IS_UNTOUCHED : IS_JOIN), run, node);
   header.request = ++updates->serial;
   if (!is_untouched) *ADD(updates->joins, struct join) = (struct join){run, node, entry.owner, flags};
+  if (!is_untouched && flags & FOR_WRITING && node != updates->node)
+    run.region->read_ahead->rivals |= UINT64_C(1) << node % 64;
   publish(updates, run, header, &entry);
 }
 

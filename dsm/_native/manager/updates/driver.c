@@ -6,6 +6,7 @@
 #include "common/signal_safe/huge.h"
 #include "manager/links.h"
 #include "manager/member.h"
+#include "manager/predictor/read_ahead.h"
 #include "manager/updates/state.h"
 
 #include <stdlib.h>
@@ -92,11 +93,33 @@ static region_t *region_of(const updates_t *updates, const struct dsm_event *eve
   return dsm_admit_twins(region->tables, 0) && (!is_fault || dsm_admit_fault(region->tables, event->a)) ? region : NULL;
 }
 
-static bool awaits_page(updates_t *updates, region_t *region, const struct dsm_event *fault, bool is_new) {
+/* The worker's latest view that has the address of a fault, which is at `offset` in its region.  A stencil reads
+ * shifted parts of one view, so for a read, an earlier view counts if it is only a little larger. */
+static struct dsm_bytes view_of(struct dsm_update_driver *driver, const struct dsm_event *fault, uint64_t offset) {
+  const struct dsm_worker_control_block *worker =
+      dsm_control_block_member(driver->path.control_block, (uint32_t)fault->worker)->control_block;
+  uint64_t address = fault->c, start = address, end = address;
+  for (uint32_t age = 1, made = load_relaxed(&worker->views_made); age <= DSM_VIEWS; age++) {
+    const struct dsm_view *view = &worker->views[(made - age) % DSM_VIEWS];
+    uint64_t low = load_relaxed(&view->start), high = load_relaxed(&view->end), bytes = end - start;
+    if (address < low || address >= high) continue;
+    if (!load_relaxed(&view->is_dense) || (bytes && high - low > bytes + bytes / 8)) break;
+    start = least(start, low);
+    end = dsm_max(end, high);
+    if (fault->op == DSM_OP_FAULT_WRITE) break;
+  }
+  return (struct dsm_bytes){offset - least(offset, address - start), offset + (end - address)};
+}
+
+static bool awaits_page(struct dsm_update_driver *driver, region_t *region, const struct dsm_event *fault,
+                        bool is_new) {
   bool write = fault->op == DSM_OP_FAULT_WRITE;
-  if (is_new)
-    dsm_obtain_around(updates, region, (fault->a << region->page_shift) + fault->c % page_bytes(region), write);
-  return dsm_obtain(updates, region, fault->a, fault->a + 1, write) == fault->a;
+  if (is_new) {
+    uint64_t offset = (fault->a << region->page_shift) + fault->c % page_bytes(region);
+    struct dsm_bytes view = view_of(driver, fault, offset);
+    dsm_obtain_around(driver->updates, region, offset, write, &view);
+  }
+  return dsm_obtain(driver->updates, region, fault->a, fault->a + 1, write) == fault->a;
 }
 
 /* `ip` counts the runs that have arrived. */
@@ -133,7 +156,7 @@ static bool on_park(struct dsm_path *path, struct dsm_event *event, bool is_new)
   region_t *region = region_of(driver->updates, event);
   if (!region) return dsm_is_call(event) && awaits_release(driver->updates, event, is_new);
   bool waits = event->op == DSM_OP_ANNOUNCE ? awaits_runs(driver, region, event, is_new)
-                                            : awaits_page(driver->updates, region, event, is_new);
+                                            : awaits_page(driver, region, event, is_new);
   if (dsm_has_mail(driver->updates)) dsm_path_ask_pass(path);
   return waits;
 }

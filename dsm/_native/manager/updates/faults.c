@@ -26,9 +26,12 @@ static void request_window(updates_t *updates, struct run window, enum dsm_guess
     /* A node that must evict pages could not drop the only copy. */
     if (may_move && kind != DSM_GUESS_MIXED && !(flags & FOR_WRITING) && !(region->paths_off & DSM_PATH_READ_AHEAD))
       flags |= MOVES;
-    flags |= NEEDS_FIRST | (kind == DSM_GUESS_MIXED ? 0 : WHILE_ALIKE);
+    flags |= NEEDS_FIRST | (kind == DSM_GUESS_MIXED || kind == DSM_GUESS_VIEW ? 0 : WHILE_ALIKE);
   }
-  dsm_request(updates, window, flags, kind == DSM_GUESS_SHARED ? NEEDED_AGAIN : GUESSED);
+  dsm_request(updates, window, flags,
+              kind == DSM_GUESS_SHARED ? NEEDED_AGAIN
+              : kind == DSM_GUESS_VIEW ? NEEDED
+                                       : GUESSED);
 }
 
 /* Faults on dormant pages show only that the chunk's other dormant pages are needed. */
@@ -39,15 +42,20 @@ static void wake_dormant(updates_t *updates, struct run chunk) {
   }
 }
 
-void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bool write) {
+void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bool write,
+                       const struct dsm_bytes *view) {
   uint64_t page = offset >> region->page_shift;
   copy_t *copy = &region->copies[page];
   enum state state = region->states[page];
   bool is_in_flight = state == READING || state == LEAVING || copy->flags & DSM_AWAITS_DIRECTORY;
   if (is_in_flight || has_access(region, page, write)) return;
   copy->faults[write]++;
-  const struct dsm_miss miss = {offset, write, copy->version,
-                                is_claimed(region, page - 1) || is_claimed(region, page + 1), updates->status.acquires};
+  struct dsm_miss miss = {.offset = offset,
+                          .write = write,
+                          .was_here = copy->version,
+                          .may_be_untouched = is_claimed(region, page - 1) || is_claimed(region, page + 1),
+                          .step = updates->status.acquires};
+  if (view) miss.view = *view;
   struct dsm_guess guesses[DSM_MOST_GUESSES];
   uint32_t count = dsm_read_ahead(region->read_ahead, &miss, guesses);
   uint8_t flags = write ? FOR_WRITING : 0;

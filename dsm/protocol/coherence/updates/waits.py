@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from dsm._native import lib
+from dsm._native import ffi, lib
 from dsm.errors import Status
 from dsm.protocol.coherence.base import RegionBase
 from dsm.protocol.coherence.messages import Runs, Wake
@@ -67,7 +67,9 @@ class UpdateWaits:
 
     def fault(self, page: int, write: bool, waiter: int, worker: int, instruction: int) -> None:
         """Get access for a faulting thread."""
-        lib.dsm_obtain_around(self._updates.native, self._native, page * self._region.page_size, write)
+        lib.dsm_obtain_around(
+            self._updates.native, self._native, page * self._region.page_size, write, ffi.NULL
+        )
         self.begin(page, 1, write, waiter, False)
 
     def ask_runs(self, runs: Runs, write: bool) -> None:
