@@ -32,6 +32,9 @@ NO_PEER_BYTES = {
     "it guesses from this node's faults, and gets only pages that fast.c has checked": """
         manager/predictor/*:* *:dsm_path_ask_advice *:wake_dormant
     """,
+    "it orders the calls of this node's threads": """
+        manager/updates/unlocks.c:* *:dsm_path_parked *:dsm_path_drop_parked *:dsm_has_changes
+    """,
     "it reports or configures this node's own state": """
         *:dsm_subscribers_of *:dsm_count_subscribers *:dsm_blocker_of *:dsm_set_refusal *:dsm_slab_flags_at
         *:dsm_set_on_disk *:dsm_allow_huge *:dsm_watchdog_feed *:dsm_set_retired *:dsm_retired_flags

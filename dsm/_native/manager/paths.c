@@ -42,6 +42,17 @@ void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm
   }
 }
 
+struct dsm_event *dsm_path_parked(const struct dsm_path *path, const struct dsm_event *previous) {
+  struct dsm_paths *paths = path->paths;
+  ptrdiff_t index = previous ? previous + 1 - paths->parked : 0;
+  return index < paths->parked_count ? &paths->parked[index] : NULL;
+}
+
+void dsm_path_drop_parked(struct dsm_path *path, struct dsm_event *event) {
+  struct dsm_paths *paths = path->paths;
+  memmove(event, event + 1, (size_t)(paths->parked + --paths->parked_count - event) * sizeof *event);
+}
+
 void dsm_path_ask_pass(struct dsm_path *path) { path->paths->needs_pass = true; }
 
 void dsm_path_ask_advice(struct dsm_path *path) { path->paths->wants_advice = true; }
@@ -80,12 +91,16 @@ static bool must_park(struct dsm_paths *paths, struct dsm_event *event, uint32_t
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     if (paths->added[i]->park) waits |= paths->added[i]->park(paths->added[i], event, is_new);
   }
-  for (uint32_t i = 0; i < ahead && dsm_is_call(event); i++) waits |= dsm_is_call(&paths->parked[i]);
+  for (uint32_t i = 0; i < ahead && dsm_is_call(event); i++)
+    waits |= dsm_is_call(&paths->parked[i]) && !(paths->parked[i].ip & DSM_IS_DEFERRED);
   return waits;
 }
 
 static bool take_event(struct dsm_paths *paths, struct dsm_event *event) {
   if (paths->to_python || paths->parked_count == DSM_PARKED) return false;
+  for (uint32_t i = 0; i < paths->count; i++) {
+    if (paths->added[i]->absorb && paths->added[i]->absorb(paths->added[i], event)) return true;
+  }
   if (!must_park(paths, event, paths->parked_count, true)) return offer_event(paths, event);
   if (!paths->parked_count) paths->parked_since = 0;
   paths->parked[paths->parked_count++] = *event;

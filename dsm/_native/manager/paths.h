@@ -38,6 +38,9 @@ struct dsm_event {
   uint64_t worker, slot, op, object, a, b, c, ip;
 };
 
+/* In the `ip` of a parked call: later calls may overtake it. */
+#define DSM_IS_DEFERRED (UINT64_C(1) << 63)
+
 /* Where a long payload is, or belongs. */
 struct dsm_extent {
   void *memory;
@@ -47,6 +50,8 @@ struct dsm_extent {
 
 /* A fast path makes this the first member of its state, and sets the hooks that it needs. */
 struct dsm_path {
+  /* The first look at a new event.  Return true if that has ended it, so that no other hook sees it. */
+  bool (*absorb)(struct dsm_path *path, const struct dsm_event *event);
   /* Return true to *park* an event before any path gets it.  The hook may change its `ip`, and is asked again after
    * each pass.  Calls keep their order.  If the wait returns, Python gets the parked events first. */
   bool (*park)(struct dsm_path *path, struct dsm_event *event, bool is_new);
@@ -85,6 +90,10 @@ void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header
 /* The same, but without a copy of the payload, which must be frames (ordering rule 6). */
 void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
                           struct dsm_extent frames);
+/* The parked event after `previous`, or the first one if that is NULL.  Returns NULL after the last one. */
+struct dsm_event *dsm_path_parked(const struct dsm_path *path, const struct dsm_event *previous);
+/* Forget a parked event.  Only `absorb` may do this. */
+void dsm_path_drop_parked(struct dsm_path *path, struct dsm_event *event);
 /* Keep the wait from sleeping before another pass. */
 void dsm_path_ask_pass(struct dsm_path *path);
 /* Let Python give advice after this pass. */

@@ -7,7 +7,7 @@
 #include "manager/links.h"
 #include "manager/member.h"
 #include "manager/predictor/read_ahead.h"
-#include "manager/updates/state.h"
+#include "manager/updates/unlocks.h"
 
 #include <stdlib.h>
 
@@ -19,7 +19,8 @@
 struct dsm_update_driver {
   struct dsm_path path;
   updates_t *updates;
-  uint32_t epoch;       /* as of the latest pass; before that, Python may be between two deaths of one epoch */
+  uint32_t epoch; /* as of the latest pass; before that, Python may be between two deaths of one epoch */
+  struct unlocks unlocks;
   struct list withheld; /* worker * DSM_SLOTS + slot */
 };
 
@@ -143,8 +144,17 @@ static bool awaits_runs(struct dsm_update_driver *driver, region_t *region, stru
   return waits;
 }
 
-/* `ip` is the ticket of the call's release.  `c` is 1 for a relaxed atomic, which needs none. */
-static bool awaits_release(updates_t *updates, struct dsm_event *call, bool is_new) {
+static bool on_absorb(struct dsm_path *path, const struct dsm_event *event) {
+  if (!dsm_takes_lock_back(&((struct dsm_update_driver *)path)->unlocks, event)) return false;
+  dsm_complete(path->control_block, (uint32_t)event->worker, (uint32_t)event->slot, 0, 0);
+  return true;
+}
+
+/* `ip` is the ticket of the call's release, unless the call is deferred.  `c` is 1 for a relaxed atomic, which needs no
+ * release. */
+static bool awaits_release(struct dsm_update_driver *driver, struct dsm_event *call, bool is_new) {
+  updates_t *updates = driver->updates;
+  if (is_new ? dsm_defers_call(&driver->unlocks, call, dsm_now()) : call->ip & DSM_IS_DEFERRED) return true;
   if (is_new && call->op == DSM_OP_LOCK_ACQUIRE) dsm_release_early(updates);
   if (!dsm_is_among((uint32_t)call->op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS) || call->c == 1) return false;
   if (is_new) call->ip = dsm_release(updates);
@@ -154,7 +164,7 @@ static bool awaits_release(updates_t *updates, struct dsm_event *call, bool is_n
 static bool on_park(struct dsm_path *path, struct dsm_event *event, bool is_new) {
   struct dsm_update_driver *driver = (struct dsm_update_driver *)path;
   region_t *region = region_of(driver->updates, event);
-  if (!region) return dsm_is_call(event) && awaits_release(driver->updates, event, is_new);
+  if (!region) return dsm_is_call(event) && awaits_release(driver, event, is_new);
   bool waits = event->op == DSM_OP_ANNOUNCE ? awaits_runs(driver, region, event, is_new)
                                             : awaits_page(driver, region, event, is_new);
   if (dsm_has_mail(driver->updates)) dsm_path_ask_pass(path);
@@ -198,6 +208,7 @@ static uint64_t on_pass(struct dsm_path *path) {
   updates_t *updates = driver->updates;
   driver->epoch = path->paths->links->epoch;
   enum dsm_progress progress = dsm_updates_advance(updates);
+  uint64_t now = dsm_now(), deadline = dsm_advance_unlocks(&driver->unlocks, now);
   if (driver->withheld.count && dsm_may_acquire(updates)) {
     EACH(uint32_t, it, driver->withheld) dsm_answer_again(path->control_block, *it / DSM_SLOTS, *it % DSM_SLOTS);
     driver->withheld.count = 0;
@@ -205,7 +216,7 @@ static uint64_t on_pass(struct dsm_path *path) {
   if ((updates->status.has_news && updates->status.is_watched) || updates->status.has_raced) dsm_path_alert(path);
   if (updates->status.has_dropped && !has_dropped_much(updates)) updates->status.has_dropped = false;
   if (updates->status.has_dropped || updates->found.changes.count >= MANY_CHANGES) dsm_path_alert(path);
-  return progress == DSM_IDLE ? 0 : dsm_now() + (progress == DSM_HAS_MORE ? 0 : RECHECK_NS);
+  return progress == DSM_IDLE ? deadline : dsm_earlier(deadline, now + (progress == DSM_HAS_MORE ? 0 : RECHECK_NS));
 }
 
 struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links *links, bool is_fast,
@@ -219,7 +230,9 @@ struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links 
     return NULL;
   }
   driver->path = (struct dsm_path){.answer = on_answer, .pass = on_pass};
+  driver->unlocks = (struct unlocks){.updates = driver->updates, .path = &driver->path};
   if (is_fast) {
+    driver->path.absorb = on_absorb;
     driver->path.park = on_park;
     driver->path.event = on_event;
     driver->path.message = on_message;

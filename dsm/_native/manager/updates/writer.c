@@ -265,6 +265,16 @@ void dsm_release_early(updates_t *updates) {
   if (updates->release.has_new_twins) dsm_release(updates);
 }
 
+bool dsm_has_changes(const updates_t *updates) {
+  uint64_t blocks = 0;
+  EACH(struct dsm_twin *, twin, updates->release.twins) {
+    if (!(*twin)->bytes || (*twin)->idle > IDLE_RELEASES[0]) continue;
+    if (dsm_differs(*twin)) return true;
+    if ((blocks += page_bytes((*twin)->region) / DSM_BLOCK) >= SLICE_BLOCKS) break;
+  }
+  return false;
+}
+
 void dsm_on_ack(updates_t *updates, struct input in) {
   remove_node(&updates->status.awaited, in.sender);
   add_node(&updates->release.acknowledgers, in.sender);
