@@ -502,7 +502,7 @@ struct dsm_subscript_abi {
   int (*store)(void *array, void *index, void *values);
   /* Python functions with the arguments of the slots.  They return None unless they have replaced numpy's code. */
   void *before_load, *before_store;
-  void *array_type, *list_type, *tuple_type;
+  void *array_type, *list_type, *tuple_type, *slice_type;
   uint64_t type_at, length_at, items_at, data_at; /* offsets in any object, a tuple, a tuple and an array */
 };
 

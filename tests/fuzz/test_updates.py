@@ -29,7 +29,7 @@ INVALID = {
     "half a timestamp": message(UpdateKind.CHANGES, 2, bytes(100)),
     "more data than pages": message(UpdateKind.DATA, 2, bytes(4097)),
     "data after the pages": message(UpdateKind.DATA, 2, node=1),
-    "data that begins after the pages": message(UpdateKind.DATA, 2, b"x", node=15),
+    "data beyond its part": message(UpdateKind.DATA, 2, bytes(4097), node=14),
     "a truncated change": message(UpdateKind.UPDATE, payload=change(0, b"a") + change(0, b"ab")[:-1]),
     "elements of three bytes": message(UpdateKind.UPDATE, payload=change(0, b"a", width=3)),
     "a change after the end": message(UpdateKind.UPDATE, payload=change(0, b"a") + change(8, b"a")),

@@ -308,7 +308,7 @@ struct dsm_node_control_block {
 /* The addresses that a subscript has selected (subscripts.c).  They only guide read-ahead, so they may be torn. */
 struct dsm_view {
   _Atomic uint64_t start, end;
-  _Atomic bool is_dense; /* it has elements on every page */
+  _Atomic bool has_gaps; /* some page in between has none of its elements */
 };
 #define DSM_VIEWS 8 /* an expression rarely has more */
 
@@ -343,6 +343,7 @@ struct dsm_worker_control_block {
   _Atomic uint32_t announced_locked; /* guards `announced`; if it is taken, other threads announce nothing */
   struct dsm_page_run announced[DSM_ANNOUNCED_RUNS];
   _Alignas(64) _Atomic uint32_t views_made;
+  _Atomic bool selects_elements;    /* a subscript is accessing single elements, so no view applies to its faults */
   struct dsm_view views[DSM_VIEWS]; /* a ring */
   _Atomic uint32_t rows_locked;     /* guards `rows`; other threads wait on this futex */
   _Alignas(64) struct dsm_row_area rows;

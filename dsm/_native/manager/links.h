@@ -55,6 +55,7 @@ struct dsm_paths {
   bool to_python; /* the wait must return, and must call no more hooks */
   bool has_records, wants_advice;
   bool needs_pass; /* the wait must not sleep before another pass */
+  uint64_t waits;  /* how many have begun */
   uint32_t parked_count;
   struct dsm_event parked[DSM_PARKED];
   uint64_t parked_since;

@@ -413,6 +413,7 @@ int dsm_control_block_continue(struct dsm_control_block *control_block, struct d
 
 int dsm_control_block_wait(struct dsm_control_block *control_block, struct dsm_wait *wait, int epoll_fd,
                            int64_t spin_ns, int64_t timeout_ns) {
+  control_block->paths.waits++;
   wait->ready_count = 0;
   wait->has_records = wait->wants_advice = false;
   if (epoll_fd < 0) {

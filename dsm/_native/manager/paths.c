@@ -53,6 +53,8 @@ void dsm_path_drop_parked(struct dsm_path *path, struct dsm_event *event) {
   memmove(event, event + 1, (size_t)(paths->parked + --paths->parked_count - event) * sizeof *event);
 }
 
+uint64_t dsm_path_wait_number(const struct dsm_path *path) { return path->paths->waits; }
+
 void dsm_path_ask_pass(struct dsm_path *path) { path->paths->needs_pass = true; }
 
 void dsm_path_ask_advice(struct dsm_path *path) { path->paths->wants_advice = true; }
@@ -74,10 +76,25 @@ static void sort_no_reply_first(struct dsm_event *events, uint32_t count) {
   }
 }
 
-static bool offer_event(struct dsm_paths *paths, const struct dsm_event *event) {
+static void report_call(struct dsm_paths *paths, const struct dsm_event *event) {
   for (uint32_t i = 0; dsm_is_call(event) && i < paths->count && !paths->to_python; i++) {
     if (paths->added[i]->call) paths->added[i]->call(paths->added[i], event);
   }
+}
+
+static bool absorb_call(struct dsm_paths *paths, const struct dsm_event *event) {
+  for (uint32_t i = 0; i < paths->count; i++) {
+    struct dsm_path *path = paths->added[i];
+    if (!path->absorb || !path->absorb(path, event)) continue;
+    report_call(paths, event);
+    dsm_complete(path->control_block, (uint32_t)event->worker, (uint32_t)event->slot, 0, 0);
+    return true;
+  }
+  return false;
+}
+
+static bool offer_event(struct dsm_paths *paths, const struct dsm_event *event) {
+  report_call(paths, event);
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     struct dsm_path *path = paths->added[i];
     if (path->event && path->event(path, event)) return true;
@@ -92,15 +109,13 @@ static bool must_park(struct dsm_paths *paths, struct dsm_event *event, uint32_t
     if (paths->added[i]->park) waits |= paths->added[i]->park(paths->added[i], event, is_new);
   }
   for (uint32_t i = 0; i < ahead && dsm_is_call(event); i++)
-    waits |= dsm_is_call(&paths->parked[i]) && !(paths->parked[i].ip & DSM_IS_DEFERRED);
+    waits |= dsm_is_call(&paths->parked[i]) && !(paths->parked[i].ip & DSM_IS_DELAYED);
   return waits;
 }
 
 static bool take_event(struct dsm_paths *paths, struct dsm_event *event) {
   if (paths->to_python || paths->parked_count == DSM_PARKED) return false;
-  for (uint32_t i = 0; i < paths->count; i++) {
-    if (paths->added[i]->absorb && paths->added[i]->absorb(paths->added[i], event)) return true;
-  }
+  if (absorb_call(paths, event)) return true;
   if (!must_park(paths, event, paths->parked_count, true)) return offer_event(paths, event);
   if (!paths->parked_count) paths->parked_since = 0;
   paths->parked[paths->parked_count++] = *event;

@@ -39,7 +39,7 @@ struct dsm_event {
 };
 
 /* In the `ip` of a parked call: later calls may overtake it. */
-#define DSM_IS_DEFERRED (UINT64_C(1) << 63)
+#define DSM_IS_DELAYED (UINT64_C(1) << 63)
 
 /* Where a long payload is, or belongs. */
 struct dsm_extent {
@@ -50,10 +50,11 @@ struct dsm_extent {
 
 /* A fast path makes this the first member of its state, and sets the hooks that it needs. */
 struct dsm_path {
-  /* The first look at a new event.  Return true if that has ended it, so that no other hook sees it. */
+  /* The first look at a new event.  Return true for a call that succeeds at once.  Only `call` then sees it. */
   bool (*absorb)(struct dsm_path *path, const struct dsm_event *event);
   /* Return true to *park* an event before any path gets it.  The hook may change its `ip`, and is asked again after
-   * each pass.  Calls keep their order.  If the wait returns, Python gets the parked events first. */
+   * each pass.  Calls keep their order, unless they are DSM_IS_DELAYED.  If the wait returns, Python gets the parked
+   * events first. */
   bool (*park)(struct dsm_path *path, struct dsm_event *event, bool is_new);
   /* Of the events that were collected together, those with DSM_OP_NO_REPLY come first. */
   bool (*event)(struct dsm_path *path, const struct dsm_event *event);
@@ -94,6 +95,8 @@ void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm
 struct dsm_event *dsm_path_parked(const struct dsm_path *path, const struct dsm_event *previous);
 /* Forget a parked event.  Only `absorb` may do this. */
 void dsm_path_drop_parked(struct dsm_path *path, struct dsm_event *event);
+/* A number that changes whenever Python may have handled events or messages. */
+uint64_t dsm_path_wait_number(const struct dsm_path *path);
 /* Keep the wait from sleeping before another pass. */
 void dsm_path_ask_pass(struct dsm_path *path);
 /* Let Python give advice after this pass. */

@@ -12,7 +12,7 @@
 
 #define MOST_IDLE_SUBSCRIPTS 8 /* after so many in a row that needed no pages, skip Python until one faults */
 
-#define SHORTEST_VIEW_BYTES 4096 /* the smallest page */
+#define SMALLEST_PAGE 4096
 
 static struct dsm_subscript_abi abi;
 
@@ -20,10 +20,11 @@ static void *word_at(const void *object, uint64_t offset) { return *(void *const
 
 static void *divided_type, *load_divided;
 
-enum index_kind { FANCY = 1, DIVIDED = 2 };
+enum index_kind { FANCY = 1, DIVIDED = 2, SLICE = 4 };
 
 static unsigned kind_of_entry(const void *index) {
   const void *type = word_at(index, abi.type_at);
+  if (type == abi.slice_type) return SLICE;
   return type == abi.array_type || type == abi.list_type ? FANCY : type == divided_type ? DIVIDED : 0;
 }
 
@@ -93,29 +94,29 @@ struct layout {
   const int64_t *lengths, *strides;
 };
 
-/* Add a view to the control block's ring, unless it is private or too short to need read-ahead. */
+/* Add a view to the control block's ring, unless it is private. */
 static void note_view(const void *view) {
+  if (!region_of(view)) return;
   const struct layout *layout = (const void *)((const char *)view + abi.data_at);
-  uint64_t start = layout->address, bytes = 0, pieces = 1, piece_bytes = SHORTEST_VIEW_BYTES;
+  uint64_t start = layout->address, bytes = 0, pieces = 1, piece_bytes = SMALLEST_PAGE;
   for (int axis = 0; axis < layout->axes; axis++) {
     int64_t length = layout->lengths[axis], stride = layout->strides[axis];
     if (!length) return;
     uint64_t step = (uint64_t)(stride < 0 ? -stride : stride), span = step * (uint64_t)(length - 1);
     bytes += span;
     if (stride < 0) start -= span;
-    if (step > SHORTEST_VIEW_BYTES) {
+    if (step > SMALLEST_PAGE) {
       pieces *= (uint64_t)length;
     } else {
       piece_bytes += span;
     }
   }
-  if (bytes < SHORTEST_VIEW_BYTES || !region_of(view)) return;
   struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   uint32_t number = load_relaxed(&control_block->views_made);
   struct dsm_view *noted = &control_block->views[number % DSM_VIEWS];
   store_relaxed(&noted->start, start);
   store_relaxed(&noted->end, start + bytes + 1);
-  store_relaxed(&noted->is_dense, pieces * piece_bytes >= bytes);
+  store_relaxed(&noted->has_gaps, pieces * piece_bytes < bytes);
   store_relaxed(&control_block->views_made, number + 1);
 }
 
@@ -125,15 +126,28 @@ static void *load_view(void *array, void *index) {
   return items;
 }
 
+/* In `a[i][j]`, the view `a[i]` says nothing about the pages that are needed. */
+static void set_selecting(bool selects_elements) {
+  if (dsm_worker.control_block) store_relaxed(&dsm_worker.control_block->selects_elements, selects_elements);
+}
+
+/* A load that returns a view accesses no element. */
 static void *load_items(void *array, void *index) {
   unsigned kinds = kinds_of(index);
   if (kinds & DIVIDED && word_at(array, abi.type_at) == abi.array_type)
     return dsm_python.PyObject_CallFunctionObjArgs(load_divided, array, index, NULL);
-  return kinds ? load_fancy(array, index) : load_view(array, index);
+  set_selecting(true);
+  void *items = kinds & ~SLICE ? load_fancy(array, index) : load_view(array, index);
+  set_selecting(false);
+  return items;
 }
 
 static int store_items(void *array, void *index, void *values) {
-  return kinds_of(index) ? store_fancy(array, index, values) : abi.store(array, index, values);
+  unsigned kinds = kinds_of(index);
+  set_selecting(kinds != SLICE);
+  int result = kinds & ~SLICE ? store_fancy(array, index, values) : abi.store(array, index, values);
+  set_selecting(false);
+  return result;
 }
 
 void dsm_subscripts_delegate(void *index_type, void *load) {

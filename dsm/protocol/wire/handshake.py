@@ -34,7 +34,7 @@ from dsm.errors import AuthenticationError, DSMError, InternalError, LimitError,
 from dsm.protocol.wire.memory import lease_service
 
 #: Version of all messages between nodes; increment it whenever their format or meaning changes.
-VERSION: Final = 19
+VERSION: Final = 20
 
 NONCE_BYTES: Final = 32
 CLUSTER_BYTES: Final = 16

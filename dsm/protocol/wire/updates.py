@@ -34,8 +34,8 @@ class UpdateKind(IntEnum):
     MARKER = 8
     #: O to S, before DATA: the timestamps of the bytes that a change in flight must not replace.
     CHANGES = 9
-    #: O to S: the next `MAX_UPDATE_BYTES` of the pages, without the zeros at their ends.  The payload begins
-    #: at block `node` of the pages.  `request` is O's latest round.
+    #: O to S: up to 15 blocks of the pages, without their leading blocks of zeros and their trailing zeros.
+    #: The payload begins at block `node`.  `request` is O's latest round.
     DATA = 10
     #: W to S: changes of any regions.  `request` is the round that replaces their acknowledgement, or 0.
     UPDATE = 11

@@ -43,7 +43,7 @@ def wrap() -> None:
     if not (slots := find_slots()):
         return
     objects: dict[str, object] = {"array_type": np.ndarray, "list_type": list, "tuple_type": tuple}
-    objects |= {"before_load": _before_load, "before_store": _before_store}
+    objects |= {"slice_type": slice, "before_load": _before_load, "before_store": _before_store}
     pointers = {name: c_api.keep(each) for name, each in objects.items()}  # arrays can outlive this module
     pointers |= {"load": slots[0], "store": slots[1]}
     lib.dsm_subscripts_wrap(ffi.new("struct dsm_subscript_abi *", _OFFSETS | pointers), slots, slots + 1)

@@ -179,3 +179,24 @@ def _write_and_hold_a_lock(node):
 @pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 def test_changes_from_before_a_lock_travel_without_waiting_for_its_release(cluster):
     cluster.all(_write_and_hold_a_lock)
+
+
+def _read_mostly_zeros(node, items):
+    """Rank 1 fetches pages that it has never had.  Returns the bytes that its node has received."""
+    array = node.array(f"zeros {items}", 200 * PAGE_ITEMS, consistency="release")
+    expected = np.zeros(len(array))
+    expected[items] = 7
+    if node.rank == 0:
+        array[:] = expected
+    node.barrier()
+    before = node.statistics().message_bytes_in
+    assert node.rank != 1 or (array[:] == expected).all()
+    node.barrier()
+    return node.statistics().message_bytes_in - before
+
+
+@pytest.mark.parametrize(
+    "items", [[], [0], [14 * PAGE_ITEMS], [15 * PAGE_ITEMS - 1, 50 * PAGE_ITEMS + 3], [-1]], ids=str
+)
+def test_the_zeros_around_a_page_s_data_are_not_sent(cluster, items):
+    assert cluster.all(_read_mostly_zeros, items)[1] < 5 * 4096

@@ -178,7 +178,7 @@ def test_more_scans_than_streams_share_their_faults(length):
 @pytest.mark.parametrize("nodes", [2, 4, 7])
 def test_nodes_that_scatter_into_one_array_fetch_their_shares_in_bulk(nodes):
     walker = Walker(write=True, has_one_writer=False)
-    walker.record.rivals = 2**nodes - 2
+    walker.record.other_writers = 2**nodes - 2
     starts = shuffled([it * 20 * nodes + it * it % 3 for it in range(500)])
     faults = walker.walk(start + page for page in range(20) for start in starts)
     assert faults <= 500 * 1.2 and len(walker.fetched) <= 500 * 20 * 1.15

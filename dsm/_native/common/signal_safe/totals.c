@@ -2,7 +2,7 @@
  *
  * Each key has one bucket.  In `pages` and `rounds`, the key with the lowest hash keeps the bucket, so ranks choose the
  * same keys without communicating.  Written pages come first, because plans hide most write faults.  In `hot_pages`, a
- * key keeps its bucket while it has cost more than its rivals together (the majority vote of Boyer and Moore).
+ * key keeps its bucket while it has cost more than its other_writers together (the majority vote of Boyer and Moore).
  */
 #include "common/signal_safe/totals.h"
 

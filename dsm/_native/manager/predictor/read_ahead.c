@@ -15,7 +15,7 @@
  *
  * Under the update protocol, other nodes keep the pages that they use.  There, a fault may also risk as many pages
  * as its round trip costs: for a new scan, for the gap between two streams, and for scans that have no stream.  And if
- * the fault is in a view that the program has just made, that view replaces the guesswork about where a scan ends.
+ * the fault is in a view that the program has made recently, that view replaces the guesswork about where a scan ends.
  */
 #include "manager/predictor/read_ahead.h"
 #include "common/signal_safe/os.h"
@@ -378,10 +378,10 @@ static uint64_t pages_behind(const struct call *call, uint64_t page, uint64_t mo
 
 /* The number of nodes that probably have such scans. */
 static uint64_t count_scanners(const struct call *call) {
-  return 1 + (call->miss.write ? (uint64_t)__builtin_popcountll(call->record->rivals) : 0);
+  return 1 + (call->miss.write ? (uint64_t)__builtin_popcountll(call->record->other_writers) : 0);
 }
 
-/* If several nodes scatter into one array, their scans take turns in it.  Returns where a stray has had its share of
+/* If several nodes scatter into one array, their scans alternate in it.  Returns where a stray has had its share of
  * the pages before this node's next one, or 0.  Even if this is wrong, all nodes together fetch the array only once. */
 static uint64_t share_end(const struct call *call, uint64_t page, uint64_t length) {
   uint64_t nodes = count_scanners(call), start = page - length, next = page;
@@ -458,21 +458,21 @@ static void clip_guesses(struct call *call, uint64_t page, uint64_t end) {
  * its stream has come through other views in this step. */
 static void guess_view(struct call *call, stream_t *stream) {
   const record_t *record = call->record;
-  struct dsm_bytes view = call->miss.view;
+  struct dsm_byte_range view = call->miss.view;
   if (call->miss.offset < view.start || call->miss.offset >= view.end) return;
   if (!is_bold(record) || record->paths_off & DSM_PATH_LONG_WINDOWS || call->miss.may_be_untouched) return;
   uint64_t page = view.start >> record->page_shift;
   uint64_t limit = dsm_min(((view.end - 1) >> record->page_shift) + 1, record->pages);
-  bool stays = stream->faults == 1 || (stream->low >= view.start && stream->high < view.end && !stream->rows);
-  if (stays) {
+  bool is_within_view = stream->faults == 1 || (stream->low >= view.start && stream->high < view.end && !stream->rows);
+  if (is_within_view) {
     clip_guesses(call, page, limit);
     stream->start = dsm_max(stream->start, page);
     stream->end = dsm_min(stream->end, limit);
   }
   if (!choose_view_window(call, &page, &limit)) return;
-  if (stays) call->count = 0;
-  stream->start = stays ? page : dsm_min(stream->start, page);
-  stream->end = stays ? limit : dsm_max(stream->end, limit);
+  if (is_within_view) call->count = 0;
+  stream->start = is_within_view ? page : dsm_min(stream->start, page);
+  stream->end = is_within_view ? limit : dsm_max(stream->end, limit);
   for (uint64_t end; page < limit; page = end + 1) {
     for (end = page; end < limit && !has_access(call, end);) end++;
     guess(call, DSM_GUESS_VIEW, page, end);

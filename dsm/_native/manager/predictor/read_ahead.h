@@ -43,7 +43,7 @@ struct dsm_read_ahead {
   _Bool has_one_writer;  /* write access takes a page away from other nodes */
   const uint8_t *states; /* State in states.py */
   uint8_t *notes;
-  uint64_t rivals; /* a bit for each other node that is known to fetch pages for writing, modulo 64 */
+  uint64_t other_writers; /* a bit (modulo 64) for each node that has asked this directory for owned pages to write */
   uint32_t faults;
   uint32_t strays;      /* rises when a fault continues a scan that has no stream; other new streams lower it */
   uint32_t stray_pages; /* the length of the latest such scan */
@@ -51,7 +51,7 @@ struct dsm_read_ahead {
 };
 
 /* The bytes [start, end) of a region. */
-struct dsm_bytes {
+struct dsm_byte_range {
   uint64_t start, end;
 };
 
@@ -59,10 +59,10 @@ struct dsm_bytes {
 struct dsm_miss {
   uint64_t offset; /* of its byte in the region */
   _Bool write;
-  _Bool was_here;         /* the node has had the page before */
-  _Bool may_be_untouched; /* the next pages may have no owner yet */
-  uint8_t step;           /* changes when the node synchronizes; 0 for protocols with plans */
-  struct dsm_bytes view;  /* the program's latest view that has this byte; empty if that is unknown or sparse */
+  _Bool was_here;             /* the node has had the page before */
+  _Bool may_be_untouched;     /* the next pages may have no owner yet */
+  uint8_t step;               /* changes when the node synchronizes; 0 for protocols with plans */
+  struct dsm_byte_range view; /* the program's latest view that has this byte; empty if that is unknown or sparse */
 };
 
 enum dsm_guess_kind {

@@ -118,7 +118,7 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
   header.request = ++updates->serial;
   if (!is_untouched) *ADD(updates->joins, struct join) = (struct join){run, node, entry.owner, flags};
   if (!is_untouched && flags & FOR_WRITING && node != updates->node)
-    run.region->read_ahead->rivals |= UINT64_C(1) << node % 64;
+    run.region->read_ahead->other_writers |= UINT64_C(1) << node % 64;
   publish(updates, run, header, &entry);
 }
 

@@ -96,20 +96,21 @@ static region_t *region_of(const updates_t *updates, const struct dsm_event *eve
 
 /* The worker's latest view that has the address of a fault, which is at `offset` in its region.  A stencil reads
  * shifted parts of one view, so for a read, an earlier view counts if it is only a little larger. */
-static struct dsm_bytes view_of(struct dsm_update_driver *driver, const struct dsm_event *fault, uint64_t offset) {
+static struct dsm_byte_range view_of(struct dsm_update_driver *driver, const struct dsm_event *fault, uint64_t offset) {
   const struct dsm_worker_control_block *worker =
       dsm_control_block_member(driver->path.control_block, (uint32_t)fault->worker)->control_block;
+  if (load_relaxed(&worker->selects_elements)) return (struct dsm_byte_range){0};
   uint64_t address = fault->c, start = address, end = address;
   for (uint32_t age = 1, made = load_relaxed(&worker->views_made); age <= DSM_VIEWS; age++) {
     const struct dsm_view *view = &worker->views[(made - age) % DSM_VIEWS];
     uint64_t low = load_relaxed(&view->start), high = load_relaxed(&view->end), bytes = end - start;
     if (address < low || address >= high) continue;
-    if (!load_relaxed(&view->is_dense) || (bytes && high - low > bytes + bytes / 8)) break;
+    if (load_relaxed(&view->has_gaps) || high - low < DSM_BLOCK || (bytes && high - low > bytes + bytes / 8)) break;
     start = least(start, low);
     end = dsm_max(end, high);
     if (fault->op == DSM_OP_FAULT_WRITE) break;
   }
-  return (struct dsm_bytes){offset - least(offset, address - start), offset + (end - address)};
+  return (struct dsm_byte_range){offset - least(offset, address - start), offset + (end - address)};
 }
 
 static bool awaits_page(struct dsm_update_driver *driver, region_t *region, const struct dsm_event *fault,
@@ -117,7 +118,7 @@ static bool awaits_page(struct dsm_update_driver *driver, region_t *region, cons
   bool write = fault->op == DSM_OP_FAULT_WRITE;
   if (is_new) {
     uint64_t offset = (fault->a << region->page_shift) + fault->c % page_bytes(region);
-    struct dsm_bytes view = view_of(driver, fault, offset);
+    struct dsm_byte_range view = view_of(driver, fault, offset);
     dsm_obtain_around(driver->updates, region, offset, write, &view);
   }
   return dsm_obtain(driver->updates, region, fault->a, fault->a + 1, write) == fault->a;
@@ -145,16 +146,14 @@ static bool awaits_runs(struct dsm_update_driver *driver, region_t *region, stru
 }
 
 static bool on_absorb(struct dsm_path *path, const struct dsm_event *event) {
-  if (!dsm_takes_lock_back(&((struct dsm_update_driver *)path)->unlocks, event)) return false;
-  dsm_complete(path->control_block, (uint32_t)event->worker, (uint32_t)event->slot, 0, 0);
-  return true;
+  return dsm_cancel_unlock(&((struct dsm_update_driver *)path)->unlocks, event);
 }
 
-/* `ip` is the ticket of the call's release, unless the call is deferred.  `c` is 1 for a relaxed atomic, which needs no
+/* `ip` is the ticket of the call's release, unless the call is delayed.  `c` is 1 for a relaxed atomic, which needs no
  * release. */
 static bool awaits_release(struct dsm_update_driver *driver, struct dsm_event *call, bool is_new) {
   updates_t *updates = driver->updates;
-  if (is_new ? dsm_defers_call(&driver->unlocks, call, dsm_now()) : call->ip & DSM_IS_DEFERRED) return true;
+  if (is_new ? dsm_delay_unlock(&driver->unlocks, call, dsm_now()) : call->ip & DSM_IS_DELAYED) return true;
   if (is_new && call->op == DSM_OP_LOCK_ACQUIRE) dsm_release_early(updates);
   if (!dsm_is_among((uint32_t)call->op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS) || call->c == 1) return false;
   if (is_new) call->ip = dsm_release(updates);

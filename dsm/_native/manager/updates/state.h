@@ -74,6 +74,7 @@ enum uses { GUESSED, NEEDED, NEEDED_AGAIN };
 #define MASK_WORDS (DSM_BLOCK / 64)
 #define PAYLOAD_BYTES 61440u /* leaves room for the header in the largest packet */
 #define PAYLOAD_BLOCKS (PAYLOAD_BYTES / DSM_BLOCK)
+_Static_assert((2 << 20) / DSM_BLOCK <= DSM_NODES, "`node` in DATA must reach each block of the largest page");
 
 typedef struct dsm_updates updates_t;
 typedef struct dsm_update_region region_t;
@@ -459,8 +460,8 @@ handler_t dsm_on_ack;
 uint64_t dsm_request_release(updates_t *updates, bool needs_acks);
 /* A thread asks for a lock.  Start on its earlier changes now, so that other threads need not wait for them. */
 void dsm_release_early(updates_t *updates);
-/* True if a quick search finds a change that no release has begun to send. */
-bool dsm_has_changes(const updates_t *updates);
+/* A checksum of the unreleased changes that a quick search finds; 0 if it finds none. */
+uint64_t dsm_digest_changes(const updates_t *updates);
 enum dsm_progress dsm_advance_release(updates_t *updates);
 
 /* ---- receiver.c ---- */

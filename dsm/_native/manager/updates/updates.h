@@ -10,7 +10,7 @@
 
 #include <stdint.h>
 
-struct dsm_bytes;
+struct dsm_byte_range;
 struct dsm_change;
 struct dsm_links;
 struct dsm_piece;
@@ -170,7 +170,7 @@ uint64_t dsm_obtain(struct dsm_updates *updates, struct dsm_update_region *regio
                     _Bool write);
 /* The same for a new fault at this byte, with read-ahead.  `view` is as in struct dsm_miss, or NULL. */
 void dsm_obtain_around(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t offset, _Bool write,
-                       const struct dsm_bytes *view);
+                       const struct dsm_byte_range *view);
 /* Revoke access to the shared, unpinned pages of a range, and unsubscribe from them.  End the twins of private ones. */
 void dsm_unsubscribe(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end);
 /* The subscribers of a page in this node's directory, or those to which it sends its changes. */

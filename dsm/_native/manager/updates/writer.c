@@ -16,9 +16,10 @@
 static const uint16_t IDLE_RELEASES[] = {4, 16, 64, 256};
 #define MOST_REWRITES (sizeof IDLE_RELEASES / sizeof *IDLE_RELEASES - 1)
 
-#define SLICE_ENTRIES 512 /* that can be in `slice` */
-#define SLICE_BLOCKS 1024 /* compared for one slice, so that the manager stays responsive */
-#define SLICES_AT_ONCE 4  /* then the links send them, so that the receivers work at the same time */
+#define SLICE_ENTRIES 512   /* that can be in `slice` */
+#define SLICE_BLOCKS 1024   /* compared for one slice, so that the manager stays responsive */
+#define DIGESTED_BLOCKS 256 /* more would take about as long as sending a release */
+#define SLICES_AT_ONCE 4    /* then the links send them, so that the receivers work at the same time */
 
 /* ---- the list of twins ---- */
 
@@ -265,14 +266,22 @@ void dsm_release_early(updates_t *updates) {
   if (updates->release.has_new_twins) dsm_release(updates);
 }
 
-bool dsm_has_changes(const updates_t *updates) {
-  uint64_t blocks = 0;
+/* Other nodes' updates change the frame and its twin alike, so they do not count. */
+static uint64_t digest_twin(const struct dsm_twin *twin) {
+  const volatile uint64_t *frame = (const void *)block_of(twin, 0).frame, *old = (const void *)twin->bytes;
+  uint64_t digest = 0;
+  for (uint64_t i = 0; i < page_bytes(twin->region) / sizeof *frame; i++) digest += (frame[i] - old[i]) * (2 * i + 1);
+  return digest;
+}
+
+uint64_t dsm_digest_changes(const updates_t *updates) {
+  uint64_t digest = 0, blocks = 0;
   EACH(struct dsm_twin *, twin, updates->release.twins) {
     if (!(*twin)->bytes || (*twin)->idle > IDLE_RELEASES[0]) continue;
-    if (dsm_differs(*twin)) return true;
-    if ((blocks += page_bytes((*twin)->region) / DSM_BLOCK) >= SLICE_BLOCKS) break;
+    if (dsm_differs(*twin)) digest = 3 * digest + digest_twin(*twin);
+    if ((blocks += page_bytes((*twin)->region) / DSM_BLOCK) >= DIGESTED_BLOCKS) break;
   }
-  return false;
+  return digest;
 }
 
 void dsm_on_ack(updates_t *updates, struct input in) {
