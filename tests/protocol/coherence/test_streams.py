@@ -218,6 +218,22 @@ def test_a_border_in_the_middle_of_a_view_fetches_little():
     assert len(walker.fetched) <= 4
 
 
+def test_the_two_borders_of_a_part_do_not_become_one_wide_row():
+    walker, part = Walker(has_one_writer=False), range(MIDDLE, MIDDLE + 490)
+    walker.states[part.start : part.stop] = State.EXCLUSIVE
+    for walker.step in range(6):
+        for walker.view, page in (
+            (range(part.start - 2, part.stop - 2), part.start - 2),
+            (
+                range(part.start + 2, part.stop + 2),
+                part.stop,
+            ),
+        ):
+            walker.states[page : page + 2] = State.INVALID
+            walker.walk([page, page + 1])
+    assert len(walker.fetched - set(part)) <= 12
+
+
 def test_random_access_to_a_long_view_fetches_little():
     walker = Walker(has_one_writer=False)
     walker.view = range(MIDDLE, MIDDLE + 100_000)

@@ -471,11 +471,12 @@ static void guess_view(struct call *call, stream_t *stream) {
   }
   if (!choose_view_window(call, &page, &limit)) return;
   if (is_within_view) call->count = 0;
-  stream->start = is_within_view ? page : dsm_min(stream->start, page);
-  stream->end = is_within_view ? limit : dsm_max(stream->end, limit);
   for (uint64_t end; page < limit; page = end + 1) {
     for (end = page; end < limit && !has_access(call, end);) end++;
     guess(call, DSM_GUESS_VIEW, page, end);
+    if (call->page < page || call->page >= end) continue; /* the borders of a node's part are separate streams */
+    stream->start = is_within_view ? page : dsm_min(stream->start, page);
+    stream->end = is_within_view ? end : dsm_max(stream->end, end);
   }
 }
 
