@@ -20,7 +20,6 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from dsm.base import version
-from dsm.base.public import MovedModules
 from dsm.errors import AddressRangeError as AddressRangeError
 from dsm.errors import AuthenticationError as AuthenticationError
 from dsm.errors import BrokenBarrierError as BrokenBarrierError
@@ -55,7 +54,6 @@ if "t" in sys.abiflags:  # even with PYTHON_GIL=1, such a build has other intern
         "page errors and to share state between its threads. Use a standard build of Python"
     )
 
-sys.meta_path.append(MovedModules())
 backports.install()
 fork_hooks.install()
 frozen.install()

@@ -291,12 +291,3 @@ def describe_options(options: RegionOptions) -> dict[str, str]:
         "fill": fill if options.fill else "0",
         **words,
     }
-
-
-def __getattr__(name: str) -> Any:
-    """Find `ArrayInfo` for pickles from version 0.1.0, which name this module."""
-    if name != "ArrayInfo":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from dsm.worker.arrays.info import ArrayInfo
-
-    return ArrayInfo
