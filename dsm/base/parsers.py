@@ -43,11 +43,6 @@ def switch(value: object, what: str) -> bool:
     return _word(value) in _ON
 
 
-def lenient_switch(value: str, _what: str) -> bool:
-    """Parse a switch for which an unknown word means on."""
-    return _word(value) not in _OFF
-
-
 def is_on(argument: object) -> bool:
     """Return the truth of a Python argument, which is false for text such as ``"off"``."""
     return bool(argument) and not (isinstance(argument, str) and _word(argument) in _OFF)

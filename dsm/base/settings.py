@@ -28,9 +28,6 @@ LAUNCHER_SOCKET = "DSM_RUN_SOCKET"
 FREE_ADDRESSES = "DSM_FREE_ADDRESSES"
 #: Prefixes of the variables that dsm's own processes and tests pass to each other.
 _INTERNAL = (LAUNCHER_PRINTS_PROFILE, LAUNCHER_SOCKET, FREE_ADDRESSES, "DSM_TEST_")
-#: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
-#: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
-_LOW_BELOW_DEFAULT = 0x5800_0000_0000
 _BOUNDED_ADVICE = ". For bounded staleness, pass consistency= and max_staleness= to each array"
 
 
@@ -215,7 +212,6 @@ class Settings:
         "one) or `etcd://HOST:PORT,...`. Nodes that join default to the cluster's etcd.",
         flag="--metadata STORE",
     )
-    direct_copy = Variable("DSM_DIRECT_COPY", parsers.switch, True, "Accepted, but has no effect.")
     huge_pages = Variable("DSM_HUGE_PAGES", parsers.switch, True, "Fill large arrays with huge pages.")
     fast_path = Variable("DSM_FAST_PATH", parsers.switch, True, "Handle common faults and calls in C.")
     hints = Variable("DSM_HINTS", parsers.switch, True, "Print a hint if false sharing slows a job down.")
@@ -289,7 +285,7 @@ class Settings:
     announce = Variable("DSM_ANNOUNCE", parsers.switch, True, "Fetch the pages of a fancy index in bulk.")
     progress = Variable(
         "DSM_PROGRESS",
-        parsers.lenient_switch,
+        parsers.switch,
         None,
         "Show progress in checkpoints, `node.save`, `node.load` and loops; by default, on a terminal or "
         "in a notebook.",
@@ -371,11 +367,11 @@ class Settings:
     def address_range(self) -> tuple[int, int]:
         """The first address for regions, and the end of their range."""
         high = self.address_high or limits.ADDRESS_HIGH
-        low = self.address_low or (limits.ADDRESS_LOW if high > limits.ADDRESS_LOW else _LOW_BELOW_DEFAULT)
+        low = self.address_low or limits.ADDRESS_LOW
         if low >= high:
             raise UsageError(
                 f"the address range {low:#x} to {high:#x} is empty; "
-                "unset DSM_ADDRESS_LOW and DSM_ADDRESS_HIGH"
+                "unset DSM_ADDRESS_LOW and DSM_ADDRESS_HIGH, or set both"
             )
         return low, high
 

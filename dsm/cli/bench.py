@@ -10,8 +10,6 @@ from pathlib import Path
 from dsm.base.parsers import spelled
 from dsm.bench import GROUPS, KERNEL_ROWS, ROWS
 
-#: Other names for rows.
-_ALIASES = {"jacobi": "stencil", "direct": "scan"}
 #: All nodes run on this machine, and `buckets` needs more memory with each one.
 _MAX_NODES = 64
 
@@ -73,8 +71,7 @@ def _nodes_error(nodes: int, names: list[str]) -> str | None:
 
 def run(options: argparse.Namespace) -> int:
     """Measure and print the rows; return the exit status."""
-    typed = (spelled(name, [*GROUPS, *ROWS, *_ALIASES]) for name in options.rows or ["basic"])
-    asked = [_ALIASES.get(name, name) for name in typed]
+    asked = [spelled(name, [*GROUPS, *ROWS]) for name in options.rows or ["basic"]]
     unknown = [name for name in asked if name not in GROUPS and name not in ROWS]
     if unknown:
         print(

@@ -220,8 +220,6 @@ class Cluster:
         Number of backups, as in ``dsm run --replicas``.
     metadata : str, optional
         ``"embedded"``, ``"etcd"`` or etcd's URL, as in ``dsm run --metadata``; default: DSM_METADATA.
-    direct_copy : bool, optional
-        Accepted, but has no effect.
     memory : int or str, or a list of them, optional
         Memory limit of each node, as in ``dsm run --memory``; default: DSM_MEMORY.  A list has one limit for
         each node, and its last one also applies to nodes that are added later.
@@ -251,7 +249,6 @@ class Cluster:
         network: Network | None = None,
         replicas: int | None = None,
         metadata: str | None = None,
-        direct_copy: bool | None = None,
         memory: int | str | Sequence[int | str] | None = None,
         spill: str | os.PathLike[str] | None = None,
         tls: bool | None = None,

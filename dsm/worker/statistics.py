@@ -47,8 +47,6 @@ class Statistics:
         without running Python.
     pages_planned
         Pages, or write access to them, that a prefetch plan obtained before a worker needed them.
-    pages_direct
-        Always 0; kept for older programs.
     memory_used, memory_limit
         The bytes that count towards the node's memory limit right now, and that limit (0 for none).
     bytes_evicted, bytes_moved
@@ -90,7 +88,6 @@ class Statistics:
     latency_ns_log2: tuple[int, ...] = ()
     short_faults: int = 0
     short_requests: int = 0
-    pages_direct: int = 0
     memory_used: int = 0
     memory_limit: int = 0
     bytes_evicted: int = 0

@@ -97,12 +97,11 @@ def test_the_group_has_every_kernel():
     assert bench.GROUPS["kernels"] == list(KERNELS)
 
 
-def test_jacobi_is_another_name_for_stencil(monkeypatch):
+def test_a_row_that_is_named_twice_runs_once(monkeypatch):
     measured = []
     monkeypatch.setitem(rows.ROWS, "stencil", lambda progress, nodes: measured.append("stencil") or [])
-    assert run_bench("jacobi", "stencil") == 0
-    assert run_bench("jacobi") == 0
-    assert measured == ["stencil", "stencil"]
+    assert run_bench("Stencil", "stencil") == 0
+    assert measured == ["stencil"]
 
 
 @pytest.mark.parametrize("consistency", ["sequential", "release"])

@@ -12,6 +12,12 @@ import dsm
 
 HERE = Path(__file__).parent
 RELEASES = sorted(HERE.glob("*.json"))
+#: The changelog has an upgrade step for each of these.
+REMOVED = {
+    "dsm.Statistics: field pages_direct",
+    "dsm.Statistics: pages_direct",
+    "dsm.testing.Cluster: parameter direct_copy is missing",
+}
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +71,7 @@ def test_every_released_name_still_works(release, current):
                 missing.append(f"{module}.{name}")
             else:
                 missing += [f"{module}.{name}: {each}" for each in _changes(json.loads(described), new)]
-    assert missing == []
+    assert set(missing) - REMOVED == set()
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)

@@ -248,9 +248,7 @@ class Region:
 
     def _check_open(self) -> None:
         if self.closed:
-            raise region_labels.ClosedError(
-                f"{self!r} was destroyed, or its node was closed. Open or create it again"
-            )
+            raise ClosedError(f"{self!r} was destroyed, or its node was closed. Open or create it again")
 
     @threads.finishes_elsewhere
     def destroy(self, *, force: bool = False) -> None:
@@ -494,7 +492,7 @@ class RegionTable:
         try:
             return self.open(number)
         except UnknownNameError as error:
-            raise region_labels.ClosedError(str(error)) from None
+            raise ClosedError(str(error)) from None
 
     def _ask[R: (control.Opened, mapped_leases.LeaseOpened)](
         self,

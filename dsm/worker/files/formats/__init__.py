@@ -38,7 +38,7 @@ def opener_of(path: str) -> Opener | None:
     adapter = _adapter(path)
     if adapter and os.path.isfile(path):
         with open(path, "rb") as file:
-            if file.read(len(MAGIC_PREFIX)) == MAGIC_PREFIX:  # release 0.1.0 saved these under any suffix
+            if file.read(len(MAGIC_PREFIX)) == MAGIC_PREFIX:  # a .npy file under another suffix
                 return None
     if not adapter and not os.path.exists(path) and re.search(r"[*?[]", os.path.basename(path)):
         adapter = slices
