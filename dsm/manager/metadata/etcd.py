@@ -81,7 +81,7 @@ class EtcdStore(MetadataStore):
     def set_group_config(self, group_config: GroupConfig) -> None:
         """Replace the companies, which begins a new epoch."""
         super().set_group_config(group_config)
-        self._change("roster", self.group_config)
+        self._change("group_config", self.group_config)
 
     def _change(self, key: str, read: Callable[[], object]) -> None:
         self._changed[key] = read
@@ -107,8 +107,8 @@ class EtcdStore(MetadataStore):
         data = self._journal.data
         self._ranks, addresses, numbers = msgpack.decode(data["counters"])
         self._addresses = AddressRange(*addresses)
-        if "roster" in data:
-            self._group_config = msgpack.decode(data["roster"], type=GroupConfig)
+        if "group_config" in data:
+            self._group_config = msgpack.decode(data["group_config"], type=GroupConfig)
         with self._transaction() as database:
             database.execute("DELETE FROM cluster")
             database.executemany("INSERT INTO sqlite_sequence VALUES (?, ?)", numbers)

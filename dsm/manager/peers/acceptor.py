@@ -91,7 +91,7 @@ class PeerAcceptor:
         self._loop = loop
         self._secret = secret
         #: Authenticates workers to the store.  It does not reveal the cluster's secret.
-        self.store_key = hmac.digest(secret, b"dsm depot key", "sha256")
+        self.store_key = hmac.digest(secret, b"dsm store key", "sha256")
         self._policy = tls
         self._tls: TlsAcceptor | None = None
         self._members = members

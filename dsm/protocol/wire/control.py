@@ -65,7 +65,7 @@ class Linger(msgspec.Struct, frozen=True, tag=True):
     """Ask for a socket on which this rank waits for the others when it exits.  Answer: `Done`."""
 
 
-class Attached(msgspec.Struct, frozen=True, tag=True, rename={"store_key": "depot_key"}):
+class Attached(msgspec.Struct, frozen=True, tag=True):
     """The identity of the worker and of its cluster."""
 
     node: int
@@ -288,14 +288,14 @@ class ListNodes(msgspec.Struct, frozen=True, tag=True):
     """Answer: `NodeList`."""
 
 
-class OpenStore(msgspec.Struct, frozen=True, tag="OpenDepot"):
+class OpenStore(msgspec.Struct, frozen=True, tag=True):
     """Answer: `StoreRoute`."""
 
     #: True in a lease server.  If it gets a socket, it sends its client's socket through that one.
     for_client: bool
 
 
-class StoreRoute(msgspec.Struct, frozen=True, tag="DepotRoute"):
+class StoreRoute(msgspec.Struct, frozen=True, tag=True):
     """The coordinator's address and the store's key.  Workers on the first node get a socket instead.
 
     With TLS, the answer also has a socket, which the manager has connected to that address.

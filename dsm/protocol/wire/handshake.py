@@ -403,8 +403,8 @@ class StoreHandshake(Handshake):
 
     magic = b"DSMD"
     version = VERSION
-    client_label = b"dsm depot: client\0"
-    server_label = b"dsm depot: server\0"
+    client_label = b"dsm store: client\0"
+    server_label = b"dsm store: server\0"
     protocol = "dsm's store protocol"
     server_name = "the store"
 

@@ -221,7 +221,7 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     checks_races: bool = False
 
 
-class Members(msgspec.Struct, frozen=True, rename={"group_config": "roster"}):
+class Members(msgspec.Struct, frozen=True):
     """The live nodes in ascending order.  A former member that is not listed is dead."""
 
     epoch: int

@@ -268,7 +268,7 @@ class MemoryStatus(msgspec.Struct, frozen=True):
     target: int = 0
 
 
-class NodeStatus(msgspec.Struct, frozen=True, rename={"store": "depot", "group_config": "roster"}):
+class NodeStatus(msgspec.Struct, frozen=True):
     """The status of one node."""
 
     node: int
