@@ -148,10 +148,10 @@ scale: setup  ## measure 1,000 simulated nodes, and test 70 real ones
 	@DSM_TEST_LARGE=1 $(BIN)/python -m pytest -s --timeout 660 -o faulthandler_timeout=720 tests/simulator/test_sparse_joining.py tests/cluster/peers/test_sparse.py $(PYTEST_ARGS)
 
 simulate: setup  ## simulate many clusters: MODEL=release SEEDS=0:100 JOBS=2
-	@$(BIN)/python -m dsm.testing.simulation --model $(MODEL) --seeds $(SEEDS) --jobs $(JOBS)
+	@PYTHONPATH=tests $(BIN)/python -m simulator --model $(MODEL) --seeds $(SEEDS) --jobs $(JOBS)
 
 chaos: setup  ## kill, stop and disconnect parts of real jobs at random: CHAOS_EVENTS=50 CHAOS_SEED=7
-	@$(BIN)/python -m dsm.testing.chaos --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
+	@PYTHONPATH=tests $(BIN)/python -m chaos --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
 	@PYTHONPATH=tests $(BIN)/python -m survival --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
 
 soak: setup  ## run a mixed job, and fail if any process grows: SOAK_MINUTES=30 SOAK_ARGS="--replicas 1"

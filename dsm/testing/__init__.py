@@ -1,8 +1,4 @@
-"""Tools for testing programs that use dsm: real clusters of managers and workers on this machine.
-
-In a source checkout, ``python -m dsm.testing.simulation`` runs the protocol simulator, and
-``python -m dsm.testing.chaos`` kills and stops parts of real jobs.
-"""
+"""Tools for testing programs that use dsm: real clusters of managers and workers on this machine."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Chaos tests: real jobs whose processes are killed and stopped, and whose links are cut, at random moments.
 
-Run ``make chaos`` or ``python -m dsm.testing.chaos``.  The workers of each job update shared cells under
+Run ``make chaos`` or ``PYTHONPATH=tests python -m chaos``.  The workers of each job update shared cells under
 locks, and record every step in a journal.  A seed determines the events.  Afterwards the journals must show
 that survivors read only values that were written, that every wait ended in time, and that every error had a
 cause.  No process or file may remain.

@@ -1,4 +1,4 @@
-"""Command line: ``python -m dsm.testing.chaos``."""
+"""Command line: ``PYTHONPATH=tests python -m chaos``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dsm.testing import network
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m dsm.testing.chaos",
+        prog="python -m chaos",
         description="Kill, stop and cut off processes of real jobs, and check what the survivors see.",
     )
     parser.add_argument("--seed", type=int, help="repeat the plan of this seed (default: a new seed)")
@@ -89,7 +89,7 @@ def _carry_out(jobs: list[JobPlan], chosen: list[int], max_failures: int, again:
         if problems:
             failures.append(number)
             _print("\n".join(f"  ! {problem}" for problem in problems))
-            _print(f"  repeat: python -m dsm.testing.chaos {again} --job {number}")
+            _print(f"  repeat: PYTHONPATH=tests python -m chaos {again} --job {number}")
             if len(failures) >= max_failures:
                 break
     told = ", ".join(f"{count} {name}" for name, count in sorted(done.items()))

@@ -1,4 +1,4 @@
-"""Command line of the simulator: ``python -m dsm.testing.simulation``."""
+"""Command line of the simulator: ``PYTHONPATH=tests python -m simulator``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _seeds(text: str) -> range:
 def main(arguments: list[str] | None = None) -> int:
     """Run one seed or many; return the exit status."""
     parser = argparse.ArgumentParser(
-        prog="python -m dsm.testing.simulation",
+        prog="python -m simulator",
         description="Simulate random clusters and check their memory at every step.",
     )
     what = parser.add_mutually_exclusive_group()

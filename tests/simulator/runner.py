@@ -228,7 +228,7 @@ def report(outcome: Outcome, lines: int = REPORT_LINES) -> str:
     return (
         f"seed {outcome.seed} failed after {outcome.events} events: {outcome.failure}\n"
         f"the last {lines} entries of its trace:\n{tail}\n"
-        f"replay: python -m dsm.testing.simulation{options} --seed {outcome.seed} --trace"
+        f"replay: PYTHONPATH=tests python -m simulator{options} --seed {outcome.seed} --trace"
     )
 
 

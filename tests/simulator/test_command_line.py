@@ -20,7 +20,7 @@ def test_a_failing_seed_prints_how_to_replay_it(capsys):
     out = capsys.readouterr().out
     assert (
         "Violation" in out
-        and "python -m dsm.testing.simulation --mutant skipped-invalidation --seed 0 --trace" in out
+        and "PYTHONPATH=tests python -m simulator --mutant skipped-invalidation --seed 0 --trace" in out
     )
     assert " n0  " in out, "the report has no trace"
 
@@ -34,7 +34,7 @@ def test_many_seeds_report_events_and_coverage():
     command = [
         sys.executable,
         "-m",
-        "dsm.testing.simulation",
+        "simulator",
         "--seeds",
         "0:6",
         "--events",
