@@ -81,7 +81,7 @@ def _from_file(environ: Mapping[str, str]) -> dict[str, tuple[Any, str]]:
             contents = tomllib.loads(decode_text(file.read()))
     except OSError as error:
         raise UsageError(f"cannot read DSM_CONFIG={path!r}: {error.strerror}") from None
-    except (ValueError, RecursionError) as error:  # invalid TOML or UTF-8, huge numbers, deep nesting
+    except (ValueError, RecursionError) as error:  # invalid TOML, huge numbers, deep nesting
         raise UsageError(f"cannot read DSM_CONFIG={path!r}: invalid TOML: {error}") from None
     table = contents.get("heap", {})
     if not isinstance(table, dict):

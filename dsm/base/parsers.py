@@ -5,7 +5,7 @@ A parser takes a value and what to call it in messages.  It returns the typed va
 
 from __future__ import annotations
 
-import codecs
+import json
 import os
 import re
 from collections.abc import Callable, Iterable
@@ -197,9 +197,8 @@ def directory(value: str, what: str) -> str:
 
 
 def decode_text(data: bytes) -> str:
-    """Decode UTF-8 or UTF-16, drop the byte order mark and convert line ends; or raise `ValueError`."""
-    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_wide else "utf-8-sig").replace("\r\n", "\n").replace("\r", "\n")
+    """Decode a text file, without its byte order mark.  Bytes that are no text become U+FFFD."""
+    return data.decode(json.detect_encoding(data), "replace")
 
 
 def log_options(value: str, what: str) -> tuple[int, str]:

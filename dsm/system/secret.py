@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import codecs
 import hmac
 import os
 import stat
 from collections.abc import Mapping
 
+from dsm.base.parsers import decode_text
 from dsm.errors import UsageError
 
 #: Shorter secrets can be guessed from one recorded handshake.
@@ -64,10 +64,9 @@ def read_secret(path: str, create: bool = False) -> bytes:
 
 def trim_secret(data: bytes) -> bytes:
     """Remove what editors add to a secret: a byte order mark, UTF-16 and surrounding white space."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        text = data.decode("utf-16", "replace")
-        data = text.encode() if text.isascii() else data  # random bytes can start with the same mark
-    return data.removeprefix(codecs.BOM_UTF8).strip()
+    text = decode_text(data)
+    is_text = "\ufffd" not in text and (text.isascii() or data.endswith(text.encode()))  # not random bytes
+    return (text.encode() if is_text else data).strip()
 
 
 def create_secret_file(path: str, text: str = "") -> None:

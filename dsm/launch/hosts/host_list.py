@@ -30,8 +30,6 @@ def read_hostfile(path: str) -> str:
         if len(data) <= _MAX_FILE_BYTES:
             return decode_text(data)
         reason = f"it is larger than {_MAX_FILE_BYTES >> 20} MiB"
-    except UnicodeError:
-        return data.decode("latin-1")  # names are ASCII, so only the comments can be wrong
     except OSError as error:
         reason = str(error.strerror)
     raise UsageError(f"cannot read the host file {path}: {reason}")
