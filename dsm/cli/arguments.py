@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from dsm.base import parsers
@@ -41,27 +41,42 @@ class CommandParser(argparse.ArgumentParser):
     """The parser of a verb, in which each ``store_true`` flag is a `Switch`."""
 
     def __init__(self, **options: Any) -> None:
+        #: By flag, including each ``--flag=word`` that has been declared.
+        self._switches: dict[str, Switch] = {}
+        self._operands: list[argparse.Action] = []
         super().__init__(**options)
         self.register("action", "store_true", Switch)
 
+    def add_argument(self, *names: Any, **options: Any) -> argparse.Action:
+        """Add an argument.  Switches and operands must not be added through a group."""
+        action = super().add_argument(*names, **options)
+        if isinstance(action, Switch):
+            self._switches[action.option_strings[0]] = action
+        elif not action.option_strings:
+            self._operands.append(action)
+        return action
+
     def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
         """Parse a command line.  A switch's word may follow a blank if it cannot be an operand."""
-        switches = {each.option_strings[0]: each for each in self._actions if isinstance(each, Switch)}
-        operands = [each for each in self._actions if not each.option_strings]
-        program = next((each.dest for each in operands if each.nargs == argparse.REMAINDER), None)
+        program = next((each.dest for each in self._operands if each.nargs == argparse.REMAINDER), None)
         words = list(arguments)
 
         def join(at: int) -> bool:
             flag = words[at - 1] if 0 < at < len(words) else ""
-            if is_word := flag.startswith("--") and flag in switches and parsers.is_switch_word(words[at]):
+            if (
+                is_word := flag.startswith("--")
+                and "=" not in flag
+                and flag in self._switches
+                and parsers.is_switch_word(words[at])
+            ):
                 words[at - 1 : at + 1] = [f"{flag}={words[at]}"]
             return is_word
 
-        if not operands:
+        if not self._operands:
             for at in reversed(range(len(words))):
                 join(at)
         while True:
-            self._declare(words, switches)
+            self._declare(words)
             if program is None:
                 return self.parse_intermixed_args(words)  # options may appear between operands
             options = self.parse_args(words)
@@ -69,18 +84,14 @@ class CommandParser(argparse.ArgumentParser):
             if not rest or os.path.exists(rest[0]) or not join(len(words) - len(rest)):
                 return options
 
-    def _declare(self, words: Sequence[str], switches: Mapping[str, Switch]) -> None:
+    def _declare(self, words: Sequence[str]) -> None:
         """Declare each ``--flag=word`` as another flag.
 
         With ``nargs="?"`` instead, a switch would swallow the program in ``dsm run --tls program.py``.
         """
         for word in words:
-            flag, _, value = word.partition("=")
-            if (switch := switches.get(flag)) and word not in self._option_string_actions:
-                # A switch that is on excludes the same options as the plain flag.
-                is_on = parsers.is_switch_word(value) and parsers.is_on(value)
-                groups = (each for each in self._mutually_exclusive_groups if switch in each._group_actions)
-                (next(groups, self) if is_on else self).add_argument(
+            if (switch := self._switches.get(word.partition("=")[0])) and word not in self._switches:
+                self.add_argument(
                     word, action=Switch, dest=switch.dest, parse=switch.parse, help=argparse.SUPPRESS
                 )
 

@@ -62,13 +62,12 @@ def _verb(
             metavar="HOST:PORT",
             help="the lease server (default: DSM_SERVER, else 127.0.0.1:7412)",
         )
-        group = parser.add_mutually_exclusive_group()
-        group.add_argument(
+        parser.add_argument(
             "--secret-file",
             metavar="F",
             help="file with the server's secret (default: DSM_SECRET or DSM_SECRET_FILE)",
         )
-        group.add_argument("--no-secret", action="store_true", help="use no secret, even if one is set")
+        parser.add_argument("--no-secret", action="store_true", help="use no secret, even if one is set")
         parser.add_argument(
             "--timeout",
             type=duration,
@@ -99,6 +98,8 @@ def _verb(
 def _connect(options: argparse.Namespace) -> LeaseCalls:
     """Connect to the server, retrying refused connections in case it is still starting."""
     secret: Secret = None
+    if options.no_secret and options.secret_file:
+        raise UsageError("--no-secret is not allowed with --secret-file. Pass one of them")
     if options.no_secret:
         secret = False
     elif options.secret_file:
