@@ -153,8 +153,8 @@ class Joining:
         deadline = time.monotonic() + seconds
         while True:
             fields, payload = self._blocking_message(link, deadline)
-            kind = fields[3]
-            if fields[2] != Family.METADATA:
+            kind = fields.kind
+            if fields.family != Family.METADATA:
                 raise WireError("the coordinator sent pages or calls, but this node has not joined yet")
             try:
                 body = meta.decode(kind, payload)

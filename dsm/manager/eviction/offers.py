@@ -71,7 +71,7 @@ class PageOffers:
 
     def receive(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a message of the family ROOM."""
-        self._handlers[fields[3]](link.node, fields, payload)
+        self._handlers[fields.kind](link.node, fields, payload)
         self._changed()
 
     def _send(self, node: int, kind: RoomKind, number: int, value: int) -> None:
@@ -110,12 +110,12 @@ class PageOffers:
         self._pages.links[node].send(pack(*start, region, sum(runs[-1]) - first, number, first, 0), payload)
 
     def _answered(self, node: int, fields: Fields, _payload: memoryview) -> None:
-        offer = self._unanswered.get(fields[10])
+        offer = self._unanswered.get(fields.request)
         if offer is None or offer.node != node:
-            raise WireError(f"received an answer to offer {fields[10]}, which node {node} did not get")
-        del self._unanswered[fields[10]]
-        self._free[node] = fields[12]
-        was_declined = fields[3] == RoomKind.DECLINED
+            raise WireError(f"received an answer to offer {fields.request}, which node {node} did not get")
+        del self._unanswered[fields.request]
+        self._free[node] = fields.value
+        was_declined = fields.kind == RoomKind.DECLINED
         if was_declined:
             for urgency in {False, offer.is_urgent}:
                 self._paused[node, urgency] = time.monotonic() + _PAUSE_S[urgency]
@@ -131,7 +131,7 @@ class PageOffers:
     # -- accepting ---------------------------------------------------------------------------------------
 
     def _offered(self, node: int, fields: Fields, payload: memoryview) -> None:
-        region, count, number, first = fields[8:12]
+        region, count, number, first = fields.region, fields.count, fields.request, fields.page
         pages, budget = self._pages, self._budget
 
         def answer(kind: RoomKind) -> None:
@@ -164,7 +164,7 @@ class PageOffers:
             raise WireError(f"malformed offer of {count} pages from page {first} of region {region}")
         keys = self._keys(region, first, count)
         budget.incoming_offers.append(
-            Demand(keys, fetch, lambda _: answer(RoomKind.DECLINED), is_urgent=bool(fields[4]))
+            Demand(keys, fetch, lambda _: answer(RoomKind.DECLINED), is_urgent=bool(fields.flags))
         )
 
     # -- slowing down writers ----------------------------------------------------------------------------
@@ -185,4 +185,4 @@ class PageOffers:
                 self._send(self._warned.pop(), RoomKind.OVERFULL, 0, 0)
 
     def _overfull(self, node: int, fields: Fields, _payload: memoryview) -> None:
-        self._budget.overfull = self._budget.overfull & ~(1 << node) | bool(fields[12]) << node
+        self._budget.overfull = self._budget.overfull & ~(1 << node) | bool(fields.value) << node

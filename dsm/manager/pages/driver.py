@@ -371,7 +371,7 @@ class PageDriver:
     def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a coherence message that has arrived completely."""
         self.python_events += 1
-        if self._unreported and self.backup_batches.is_stale(link.node, fields[8]):
+        if self._unreported and self.backup_batches.is_stale(link.node, fields.region):
             return
         message = self._checked(link, fields)
         kind = message.kind
@@ -405,8 +405,8 @@ class PageDriver:
     def pages(self, link: Link, fields: Fields) -> None:
         """Handle the header of a long page message, whose payload is still arriving."""
         message = self._checked(link, fields)
-        self._frames_of(message, fields[7])
-        self._payloads.begin(link, message, fields[7])
+        self._frames_of(message, fields.length)
+        self._payloads.begin(link, message, fields.length)
 
     def received(self, link: Link, fields: Fields) -> None:
         """Handle a long page message whose payload is complete."""

@@ -44,7 +44,7 @@ def _log_received(fields: Fields) -> None:
     try:
         logger.debug("received: %s", _describe(unpack_coherence(fields)))
     except WireError:  # reported when the message is handled
-        logger.debug("received: a message of kind %d", fields[3])
+        logger.debug("received: a message of kind %d", fields.kind)
 
 
 def _describe(message: Message) -> str:

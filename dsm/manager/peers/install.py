@@ -40,7 +40,8 @@ def install_peers(
             link.send(header, payload or None)
 
     def receive(link: Link, fields: Fields, payload: memoryview) -> None:
-        _, _, _, kind, _, _, _, _, company, topic, term, position, _ = fields
+        kind, company = fields.kind, fields.region
+        topic, term, position = fields.count, fields.request, fields.page
         replicator.receive(link.node, ChainMessage(kind, company, term, position, topic, bytes(payload)))
 
     def report_filled(company: int, term: int) -> None:

@@ -270,11 +270,11 @@ class Link:
                 view, families, at, end = self._view, self._inbox.families, self._c.first, self._c.start
                 while at < end and not self.closed:
                     fields = unpack(view, at)
-                    if self._node < 0 and fields[2] != _METADATA:
+                    if self._node < 0 and fields.family != _METADATA:
                         raise WireError(_NOT_JOINED)
-                    length = fields[7]
+                    length = fields.length
                     at += HEADER_BYTES + length
-                    families[fields[2]](self, fields, view[at - length : at] if length else _EMPTY)
+                    families[fields.family](self, fields, view[at - length : at] if length else _EMPTY)
             if news < _HEADER or self.closed:
                 return
             if news & _HEADER:
@@ -291,15 +291,15 @@ class Link:
         """Find memory for a long payload, or raise `WireError` if the header is malformed."""
         fields = self._arriving = unpack(self._view, self._c.start)
         check(fields)
-        if self._node < 0 and fields[2] != _METADATA:
+        if self._node < 0 and fields.family != _METADATA:
             raise WireError(_NOT_JOINED)
-        if HEADER_BYTES + fields[7] <= self._c.end - self._c.start:
+        if HEADER_BYTES + fields.length <= self._c.end - self._c.start:
             raise InternalError(f"links.c refused a valid header: {fields}")
-        lib.dsm_link_begin(self._c, fields[7])
-        if fields[2] == _COHERENCE:
+        lib.dsm_link_begin(self._c, fields.length)
+        if fields.family == _COHERENCE:
             self._inbox.pages(self, fields)
         else:
-            self.sink(memoryview(ffi.buffer(_allocate("char[]", fields[7]))))
+            self.sink(memoryview(ffi.buffer(_allocate("char[]", fields.length))))
 
     def adopt_payload(self) -> None:
         """Take over the pages that a fast path is receiving, if there are any."""
@@ -310,10 +310,10 @@ class Link:
 
     def _finish_payload(self) -> None:
         fields, memory, self._sink = self._arriving, self._sink, ffi.NULL
-        if fields[2] == _COHERENCE:
+        if fields.family == _COHERENCE:
             self._inbox.received(self, fields)
         else:
-            self._inbox.families[fields[2]](self, fields, memoryview(ffi.buffer(memory)))
+            self._inbox.families[fields.family](self, fields, memoryview(ffi.buffer(memory)))
 
     def sink(self, target: memoryview | None, fd: int = -1, offset: int = 0) -> None:
         """Set the memory for the whole of the long payload that is arriving; None drops the payload.
@@ -359,7 +359,7 @@ class Link:
         try:
             fields = unpack(self._wait_bytes(HEADER_BYTES, deadline))
             check(fields)
-            return fields, self._wait_bytes(fields[7], deadline)
+            return fields, self._wait_bytes(fields.length, deadline)
         finally:
             self.sock.setblocking(False)
 
@@ -386,7 +386,7 @@ class Link:
         """Deliver a message that was read before the loop ran."""
         if not self.closed:
             try:
-                self._inbox.families[fields[2]](self, fields, memoryview(payload))
+                self._inbox.families[fields.family](self, fields, memoryview(payload))
             except WireError as error:
                 self.lose(str(error))
 

@@ -165,13 +165,13 @@ class Messenger(ClusterView):
         link.send_now(header, start, body.data)
 
     def _receive(self, link: Link, fields: Fields, payload: memoryview) -> None:
-        kind, request = fields[3], fields[10]
+        kind, request = fields.kind, fields.request
         try:
             body = meta.decode(kind, payload)
         except msgspec.MsgspecError as error:
             raise WireError(f"malformed metadata message of kind {kind}: {error}") from None
         if body is None:
-            body = fields[8]
+            body = fields.region
         if kind in self._announcements:
             self._check_sender(link, kind, Sender.COORDINATOR)
             validation.from_coordinator(body, self.node)

@@ -94,7 +94,8 @@ class MovableStore(StoreDriver):
             self._queues.pop(link, None)
 
     def _message(self, link: Link, fields: Fields, payload: memoryview) -> None:
-        _, _, _, kind, _, _, _, _, number, high, low, serial, seen = fields
+        kind, number, high = fields.kind, fields.region, fields.count
+        low, serial, seen = fields.request, fields.page, fields.value
         connection = high << 32 | low
         message = Forwarded(serial, seen, connection, number, bytes(payload))
         if kind == ForwardKind.TO_STORE and link.node >= 0 and connection < 1 << 40:

@@ -91,7 +91,7 @@ class SyncReplicas:
 
     def receive_flush(self, node: int, fields: Fields, payload: memoryview) -> None:
         """Answer FLUSH, or handle the answer."""
-        if fields[3] == SyncKind.FLUSH:
+        if fields.kind == SyncKind.FLUSH:
             self._send(node, SyncKind.FLUSHED, 0, 0, 0, 0, 0, b"", 0)
         else:
             self._flushed(node)
@@ -134,7 +134,8 @@ class SyncReplicas:
 
     def receive_call(self, node: int, fields: Fields, payload: memoryview) -> None:
         """Handle another node's call; raise `WireError` if it is invalid."""
-        _, _, _, kind, flags, _, _, _, number, worker, ticket, a, b = fields
+        kind, flags, number = fields.kind, fields.flags, fields.region
+        worker, ticket, a, b = fields.count, fields.request, fields.page, fields.value
         company, call = self._node, HomeCall(node, kind, number, worker, ticket, a, b)
         payload, call.value = split_values(payload, flags)
         if flags & NUMBERED:
@@ -173,7 +174,8 @@ class SyncReplicas:
 
     def receive_reply(self, node: int, fields: Fields, payload: memoryview) -> None:
         """Handle a numbered reply; raise `WireError` if it is invalid."""
-        _, _, _, _, flags, _, _, _, number, status, ticket, _, result = fields
+        flags, number = fields.flags, fields.region
+        status, ticket, result = fields.count, fields.request, fields.value
         payload, values = split_values(payload, flags)
         company, serial, executed, payload = _split(payload)
         if not self.homes.led or self._replicator.leader(company) != node:

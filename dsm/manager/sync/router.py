@@ -574,28 +574,30 @@ class Sync:
     def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a synchronization message; raise `WireError` if it is invalid."""
         self.python_events += 1
-        handler = self._handlers.get(fields[3])
+        handler = self._handlers.get(fields.kind)
         if handler is None:
-            raise WireError(f"unknown kind of synchronization message: {fields[3]}")
+            raise WireError(f"unknown kind of synchronization message: {fields.kind}")
         handler(link.node, fields, payload)
 
     def _receive_call(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _, _, _, kind, flags, _, _, _, number, worker, ticket, a, b = fields
+        kind, flags, number = fields.kind, fields.flags, fields.region
+        worker, ticket, a, b = fields.count, fields.request, fields.page, fields.value
         _check_worker(worker)
         payload, value = split_values(payload, flags)
         time_there = self.ordering.read_call(node, payload)
         self._serve(kind, number, node, ticket, worker, a, b, time_there, value)
 
     def _receive_forget(self, node: int, fields: Fields, payload: memoryview) -> None:
-        payload, value = split_values(payload, fields[4])
-        self._serve_forget(node, fields[10], decode_numbers(value), decode_time(payload))
+        payload, value = split_values(payload, fields.flags)
+        self._serve_forget(node, fields.request, decode_numbers(value), decode_time(payload))
 
     def _receive_replicated_call(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _check_worker(fields[9])
+        _check_worker(fields.count)
         self.replicas.receive_call(node, fields, payload)
 
     def _receive_reply(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _, _, _, _, flags, _, _, _, number, status, ticket, lent, result = fields
+        flags, number, status = fields.flags, fields.region, fields.count
+        ticket, lent, result = fields.request, fields.page, fields.value
         if flags & NUMBERED:
             self.replicas.receive_reply(node, fields, payload)
             return
@@ -618,7 +620,7 @@ class Sync:
             self.lending.return_all()
 
     def _receive_remove_worker(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _, _, _, _, _, _, _, _, _, worker, _, rank, died = fields
+        worker, rank, died = fields.count, fields.page, fields.value
         _check_worker(worker)
         self.delegation.reclaim_all()
         self.ordering.times.join_all(self.ordering.read_call(node, payload))
@@ -627,7 +629,7 @@ class Sync:
         self._deliver(self.home.remove_worker(node, worker, now, died=died != 0, rank=rank & NO_RANK))
 
     def _receive_recall(self, node: int, fields: Fields, payload: memoryview) -> None:
-        number = fields[8]
+        number = fields.region
         if number in self.objects and not self._is_home(node, number):  # it may be returned and closed
             raise WireError(f"node {node} cannot recall lock {number}: it is not the lock's home")
         self.delegation.reclaim(number)

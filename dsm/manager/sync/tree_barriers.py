@@ -219,11 +219,11 @@ class TreeBarriers:
             then()
 
     def _receive_closing(self, node: int, fields: Fields, payload: memoryview) -> None:
-        if self._loans.get(fields[8]) == fields[11]:
-            self.recall(fields[8])
+        if self._loans.get(fields.region) == fields.page:
+            self.recall(fields.region)
 
     def _receive_confirmation(self, node: int, fields: Fields, payload: memoryview) -> None:
-        number = fields[8]
+        number = fields.region
         if number in self._states and node not in self._unconfirmed.get(number, ()):
             raise WireError(f"node {node} confirmed a recall of barrier {number} that was never sent")
         self._confirm(number, node)
@@ -236,7 +236,7 @@ class TreeBarriers:
     # -- opening and closing local barriers ----------------------------------------------------------------
 
     def _receive_branch(self, node: int, fields: Fields, payload: memoryview) -> None:
-        number, loan = fields[8], fields[11]
+        number, loan = fields.region, fields.page
         info = self._objects.get(number)
         if info is not None and (info.kind != "barrier" or info.home != node):
             raise WireError(f"node {node} cannot lend barrier {number}: it is not the barrier's home")
@@ -339,7 +339,8 @@ class TreeBarriers:
             self._advance(local_barrier, self._ordering.time)
 
     def _receive_round(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _, _, _, kind, flags, _, _, _, number, count, value_bytes, loan, round = fields
+        kind, flags, number = fields.kind, fields.flags, fields.region
+        count, value_bytes, loan, round = fields.count, fields.request, fields.page, fields.value
         middle = count * PARTY_BYTES
         end = middle + value_bytes
         if end > len(payload):

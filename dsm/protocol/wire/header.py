@@ -9,15 +9,15 @@ All integers are little-endian::
 `length` is the number of payload bytes that follow, and `node` is the requester.  In the sync family,
 `region` is the object.  Only C writes and reads `round` (``dsm/_native/manager/updates/rounds.c``).
 
-These functions run several times for every page fault.  So a header is a plain tuple, in the order of
-`Fields`, and `check` is a single expression.
+These functions run several times for every page fault that Python handles, so `check` is a single expression.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Buffer
 from enum import IntEnum
+from typing import NamedTuple
 
 from dsm.base.limits import (
     MAX_CHANGE_BYTES,
@@ -44,8 +44,23 @@ _HEADER = struct.Struct("<HBBBBHIIIII4xQQ")
 HEADER_BYTES = _HEADER.size
 assert HEADER_BYTES == 48
 
-#: magic, version, family, kind, flags, node, epoch, length, region, count, request, page, value.
-type Fields = tuple[int, int, int, int, int, int, int, int, int, int, int, int, int]
+
+class Fields(NamedTuple):
+    """A header, without its `round`.  Each family gives the last five fields its own meanings."""
+
+    magic: int
+    version: int
+    family: int
+    kind: int
+    flags: int
+    node: int
+    epoch: int
+    length: int
+    region: int
+    count: int  # type: ignore[assignment]
+    request: int
+    page: int
+    value: int
 
 
 class Family(IntEnum):
@@ -106,8 +121,9 @@ def pack(
     )
 
 
-#: ``unpack(buffer, offset) -> Fields``, not yet checked.  At least `HEADER_BYTES` must follow `offset`.
-unpack: Callable[..., Fields] = _HEADER.unpack_from
+def unpack(buffer: Buffer, offset: int = 0) -> Fields:
+    """Return a header, which is not yet checked.  At least `HEADER_BYTES` must follow `offset`."""
+    return Fields._make(_HEADER.unpack_from(buffer, offset))
 
 
 def check(fields: Fields) -> None:
@@ -120,10 +136,10 @@ def check(fields: Fields) -> None:
         too large for its kind, or an invalid node number.
     """
     if (
-        fields[0] != MAGIC
-        or fields[1] != VERSION
-        or fields[7] > _limit(fields[2] << 8 | fields[3], -1)
-        or (fields[5] >= MAX_NODES and fields[2] != _METADATA)
+        fields.magic != MAGIC
+        or fields.version != VERSION
+        or fields.length > _limit(fields.family << 8 | fields.kind, -1)
+        or (fields.node >= MAX_NODES and fields.family != _METADATA)
     ):
         raise WireError(_reason(fields))
 
@@ -149,12 +165,22 @@ def pack_coherence(message: Message, epoch: int, length: int = 0) -> bytes:
 
 def unpack_coherence(fields: Fields) -> Message:
     """Return the coherence message in a header that passed `check`."""
-    return Message(fields[3], fields[8], fields[11], fields[9], fields[10], fields[5], fields[4], fields[12])
+    return Message(
+        fields.kind,
+        fields.region,
+        fields.page,
+        fields.count,
+        fields.request,
+        fields.node,
+        fields.flags,
+        fields.value,
+    )
 
 
 def _reason(fields: Fields) -> str:
     """Explain why `check` refuses a header."""
-    magic, version, family, kind, _, node, _, length = fields[:8]
+    magic, version, family, kind = fields.magic, fields.version, fields.family, fields.kind
+    node, length = fields.node, fields.length
     if magic != MAGIC:
         return (
             f"received bytes that are not a dsm message: they start with {magic:#06x}, not {MAGIC:#06x}. "
