@@ -413,7 +413,7 @@ struct dsm_frame_layout {
 /* Call this before the worker starts. */
 void dsm_samples_hook(const struct dsm_frame_layout *found);
 
-/* ---- the worker: calls to the manager (slots.c) ----------------------------------------------------- */
+/* ---- the worker: calls to the manager (calls.c) ----------------------------------------------------- */
 
 /* Post a call and return its number, whose low 8 bits are its slot.  -EAGAIN if no slot is free. */
 int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c);

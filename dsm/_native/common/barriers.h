@@ -62,7 +62,7 @@ int64_t dsm_seat_result(struct dsm_local_barriers *all, uint16_t waiter);
 /* What a party does with the values of a round (values.h).  One that brings a value also reads them. */
 enum dsm_value_use { DSM_NO_VALUES, DSM_BRINGS_VALUE, DSM_READS_VALUES };
 
-/* The operands with which one thread keeps calling BARRIER_WAIT (slots.c). */
+/* The operands with which one thread keeps calling BARRIER_WAIT (calls.c). */
 struct dsm_party {
   uint64_t token;
   uint32_t object, kind, generation;

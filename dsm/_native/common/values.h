@@ -34,7 +34,7 @@ struct dsm_round_buffer *dsm_round_buffer_at(struct dsm_local_barriers *all, uin
 uint32_t dsm_value_append(struct dsm_local_barriers *all, uint32_t worker, uint8_t *to, uint32_t used, uint32_t room);
 void dsm_round_buffer_write(struct dsm_round_buffer *buffer, uint32_t room, const void *values, uint32_t length);
 
-/* For a worker (slots.c).  After it has stopped, the first does nothing and the second returns 0. */
+/* For a worker (calls.c).  After it has stopped, the first does nothing and the second returns 0. */
 void dsm_value_write(const char *value, uint32_t length);
 uint32_t dsm_round_buffer_read(uint32_t offset, char *to, uint32_t room);
 

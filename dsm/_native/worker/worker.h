@@ -33,6 +33,7 @@
  *   neighbours.c    mapping further pages with a fault
  *   slots.c         questions to the manager
  *   interrupt.c     Ctrl-C during a fault
+ *   calls.c         the calls that Python makes through slots
  *   lock.c          acquiring and releasing a lock
  *   subscripts.c    wrappers that let fancy indices announce their pages
  *   handler.c       a page fault, from the signal to the mapped page
@@ -436,12 +437,20 @@ SIGNAL_SAFE void dsm_fault_wait(uint32_t slot, uint32_t generation, const sigset
 
 /* Take a free slot, waiting for one if necessary.  -1 with a status if the worker or its manager ends meanwhile. */
 SIGNAL_SAFE int dsm_slot_take(uint32_t *status);
+SIGNAL_SAFE int dsm_slot_try_take(void); /* -EAGAIN if none is free */
+/* Fill in a question.  The manager collects it after the next dsm_ring, which dsm_slot_post calls too. */
+SIGNAL_SAFE void dsm_slot_submit(uint32_t slot, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip);
 SIGNAL_SAFE void dsm_slot_post(uint32_t slot, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip);
 /* Wait for the answer in a slot that was taken in this `generation` of the worker.  Returns 1 with the answer, or 0
  * after `timeout_ns` (-1: no timeout).  With `once`, also returns -EINTR after a signal, and at least every 100 ms, so
  * that the caller can handle signals. */
 SIGNAL_SAFE int dsm_slot_wait(uint32_t slot, uint32_t generation, int64_t timeout_ns, bool once, uint32_t *status,
                               uint64_t *result);
+/* Arrive at a local barrier with this slot, if the barrier is open. */
+enum dsm_seating { NO_SEAT, SEATED, SEATED_AND_REPORTED };
+enum dsm_seating dsm_slot_take_seat(uint32_t slot, uint32_t object, const uint64_t abc[3]);
+/* The result, if this is a call whose local round is complete; otherwise negative. */
+SIGNAL_SAFE int64_t dsm_slot_local_result(const struct dsm_slot *slot);
 SIGNAL_SAFE void dsm_slot_free(uint32_t slot);
 SIGNAL_SAFE void dsm_slots_wake(void);    /* wake every thread that waits */
 SIGNAL_SAFE void dsm_ring(void);          /* make the manager look at the control block */
