@@ -1,4 +1,4 @@
-"""The pickles of a release still load, although they name modules that have moved."""
+"""The pickles of the latest release still load.  A checkpoint's shared objects can contain them."""
 
 import dataclasses
 import json
@@ -11,7 +11,7 @@ import pytest
 import dsm
 from released.pickles import samples
 
-RECORDED = json.loads((Path(__file__).parents[1] / "vectors" / "pickles_0.1.0.json").read_text())
+RECORDED = json.loads((Path(__file__).parents[1] / "vectors" / "pickles_0.3.0.json").read_text())
 
 
 @pytest.fixture(scope="module")
