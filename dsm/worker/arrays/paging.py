@@ -62,7 +62,7 @@ def check_not_stale(array: np.ndarray[Any, Any], action: str = "use") -> None:
     address = array.__array_interface__["data"][0]
     found = region_labels.find(address)
     if found and (region_labels.was_closed(found[0]) or _native.lib.dsm_region_closed_end(address)):
-        raise lease_over(found[0]) or ClosedError(
+        raise lease_over(found[0]) or region_labels.ClosedError(
             f"cannot {action} this array, which is not in an open dsm region: {label(found[0])} was "
             "destroyed, or this process has closed or lost its node, as when dsm.start() replaces the job. "
             "Open or create it again"

@@ -248,7 +248,9 @@ class Region:
 
     def _check_open(self) -> None:
         if self.closed:
-            raise ClosedError(f"{self!r} was destroyed, or its node was closed. Open or create it again")
+            raise region_labels.ClosedError(
+                f"{self!r} was destroyed, or its node was closed. Open or create it again"
+            )
 
     @threads.finishes_elsewhere
     def destroy(self, *, force: bool = False) -> None:
@@ -492,7 +494,7 @@ class RegionTable:
         try:
             return self.open(number)
         except UnknownNameError as error:
-            raise ClosedError(str(error)) from None
+            raise region_labels.ClosedError(str(error)) from None
 
     def _ask[R: (control.Opened, mapped_leases.LeaseOpened)](
         self,

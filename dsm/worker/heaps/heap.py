@@ -49,7 +49,7 @@ from dsm.worker.heaps.block import NO_CLASS, UNKNOWN_SIZE, Block, BlockRef, Pool
 from dsm.worker.heaps.direct_blocks import DirectBlock, DirectBlocks
 from dsm.worker.heaps.memory import HeapContext, HeapMemory
 from dsm.worker.heaps.statistics import HeapStatistics, statistics_of
-from dsm.worker.runtime import current
+from dsm.worker.runtime import current, region_labels
 from dsm.worker.runtime.session import Descriptors
 from dsm.worker.runtime.threads import RequestLock, finishes_elsewhere
 
@@ -613,7 +613,7 @@ class HeapTable:
         try:
             return self._ask(partial(heaps.FindHeap, number))
         except UnknownNameError as error:
-            raise ClosedError(str(error)) from None
+            raise region_labels.ClosedError(str(error)) from None
 
     def _ask(self, request: Callable[..., heaps.OpenHeap | heaps.FindHeap]) -> Heap:
         with self._context.lock:  # the request lists this process's caches, so none may be added meanwhile

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from dsm import _native
+from dsm import _native, errors
 from dsm.base.types import RegionInfo
 from dsm.errors import LeaseExpiredError, NotPermittedError
 from dsm.protocol.memory.arenas import bin_bytes
@@ -32,6 +32,10 @@ _closed: dict[int, None] = {}
 #: The latest regions to have lost their last view, oldest first.  Errors and answers may still refer to them.
 _unreachable: OrderedDict[int, None] = OrderedDict()
 _MAX_UNREACHABLE = 256
+
+
+class ClosedError(errors.ClosedError, errors.UnknownNameError):
+    """A call got a stale view or reference.  It is closed, and its name is no longer known."""
 
 
 def _forget(number: int) -> None:
