@@ -34,7 +34,7 @@ NO_PEER_BYTES = {
     """,
     "it orders the calls of this node's threads": """
         manager/updates/unlocks.c:* *:dsm_path_parked *:dsm_path_drop_parked *:dsm_path_wait_number
-        *:dsm_digest_changes *:digest_twin
+        *:dsm_path_report_call *:dsm_digest_changes *:digest_twin
     """,
     "it reports or configures this node's own state": """
         *:dsm_subscribers_of *:dsm_count_subscribers *:dsm_blocker_of *:dsm_set_refusal *:dsm_slab_flags_at

@@ -82,13 +82,11 @@ static void report_call(struct dsm_paths *paths, const struct dsm_event *event) 
   }
 }
 
-static bool absorb_call(struct dsm_paths *paths, const struct dsm_event *event) {
+void dsm_path_report_call(struct dsm_path *path, const struct dsm_event *call) { report_call(path->paths, call); }
+
+static bool absorb_event(struct dsm_paths *paths, const struct dsm_event *event) {
   for (uint32_t i = 0; i < paths->count; i++) {
-    struct dsm_path *path = paths->added[i];
-    if (!path->absorb || !path->absorb(path, event)) continue;
-    report_call(paths, event);
-    dsm_complete(path->control_block, (uint32_t)event->worker, (uint32_t)event->slot, 0, 0);
-    return true;
+    if (paths->added[i]->absorb && paths->added[i]->absorb(paths->added[i], event)) return true;
   }
   return false;
 }
@@ -115,7 +113,7 @@ static bool must_park(struct dsm_paths *paths, struct dsm_event *event, uint32_t
 
 static bool take_event(struct dsm_paths *paths, struct dsm_event *event) {
   if (paths->to_python || paths->parked_count == DSM_PARKED) return false;
-  if (absorb_call(paths, event)) return true;
+  if (absorb_event(paths, event)) return true;
   if (!must_park(paths, event, paths->parked_count, true)) return offer_event(paths, event);
   if (!paths->parked_count) paths->parked_since = 0;
   paths->parked[paths->parked_count++] = *event;

@@ -50,7 +50,7 @@ struct dsm_extent {
 
 /* A fast path makes this the first member of its state, and sets the hooks that it needs. */
 struct dsm_path {
-  /* The first look at a new event.  Return true for a call that succeeds at once.  Only `call` then sees it. */
+  /* The first look at a new event.  Return true if this hook has ended it, so that it goes no further. */
   bool (*absorb)(struct dsm_path *path, const struct dsm_event *event);
   /* Return true to *park* an event before any path gets it.  The hook may change its `ip`, and is asked again after
    * each pass.  Calls keep their order, unless they are DSM_IS_DELAYED.  If the wait returns, Python gets the parked
@@ -95,6 +95,8 @@ void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm
 struct dsm_event *dsm_path_parked(const struct dsm_path *path, const struct dsm_event *previous);
 /* Forget a parked event.  Only `absorb` may do this. */
 void dsm_path_drop_parked(struct dsm_path *path, struct dsm_event *event);
+/* Show the `call` hooks a call that `absorb` is about to end. */
+void dsm_path_report_call(struct dsm_path *path, const struct dsm_event *call);
 /* A number that changes whenever Python may have handled events or messages. */
 uint64_t dsm_path_wait_number(const struct dsm_path *path);
 /* Keep the wait from sleeping before another pass. */

@@ -146,7 +146,10 @@ static bool awaits_runs(struct dsm_update_driver *driver, region_t *region, stru
 }
 
 static bool on_absorb(struct dsm_path *path, const struct dsm_event *event) {
-  return dsm_cancel_unlock(&((struct dsm_update_driver *)path)->unlocks, event);
+  if (!dsm_cancel_unlock(&((struct dsm_update_driver *)path)->unlocks, event)) return false;
+  dsm_path_report_call(path, event);
+  dsm_complete(path->control_block, (uint32_t)event->worker, (uint32_t)event->slot, 0, 0);
+  return true;
 }
 
 /* `ip` is the ticket of the call's release, unless the call is delayed.  `c` is 1 for a relaxed atomic, which needs no

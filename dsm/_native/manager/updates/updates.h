@@ -1,9 +1,9 @@
 /* The update protocol of `release` regions: copies stay valid, and writers send their changes to the subscribers
  * (docs/internals/updates.md).  Python calls these functions like those in shim.h.
  *
- * The files in this folder, except driver.c, do no I/O and read no clock.  They act through a struct dsm_update_host,
- * so the simulator runs them unchanged.  dsm/protocol/coherence/updates/ decides about waits, pins, evictions and
- * deaths.  It calls the same functions on the same state as the manager's wait, so there is no hand-over.
+ * The files in this folder, except driver.c and its unlocks.c, do no I/O and read no clock.  They act through a struct
+ * dsm_update_host, so the simulator runs them unchanged.  dsm/protocol/coherence/updates/ decides about waits, pins,
+ * evictions and deaths.  It calls the same functions on the same state as the manager's wait, so there is no hand-over.
  */
 #ifndef DSM_UPDATES_H
 #define DSM_UPDATES_H
