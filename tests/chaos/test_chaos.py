@@ -67,7 +67,9 @@ def test_short_chaos(name, folder):
 def test_the_command_prints_the_plan_of_a_seed():
     words = [sys.executable, "-m", "chaos", "--plan", "--seed", "5", "--events", "40"]
     plans = [
-        subprocess.run(words, capture_output=True, text=True, check=True, env=os.environ).stdout
+        subprocess.run(
+            words, capture_output=True, text=True, check=True, cwd=Path(__file__).parents[1]
+        ).stdout
         for _ in range(2)
     ]
     assert plans[0] == plans[1]

@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 from simulator.__main__ import main
 
@@ -42,7 +43,9 @@ def test_many_seeds_report_events_and_coverage():
         "--jobs",
         "2",
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=60, check=True, cwd=Path(__file__).parents[1]
+    )
     assert re.search(r"6 seeds, 0 failed, [\d,]+ events", done.stdout)
     assert "rows of the transition table" in done.stdout
 

@@ -31,7 +31,7 @@ def test_the_header_has_the_documented_layout():
 
     assert len(data) == HEADER_BYTES == 48
     assert data == bytes.fromhex(
-        "4453 13 03 11 22 4433 88776655 07000000 ccbbaa99 02000000 05000000 00000000"
+        "4453 14 03 11 22 4433 88776655 07000000 ccbbaa99 02000000 05000000 00000000"
         "0807060504030201 0900000000000000"
     )
 
@@ -64,7 +64,7 @@ def test_a_number_that_does_not_fit_is_never_sent(number):
 
 
 def checked(*, magic=MAGIC, version=VERSION, family=1, kind=int(Kind.GET), node=0, length=0):
-    header.check((magic, version, family, kind, 0, node, 0, length, 1, 1, 1, 0, 0))
+    header.check(header.Fields(magic, version, family, kind, 0, node, 0, length, 1, 1, 1, 0, 0))
 
 
 def test_wrong_magic_is_refused():

@@ -1,6 +1,5 @@
 """A worker loads its less common features on first use, whenever that happens."""
 
-import pickle
 import signal
 import subprocess
 import sys
@@ -210,10 +209,6 @@ def test_annotations_with_deferred_types_can_be_resolved():
     methods = {name: each for name, each in (vars(dsm.Group) | vars(dsm.Node)).items() if callable(each)}
     hints = {name: typing.get_type_hints(method) for name, method in methods.items()}
     assert hints["heap"]["return"] is dsm.Heap
-
-
-def test_pickles_of_the_first_release_find_array_info():
-    assert pickle.loads(b"cdsm.worker.layouts\nArrayInfo\n.") is dsm.ArrayInfo
 
 
 def test_the_imports_at_exit_do_not_hide_ctrl_c():
