@@ -3,9 +3,9 @@
 from dsm.manager.sync.cached_locks import Lending
 from dsm.manager.sync.replicas import SyncReplicas
 from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.replication.stream import CallStream
 from dsm.protocol.sync.machine import SyncMachine
 from dsm.protocol.sync.replicated import ReplicatedHomes
-from dsm.protocol.sync.sequencing import CallStream
 from dsm.protocol.vector_time import ObjectTimes
 from simulator.mutants import Mutants
 
@@ -25,9 +25,9 @@ def call_executed_twice(call, homes, company, given):
 
 
 @takeovers(31, breaks=CallStream.redirect)
-def calls_not_repeated(redirect, stream, leader):
+def calls_not_repeated(redirect, stream, transmit):
     """A node does not repeat its calls for a new leader."""
-    stream.leader = leader
+    stream._transmit = transmit
 
 
 @takeovers(31, breaks=SyncMachine.unacknowledged)

@@ -1,8 +1,8 @@
 """With replicas, carries the calls for synchronization objects between nodes and the leaders of companies.
 
-`dsm.protocol.sync.sequencing` and `dsm.protocol.sync.replicated` are the two ends.  This module encodes their
-messages, starts replication in a running cluster, and reports dead nodes and ranks to the companies that this
-node leads.
+`dsm.protocol.replication.stream` and `dsm.protocol.sync.replicated` are the two ends.  This module encodes
+their messages, starts replication in a running cluster, and reports dead nodes and ranks to the companies
+that this node leads.
 
 When a host fails, its workers may die a moment before their manager.  So barriers of all ranks break for a
 departed worker only if its node is still alive after a grace period.
@@ -22,10 +22,10 @@ from dsm.errors import InternalError, UsageError, WireError
 from dsm.manager.metadata.options import check_sync
 from dsm.manager.sync.ordering import Ordering, decode_time, encode_time
 from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.replication.stream import CallStream
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.sync.machine import Casualties, HomeCall, NodeOutlived, NumberedReply, SyncMachine
 from dsm.protocol.sync.replicated import ReplicatedHomes
-from dsm.protocol.sync.sequencing import CallStream
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.calls import SyncKind, append_values, split_values
@@ -67,7 +67,7 @@ class SyncReplicas:
         self._replied = replied
         self._after_grace = after_grace
         self.homes = ReplicatedHomes(replicator, time.monotonic_ns, self._deliver)
-        self._streams: dict[int, CallStream] = {}
+        self._streams: dict[int, CallStream[HomeCall]] = {}
         #: Nodes with which this home may still have unnumbered messages in flight.
         self._unflushed: set[int] = set()
         #: Ranks without a process -> their nodes; and those that are within their grace period -> a token.
@@ -110,15 +110,16 @@ class SyncReplicas:
         self._stream(company).send(call)
         return True
 
-    def _stream(self, company: int) -> CallStream:
+    def _stream(self, company: int) -> CallStream[HomeCall]:
         if company not in self._streams:
             leader = self._replicator.leader(company)
             if leader == self._node and company not in self.homes.led:
                 leader = company  # other services take over first; `_new_leader` will follow
-            self._streams[company] = CallStream(leader, partial(self._transmit, company))
+            self._streams[company] = CallStream(partial(self._transmit, company, leader))
         return self._streams[company]
 
-    def _transmit(self, company: int, leader: int, call: HomeCall) -> None:
+    def _transmit(self, company: int, leader: int, call: HomeCall, serial: int, received: int) -> None:
+        call.serial, call.received = serial, received
         if leader == self._node:
             self.serve(company, call)
             return
@@ -197,7 +198,9 @@ class SyncReplicas:
         if not self.survives(company):
             self._streams.pop(company, None)
         elif company in self._streams:
-            self._streams[company].redirect(self._replicator.leader(company))
+            self._streams[company].redirect(
+                partial(self._transmit, company, self._replicator.leader(company))
+            )
 
     def remove_node(self, node: int) -> None:
         """Remove a dead node's threads and ranks."""

@@ -3,7 +3,7 @@
 The leader and its backups execute the same inputs in the same order, so they agree on every holder, queue and
 vector time.  They also agree on how many calls of each node were executed, and on the replies that the node
 has not acknowledged.  A new leader can therefore continue each node's stream
-(`dsm.protocol.sync.sequencing`).
+(`dsm.protocol.replication.stream`).
 """
 
 from __future__ import annotations
