@@ -251,10 +251,10 @@ class LifetimeCluster(TakeoverCluster):
         super()._check_end()
         nodes = [self.nodes[node] for node in self.hosts]
         objects = [each for node in nodes for each in node.sync.describe()]
-        atomics = {it.object for it in self.store.list_sync() if it.kind == "atomic"} - self.destroyed
+        atomics = {it.object for it in self.store.sync.list_sync() if it.kind == "atomic"} - self.destroyed
         needed = atomics | {it.object for it in objects if it.damaged}
         tables = {
-            "names": {it.object for it in self.store.list_sync()} - needed,
+            "names": {it.object for it in self.store.sync.list_sync()} - needed,
             "states": {it.object for it in objects} - needed,
             "times": {it for node in nodes for it in node.sync.ordering.times.save()[0]} - needed,
             "open objects": {it for node in nodes for it in (*node.sync.objects, *node.opened._open)}
@@ -270,7 +270,7 @@ def run_lifetimes(seed: int) -> int:
     cluster = LifetimeCluster(seed)
     try:
         cluster.run()
-        return cluster.store.open_sync("event", "last", 0, (0,)).object - 1
+        return cluster.store.sync.open_sync("event", "last", 0, (0,)).object - 1
     except (WireError, InternalError) as error:
         raise Violation(str(error)) from error
     finally:

@@ -8,7 +8,7 @@ import gc
 from dsm.base import limits
 from dsm.manager.coordinator import leases
 from dsm.manager.heaps import requests
-from dsm.manager.metadata import embedded
+from dsm.manager.metadata import regions
 from dsm.protocol.coherence.prefetch import planner
 from dsm.protocol.memory import addresses
 from dsm.protocol.memory.lease_table import LeaseTable
@@ -19,6 +19,6 @@ _ENTRIES = 8
 limits.RECENT_SYNC_OBJECTS = barriers._THREAD_BARRIERS = _ENTRIES
 leases._SAVED_ENDINGS = requests.CLEAN_UP_EACH = _ENTRIES
 addresses.QUARANTINED_REGIONS = planner._MEMORY_GRANTS = 8 * _ENTRIES
-embedded.UNPACKED_REGIONS = 3  # so that a round needs only a few arrays to reach an arena
+regions.UNPACKED_REGIONS = 3  # so that a round needs only a few arrays to reach an arena
 LeaseTable.__init__.__defaults__ = (_ENTRIES,)
 gc.set_threshold(700, 2, 2)  # the same goes for garbage that waits for a full collection

@@ -151,7 +151,7 @@ class Coordinator:
         """Announce this node as the coordinator, and complete or undo what its predecessor had begun."""
         store = self._store
         drops, unannounced = sorted(self._dropping_heaps), sorted(self._announcing)
-        retired = list(store.retired_regions())
+        retired = list(store.regions.retired_regions())
         dead = sorted(set(range(store.next_node())) - set(store.nodes()))
         self.sync_names.take_over(lambda: self._members.expel(dead))
         done = countdown(len(drops) + len(retired) + 1, self._answers.resume)
@@ -161,7 +161,7 @@ class Coordinator:
         for region in retired:
             self._retirement.begin(region, done)
         for number in reversed(unannounced):  # an arena ends with its last region
-            if store.has_region(number):
+            if store.regions.has_region(number):
                 self._destroy(number, lambda: None)
 
     def close(self) -> None:
@@ -179,7 +179,7 @@ class Coordinator:
         def send(reply: meta.Reply) -> None:
             # A repeated answer can be out of date, and nodes cannot tell that for a packed region.
             region = reply.region if isinstance(reply, meta.KnownRegion) else None
-            if region and region.arena and not self._store.has_region(region.region):
+            if region and region.arena and not self._store.regions.has_region(region.region):
                 why = f"region {region.region} was destroyed while it was being opened; try again"
                 reply = control.Failed(Status.CLOSED, why)
             answer(reply)
@@ -210,7 +210,7 @@ class Coordinator:
         if body.timeout_s != 0 and isinstance(body.key, str) and not self._is_ready(body.key):
             self._awaited.add(body.key, worker, body.timeout_s, answer)
             return
-        region = self._store.find_region(body.key)
+        region = self._store.regions.find_region(body.key)
         refuse_region(region.options)
         if body.is_helper and region.region not in self._announcing:
             answer(meta.KnownRegion(region, False))
@@ -219,12 +219,12 @@ class Coordinator:
 
     def _region_ready(self, _worker: WorkerId, body: control.RegionReady, answer: Answer) -> None:
         self._creators.pop(body.region, None)
-        self._store.mark_ready(body.region)
+        self._store.regions.mark_ready(body.region)
         self._settle(body.region)
         answer(meta.Finished())
 
     def _destroy_region(self, worker: WorkerId, body: control.DestroyRegion, answer: Answer) -> None:
-        region = self._store.find_region(body.key)
+        region = self._store.regions.find_region(body.key)
         if self._creators.get(region.region) != worker:
             refuse_region(region.options)
         if region.options.use == "arena":
@@ -243,17 +243,17 @@ class Coordinator:
         self._retirement.when_room(body.nbytes, lambda: answer(meta.Finished()))
 
     def _find_destroyed(self, _worker: WorkerId, body: control.FindUnguarded, answer: Answer) -> None:
-        answer(control.RegionsRetired([it for it in body.regions if not self._store.has_region(it)]))
+        answer(control.RegionsRetired([it for it in body.regions if not self._store.regions.has_region(it)]))
 
     def _open_heap(self, _worker: WorkerId, body: heaps.OpenHeap, answer: Answer) -> None:
-        answer(heaps.FoundHeap(*self._store.open_heap(body.options, body.given)))
+        answer(heaps.FoundHeap(*self._store.regions.open_heap(body.options, body.given)))
 
     def _find_heap(self, _worker: WorkerId, body: heaps.FindHeap, answer: Answer) -> None:
-        answer(heaps.FoundHeap(self._store.find_heap(body.key), False))
+        answer(heaps.FoundHeap(self._store.regions.find_heap(body.key), False))
 
     def _destroy_heap(self, _worker: WorkerId, body: heaps.DestroyHeap, answer: Answer) -> None:
         """Destroy a heap and its regions, after every node has stopped adding regions to it."""
-        regions = self._store.destroy_heap(body.heap)
+        regions = self._store.regions.destroy_heap(body.heap)
         done = countdown(len(regions) + 1, lambda: answer(meta.Finished()))
         self._drop_heap(body.heap, done)
         for region in regions:
@@ -296,16 +296,18 @@ class Coordinator:
 
     def _list_named(self, _worker: WorkerId, body: control.ListRegions, answer: Answer) -> None:
         room = _AnswerRoom()
-        regions = list(takewhile(room.fits, self._store.list_regions(after=body.after)))
+        regions = list(takewhile(room.fits, self._store.regions.list_regions(after=body.after)))
         answer(control.RegionList(regions, room.is_full))
 
     def _list_inventory(self, _worker: WorkerId, after: control.ListInventory, answer: Answer) -> None:
         store, room = self._store, _AnswerRoom()
-        fits, later = room.fits, store.list_regions(named_only=False, after=after.region)
+        fits, later = room.fits, store.regions.list_regions(named_only=False, after=after.region)
         regions = list(takewhile(fits, (it for it in later if it.options.name or it.options.heap)))
-        records = [it for it in store.list_heaps() if it.number > after.heap and fits(it)]
+        records = [it for it in store.regions.list_heaps() if it.number > after.heap and fits(it)]
         atomics = [
-            it for it in store.list_sync() if it.kind == "atomic" and it.object > after.atomic and fits(it)
+            it
+            for it in store.sync.list_sync()
+            if it.kind == "atomic" and it.object > after.atomic and fits(it)
         ]
         answer(control.Inventory(regions, records, atomics, room.is_full))
 
@@ -360,12 +362,14 @@ class Coordinator:
             )
         is_checked = self._members.checks_races and options.consistency == "release"
         may_pack = is_packable(options) and not is_checked
-        region, created = self._store.create_region(options, self._store.nodes(), ready, address, may_pack)
+        region, created = self._store.regions.create_region(
+            options, self._store.nodes(), ready, address, may_pack
+        )
         if not created:
             self._when_ready(region, answer)
             return
         number = region.region
-        if not ready or (region.arena and not self._store.has_region(number, ready=True)):
+        if not ready or (region.arena and not self._store.regions.has_region(number, ready=True)):
             self._creators[number] = creator
         if options.use == "extent" and options.heap is None:
             self._extent_owners[number] = creator
@@ -390,7 +394,7 @@ class Coordinator:
 
         def failed(reply: control.Failed) -> None:
             if number in self._announcing:  # no node has added it, so its addresses are already free
-                self._store.free_region(_retired(self._store.destroy_region(number)))
+                self._store.regions.free_region(_retired(self._store.regions.destroy_region(number)))
             for waiting in (answer, *self._forget(number)):
                 waiting(reply)
 
@@ -406,14 +410,16 @@ class Coordinator:
             self._announcer.announce(
                 MetaKind.REGION_ADD, added, region, failed=lambda error: failed(_refusal(error))
             )
-        elif self._store.count_packed(region.arena, most=2) == 1:  # an arena is never empty, so it is new
-            self._announce(self._store.find_region(region.arena), arena_settled)
+        elif (
+            self._store.regions.count_packed(region.arena, most=2) == 1
+        ):  # an arena is never empty, so it is new
+            self._announce(self._store.regions.find_region(region.arena), arena_settled)
         else:
-            self._when_ready(self._store.find_region(region.arena), arena_settled)
+            self._when_ready(self._store.regions.find_region(region.arena), arena_settled)
 
     def _is_ready(self, name: str) -> bool:
         try:
-            return self._store.find_region(name).region not in self._unready
+            return self._store.regions.find_region(name).region not in self._unready
         except UnknownNameError:
             return False
 
@@ -429,7 +435,7 @@ class Coordinator:
         """Answer the workers that are waiting to open a region, if it is ready."""
         if number in self._announcing or number in self._creators or number not in self._unready:
             return
-        region = self._store.find_region(number)
+        region = self._store.regions.find_region(number)
         for answer in self._unready.pop(number):
             answer(meta.KnownRegion(region, False))
         self._awaited.region_ready(region)
@@ -442,17 +448,19 @@ class Coordinator:
         return self._unready.pop(number, [])
 
     def _destroy(self, number: int, done: Callable[[], None]) -> None:
-        region = self._store.destroy_region(number)
+        region = self._store.regions.destroy_region(number)
         self.leases.region_gone(region)
         for answer in self._forget(number):
             answer(_destroyed(region))
         self._retirement.begin(_retired(region), done)
-        if region.arena and not self._store.count_packed(region.arena, most=1):
+        if region.arena and not self._store.regions.count_packed(region.arena, most=1):
             self._destroy(region.arena, lambda: None)
 
     def unready(self) -> list[tuple[RegionInfo, WorkerId | None]]:
         """Return the regions that cannot be opened yet, each with the worker that is filling it."""
-        return [(self._store.find_region(number), self._creators.get(number)) for number in self._unready]
+        return [
+            (self._store.regions.find_region(number), self._creators.get(number)) for number in self._unready
+        ]
 
     # -- losses ------------------------------------------------------------------------------------------
 

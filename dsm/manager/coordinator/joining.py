@@ -284,7 +284,7 @@ class Admission:
             live = [meta.Member(each, members.addresses.get(each, "")) for each in self._store.nodes()]
         else:
             live = [meta.Member(m.node, m.address) for m in self._store.members() if m.node != node]
-        regions = self._store.unpacked_regions()
+        regions = self._store.regions.unpacked_regions()
         welcome = meta.Welcome(node, self._store.epoch(), members.cluster.hex(), self._ranks, live, regions)
         welcome = replace(welcome, mesh=members.mesh, is_sparse=is_sparse, checks_races=members.checks_races)
         ranks = meta.Ranks(dict(self._missing()))

@@ -141,7 +141,9 @@ class MappedLeases:
         self.servers.keep_in(store)
         self._saved = store.records("leases", dict[int, LeaseRecord])
         self._endings = store.records("ended-leases", dict[bytes, tuple[int, str]])
-        records = [replace(each, place=store.find_region(number)) for number, each in self._saved.items()]
+        records = [
+            replace(each, place=store.regions.find_region(number)) for number, each in self._saved.items()
+        ]
         self._table.inherit(records, self._endings)
         self._by_region = {record.place.region: record.id for record in records}
         self.used = sum(record.place.size for record in records)

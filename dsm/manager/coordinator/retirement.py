@@ -41,16 +41,16 @@ class Retirement:
 
     def when_room(self, size: int, then: Callable[[], None]) -> None:
         """Call `then` once a region of `size` bytes fits, nothing is left to free, or the wait times out."""
-        if self._store.awaits_addresses(size):
+        if self._store.regions.awaits_addresses(size):
             self._waiters[then] = size
             self._call_later(ADDRESS_WAIT_S, partial(self._wake, then))
         else:
             then()
 
     def _free(self, region: RetiredRegion) -> None:
-        self._store.free_region(region)
+        self._store.regions.free_region(region)
         for then, size in list(self._waiters.items()):
-            if not self._store.awaits_addresses(size):
+            if not self._store.regions.awaits_addresses(size):
                 self._wake(then)
 
     def _wake(self, then: Callable[[], None]) -> None:

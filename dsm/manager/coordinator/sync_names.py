@@ -48,7 +48,7 @@ class SyncNames:
         self._waiting: dict[tuple[str, str], list[Callable[[], None]]] = {}
         #: Lock -> its conditions, which keep it alive.
         self._conditions: defaultdict[int, set[int]] = defaultdict(set)
-        for info in store.list_sync():
+        for info in store.sync.list_sync():
             if info.kind == "condition":
                 self._conditions[info.value].add(info.object)
         #: Closed objects whose state can end with a worker: broken barriers, and rwlocks with readers.
@@ -58,7 +58,7 @@ class SyncNames:
     def take_over(self, announce: Callable[[], None]) -> None:
         """Finish the previous coordinator's work, after `announce` has introduced its successor."""
         self._dead = set(range(self._store.next_node())) - set(self._store.nodes())
-        objects = self._store.list_sync()
+        objects = self._store.sync.list_sync()
         # Their homes may have dropped these, so they must not be opened by the questions that nodes repeat.
         unused = [it for it in objects if it.is_transient and self._is_unused(it.object)]
         destroyed = [it for it in objects if it.object in self._destroying]
@@ -74,13 +74,13 @@ class SyncNames:
     def open(self, worker: WorkerId, body: control.OpenSync, answer: Answer) -> None:
         """Create or find an object, and answer once its home has it."""
         store, node, again = self._store, worker[0], partial(self.open, worker, body, answer)
-        lock = store.find_sync(body.value) if body.kind == "condition" else None
+        lock = store.sync.find_sync(body.value) if body.kind == "condition" else None
         if node in self._dead or self._defer(body, again) or (lock and self._defer(lock, again)):
             return
         try:
-            if body.number and not store.find_sync(body.number):
+            if body.number and not store.sync.find_sync(body.number):
                 raise ClosedError(f"cannot open {body.kind} {body.name!r}: it was destroyed")
-            info = store.open_sync(body.kind, body.name, body.value, store.nodes(), body.bounded)
+            info = store.sync.open_sync(body.kind, body.name, body.value, store.nodes(), body.bounded)
         except DSMError as error:
             answer(control.Failed(status_of(error), str(error)))
             return
@@ -92,7 +92,7 @@ class SyncNames:
         def announced() -> None:
             if info.is_transient:
                 self._pass_time_on(info, answer)
-            elif info.object in self._destroying or not store.find_sync(info.object):
+            elif info.object in self._destroying or not store.sync.find_sync(info.object):
                 again()
             else:
                 answer(meta.FoundSync(info))
@@ -158,7 +158,7 @@ class SyncNames:
         return number not in self._users and number not in self._conditions
 
     def _forget_unused(self, numbers: Iterable[int]) -> None:
-        found = map(self._store.find_sync, filter(self._is_unused, set(numbers)))
+        found = map(self._store.sync.find_sync, filter(self._is_unused, set(numbers)))
         unused = [it for it in found if it and it.is_transient and (it.kind, it.name) not in self._waiting]
         self._waiting |= {(it.kind, it.name): [] for it in unused}
         self._ask_homes(unused)
@@ -189,7 +189,7 @@ class SyncNames:
         self._forget_unused(info.value for info in objects if info.kind == "condition")
 
     def _delete(self, info: SyncObject) -> None:
-        self._store.delete_sync(info.object)
+        self._store.sync.delete_sync(info.object)
         self._kept.discard(info.object)
         if info.kind == "condition":
             self._conditions[info.value].remove(info.object)
@@ -200,7 +200,7 @@ class SyncNames:
 
     def destroy(self, _worker: WorkerId, body: control.DestroySync, answer: Answer) -> None:
         """Destroy an atomic, an event or a semaphore, and answer once its name is free."""
-        info, finished = self._store.find_sync(body.number), partial(answer, meta.Finished())
+        info, finished = self._store.sync.find_sync(body.number), partial(answer, meta.Finished())
         if info is not None and info.kind not in DESTROYABLE_KINDS:
             raise UsageError(f"cannot destroy {info.kind} {info.name!r}: it ends once no worker has it open")
         if info is not None and info.object not in self._destroying:

@@ -15,6 +15,7 @@ from msgspec import json, msgpack
 from dsm.base.limits import ADDRESS_HIGH, ADDRESS_LOW
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.metadata.journal import Changes, EtcdJournal, below
+from dsm.manager.metadata.regions import RegionTable
 from dsm.protocol.memory.addresses import AddressRange
 from dsm.protocol.wire.companies import GroupConfig
 
@@ -93,7 +94,7 @@ class EtcdStore(MetadataStore):
         self._change("counters", self._counters)
 
     def _counters(self) -> tuple[Any, ...]:
-        addresses = self._addresses
+        addresses = self.regions.addresses
         numbers = self._database.execute("SELECT * FROM sqlite_sequence").fetchall()
         return self._ranks, (addresses.low, addresses.high), numbers
 
@@ -106,18 +107,15 @@ class EtcdStore(MetadataStore):
     def _load(self, tables: list[str]) -> None:
         data = self._journal.data
         self._ranks, addresses, numbers = msgpack.decode(data["counters"])
-        self._addresses = AddressRange(*addresses)
         if "group_config" in data:
             self._group_config = msgpack.decode(data["group_config"], type=GroupConfig)
-        with self._transaction() as database:
+        with self._database.transaction() as database:
             database.execute("DELETE FROM cluster")
             database.executemany("INSERT INTO sqlite_sequence VALUES (?, ?)", numbers)
             for table in tables:
                 for row in map(msgpack.decode, below(f"{table}/", data).values()):
                     database.execute(f"INSERT INTO {table} VALUES ({', '.join('?' * len(row))})", row)
-        for table in ("regions", "retired"):
-            for address, size in database.execute(f"SELECT address, size FROM {table} WHERE arena = 0"):
-                self._addresses.place(address, size)
+        self.regions = RegionTable(database, self, AddressRange(*addresses))
 
 
 class _WatchedMapping[Key, Value](MutableMapping[Key, Value]):

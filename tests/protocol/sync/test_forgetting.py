@@ -4,7 +4,7 @@ import pytest
 
 from dsm.errors import LimitError, WireError
 from dsm.manager.coordinator.sync_names import SyncNames
-from dsm.manager.metadata import embedded
+from dsm.manager.metadata import embedded, sync_objects
 from dsm.manager.sync.router import Sync
 from dsm.protocol.sync.forgetting import decode_numbers
 from dsm.protocol.sync.lock import LockState
@@ -42,15 +42,15 @@ def test_a_malformed_list_of_objects_is_rejected(length):
 
 
 def test_only_transient_objects_reuse_numbers(monkeypatch):
-    monkeypatch.setattr(embedded, "_SHARED_NUMBERS", 1)
-    monkeypatch.setattr(embedded, "_CYCLIC_NUMBERS", range(4, 7))
+    monkeypatch.setattr(sync_objects, "_SHARED_NUMBERS", 1)
+    monkeypatch.setattr(sync_objects, "_CYCLIC_NUMBERS", range(4, 7))
     store = embedded.MetadataStore()
 
     def use(kind):
-        store.delete_sync(number := store.open_sync(kind, "brief", 0, (0,)).object)
+        store.sync.delete_sync(number := store.sync.open_sync(kind, "brief", 0, (0,)).object)
         return number
 
-    assert [use("lock"), store.open_sync("lock", "kept", 0, (0,)).object] == [1, 5]
+    assert [use("lock"), store.sync.open_sync("lock", "kept", 0, (0,)).object] == [1, 5]
     assert [use("lock") for _ in range(4)] == [6, 4, 6, 4]
     assert [use("atomic"), use("event")] == [2, 3]
     with pytest.raises(LimitError, match="all 3 numbers"):

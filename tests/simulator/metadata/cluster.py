@@ -9,7 +9,8 @@ from collections import Counter
 from itertools import product
 from unittest.mock import patch
 
-from dsm.manager.metadata import embedded, journal
+from dsm.manager.metadata import journal
+from dsm.manager.metadata import regions as region_table
 from dsm.protocol.memory import addresses
 from dsm.system.log import logger
 from simulator.metadata.etcd import MS, SimulatedEtcd
@@ -47,7 +48,7 @@ class MetadataCluster:
         with (
             patch.object(journal, "SLICE_KEYS", slice_keys),
             patch.object(logger, "disabled", True),
-            patch.object(embedded, "UNPACKED_REGIONS", self.world.random.choice((0, 3, 100))),
+            patch.object(region_table, "UNPACKED_REGIONS", self.world.random.choice((0, 3, 100))),
             patch.object(addresses, "QUARANTINED_REGIONS", 0),
         ):
             try:
@@ -184,13 +185,13 @@ class MetadataCluster:
         if list(journal.head_of(self.etcd.keys).members) != numbers:
             return "etcd has other members"
         (store,) = (node.store for node in nodes if node.store)
-        unpacked = {each.region for each in store.unpacked_regions()}
+        unpacked = {each.region for each in store.regions.unpacked_regions()}
         if any(node.regions != unpacked for node in nodes):
             return f"the nodes disagree with the coordinator's regions {unpacked}"
-        if retired := list(store.retired_regions()):
+        if retired := list(store.regions.retired_regions()):
             return f"{retired} have not been freed"
-        regions = {each.region for each in store.list_regions()}
-        if empty := unpacked - {each.arena or each.region for each in store.list_regions()}:
+        regions = {each.region for each in store.regions.list_regions()}
+        if empty := unpacked - {each.arena or each.region for each in store.regions.list_regions()}:
             return f"the arenas {empty} are empty"
         if lost := set(self.created) - regions | self.destroyed & regions:
             raise Violation(f"acknowledged changes of regions {lost} are lost")
