@@ -105,14 +105,16 @@ class Manager:
         job = Job(
             sessions, members, client, loop, ranks, core.acceptor.store_key, core.node_fd, core.doorbell_fd
         )
-        pages, release = install_pages(core, replicator)
+        pages, incoming, release = install_pages(core, replicator)
         residency, memory = install_eviction(core, pages)
         regions, pins, rows = install_arrays(core, job, pages, release, residency)
         sync = install_sync(core, self.role, job, pages, release, residency)
         heaps = install_heaps(core, pages, residency, regions)
         store = install_store(core, pages, heaps, join)
         profiler = self.profiler = NodeProfiler(core, pages, residency.evictor, sync, ranks)
-        parts = Parts(core, self.role, pages, residency, pins, rows, sync, heaps, store, profiler, ranks)
+        parts = Parts(
+            core, self.role, pages, incoming, residency, pins, rows, sync, heaps, store, profiler, ranks
+        )
         self.administration = install_status(parts, memory)
         self._install_race_check(parts, release, regions)
         self.job, self.pages, self._store = job, pages, store

@@ -3,7 +3,7 @@ returns.
 
 A page fault passes through this file twice.  `PageDriver.posted` gets the fault from the control block and
 reports it to the engine.  The engine returns a `Send` effect, and the driver sends the request to the page's
-directory node.  When the answer arrives, `message` writes the page into its frame and reports this to the
+directory node.  When the answer arrives, `incoming` writes the page into its frame and reports this to the
 engine.  The engine then returns `Raise`, which grants access, and `Wake`, which ends the fault.
 
 `perform` carries out the effects strictly in the engine's order.
@@ -32,16 +32,14 @@ from dsm._native import (
 )
 from dsm.base.fast_paths import Obstacle
 from dsm.base.types import RegionInfo
-from dsm.errors import LimitError, Status, WireError
+from dsm.errors import LimitError, Status
 from dsm.manager.core import Core
 from dsm.manager.events import Event
 from dsm.manager.pages.fast_path import FastPages
-from dsm.manager.pages.payloads import Payloads, padded, trimmed
+from dsm.manager.pages.payloads import Payloads, trimmed
 from dsm.manager.pages.reclaimer import Reclaimer
 from dsm.manager.pages.updates import RACED, STALE, start_updates
 from dsm.manager.pages.waiters import NO_WAITER, SLOT_BITS, SLOT_MASK, Waiters
-from dsm.manager.peers import validation
-from dsm.manager.peers.link import Link
 from dsm.manager.storage import resources
 from dsm.manager.storage.access import WorkerAccess
 from dsm.manager.storage.backup_pages import BackupPages
@@ -51,11 +49,9 @@ from dsm.manager.storage.spill_maps import SpillDisk
 from dsm.protocol.coherence.base import NodeQueries
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import (
-    TURN_KINDS,
     Discard,
     Effect,
     Fill,
-    Kind,
     Lower,
     LowerRuns,
     Message,
@@ -70,12 +66,8 @@ from dsm.protocol.coherence.messages import (
 from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.replication.pages.service import BackupBatchService
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.wire.header import Fields, pack, pack_coherence, unpack_coherence
+from dsm.protocol.wire.header import pack_coherence
 from dsm.system.log import logger
-
-# Plain integers: comparing members of an IntEnum costs up to a microsecond.
-_FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
-_DATA = int(Kind.DATA)
 
 #: Pause between freeing two parts of a large region, so that the loop can do other work.
 _FREE_PAUSE_NS = 1_000_000
@@ -135,7 +127,7 @@ class PageDriver:
         queries = NodeQueries(replicator.leader, replicator.is_lost, self._time_in_faults)
         self.engine = Engine(core.members.node, core.timeout_ticks, queries, control_block.sync_count)
         self.replicator = replicator
-        #: Number of worker events and coherence messages that no fast path has handled.
+        #: Number of worker events that no fast path has handled.
         self.python_events = 0
         #: Callbacks that are due once the effects have been performed.
         self._due: list[Callable[[], None]] = []
@@ -155,13 +147,12 @@ class PageDriver:
         #: Returns the link for sending to a node; see `Messenger.reach`.
         self.reach = core.members.reach
         self._control_block = control_block
-        self._payloads = Payloads(self.engine, self.frames)
+        self.payloads = Payloads(self.engine, self.frames)
         self.fast = FastPages(self.engine, self.access, links, self.perform, core.paths)
         self.updates = self.engine.updates = start_updates(
             self.engine.node, core.paths, self.frames, self.access, self._prepare_frames
         )
         self.backup_batches = BackupBatchService(self.engine, replicator, self.run, self.soon, new_contents)
-        self._unreported = self.backup_batches.recovery.awaited
         self._reclaimer = Reclaimer(self.engine, self.frames)
         #: What to do once the workers have lost access to a destroyed region or to closed sections, by a
         #: negative token.
@@ -174,7 +165,7 @@ class PageDriver:
         self._performing = False
         self._calls: dict[int, CallHandler] = {}
         self._past_invalidations = 0
-        self.pages_in = self.pages_out = self.bytes_in = self.bytes_out = 0
+        self.pages_out = self.bytes_out = 0
         self._effects: dict[type, Callable[[Any], None]] = {
             Send: self._send,
             SendPages: self._send_pages,
@@ -283,7 +274,7 @@ class PageDriver:
             done()
             return
         self.events.on_dropping(number)
-        self._payloads.drop_region(number)
+        self.payloads.drop_region(number)
         self._past_invalidations += self.engine.regions[number].dropped_copies
         self.fast.drop_region(number)
         self.engine.drop_region(number)
@@ -308,7 +299,7 @@ class PageDriver:
         self._drops[token] = done
         self.access.unmap(region, runs, token)
 
-    # -- events from workers -----------------------------------------------------------------------------
+    # -- events from workers and nodes -------------------------------------------------------------------
 
     def posted(self, words: list[int]) -> None:
         """Handle the faults and calls that threads of this node's workers have posted."""
@@ -365,91 +356,6 @@ class PageDriver:
         self.engine.worker_gone(lambda waiter: waiter >> SLOT_BITS == worker, worker, time.monotonic_ns())
         self.access.remove_worker(worker)
         self.perform()
-
-    # -- messages from other nodes -----------------------------------------------------------------------
-
-    def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
-        """Handle a coherence message that has arrived completely."""
-        self.python_events += 1
-        if self._unreported and self.backup_batches.is_stale(link.node, fields.region):
-            return
-        message = self._checked(link, fields)
-        kind = message.kind
-        if kind == _DATA:
-            self._install(message, payload)
-            return
-        if kind in (_FETCH, _INVALIDATE):
-            self.poll_applied()
-        self.engine.message(message, time.monotonic_ns())
-        self.perform()
-
-    def update_message(self, link: Link, fields: Fields, payload: memoryview) -> None:
-        """Handle a message of the update protocol that the wait has left to Python."""
-        self.python_events += 1
-        self.updates.receive(link.node, pack(*fields[2:]), payload)
-
-    def _install(self, message: Message, payload: memoryview) -> None:
-        """Write pages into their frames and let the engine grant access."""
-        if message.count == 1 and message.region in self.frames:
-            payload = padded(payload, self.frames[message.region].page_size)
-        frames = self._frames_of(message, len(payload))
-        if frames is None:
-            return
-        size = frames.page_size
-        write = frames.store if frames.live else frames.write
-        for page, count in self.engine.wanted_runs(message):
-            low = (page - message.page) * size
-            write(page, payload[low : low + count * size])
-        self._installed(message, frames)
-
-    def pages(self, link: Link, fields: Fields) -> None:
-        """Handle the header of a long page message, whose payload is still arriving."""
-        message = self._checked(link, fields)
-        self._frames_of(message, fields.length)
-        self._payloads.begin(link, message, fields.length)
-
-    def received(self, link: Link, fields: Fields) -> None:
-        """Handle a long page message whose payload is complete."""
-        self.python_events += 1
-        message = self._payloads.finish(link)
-        if frames := self.frames.get(message.region):
-            self._installed(message, frames)
-
-    def _installed(self, message: Message, frames: Frames) -> None:
-        self.pages_in += message.count
-        self.bytes_in += message.count * frames.page_size
-        self.access.count_moved(message.region, message.count * frames.page_size)
-        self.engine.received(message, time.monotonic_ns())
-        self.perform()
-
-    def _checked(self, link: Link, fields: Fields) -> Message:
-        """Decode the header of a message; raise `WireError` if this peer may not send such a message."""
-        message = unpack_coherence(fields)
-        region = self.engine.regions.get(message.region)
-        if message.kind in TURN_KINDS:
-            wrong = validation.turn_message(message, link.node)
-        elif region is None:
-            return message
-        else:
-            wrong = region.check(message) or validation.page_message(region, message, link.node)
-        if wrong is not None:
-            raise WireError(f"invalid coherence message of kind {message.kind}: {wrong}")
-        return message
-
-    def _frames_of(self, message: Message, length: int) -> Frames | None:
-        """Return the frames of a DATA message's region, or None if the region was destroyed."""
-        frames = self.frames.get(message.region)
-        if frames is not None and length != message.count * frames.page_size:
-            pages = message.count
-            raise WireError(
-                f"malformed DATA message: expected {pages * frames.page_size} bytes for {pages} pages, got "
-                f"{length}"
-            )
-        return frames
-
-    def link_lost(self, link: Link) -> None:
-        """Discard the payload that was arriving over a link that has closed."""
-        self._payloads.link_lost(link)
 
     def node_lost(self, node: int) -> None:
         """Recover from the death of another node."""
@@ -522,8 +428,8 @@ class PageDriver:
                     perform[type(effect)](effect)
         finally:
             self._performing = False
-        if self._payloads.arriving:
-            self._payloads.divert()
+        if self.payloads.arriving:
+            self.payloads.divert()
         while self._due:
             self._due.pop(0)()
 

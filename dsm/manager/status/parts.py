@@ -10,6 +10,7 @@ from dsm.manager.core import Core
 from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.heaps.requests import HeapRequests
 from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.incoming import IncomingPages
 from dsm.manager.profile.profiler import NodeProfiler
 from dsm.manager.store.driver import StoreDriver
 from dsm.manager.sync.router import Sync
@@ -22,6 +23,7 @@ class Parts(NamedTuple):
     core: Core
     role: CoordinatorRole
     pages: PageDriver
+    incoming: IncomingPages
     residency: ResidencyDriver
     pins: RangeCalls
     rows: RowService

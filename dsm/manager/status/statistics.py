@@ -40,9 +40,9 @@ class StatisticsRequests:
         updates, predictor = pages.updates.status.counts, pages.fast.predictor.native
         traffic = parts.core.members.traffic()
         values = {
-            "pages_in": pages.pages_in + fast.pages_in + updates.pages_in,
+            "pages_in": parts.incoming.pages_in + fast.pages_in + updates.pages_in,
             "pages_out": pages.pages_out + fast.pages_out + updates.pages_out,
-            "bytes_in": pages.bytes_in + fast.bytes_in + updates.bytes_in,
+            "bytes_in": parts.incoming.bytes_in + fast.bytes_in + updates.bytes_in,
             "bytes_out": pages.bytes_out + fast.bytes_out + updates.bytes_out,
             "messages_in": traffic.messages_in,
             "messages_out": traffic.messages_out,
@@ -55,7 +55,7 @@ class StatisticsRequests:
             "pages_announced": predictor.pages_announced + updates.pages_announced,
             "rows_remote": parts.rows.requester.pieces_served,
             "turns": pages.engine.turns.count,
-            "python_events": pages.python_events + pages.fast.python_events + parts.sync.python_events,
+            "python_events": sum(it.python_events for it in (pages, pages.fast, parts.incoming, parts.sync)),
             "bytes_evicted": evictor.evicted_bytes,
             "bytes_moved": evictor.moved_bytes,
             "bytes_spilled": evictor.spilled_bytes,
