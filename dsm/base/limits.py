@@ -164,7 +164,7 @@ MAX_LEASE_TRANSFER_BYTES = 1 << 40
 MAX_LEASE_ROWS = 1024
 MAX_LEASE_ERROR_BYTES = 1024
 #: How many bytes a lease server reads from or writes to one connection before it serves the next one.
-LEASE_TURN_BYTES = 1024 * 1024
+LEASE_BURST_BYTES = 1024 * 1024
 #: Answers to a GET are copied if they are at most this large; larger ones are sent directly from the lease's
 #: memory.
 LEASE_COPY_BYTES = 64 * 1024

@@ -1,8 +1,8 @@
 """Shares the launcher's standard input among the ranks that have stopped in a debugger.
 
-One process at a time has the *turn*.  The others wait before they print anything, so the prompt on the screen
-always belongs to the process that gets the next line.  A turn ends whenever the program runs, even for one
-step, because that step may wait for another rank that is at a breakpoint.
+One process at a time has the *prompt*.  The others wait before they print anything, so the last output on
+the screen belongs to the process that gets the next line.  A process loses the prompt whenever its program
+runs, even for one step, because that step may wait for another rank that is at a breakpoint.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from dsm.launch.stdio import in_foreground
 from dsm.system.loop import Loop
 from dsm.system.processes.launcher_socket import MAX_LINE_BYTES
 
-#: After a turn, the same process has this many seconds to stop again before another one gets the turn.
+#: After a step, the same process has this many seconds to stop again before another one gets the prompt.
 STEP_S = 0.5
 
 
-class DebuggerTurns:
+class DebuggerPrompt:
     """The queue of processes that have stopped in a debugger.
 
     Parameters
@@ -34,7 +34,7 @@ class DebuggerTurns:
     report
         Prints a message.
     changed
-        Called with the rank that has the turn, or None, and whether the terminal is needed for it.
+        Called with the rank that has the prompt, or None, and whether the terminal is needed for it.
     ranks
         The number of ranks.
     may_read
@@ -50,15 +50,15 @@ class DebuggerTurns:
         self._changed = changed
         self._ranks = ranks
         self._input = _LineReader(loop) if may_read else None
-        #: The rank of each caller that waits or has the turn, in order of arrival.
+        #: The rank of each caller that waits or has the prompt, in order of arrival.
         self._stopped: dict[Caller, int] = {}
-        #: The caller that has the turn.  It stays here for `STEP_S` after it has left `_stopped`.
+        #: The caller that has the prompt.  It stays here for `STEP_S` after it has left `_stopped`.
         self._holder: Caller | None = None
         self._announced: int | None = None
         self._has_warned = False
 
     def request(self, caller: Caller, rank: int) -> None:
-        """Give a caller the turn as soon as it is free."""
+        """Give a caller the prompt as soon as it is free."""
         self._stopped[caller] = rank
         holder = self._holder
         is_back = (
@@ -77,7 +77,7 @@ class DebuggerTurns:
         caller.answer()
 
     def read_line(self, caller: Caller, rank: int) -> None:
-        """Send the next line of input to the caller that has the turn."""
+        """Send the next line of input to the caller that has the prompt."""
 
         def deliver(line: bytes) -> None:
             if not line and not os.isatty(0) and not self._has_warned:
@@ -120,7 +120,7 @@ class DebuggerTurns:
             self._input.resume()
 
     def close(self) -> None:
-        """Grant no more turns, and stop reading."""
+        """Grant the prompt no more, and stop reading."""
         self._stopped.clear()
         if self._input:
             self._input.close()

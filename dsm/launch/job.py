@@ -44,7 +44,7 @@ from typing import NamedTuple
 from dsm.base.settings import settings
 from dsm.launch import tracebacks
 from dsm.launch.callers import Caller, CallerListener
-from dsm.launch.debugging import DebuggerTurns
+from dsm.launch.debugging import DebuggerPrompt
 from dsm.launch.duplicates import DuplicateFilter
 from dsm.launch.hosts.remote import HostGroup, RemoteNode, RemoteWorker
 from dsm.launch.losses import NodeLosses
@@ -134,7 +134,9 @@ class _ProgramRun:
         self._keyboard: Keyboard | None = None
         self._callers = CallerListener(self._loop, self._heard)
         may_read = os.isatty(0) or not options.hosts  # a pipe or file is forwarded to rank 0's host
-        self._debuggers = DebuggerTurns(self._loop, self._print, self._turn_changed, options.ranks, may_read)
+        self._debuggers = DebuggerPrompt(
+            self._loop, self._print, self._prompt_changed, options.ranks, may_read
+        )
         self._stuck = StuckWatch(options.ranks, self._diagnose, self._print)
         fd = options.starter_fd
         self._starter = None if fd is None else Starter(self._loop, fd, self._starter_left)
@@ -302,7 +304,7 @@ class _ProgramRun:
             verb, *numbers = message.split()
             handlers[verb](caller, *map(int, numbers))
 
-    def _turn_changed(self, debugged: int | None, needs_keyboard: bool) -> None:
+    def _prompt_changed(self, debugged: int | None, needs_keyboard: bool) -> None:
         for rank, relay in self._outputs.items():
             relay.shows_prompts = relay.sink.is_terminal or rank == debugged
         if self._keyboard:

@@ -5,8 +5,8 @@ that the socket has not accepted yet.  Short replies are copied.  Long ones are 
 memory, and long SETs are received directly into it.  `dsm.server.connection` carries out the requests.
 
 The server does not read from a client while one of its requests is waiting, or while replies are waiting for
-the client to read them.  In one turn, a client can transfer at most `LEASE_TURN_BYTES` in each direction
-before the other clients get their turn.
+the client to read them.  In one burst, a client can transfer at most `LEASE_BURST_BYTES` in each direction
+before the other clients are served.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dsm.base.limits import HANDSHAKE_TIMEOUT_S, LEASE_LINGER_S, LEASE_TURN_BYTES, MAX_FOREIGN_BYTES
+from dsm.base.limits import HANDSHAKE_TIMEOUT_S, LEASE_BURST_BYTES, LEASE_LINGER_S, MAX_FOREIGN_BYTES
 from dsm.errors import DSMError, LeaseExpiredError
 from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.wire.handshake import LeaseHandshake
@@ -121,8 +121,8 @@ class Upload(msgspec.Struct, eq=False):
         return taken
 
     def receive(self, sock: socket.socket, buffer: memoryview) -> int:
-        """Receive up to `LEASE_TURN_BYTES`; return the byte count, or 0 at the end of the stream."""
-        most = min(self.remaining, LEASE_TURN_BYTES)
+        """Receive up to `LEASE_BURST_BYTES`; return the byte count, or 0 at the end of the stream."""
+        most = min(self.remaining, LEASE_BURST_BYTES)
         if self.target is None:
             received = sock.recv_into(buffer, min(most, len(buffer)))
         else:
@@ -150,7 +150,7 @@ class Channel:
 
     __slots__ = (
         "_context", "_handshake", "_interest", "_must_progress", "_queue", "_refused", "_rest", "_scheduled",
-        "_sends_buffer", "_turn_ends", "_upload", "_waiting", "closed", "fd", "moved", "name", "sock",
+        "_sends_buffer", "_burst_ends", "_upload", "_waiting", "closed", "fd", "moved", "name", "sock",
     )  # fmt: skip
 
     def __init__(
@@ -175,28 +175,28 @@ class Channel:
         #: True while a request is waiting for the server or the cluster.
         self._waiting = False
         self._interest = IN
-        #: True while `_turn_later` has a turn scheduled.
+        #: True while `_serve_later` has a burst scheduled.
         self._scheduled = False
-        #: The value of `ServerContext.bytes_out` at which this turn ends.
-        self._turn_ends = 0
+        #: The value of `ServerContext.bytes_out` at which this burst ends.
+        self._burst_ends = 0
         #: Number of bytes transferred in long transfers, in both directions.
         self.moved = 0
         #: True while `_check_progress` is scheduled.
         self._must_progress = False
         self.closed = False
-        context.loop.watch(self.fd, self.turn)
+        context.loop.watch(self.fd, self.serve)
         context.connections[self.fd] = self
         context.loop.call_later(HANDSHAKE_TIMEOUT_S, self._end_handshake)
 
-    # -- turns -------------------------------------------------------------------------------------------
+    # -- bursts ------------------------------------------------------------------------------------------
 
-    def turn(self, events: int = 0) -> None:
+    def serve(self, events: int = 0) -> None:
         """Send or receive as the socket permits.  If `events` is 0, handle buffered requests.
 
         An exception closes only this connection.  The exception propagates only if the server's memory is
         gone.
         """
-        self._turn_ends = self._context.bytes_out + LEASE_TURN_BYTES
+        self._burst_ends = self._context.bytes_out + LEASE_BURST_BYTES
         try:
             if events & OUT:
                 self._drain()
@@ -218,20 +218,20 @@ class Channel:
             logger.exception("lease client %s: connection closed", self.name)
             self.close("internal error")
 
-    def _turn_later(self) -> None:
-        """Schedule a turn for the next round of the loop."""
+    def _serve_later(self) -> None:
+        """Schedule a burst for the next round of the loop."""
         if not self._scheduled:
             self._scheduled = True
-            self._context.loop.call_later(0, self._scheduled_turn)
+            self._context.loop.call_later(0, self._serve_now)
 
-    def _scheduled_turn(self) -> None:
+    def _serve_now(self) -> None:
         self._scheduled = False
-        self.turn()
+        self.serve()
 
     def resume(self) -> None:
         """Retry the request that was waiting, then handle those behind it."""
         self._waiting = False
-        self.turn()
+        self.serve()
 
     def close(self, reason: str) -> None:
         """Close the connection.  Replies that have not been sent are lost."""
@@ -271,7 +271,7 @@ class Channel:
         quota = self._context.quota
         for holder in quota.release(self):
             holder._waiting = False
-            holder._turn_later()
+            holder._serve_later()
             if quota.waiting:
                 holder.expect_progress()
 
@@ -422,13 +422,13 @@ class Channel:
             self._release_buffer()
         if not self.closed:
             self._queue += [(memoryview(part), None) for part in parts if part]
-            self.turn(OUT)
+            self.serve(OUT)
 
     def _drain(self) -> None:
-        """Send queued bytes, within the limits of this turn, then handle requests that have arrived."""
+        """Send queued bytes, within the limits of this burst, then handle requests that have arrived."""
         queue = self._queue
         context = self._context
-        budget = self._turn_ends - context.bytes_out
+        budget = self._burst_ends - context.bytes_out
         try:
             while queue and budget > 0:
                 view, allocation = queue[0]
@@ -458,7 +458,7 @@ class Channel:
         stopped = self._queue or self._waiting
         interest = (0 if stopped else IN) | (OUT if self._queue else 0)
         if not stopped and len(self._rest) >= REQUEST_BYTES:
-            self._turn_later()  # the turn is over, but there are more requests
+            self._serve_later()  # the burst is over, but there are more requests
         if interest != self._interest:
             self._interest = interest
             self._context.loop.modify(self.fd, interest)

@@ -80,7 +80,7 @@ class ClientConnection(Channel):
         size = 0
         gets = sets = 0
         position = 0
-        most = min(MAX_LEASE_UNREAD_BYTES, self._turn_ends - context.bytes_out)
+        most = min(MAX_LEASE_UNREAD_BYTES, self._burst_ends - context.bytes_out)
         while end - position >= REQUEST_BYTES:
             op, flags, zero, number, payload, offset, count, token = _unpack(buffer, position)
             if op == _GET:
@@ -134,8 +134,8 @@ class ClientConnection(Channel):
             if self.closed or self._refused:
                 return
             position += taken
-            self._turn_ends -= _REQUEST_COST
-            most = min(MAX_LEASE_UNREAD_BYTES, self._turn_ends - context.bytes_out)
+            self._burst_ends -= _REQUEST_COST
+            most = min(MAX_LEASE_UNREAD_BYTES, self._burst_ends - context.bytes_out)
             if not taken or self._waiting or self._upload is not None or self._queue or most <= 0:
                 break
         context.gets += gets

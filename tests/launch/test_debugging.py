@@ -119,7 +119,7 @@ def test_ranks_at_the_same_breakpoint_take_turns(session):
     assert turns[1::2] == [("", rank) for rank, _ in turns[::2]]
 
 
-def test_a_step_that_waits_for_another_stopped_rank_passes_the_turn_on(session):
+def test_a_step_that_waits_for_another_stopped_rank_passes_the_prompt_on(session):
     session.start("import dsm\nnode = dsm.attach()\nbreakpoint()\nnode.barrier()\npass")
     session.enter("until 7", "c", "c")  # line 7 follows the barrier
     assert session.job.status() == 0
@@ -140,7 +140,7 @@ def test_quitting_ends_the_job_although_other_ranks_wait_for_a_turn(session):
     assert session.job.status() == 1
 
 
-def test_the_death_of_the_debugged_rank_passes_the_turn_on(session):
+def test_the_death_of_the_debugged_rank_passes_the_prompt_on(session):
     session.start("if rank: breakpoint()\npass", "-n3", "--on-failure=continue")
     session.enter("!os._exit(7)", "c")
     assert session.job.status() == 7

@@ -230,12 +230,12 @@ def test_the_server_stops_reading_from_a_client_that_does_not_read(server, clien
 @pytest.fixture
 def moved_before_a_get(client, monkeypatch):
     """A function that makes a short GET, and returns what other clients moved while it was unread."""
-    first, moved, turn = [], [0], ClientConnection.turn
+    first, moved, burst = [], [0], ClientConnection.serve
 
     def counted(self, events=0):
         first[:] = first or [self]
         before = self._context.bytes_in + self._context.bytes_out
-        turn(self, events)
+        burst(self, events)
         if self is not first[0] and not first[0].closed and select.select([first[0].sock], [], [], 0)[0]:
             moved[0] += self._context.bytes_in + self._context.bytes_out - before
 
@@ -244,12 +244,12 @@ def moved_before_a_get(client, monkeypatch):
         small.get(0, 4096)
         return moved[0]
 
-    monkeypatch.setattr(ClientConnection, "turn", counted)
+    monkeypatch.setattr(ClientConnection, "serve", counted)
     with client.clone() as polite, polite.lease(4096, 60) as small:
         yield get
 
 
-def test_long_transfers_delay_short_ones_by_a_few_turns_only(client, moved_before_a_get):
+def test_long_transfers_delay_short_ones_by_a_few_bursts_only(client, moved_before_a_get):
     stop = threading.Event()
 
     def work():
@@ -266,7 +266,7 @@ def test_long_transfers_delay_short_ones_by_a_few_turns_only(client, moved_befor
     stop.set()
     for thread in threads:
         thread.join(30)
-    assert sorted(moved)[50] <= 4 * limits.LEASE_TURN_BYTES, "a get waits for turns, not for whole transfers"
+    assert sorted(moved)[50] <= 4 * limits.LEASE_BURST_BYTES, "a get does not wait for whole transfers"
 
 
 def test_an_endless_stream_of_requests_does_not_starve_others(server, lease, moved_before_a_get):
@@ -292,21 +292,21 @@ def test_an_endless_stream_of_requests_does_not_starve_others(server, lease, mov
         greedy.sock.shutdown(socket.SHUT_RDWR)
         for thread in threads:
             thread.join(10)
-    assert sorted(moved)[10] <= 4 * limits.LEASE_TURN_BYTES
+    assert sorted(moved)[10] <= 4 * limits.LEASE_BURST_BYTES
 
 
-def test_a_turn_is_bounded_for_any_number_of_requests(server, client, lease, monkeypatch):
-    turns = []
+def test_a_burst_is_bounded_for_any_number_of_requests(server, client, lease, monkeypatch):
+    bursts = []
 
     def counted(method):
         def act(self, *arguments):
             before = self._context.bytes_out
             method(self, *arguments)
-            turns.append(self._context.bytes_out - before)
+            bursts.append(self._context.bytes_out - before)
 
         return act
 
-    monkeypatch.setattr(ClientConnection, "turn", counted(ClientConnection.turn))
+    monkeypatch.setattr(ClientConnection, "serve", counted(ClientConnection.serve))
     with RawLeaseClient(server.address) as raw:
         for count in (256 << 10, 60_000, 100):
             requests = [request_header(LeaseOp.GET, i, token=_token(lease), count=count) for i in range(2000)]
@@ -315,7 +315,7 @@ def test_a_turn_is_bounded_for_any_number_of_requests(server, client, lease, mon
             for i in range(2000):
                 assert raw.reply()[1] == i
             sender.join(10)
-    assert max(turns) <= limits.LEASE_TURN_BYTES + limits.MAX_LEASE_UNREAD_BYTES + limits.LEASE_COPY_BYTES
+    assert max(bursts) <= limits.LEASE_BURST_BYTES + limits.MAX_LEASE_UNREAD_BYTES + limits.LEASE_COPY_BYTES
 
 
 def test_a_bug_in_the_server_closes_one_connection(server, client, lease, node, monkeypatch, caplog):

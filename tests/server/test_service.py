@@ -1,4 +1,4 @@
-"""The service of a lease server, without a node: errors, turns, and its end."""
+"""The service of a lease server, without a node: errors, bursts, and its end."""
 
 import contextlib
 import os
@@ -9,7 +9,7 @@ import threading
 import pytest
 
 import dsm
-from dsm.base.limits import LEASE_COPY_BYTES, LEASE_TURN_BYTES
+from dsm.base.limits import LEASE_BURST_BYTES, LEASE_COPY_BYTES
 from dsm.errors import Status
 from dsm.protocol.wire.memory.lease_service import LeaseOp
 from dsm.server.connection import ClientConnection
@@ -73,7 +73,7 @@ def running():
 
 
 def _scheduled(service, connection):
-    service.calls.call(connection._turn_later)
+    service.calls.call(connection._serve_later)
 
 
 def _resumed(service, connection):
@@ -109,7 +109,7 @@ def _cleaned(service, connection):
 
 @pytest.mark.parametrize("error", [ValueError, dsm.LeaseExpiredError, dsm.NodeLostError])
 @pytest.mark.parametrize("way", [_scheduled, _resumed, _found, _replied, _moved, _cleaned])
-def test_a_bug_in_a_delayed_turn_closes_one_connection(running, monkeypatch, way, error):
+def test_a_bug_in_a_delayed_burst_closes_one_connection(running, monkeypatch, way, error):
     with RawLeaseClient(running.address) as other, RawLeaseClient(running.address) as raw:
         assert raw.ask(LeaseOp.PING)[0] == other.ask(LeaseOp.PING)[0] == 0
         connection, real = running.connection(), ClientConnection._handle_rest
@@ -141,27 +141,27 @@ def test_the_service_ends_when_its_memory_is_lost(running, monkeypatch):
         assert raw.is_closed()
 
 
-# -- turns -------------------------------------------------------------------------------------------------
+# -- bursts ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("count", [5000, 60_000, 200_000, 700_000])
-def test_a_turn_has_one_budget_for_all_requests(running, monkeypatch, count):
+def test_a_burst_has_one_budget_for_all_requests(running, monkeypatch, count):
     """The client sends many requests together, and reads quickly."""
-    service, turns = running.service, []
+    service, bursts = running.service, []
 
     def measured(name):
         real = getattr(ClientConnection, name)
 
-        def turn(self, *arguments):
+        def burst(self, *arguments):
             before = service.context.bytes_out
             real(self, *arguments)
-            turns.append(service.context.bytes_out - before)
+            bursts.append(service.context.bytes_out - before)
 
-        return turn
+        return burst
 
     with RawLeaseClient(running.address) as raw:
         keys = raw.ask(LeaseOp.LEASE, offset=60_000, count=SIZE)[2]
-        monkeypatch.setattr(ClientConnection, "turn", measured("turn"))
+        monkeypatch.setattr(ClientConnection, "serve", measured("serve"))
         asked = min(2000, (64 << 20) // count)
         one = request_header(LeaseOp.GET, 1, count=count, token=keys[:32])
         small = request_header(LeaseOp.GET, 1, count=10, token=keys[:32])
@@ -174,28 +174,28 @@ def test_a_turn_has_one_budget_for_all_requests(running, monkeypatch, count):
             assert got
             left -= got
         sender.join(10)
-    assert max(turns) <= LEASE_TURN_BYTES + LEASE_COPY_BYTES + 100
+    assert max(bursts) <= LEASE_BURST_BYTES + LEASE_COPY_BYTES + 100
 
 
 def test_requests_without_bytes_have_a_budget_too(running, monkeypatch):
     answered, handled = [], []
-    real, real_turn = ClientConnection._reply, ClientConnection._handle
+    real, real_burst = ClientConnection._reply, ClientConnection._handle
 
     def counted(*arguments):
         answered.append(0)
         return real(*arguments)
 
-    def turn(self, *arguments):
+    def burst(self, *arguments):
         before = len(answered)
-        real_turn(self, *arguments)
+        real_burst(self, *arguments)
         handled.append(len(answered) - before)
 
     monkeypatch.setattr(ClientConnection, "_reply", counted)
     with RawLeaseClient(running.address) as raw:
-        monkeypatch.setattr(ClientConnection, "_handle", turn)
+        monkeypatch.setattr(ClientConnection, "_handle", burst)
         raw.sock.sendall(b"".join(request_header(LeaseOp.PING, number) for number in range(5000)))
         assert [raw.reply()[1] for _ in range(5000)] == list(range(5000))
-        running.service.calls.ask(lambda: None)  # wait for the end of the last turn
+        running.service.calls.ask(lambda: None)  # wait for the end of the last burst
     assert sum(handled) == 5000 and max(handled) <= 256
 
 

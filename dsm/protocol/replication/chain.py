@@ -71,7 +71,7 @@ class Chain:
             self.last = self.safe = entry.position - 1
         if sender != self.previous or not 0 < entry.position <= self.last + 1:
             raise WireError(
-                f"node {sender} sent entry {entry.position} of company {entry.company} out of turn"
+                f"node {sender} sent entry {entry.position} of company {entry.company} out of order"
             )
         if entry.position <= self.last:
             if entry.position <= self.safe:

@@ -115,7 +115,7 @@ class StoreHost:
     def receive(self, node: int, message: Forwarded) -> None:
         """Handle a message from a node's proxy; raise `WireError` if it is invalid."""
         if not self.is_leader or message.serial > self._proxies[node].received + 1:
-            raise WireError(f"node {node} sent message {message.serial} to the store out of turn")
+            raise WireError(f"node {node} sent message {message.serial} to the store out of order")
         if self._is_repeated(node, message):
             return
         try:

@@ -131,7 +131,7 @@ class LockState(SyncState):
         if self._lent_to != NO_NODE:
             return self._recall_for(caller)
         if self._owner is None:
-            self._waiting.start_turns()
+            self._waiting.reset_handovers()
             if b:  # the thread is in a tight loop
                 self._streak = LOAN_STREAK
             return [self._grant(caller, caller.since)]
@@ -273,7 +273,7 @@ class LockState(SyncState):
         what, cause = returned_of(b)
         if cause:
             self._cause = cause
-        self._waiting.start_turns()
+        self._waiting.reset_handovers()
         if what & Returned.HELD:
             self._set_owner(caller.node, caller.owner, caller.since)
             return []

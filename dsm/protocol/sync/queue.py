@@ -170,7 +170,7 @@ class WaitQueue[W: Waiter]:
 
     # -- turns of nodes (fair queues) --------------------------------------------------------------------
 
-    def start_turns(self) -> None:
+    def reset_handovers(self) -> None:
         """Reset the handover count after a thread has taken the lock while it was free."""
         self._handovers = 0
 

@@ -67,7 +67,7 @@ class ReplicatedHomes:
     # -- the leader --------------------------------------------------------------------------------------
 
     def call(self, company: int, call: HomeCall) -> None:
-        """Execute a call, unless an earlier leader has done so; raise `WireError` if it is out of turn."""
+        """Execute a call, unless an earlier leader has done so; raise `WireError` if it is out of order."""
         if company not in self.led:
             raise WireError(f"node {call.node} called company {company}, which this node does not lead")
         expected = self.led[company].executed(call.node) + 1

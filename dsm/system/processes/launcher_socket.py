@@ -1,14 +1,14 @@
 """The socket through which a rank of `dsm run`, or a descendant of one, reaches its launcher.
 
 It is a local SOCK_SEQPACKET socket of the launcher or, on another host, of its agent.  A process opens a
-new connection for each report or turn.  A message is text: a verb, the rank and any arguments.
+new connection for each report or prompt.  A message is text: a verb, the rank and any arguments.
 
 ===========================  ===========================================================================
 message                      meaning
 ===========================  ===========================================================================
-``debug RANK``               Asks for a turn in the debugger.  Any answer grants it; closing the
+``debug RANK``               Asks for the debugger's prompt.  Any answer grants it; closing the
                              connection ends it.
-``line RANK``                During a turn, asks for a line of input.  The answer is `ANSWER` and the
+``line RANK``                At the prompt, asks for a line of input.  The answer is `ANSWER` and the
                              line, which is empty at the end of the input.
 ``blocked RANK MAIN STAMP``  No thread of the process can continue by itself.  MAIN is 1 for the rank's
                              own process.  STAMP changes whenever one of its waits ends.

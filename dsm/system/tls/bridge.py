@@ -24,8 +24,8 @@ WOULD_BLOCK = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 HANG_UPS = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
 #: The most data in a TLS record.  A shorter read would leave bytes in OpenSSL, where epoll cannot see them.
 _RECORD_BYTES = 16 * 1024
-#: How many records each direction moves in one turn.  Larger buffers would make malloc use mmap.
-_TURN_RECORDS = 7
+#: How many records each direction moves in one burst.  Larger buffers would make malloc use mmap.
+_BURST_RECORDS = 7
 _EMPTY = memoryview(b"")
 
 
@@ -87,12 +87,12 @@ class TlsBridge:
         self._watch()
 
     def _send(self) -> bool:
-        """Encrypt one turn's bytes; return whether there were any, and none are left."""
+        """Encrypt one burst's bytes; return whether there were any, and none are left."""
         if self.closed:
             return False
         if not self._outgoing:
             try:
-                self._outgoing = memoryview(self._inner.recv(_TURN_RECORDS * _RECORD_BYTES))
+                self._outgoing = memoryview(self._inner.recv(_BURST_RECORDS * _RECORD_BYTES))
             except BlockingIOError:
                 return False
             except ConnectionError:
@@ -135,7 +135,7 @@ class TlsBridge:
             while record := self._outer.read(_RECORD_BYTES):
                 records.append(record)
                 # After a short record, another read would usually find nothing.
-                if len(record) < _RECORD_BYTES or len(records) == _TURN_RECORDS:
+                if len(record) < _RECORD_BYTES or len(records) == _BURST_RECORDS:
                     return records
         except WOULD_BLOCK:
             return records

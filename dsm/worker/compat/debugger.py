@@ -1,8 +1,8 @@
 """Lets pdb, and the debuggers that are derived from it, read the keyboard on any rank of `dsm run`.
 
 Every stop of pdb runs in `Pdb.interaction`, whether it comes from `breakpoint`, a step or a post-mortem.  The
-wrapper of that method waits until the launcher grants this process a turn (`dsm.launch.debugging`).  If
-standard input is /dev/null, the launcher also provides the lines during the turn.
+wrapper of that method waits until the launcher grants this process the prompt (`dsm.launch.debugging`).  If
+standard input is /dev/null, the launcher also provides the lines until the process continues.
 
 ``import dsm`` installs the wrapper.  PYTHONBREAKPOINT names this module, so `breakpoint` works before that.
 """
@@ -26,21 +26,21 @@ from dsm.worker.compat.import_hooks import when_imported
 
 
 class _ThisThread(threading.local):
-    has_turn = False
+    has_prompt = False
 
 
 _this_thread = _ThisThread()
 
 
 class _LauncherInput(io.TextIOBase):
-    """Stands in for standard input during a turn."""
+    """Stands in for standard input while this thread has the prompt."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
 
     def readline(self, _size: int = -1, /) -> str:  # type: ignore[override]
         line = b""
-        while _this_thread.has_turn and not line.endswith(b"\n"):  # other threads still find no input
+        while _this_thread.has_prompt and not line.endswith(b"\n"):  # other threads still find no input
             launcher_socket.send(self._connection, "line")
             if not (piece := _receive(self._connection)):
                 break
@@ -61,10 +61,14 @@ def _has_no_input() -> bool:
 
 
 @contextlib.contextmanager
-def _turn(debugger: Any) -> Iterator[None]:
-    # A debugger that another thread created during its turn has that thread's stand-in.
+def _prompt(debugger: Any) -> Iterator[None]:
+    # A debugger that another thread created at its prompt has that thread's stand-in.
     reads_stdin = debugger.stdin in (sys.stdin, sys.__stdin__) or isinstance(debugger.stdin, _LauncherInput)
-    if _this_thread.has_turn or not reads_stdin or not (connection := launcher_socket.connect(blocking=True)):
+    if (
+        _this_thread.has_prompt
+        or not reads_stdin
+        or not (connection := launcher_socket.connect(blocking=True))
+    ):
         yield
         return
     with connection:
@@ -72,12 +76,12 @@ def _turn(debugger: Any) -> Iterator[None]:
         _receive(connection)
         before = sys.stdin, debugger.stdin
         try:
-            _this_thread.has_turn = True
+            _this_thread.has_prompt = True
             if _has_no_input():
                 sys.stdin = debugger.stdin = _LauncherInput(connection)
             yield
         finally:
-            _this_thread.has_turn = False
+            _this_thread.has_prompt = False
             if isinstance(sys.stdin, _LauncherInput):
                 sys.stdin, debugger.stdin = before
             connection.shutdown(socket.SHUT_RDWR)  # a forked child may still have the descriptor
@@ -88,7 +92,7 @@ def _wrap(pdb: ModuleType) -> None:
 
     @functools.wraps(interact)
     def interaction(self: Any, *arguments: Any, **options: Any) -> Any:
-        with _turn(self):
+        with _prompt(self):
             return interact(self, *arguments, **options)
 
     pdb.Pdb.interaction = interaction

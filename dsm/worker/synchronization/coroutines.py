@@ -4,7 +4,7 @@ A helper thread makes the blocking call for a task, and exits when the call retu
 for calls (`calls.MAX_LONG_CALLS`), so most tasks wait inside the loop instead:
 
 * Tasks waiting for the same operation on an object form a line, and only the first calls the manager.
-* If there are more lines than helper threads, the remaining lines take turns, each waiting up to 50 ms at a
+* If there are more lines than helper threads, the remaining lines alternate, each waiting up to 50 ms at a
   time.
 * If too many tasks are waiting for conditions, a new waiter becomes a *follower*: it wakes up together with
   the last task that is waiting at the condition's home.
@@ -31,11 +31,11 @@ from dsm.worker.runtime.calls import Cancellation
 #: A blocking wait with a timeout in seconds; it returns False if it timed out or was cancelled.
 Attempt = Callable[[float | None, Cancellation], bool]
 
-#: Limits on the helper threads of each loop: for waits of any length, for short waits taken in turns, for
+#: Limits on the helper threads of each loop: for waits of any length, for short waits that alternate, for
 #: calls that do not wait for other workers, and for waits on conditions.
-LONG_WAITS, TURNS, BRIEF_CALLS, CONDITION_WAITS = 48, 32, 8, 48
-#: Length of a turn in seconds.
-_TURN_S = 0.05
+LONG_WAITS, SHORT_WAITS, BRIEF_CALLS, CONDITION_WAITS = 48, 32, 8, 48
+#: Length of a short wait in seconds.
+_SHORT_WAIT_S = 0.05
 
 
 class _TaskLine:
@@ -54,7 +54,7 @@ class _LoopWaits:
 
     def __init__(self) -> None:
         self.long = asyncio.Semaphore(LONG_WAITS)
-        self.turns = asyncio.Semaphore(TURNS)
+        self.short = asyncio.Semaphore(SHORT_WAITS)
         self.brief = asyncio.Semaphore(BRIEF_CALLS)
         self.lines: WeakValueDictionary[tuple[int, Op], _TaskLine] = WeakValueDictionary()
         #: Waits at the homes of conditions, oldest first: the condition's number, and an event that is set
@@ -94,7 +94,9 @@ async def wait_in_line(
                 return
             done = waits.long.locked() and await lead(waits.brief, 0)
             while not done:
-                done = await (lead(waits.turns, _TURN_S) if waits.long.locked() else lead(waits.long, None))
+                done = await (
+                    lead(waits.short, _SHORT_WAIT_S) if waits.long.locked() else lead(waits.long, None)
+                )
             line.succeeded = line.started
 
     # After a timeout, try once more: the object may have been free while the task was queued in this process.
