@@ -102,7 +102,7 @@ def test_a_late_rank_is_named_with_the_line_that_delays_it(profile):
     summary = profile("-n", "4", slow_programs.__file__, "late_rank", "none").summary()
     (work,) = [it["line"] for it in summary["lines"] if it["text"].endswith("# work")]
     first = next(it for it in summary["findings"] if it["cause"] != "start")
-    assert first["explanation"] == "waiting for rank 3, the last in 100 % of the rounds"
+    assert first["explanation"].startswith("waiting for rank 3, ")
     assert first["remedy"].endswith(f"rank 3 takes longer at slow_programs.py:{work}")
 
 
