@@ -149,8 +149,8 @@ class Channel:
     """The socket of a client."""
 
     __slots__ = (
-        "_context", "_handshake", "_interest", "_must_progress", "_queue", "_refused", "_rest", "_scheduled",
-        "_sends_buffer", "_burst_ends", "_upload", "_waiting", "closed", "fd", "moved", "name", "sock",
+        "_burst_ends", "_context", "_handshake", "_interest", "_must_progress", "_queue", "_refused", "_rest",
+        "_scheduled", "_sends_buffer", "_upload", "_waiting", "closed", "fd", "moved", "name", "sock",
     )  # fmt: skip
 
     def __init__(

@@ -58,10 +58,11 @@ class MetadataStore:
     def __init__(
         self, ranks: int = 0, address_low: int = ADDRESS_LOW, address_high: int = ADDRESS_HIGH
     ) -> None:
+        addresses = AddressRange(address_low, address_high)  # raises before anything is open
         self._ranks = ranks
         self._group_config = GroupConfig()
         self._database = Database()
-        self.regions = RegionTable(self._database, self, AddressRange(address_low, address_high))
+        self.regions = RegionTable(self._database, self, addresses)
         self.sync = SyncTable(self._database, self._served)
 
     def close(self) -> None:

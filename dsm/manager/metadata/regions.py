@@ -127,9 +127,9 @@ class RegionTable:
                 raise InternalError("a region needs at least one live node")
             if options.replicas and self._members.next_node() > MAX_REPLICATED_NODES:
                 raise LimitError(
-                    f"cannot use replicas={options.replicas}: {self._members.next_node()} nodes have joined this "
-                    f"cluster since it was started, and the limit with replicas is {MAX_REPLICATED_NODES}. "
-                    "Use checkpoints instead, or a smaller cluster"
+                    f"cannot use replicas={options.replicas}: {self._members.next_node()} nodes have joined "
+                    "this cluster since it was started, and the limit with replicas is "
+                    f"{MAX_REPLICATED_NODES}. Use checkpoints instead, or a smaller cluster"
                 )
             latest = self._database.number(
                 "SELECT ifnull(max(seq), 0) FROM sqlite_sequence WHERE name = 'regions'"

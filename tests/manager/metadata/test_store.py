@@ -3,6 +3,7 @@
 import struct
 from collections.abc import Iterator
 from contextlib import closing
+from operator import attrgetter
 
 import msgspec
 import pytest
@@ -42,12 +43,15 @@ class Successors:
         then(self._etcd.execute(request))
 
     def __getattr__(self, name):
+        return _Table(self, name) if name in ("regions", "sync") else self.method(name)
+
+    def method(self, name):
         def call(*arguments, **options):
             writes = []
             journal = EtcdJournal(self._send, writes.append, self._etcd.keys, pytest.fail)
             with closing(EtcdStore(journal, **self._options)) as store:
                 try:
-                    result = getattr(store, name)(*arguments, **options)
+                    result = attrgetter(name)(store)(*arguments, **options)
                     return iter(list(result)) if isinstance(result, Iterator) else result
                 finally:
                     writes.pop()()
@@ -56,6 +60,14 @@ class Successors:
 
     def close(self):
         self._etcd.keys.clear()
+
+
+class _Table:
+    def __init__(self, successors, name):
+        self._successors, self._name = successors, name
+
+    def __getattr__(self, name):
+        return self._successors.method(f"{self._name}.{name}")
 
 
 @pytest.fixture(params=[MetadataStore, Successors], ids=["embedded", "etcd"])

@@ -32,7 +32,8 @@ from simulator.updates.program import (
 )
 
 _NATIVE = Path(_native.__file__).parent
-_FILES = [it for it in sorted(_NATIVE.glob("manager/updates/*.c")) if it.name not in ("driver.c", "unlocks.c")]
+_STEPS = sorted(_NATIVE.glob("manager/updates/*.c"))
+_FILES = [it for it in _STEPS if it.name not in ("driver.c", "unlocks.c")]
 _FILES += [_NATIVE / "manager/diffs/diff.c", _NATIVE / "common/signal_safe/os.c"]
 _FILES += [_NATIVE / "manager/predictor/read_ahead.c", _NATIVE / "manager/races/changes.c"]
 #: A simulated region has no tables, in which a manager would count its traffic, and no remote stores.
