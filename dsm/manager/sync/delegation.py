@@ -97,6 +97,8 @@ class Delegation:
             self.reclaim(info.value)
         elif info.kind in records.KINDS and self.is_running:
             self._eligible[info.object] = info
+            if info.kind == "event":  # most events are used only a few times
+                self._used.add(info.object)
 
     def remove_object(self, number: int) -> None:
         """Reclaim a closed or dropped object, and forget it if this node has no further part in it."""
