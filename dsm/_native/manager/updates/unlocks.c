@@ -13,7 +13,7 @@
 #include "manager/updates/unlocks.h"
 
 #define HANDOVER_TRIPS 3                  /* a handover takes about this many minimal round trips */
-#define LONGEST_HANDOVER_NS 1000000       /* so that a slow network does not make locks unfair */
+#define LONGEST_HANDOVER_NS 2000000       /* so that a slow network does not make locks unfair */
 #define TENURE_HANDOVERS 8                /* the longest tenure; passing the lock on then takes a ninth of the time */
 #define MOST_REPEATS 2                    /* critical sections in a row without a change; more suggest polling */
 #define FREE_FAILURES 2                   /* a few long tasks among short ones do not end the attempts */
