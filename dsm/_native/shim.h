@@ -106,6 +106,7 @@ struct dsm_link {
   uint64_t unread;     /* memory that the queue uses */
   uint32_t referenced; /* how many of the latest payloads of dsm_link_send_ref Python must keep alive */
   _Bool listed;        /* in links->unflushed */
+  _Bool is_urgent;     /* its new output has a message that must not wait for others */
   _Bool blocked;       /* the socket is full, or there is none yet */
   _Bool is_awaited;    /* Python wants to know when the queue is empty */
   int send_error;      /* EOVERFLOW: the queue was too long */

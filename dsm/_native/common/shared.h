@@ -308,7 +308,7 @@ struct dsm_node_control_block {
 /* The addresses that a subscript has selected (subscripts.c).  They only guide read-ahead, so they may be torn. */
 struct dsm_view {
   _Atomic uint64_t start, end;
-  _Atomic bool has_gaps; /* some page in between has none of its elements */
+  _Atomic uint64_t stride, width; /* as in struct dsm_view_bytes */
 };
 #define DSM_VIEWS 8 /* an expression rarely has more */
 

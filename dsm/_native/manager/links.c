@@ -220,6 +220,7 @@ static struct dsm_part *append(struct dsm_link *link, uint64_t own) {
   part->bytes += own;
   part->cost += own;
   link->unread += own;
+  link->is_urgent = true;
   if (!link->listed) {
     link->listed = true;
     link->next_unflushed = link->links->unflushed;
@@ -342,12 +343,24 @@ uint32_t dsm_link_flush(struct dsm_link *link) {
   return link->referenced;
 }
 
-void dsm_links_flush(struct dsm_links *links) {
-  for (struct dsm_link *link; (link = links->unflushed);) {
-    links->unflushed = link->next_unflushed;
-    link->listed = false;
+static void flush_listed(struct dsm_links *links, bool only_urgent) {
+  for (struct dsm_link **at = &links->unflushed, *link; (link = *at);) {
+    if (only_urgent && !link->is_urgent) {
+      at = &link->next_unflushed;
+      continue;
+    }
+    *at = link->next_unflushed;
+    link->listed = link->is_urgent = false;
     dsm_link_flush(link);
   }
+  if (!links->unflushed) links->flush_at = 0;
+}
+
+void dsm_links_flush(struct dsm_links *links) { flush_listed(links, false); }
+
+uint64_t dsm_links_flush_urgent(struct dsm_links *links, uint64_t now) {
+  flush_listed(links, now < links->flush_at);
+  return links->flush_at;
 }
 
 /* ---- receiving ---- */

@@ -24,6 +24,7 @@ struct dsm_links {
   uint32_t nodes, fds;                          /* lengths of the two tables */
   struct dsm_link **by_node, **by_fd;           /* NULL where there is no link */
   struct dsm_link *unflushed;                   /* a list of the links that may have new output */
+  uint64_t flush_at;                            /* when output that is not urgent must leave; 0: there is none */
   struct dsm_pending_message *pending_messages; /* oldest first */
   uint64_t max_unread;                          /* a link fails if its queue needs more memory */
   uint32_t too_long[DSM_FAMILIES][256];         /* by family and kind: the shortest invalid payload */
@@ -35,6 +36,8 @@ void dsm_links_add_pending_message(struct dsm_links *links, int node, const stru
                                    const void *payload);
 /* Send new output. */
 void dsm_links_flush(struct dsm_links *links);
+/* Send urgent output, and the rest if it is due.  Returns when that will be, or 0. */
+uint64_t dsm_links_flush_urgent(struct dsm_links *links, uint64_t now);
 /* Send and receive, as far as the epoll events allow.  Returns DSM_LINK_DRAINED or 0. */
 uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events);
 /* Queue a message whose payload stays valid as long as the link is blocked.  NULL if the link has failed. */

@@ -377,7 +377,7 @@ static int serve_until_end(struct dsm_control_block *control_block, struct dsm_w
   for (bool is_first = true;; is_first = false) {
     uint64_t deadline = dsm_offer_pass(paths);
     if (paths->to_python) return 0;
-    dsm_links_flush(&control_block->links);
+    deadline = dsm_earlier(deadline, dsm_links_flush_urgent(&control_block->links, dsm_now()));
     uint64_t now = dsm_now(), end = control_block->end;
     if (!is_first && now >= end) return 0;
     if (paths->wants_advice) {

@@ -31,6 +31,20 @@ void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header
   }
 }
 
+void dsm_path_send_by(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
+                      uint64_t deadline) {
+  struct dsm_links *links = path->paths->links;
+  bool was_urgent = !dsm_path_reaches(path, node) || links->by_node[node]->is_urgent;
+  dsm_path_send(path, node, header, payload);
+  if (was_urgent) return;
+  links->by_node[node]->is_urgent = false;
+  links->flush_at = dsm_earlier(links->flush_at, deadline);
+}
+
+void dsm_path_hurry(struct dsm_path *path) {
+  if (path->paths->links->flush_at) path->paths->links->flush_at = 1;
+}
+
 void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
                           struct dsm_extent frames) {
   struct dsm_links *links = path->paths->links;

@@ -88,7 +88,12 @@ bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
  * returns.  If sending fails, Python loses the
  * link.  If there is no link, the wait returns, and Python opens one unless the node is dead. */
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload);
-/* The same, but without a copy of the payload, which must be frames (ordering rule 6). */
+/* The same, but let the message wait until `deadline` for another one to that node, to share its packet. */
+void dsm_path_send_by(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
+                      uint64_t deadline);
+/* Send all such messages after this pass. */
+void dsm_path_hurry(struct dsm_path *path);
+/* Like dsm_path_send, but without a copy of the payload, which must be frames (ordering rule 6). */
 void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
                           struct dsm_extent frames);
 /* The parked event after `previous`, or the first one if that is NULL.  Returns NULL after the last one. */

@@ -98,25 +98,28 @@ struct layout {
 static void note_view(const void *view) {
   if (!region_of(view)) return;
   const struct layout *layout = (const void *)((const char *)view + abi.data_at);
-  uint64_t start = layout->address, bytes = 0, pieces = 1, piece_bytes = SMALLEST_PAGE;
+  uint64_t start = layout->address, bytes = 1, rows = 1, row_stride = UINT64_MAX, width = 1;
   for (int axis = 0; axis < layout->axes; axis++) {
     int64_t length = layout->lengths[axis], stride = layout->strides[axis];
     if (!length) return;
     uint64_t step = (uint64_t)(stride < 0 ? -stride : stride), span = step * (uint64_t)(length - 1);
     bytes += span;
     if (stride < 0) start -= span;
-    if (step > SMALLEST_PAGE) {
-      pieces *= (uint64_t)length;
+    if (step <= SMALLEST_PAGE || !span) {
+      width += span;
     } else {
-      piece_bytes += span;
+      rows *= (uint64_t)length;
+      row_stride = dsm_min(row_stride, step);
     }
   }
+  bool has_gaps = rows * (width + SMALLEST_PAGE) < bytes, is_even = (rows - 1) * row_stride + width == bytes;
   struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   uint32_t number = load_relaxed(&control_block->views_made);
   struct dsm_view *noted = &control_block->views[number % DSM_VIEWS];
   store_relaxed(&noted->start, start);
-  store_relaxed(&noted->end, start + bytes + 1);
-  store_relaxed(&noted->has_gaps, pieces * piece_bytes < bytes);
+  store_relaxed(&noted->end, start + bytes);
+  store_relaxed(&noted->stride, has_gaps ? row_stride : 0);
+  store_relaxed(&noted->width, !has_gaps || is_even ? width : 0);
   store_relaxed(&control_block->views_made, number + 1);
 }
 

@@ -45,6 +45,25 @@ def test_a_column_of_a_tile_does_not_fetch_the_tile(cluster):
     assert cluster.all(_read_tiles, "columns", np.s_[:, 0])[1][1] <= 20 * 128 / 2
 
 
+def _read_block(node):
+    """Rank 1 reads two of the eight pages in each of rank 0's rows.  Returns its faults and pages."""
+    grid = _array(node, "block", (1000, 8 * PAGE_ITEMS))
+    if node.rank == 0:
+        grid[:] = 1
+    node.barrier()
+    before = node.statistics()
+    assert node.rank != 1 or grid[:, 2 * PAGE_ITEMS : 4 * PAGE_ITEMS].all()
+    node.barrier()
+    after = node.statistics()
+    return after.faults - before.faults, after.pages_in - before.pages_in
+
+
+@needs_fast_path
+def test_a_block_of_a_wide_array_arrives_without_its_neighbours(cluster):
+    faults, pages = cluster.all(_read_block)[1]
+    assert faults <= 100 and pages <= 2000 * 1.05
+
+
 def _touch_tiles(node, name, touch):
     tiles = _array(node, name, (20, 128 * PAGE_ITEMS))
     if node.rank == 0:

@@ -10,7 +10,7 @@ static predictor_t *predictor_of(const struct dsm_fast *path) { return (predicto
 static void queue_guesses(predictor_t *predictor, const region_t *region, const struct dsm_fault *fault) {
   bool was_here = region->counters[DSM_COUNT_VERSIONS][fault->page];
   uint64_t offset = fault->page * region->page_size + fault->address % region->page_size;
-  const struct dsm_miss miss = {offset, fault->write, was_here, fault->write && !was_here, 0, {0, 0}};
+  const struct dsm_miss miss = {offset, fault->write, was_here, fault->write && !was_here, 0, {0}};
   struct dsm_guess guesses[DSM_MOST_GUESSES];
   uint32_t count = dsm_read_ahead(region->read_ahead, &miss, guesses);
   for (uint32_t i = 0; i < count && predictor->queued_count < LENGTH(predictor->queued); i++) {

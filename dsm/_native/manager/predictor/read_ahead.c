@@ -425,11 +425,19 @@ static bool guess_strays(struct call *call, stream_t *stream) {
 
 /* ---- views ---- */
 
+/* True if a page between the ends of the fault's view has some of its elements, and the node lacks it. */
+static bool is_needed(const struct call *call, uint64_t page) {
+  struct dsm_view_bytes view = call->miss.view;
+  uint64_t first = page << call->record->page_shift;
+  uint64_t column = view.stride && first > view.start ? (first - view.start) % view.stride : 0;
+  return (!column || column < view.width || column + page_bytes(call->record) > view.stride) && !has_access(call, page);
+}
+
 /* True if the thread may have come from `edge`, because the node lacks few pages between that and the fault. */
 static bool comes_from(const struct call *call, uint64_t edge) {
   uint64_t low = dsm_min(edge, call->page), high = dsm_max(edge, call->page), skipped = 0;
   if (high - low > WINDOW_BYTES >> call->record->page_shift) return false;
-  for (uint64_t page = low; page <= high; page++) skipped += !has_access(call, page);
+  for (uint64_t page = low; page <= high; page++) skipped += is_needed(call, page);
   return skipped <= SKIPPED_PAGES;
 }
 
@@ -447,6 +455,17 @@ static bool choose_view_window(const struct call *call, uint64_t *page, uint64_t
   return true;
 }
 
+/* The other pages between a view's rows belong to other nodes, and only the view tells them apart.  So it also guides
+ * a fault in its middle, if the node has its earlier rows. */
+static bool choose_view_rows(const struct call *call, uint64_t *page, uint64_t *end) {
+  struct dsm_view_bytes view = call->miss.view;
+  uint64_t rows = dsm_min(VIEW_BYTES / (view.width + page_bytes(call->record)) + 1, DSM_MOST_GUESSES - 1);
+  uint64_t span = dsm_min(rows * view.stride, 4 * WINDOW_BYTES) >> call->record->page_shift;
+  *page = call->page - dsm_min(call->page - *page, dsm_min(span, WINDOW_BYTES >> call->record->page_shift));
+  *end = dsm_min(*end, call->page + span + 1);
+  return comes_from(call, *page);
+}
+
 static void clip_guesses(struct call *call, uint64_t page, uint64_t end) {
   const struct dsm_guess *last = call->guesses + call->count;
   call->count = 0;
@@ -458,9 +477,10 @@ static void clip_guesses(struct call *call, uint64_t page, uint64_t end) {
  * its stream has come through other views in this step. */
 static void guess_view(struct call *call, stream_t *stream) {
   const record_t *record = call->record;
-  struct dsm_byte_range view = call->miss.view;
+  struct dsm_view_bytes view = call->miss.view;
   if (call->miss.offset < view.start || call->miss.offset >= view.end) return;
-  if (!is_bold(record) || record->paths_off & DSM_PATH_LONG_WINDOWS || call->miss.may_be_untouched) return;
+  if (!is_bold(record) || record->paths_off & DSM_PATH_LONG_WINDOWS) return;
+  if (call->miss.may_be_untouched && !view.stride) return;
   uint64_t page = view.start >> record->page_shift;
   uint64_t limit = dsm_min(((view.end - 1) >> record->page_shift) + 1, record->pages);
   bool is_within_view = stream->faults == 1 || (stream->low >= view.start && stream->high < view.end && !stream->rows);
@@ -469,10 +489,10 @@ static void guess_view(struct call *call, stream_t *stream) {
     stream->start = dsm_max(stream->start, page);
     stream->end = dsm_min(stream->end, limit);
   }
-  if (!choose_view_window(call, &page, &limit)) return;
-  if (is_within_view) call->count = 0;
+  if (!(view.stride ? choose_view_rows : choose_view_window)(call, &page, &limit)) return;
+  if (is_within_view || view.stride) call->count = 0;
   for (uint64_t end; page < limit; page = end + 1) {
-    for (end = page; end < limit && !has_access(call, end);) end++;
+    for (end = page; end < limit && is_needed(call, end);) end++;
     guess(call, DSM_GUESS_VIEW, page, end);
     if (call->page < page || call->page >= end) continue; /* the borders of a node's part are separate streams */
     stream->start = is_within_view ? page : dsm_min(stream->start, page);

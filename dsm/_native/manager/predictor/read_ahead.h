@@ -50,9 +50,10 @@ struct dsm_read_ahead {
   struct dsm_stream streams[16];
 };
 
-/* The bytes [start, end) of a region. */
-struct dsm_byte_range {
+/* The bytes of a region that an array covers. */
+struct dsm_view_bytes {
   uint64_t start, end;
+  uint64_t stride, width; /* of its rows, if it skips whole pages between them; otherwise `stride` is 0 */
 };
 
 /* A fault on a page that the node has not requested yet. */
@@ -62,7 +63,7 @@ struct dsm_miss {
   _Bool was_here;             /* the node has had the page before */
   _Bool may_be_untouched;     /* the next pages may have no owner yet */
   uint8_t step;               /* changes when the node synchronizes; 0 for protocols with plans */
-  struct dsm_byte_range view; /* the program's latest view that has this byte; empty if that is unknown or sparse */
+  struct dsm_view_bytes view; /* the program's latest view that has this byte; empty if that is unknown or irregular */
 };
 
 enum dsm_guess_kind {

@@ -164,13 +164,18 @@ static bool has_joins(const updates_t *updates, struct run run) {
 /* ---- upgrades and departures ---- */
 
 /* All pages of `run` have the same entry. */
-static void change(updates_t *updates, struct run run, uint32_t node, enum kind kind) {
+static void change(updates_t *updates, struct run run, uint32_t node, const header_t *request) {
+  enum kind kind = request->kind;
   struct entry entry = entry_of(run.region, run.page);
   if (!has_node(&entry.subscribers, node)) return; /* the pages were lost, and it has been told */
   nodes_t others = entry.subscribers;
   remove_node(&others, node);
   bool is_kept = kind == LEAVE && is_empty(&others);
-  header_t header = dsm_about(MEMBERS, is_kept ? IS_KEPT : kind == UPGRADE ? FOR_WRITING : 0, run, node);
+  header_t header = dsm_about(MEMBERS,
+                              is_kept           ? IS_KEPT
+                              : kind == UPGRADE ? FOR_WRITING
+                                                : request->flags & IS_UNHURRIED,
+                              run, node);
   if (kind == UPGRADE) {
     add_node(&entry.writers, node);
   } else if (!is_kept) {
@@ -182,10 +187,10 @@ static void change(updates_t *updates, struct run run, uint32_t node, enum kind 
   publish(updates, run, header, &entry);
 }
 
-static void change_all(updates_t *updates, struct run run, uint32_t node, enum kind kind) {
+static void change_all(updates_t *updates, struct run run, uint32_t node, const header_t *request) {
   for (struct run part; run.page < run.end; run.page = part.end) {
     part = leading_part(run);
-    change(updates, part, node, kind);
+    change(updates, part, node, request);
     if (!is_empty(&updates->dead)) review_resets(part);
   }
 }
@@ -203,7 +208,7 @@ static bool resume(updates_t *updates, uint32_t sender, const header_t *header) 
     dsm_send(updates, sender, dsm_about(RETRY, 0, run, sender), NULL, 0);
   } else {
     if (has_joins(updates, run)) return false;
-    change_all(updates, run, sender, header->kind);
+    change_all(updates, run, sender, header);
   }
   return true;
 }

@@ -12,9 +12,10 @@
 #include <stdlib.h>
 
 #define CONGESTED_BYTES (UINT64_C(1) << 20) /* in a link's queue */
-#define RECHECK_NS 1000000                  /* a worker that has only locked a page reports no end of that */
-#define DROPPED_BYTES (UINT64_C(64) << 20)  /* RECLAIM_BYTES in frames.py */
-#define MANY_CHANGES 4096                   /* 2 MiB; Python then takes them without waiting for a release */
+#define SHARING_NS 1000000 /* how long a message waits to share a packet; a packet costs as much as a fault */
+#define RECHECK_NS 1000000 /* a worker that has only locked a page reports no end of that */
+#define DROPPED_BYTES (UINT64_C(64) << 20) /* RECLAIM_BYTES in frames.py */
+#define MANY_CHANGES 4096                  /* 2 MiB; Python then takes them without waiting for a release */
 
 struct dsm_update_driver {
   struct dsm_path path;
@@ -28,8 +29,19 @@ static struct dsm_update_driver *driver_of(updates_t *updates) { return updates-
 
 /* ---- the host ---- */
 
+/* No thread waits for these messages.  A release may, so each call on this node sends them immediately. */
+static bool may_wait(const header_t *header) {
+  if (header->kind == LEAVE || header->kind == MEMBERS) return header->flags & IS_UNHURRIED;
+  return header->kind == JOINED || (header->kind == UPGRADE && !(header->flags & MOVES));
+}
+
 static void send_message(updates_t *updates, uint32_t node, const void *header, const uint8_t *payload) {
-  dsm_path_send(&driver_of(updates)->path, node, header, payload);
+  struct dsm_path *path = &driver_of(updates)->path;
+  if (may_wait(header)) {
+    dsm_path_send_by(path, node, header, payload, dsm_now() + SHARING_NS);
+  } else {
+    dsm_path_send(path, node, header, payload);
+  }
 }
 
 /* Only a blocked link wakes the wait when it has room again.  Others are flushed after this pass. */
@@ -96,21 +108,23 @@ static region_t *region_of(const updates_t *updates, const struct dsm_event *eve
 
 /* The worker's latest view that has the address of a fault, which is at `offset` in its region.  A stencil reads
  * shifted parts of one view, so for a read, an earlier view counts if it is only a little larger. */
-static struct dsm_byte_range view_of(struct dsm_update_driver *driver, const struct dsm_event *fault, uint64_t offset) {
+static struct dsm_view_bytes view_of(struct dsm_update_driver *driver, const struct dsm_event *fault, uint64_t offset) {
   const struct dsm_worker_control_block *worker =
       dsm_control_block_member(driver->path.control_block, (uint32_t)fault->worker)->control_block;
-  if (load_relaxed(&worker->selects_elements)) return (struct dsm_byte_range){0};
+  if (load_relaxed(&worker->selects_elements)) return (struct dsm_view_bytes){0};
   uint64_t address = fault->c, start = address, end = address;
   for (uint32_t age = 1, made = load_relaxed(&worker->views_made); age <= DSM_VIEWS; age++) {
     const struct dsm_view *view = &worker->views[(made - age) % DSM_VIEWS];
     uint64_t low = load_relaxed(&view->start), high = load_relaxed(&view->end), bytes = end - start;
     if (address < low || address >= high) continue;
-    if (load_relaxed(&view->has_gaps) || high - low < DSM_BLOCK || (bytes && high - low > bytes + bytes / 8)) break;
+    uint64_t stride = load_relaxed(&view->stride), width = load_relaxed(&view->width);
+    if (!width || high - low < DSM_BLOCK || (bytes && (stride || high - low > bytes + bytes / 8))) break;
+    if (stride) return (struct dsm_view_bytes){offset - (address - low), offset + (high - address), stride, width};
     start = least(start, low);
     end = dsm_max(end, high);
     if (fault->op == DSM_OP_FAULT_WRITE) break;
   }
-  return (struct dsm_byte_range){offset - least(offset, address - start), offset + (end - address)};
+  return (struct dsm_view_bytes){offset - least(offset, address - start), offset + (end - address), 0, 0};
 }
 
 static bool awaits_page(struct dsm_update_driver *driver, region_t *region, const struct dsm_event *fault,
@@ -118,7 +132,7 @@ static bool awaits_page(struct dsm_update_driver *driver, region_t *region, cons
   bool write = fault->op == DSM_OP_FAULT_WRITE;
   if (is_new) {
     uint64_t offset = (fault->a << region->page_shift) + fault->c % page_bytes(region);
-    struct dsm_byte_range view = view_of(driver, fault, offset);
+    struct dsm_view_bytes view = view_of(driver, fault, offset);
     dsm_obtain_around(driver->updates, region, offset, write, &view);
   }
   return dsm_obtain(driver->updates, region, fault->a, fault->a + 1, write) == fault->a;
@@ -157,6 +171,7 @@ static bool on_absorb(struct dsm_path *path, const struct dsm_event *event) {
 static bool awaits_release(struct dsm_update_driver *driver, struct dsm_event *call, bool is_new) {
   updates_t *updates = driver->updates;
   if (is_new ? dsm_delay_unlock(&driver->unlocks, call, dsm_now()) : call->ip & DSM_IS_DELAYED) return true;
+  if (is_new) dsm_path_hurry(&driver->path);
   if (is_new && call->op == DSM_OP_LOCK_ACQUIRE) dsm_release_early(updates);
   if (!dsm_is_among((uint32_t)call->op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS) || call->c == 1) return false;
   if (is_new) call->ip = dsm_release(updates);
@@ -210,6 +225,7 @@ static uint64_t on_pass(struct dsm_path *path) {
   updates_t *updates = driver->updates;
   driver->epoch = path->paths->links->epoch;
   enum dsm_progress progress = dsm_updates_advance(updates);
+  if (updates->status.released != updates->release.requested) dsm_path_hurry(path);
   uint64_t now = dsm_now(), deadline = dsm_advance_unlocks(&driver->unlocks, now);
   if (driver->withheld.count && dsm_may_acquire(updates)) {
     EACH(uint32_t, it, driver->withheld) dsm_answer_again(path->control_block, *it / DSM_SLOTS, *it % DSM_SLOTS);

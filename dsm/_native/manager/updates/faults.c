@@ -43,7 +43,7 @@ static void wake_dormant(updates_t *updates, struct run chunk) {
 }
 
 void dsm_obtain_around(updates_t *updates, region_t *region, uint64_t offset, bool write,
-                       const struct dsm_byte_range *view) {
+                       const struct dsm_view_bytes *view) {
   uint64_t page = offset >> region->page_shift;
   copy_t *copy = &region->copies[page];
   enum state state = region->states[page];

@@ -63,6 +63,7 @@ enum {
   MOVES = 128
 };
 enum { AWAITS_RETRY = 1 };
+enum { IS_UNHURRIED = 2 }; /* no thread waits for this LEAVE, or for its MEMBERS */
 enum { WANTS_ACK = 1, ENDS_ROUND = 2 };
 
 enum state { INVALID = 0, SHARED = 1, EXCLUSIVE = 2, READING = 3, LEAVING = 8, DORMANT = 9 }; /* states.py */
@@ -385,7 +386,6 @@ void dsm_note_use(copy_t *copy);
 /* A release has found a change of this node. */
 void dsm_note_change(copy_t *copy);
 /* A page without a copy is needed. */
-void dsm_note_return(updates_t *updates, copy_t *copy);
 /* An entry of `bytes` in this UPDATE has changed the page. */
 void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint64_t bytes, struct input update);
 /* A new writer has rewritten the page. */

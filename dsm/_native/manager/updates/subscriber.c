@@ -62,7 +62,6 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses us
     if (state == INVALID) {
       region->states[page] = READING;
       copy->is_new_writer = flags & FOR_WRITING;
-      dsm_note_return(updates, copy);
       if (flags & FOR_WRITING) copy->flags |= DSM_WILL_WRITE;
       if (copy->uses < uses) copy->uses = (uint8_t)uses;
       if (!copy->uses && page == run.page && flags & NEEDS_FIRST) copy->uses = NEEDED;
@@ -143,7 +142,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
 
 static void forget_copy(updates_t *updates, region_t *region, uint64_t page) {
   if (region->copies[page].twin) dsm_end_twin(updates, region, page);
-  region->copies[page].flags &= DSM_IS_PINNED | DSM_HAS_MOVED | DSM_HAS_YIELDED | DSM_HAS_REGRETTED | DSM_HAS_WASTED;
+  region->copies[page].flags &= DSM_IS_PINNED | DSM_HAS_MOVED;
   region->states[page] = INVALID;
   updates->status.has_news = true;
 }
@@ -301,7 +300,8 @@ static void end_unchanged_twin(updates_t *updates, region_t *region, uint64_t pa
 
 /* Ordering rule 62.  Returns true if the run has no further page to leave. */
 static bool leave(updates_t *updates, struct run run, enum dsm_progress *progress) {
-  struct batch batch = {LEAVE, 0, {run.region, 0, 0}};
+  bool is_awaited = updates->status.is_watched || run.region->copies[run.page].flags & DSM_HAS_MOVED;
+  struct batch batch = {LEAVE, is_awaited ? 0 : IS_UNHURRIED, {run.region, 0, 0}};
   bool is_done = true;
   for (uint64_t page = run.page; page < run.end; page++) {
     copy_t *copy = &run.region->copies[page];

@@ -7,8 +7,7 @@
  *   - The copy was DORMANT.  The node starts this test when the updates since the last known use have cost as much as
  *     the test.  A fault wakes the copy, and postpones the next test.
  *
- * A node also *yields* a page that a new writer has rewritten (displacement.c).  If it soon needs the page again, it
- * stops yielding it until it has received updates in vain.
+ * A node also *yields* a page that a new writer has rewritten (displacement.c).
  */
 #include "manager/updates/state.h"
 
@@ -23,18 +22,11 @@ _Static_assert(2 * UNITS(2 << 20) <= UINT16_MAX, "the counters must reach twice 
 static const uint16_t PATIENCE[] = {0, 2, 8, 32, 128, 512};
 #define MOST_USES (sizeof PATIENCE / sizeof *PATIENCE - 1)
 
-#define REGRET_ACQUIRES 4 /* a step of a loop rarely has more */
-
-static uint8_t acquires_since(const updates_t *updates, const copy_t *copy) {
-  return (uint8_t)(updates->status.acquires - copy->acquires);
-}
-
 static void add_cost(uint16_t *total, uint64_t cost) { *total = (uint16_t)least(*total + cost, UINT16_MAX); }
 
 static void leave_unused(updates_t *updates, region_t *region, uint64_t page) {
   copy_t *copy = &region->copies[page];
   region->invalidations += !(copy->flags & DSM_IS_LEAVING);
-  copy->acquires = updates->status.acquires;
   forget_uses(copy);
   dsm_unsubscribe(updates, region, page, page + 1);
 }
@@ -63,7 +55,8 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint6
   copy_t *copy = &region->copies[page];
   uint64_t whole = UNITS(page_bytes(region));
   bool is_dormant = region->states[page] == DORMANT, is_counted = update.header->request;
-  bool has_acquired = acquires_since(updates, copy), is_same_sender = copy->sender == (uint8_t)update.sender;
+  bool has_acquired = copy->acquires != updates->status.acquires;
+  bool is_same_sender = copy->sender == (uint8_t)update.sender;
   if (has_acquired && !is_dormant) copy->unused = 0;
   /* However many nodes race for the page in one round, they cost about one copy. */
   if (!has_acquired && is_counted && !is_same_sender && copy->unused >= whole) return;
@@ -77,7 +70,6 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint6
   if (must_keep(region, page)) return;
   /* One page's worth may be the latest values, which a thread is about to read. */
   if (copy->unused >= 2 * whole && (is_dormant || !is_counted)) {
-    copy->flags = (copy->flags & ~DSM_HAS_REGRETTED) | DSM_HAS_WASTED;
     leave_unused(updates, region, page);
   } else if (!is_dormant) {
     /* A node that writes in every step can get one more update before its own release resets the costs. */
@@ -90,14 +82,7 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint6
 
 void dsm_yield_page(updates_t *updates, region_t *region, uint64_t page) {
   copy_t *copy = &region->copies[page];
-  if (!has_copy(region, page) || must_keep(region, page) || copy->flags & DSM_HAS_REGRETTED) return;
+  if (!has_copy(region, page) || must_keep(region, page)) return;
   if (copy->twin && dsm_differs(copy->twin)) return; /* both nodes are writing to it */
-  copy->flags |= DSM_HAS_YIELDED;
   leave_unused(updates, region, page);
-}
-
-void dsm_note_return(updates_t *updates, copy_t *copy) {
-  uint8_t most = copy->flags & DSM_HAS_WASTED ? 0 : REGRET_ACQUIRES;
-  if (copy->flags & DSM_HAS_YIELDED && acquires_since(updates, copy) <= most) copy->flags |= DSM_HAS_REGRETTED;
-  copy->flags &= ~DSM_HAS_YIELDED;
 }

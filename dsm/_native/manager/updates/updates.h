@@ -10,7 +10,7 @@
 
 #include <stdint.h>
 
-struct dsm_byte_range;
+struct dsm_view_bytes;
 struct dsm_change;
 struct dsm_links;
 struct dsm_piece;
@@ -37,11 +37,7 @@ enum dsm_copy_flag {
   DSM_MUST_LEAVE = 512,       /* the page is being reset, so a fault does not keep it here (recovery.c) */
   DSM_IS_FROZEN = 1024,       /* copies may differ and no directory can reset them, so workers only read (recovery.c) */
   DSM_HAS_RECEIVED = 2048,    /* another company may have an older backup; cleared when this node saves the page */
-  DSM_IS_ONLY_AUTHOR = 4096,  /* it got the page untouched, and has had no other node's change to it since */
-  /* These outlast the copy (unused.c): */
-  DSM_HAS_YIELDED = 8192,    /* it has left the page to a new writer */
-  DSM_HAS_REGRETTED = 16384, /* it then needed the page again soon, so it no longer yields */
-  DSM_HAS_WASTED = 32768     /* it has received updates in vain, so it prefers yielding */
+  DSM_IS_ONLY_AUTHOR = 4096   /* it got the page untouched, and has had no other node's change to it since */
 };
 
 /* A node's record of its own copy of a page.  All zeros for a page that it has never used. */
@@ -51,7 +47,7 @@ struct dsm_copy {
   uint32_t change;             /* the number of its latest entry in the log of changes */
   uint16_t flags;
   uint16_t untested, unused; /* the cost of the updates since it was known to be used, and since it may have been */
-  uint8_t acquires;          /* the node's count at the latest update, or when it unsubscribed */
+  uint8_t acquires;          /* the node's count at the latest update */
   uint8_t sender;            /* the low bits of the node that sent that update */
   uint8_t uses, rewrites;    /* how often it was needed after becoming dormant, and after losing its twin */
   _Bool is_new_writer;       /* it has asked for write access, and no release has found a change since */
@@ -170,7 +166,7 @@ uint64_t dsm_obtain(struct dsm_updates *updates, struct dsm_update_region *regio
                     _Bool write);
 /* The same for a new fault at this byte, with read-ahead.  `view` is as in struct dsm_miss, or NULL. */
 void dsm_obtain_around(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t offset, _Bool write,
-                       const struct dsm_byte_range *view);
+                       const struct dsm_view_bytes *view);
 /* Revoke access to the shared, unpinned pages of a range, and unsubscribe from them.  End the twins of private ones. */
 void dsm_unsubscribe(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end);
 /* The subscribers of a page in this node's directory, or those to which it sends its changes. */
