@@ -17,6 +17,7 @@ from dsm.errors import UsageError
 from dsm.manager.core import Core
 from dsm.manager.manager import Manager
 from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.incoming import IncomingPages
 from dsm.protocol.coherence.messages import Send
 from dsm.protocol.wire.header import Family
 from dsm.system import log
@@ -181,7 +182,8 @@ def test_without_a_detailed_log_faults_have_no_overhead(level):
     manager = Manager(Core(Settings({}), "@dsm-" + os.urandom(8).hex()))
     pages, inbox = manager.pages, manager.core.inbox
     on_the_way = [pages.fault, inbox.families[Family.COHERENCE], inbox.pages, pages._effects[Send]]
-    traced = [function.__func__ not in vars(PageDriver).values() for function in on_the_way]
+    plain = [*vars(PageDriver).values(), *vars(IncomingPages).values()]
+    traced = [function.__func__ not in plain for function in on_the_way]
     assert traced == [level == "debug"] * 4
     manager.core.sessions.close()
     manager.role.coordinator.close()
