@@ -390,6 +390,7 @@ void dsm_note_change(copy_t *copy);
 void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint64_t bytes, struct input update);
 /* A new writer has rewritten the page. */
 void dsm_yield_page(updates_t *updates, region_t *region, uint64_t page);
+void dsm_note_return(updates_t *updates, copy_t *copy);
 
 /* ---- displacement.c ---- */
 

@@ -62,6 +62,7 @@ void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses us
     if (state == INVALID) {
       region->states[page] = READING;
       copy->is_new_writer = flags & FOR_WRITING;
+      dsm_note_return(updates, copy);
       if (flags & FOR_WRITING) copy->flags |= DSM_WILL_WRITE;
       if (copy->uses < uses) copy->uses = (uint8_t)uses;
       if (!copy->uses && page == run.page && flags & NEEDS_FIRST) copy->uses = NEEDED;
@@ -142,7 +143,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
 
 static void forget_copy(updates_t *updates, region_t *region, uint64_t page) {
   if (region->copies[page].twin) dsm_end_twin(updates, region, page);
-  region->copies[page].flags &= DSM_IS_PINNED | DSM_HAS_MOVED;
+  region->copies[page].flags &= DSM_IS_PINNED | DSM_HAS_MOVED | DSM_HAS_YIELDED | DSM_HAS_REGRETTED;
   region->states[page] = INVALID;
   updates->status.has_news = true;
 }

@@ -7,7 +7,8 @@
  *   - The copy was DORMANT.  The node starts this test when the updates since the last known use have cost as much as
  *     the test.  A fault wakes the copy, and postpones the next test.
  *
- * A node also *yields* a page that a new writer has rewritten (displacement.c).
+ * A node also *yields* a page that a new writer has rewritten (displacement.c).  If it needs the page again before it
+ * synchronizes, both use it at once, so it stops yielding it until it has received updates in vain.
  */
 #include "manager/updates/state.h"
 
@@ -70,6 +71,7 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint6
   if (must_keep(region, page)) return;
   /* One page's worth may be the latest values, which a thread is about to read. */
   if (copy->unused >= 2 * whole && (is_dormant || !is_counted)) {
+    copy->flags &= ~DSM_HAS_REGRETTED;
     leave_unused(updates, region, page);
   } else if (!is_dormant) {
     /* A node that writes in every step can get one more update before its own release resets the costs. */
@@ -82,7 +84,14 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint6
 
 void dsm_yield_page(updates_t *updates, region_t *region, uint64_t page) {
   copy_t *copy = &region->copies[page];
-  if (!has_copy(region, page) || must_keep(region, page)) return;
+  if (!has_copy(region, page) || must_keep(region, page) || copy->flags & DSM_HAS_REGRETTED) return;
   if (copy->twin && dsm_differs(copy->twin)) return; /* both nodes are writing to it */
+  copy->flags |= DSM_HAS_YIELDED;
+  copy->acquires = updates->status.acquires;
   leave_unused(updates, region, page);
+}
+
+void dsm_note_return(updates_t *updates, copy_t *copy) {
+  if (copy->flags & DSM_HAS_YIELDED && copy->acquires == updates->status.acquires) copy->flags |= DSM_HAS_REGRETTED;
+  copy->flags &= ~DSM_HAS_YIELDED;
 }

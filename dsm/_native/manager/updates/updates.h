@@ -37,7 +37,10 @@ enum dsm_copy_flag {
   DSM_MUST_LEAVE = 512,       /* the page is being reset, so a fault does not keep it here (recovery.c) */
   DSM_IS_FROZEN = 1024,       /* copies may differ and no directory can reset them, so workers only read (recovery.c) */
   DSM_HAS_RECEIVED = 2048,    /* another company may have an older backup; cleared when this node saves the page */
-  DSM_IS_ONLY_AUTHOR = 4096   /* it got the page untouched, and has had no other node's change to it since */
+  DSM_IS_ONLY_AUTHOR = 4096,  /* it got the page untouched, and has had no other node's change to it since */
+  /* These outlast the copy (unused.c): */
+  DSM_HAS_YIELDED = 8192,   /* it has left the page to a new writer */
+  DSM_HAS_REGRETTED = 16384 /* it then needed the page in the same step, so it no longer yields */
 };
 
 /* A node's record of its own copy of a page.  All zeros for a page that it has never used. */
@@ -47,7 +50,7 @@ struct dsm_copy {
   uint32_t change;             /* the number of its latest entry in the log of changes */
   uint16_t flags;
   uint16_t untested, unused; /* the cost of the updates since it was known to be used, and since it may have been */
-  uint8_t acquires;          /* the node's count at the latest update */
+  uint8_t acquires;          /* the node's count at the latest update, or when it yielded */
   uint8_t sender;            /* the low bits of the node that sent that update */
   uint8_t uses, rewrites;    /* how often it was needed after becoming dormant, and after losing its twin */
   _Bool is_new_writer;       /* it has asked for write access, and no release has found a change since */
