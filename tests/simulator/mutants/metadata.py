@@ -29,7 +29,7 @@ def answer_not_stored(record, book, key, reply):
 @mutant(34, breaks=Coordinator.take_over)
 def drop_not_finished(take_over, coordinator):
     """A successor does not repeat a half-done announcement."""
-    with patch.object(coordinator._store, "retired_regions", list):
+    with patch.object(coordinator._store.regions, "retired_regions", list):
         take_over(coordinator)
 
 
