@@ -5,6 +5,7 @@
  * pages or accesses the rows remotely.  If a plain array is indexed with an array of dsm.numpy, that package gets the
  * subscript, because numpy has no hook for an index.  Other subscripts return views, whose addresses guide read-ahead.
  */
+#include "worker/signal_safe/profile/timer.h"
 #include "worker/worker.h"
 
 /* So that other subscripts only compare some types and jump to numpy. */
@@ -113,13 +114,15 @@ static void note_view(const void *view) {
     }
   }
   bool has_gaps = rows * (width + SMALLEST_PAGE) < bytes, is_even = (rows - 1) * row_stride + width == bytes;
+  /* A profile finds the divided axes from faults, so it needs one in most rows. */
+  bool guides = !has_gaps || (is_even && !dsm_is_timing());
   struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   uint32_t number = load_relaxed(&control_block->views_made);
   struct dsm_view *noted = &control_block->views[number % DSM_VIEWS];
   store_relaxed(&noted->start, start);
   store_relaxed(&noted->end, start + bytes);
   store_relaxed(&noted->stride, has_gaps ? row_stride : 0);
-  store_relaxed(&noted->width, !has_gaps || is_even ? width : 0);
+  store_relaxed(&noted->width, guides ? width : 0);
   store_relaxed(&control_block->views_made, number + 1);
 }
 
