@@ -175,7 +175,7 @@ class RegionTable:
         return RegionInfo(inserted(cursor), options, address, members, arena)
 
     def find_region(self, key: str | int) -> RegionInfo:
-        """Return a region by name or number; raise `UnknownNameError` if there is none."""
+        """Return a region by name or number; raise `UnknownNameError` if it does not exist."""
         found = self._regions("name = ?" if isinstance(key, str) else "number = ?", fitting(key))
         if not found:
             raise _unknown(key)
@@ -268,7 +268,7 @@ class RegionTable:
             return HeapRecord(inserted(cursor), options), True
 
     def find_heap(self, key: str | int) -> HeapRecord:
-        """Return a heap by name or number; raise `UnknownNameError` if there is none."""
+        """Return a heap by name or number; raise `UnknownNameError` if it does not exist."""
         found = self._heaps("name = ?" if isinstance(key, str) else "number = ?", fitting(key))
         if not found:
             raise UnknownNameError(

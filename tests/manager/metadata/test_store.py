@@ -196,7 +196,7 @@ class TestHeaps:
             store.regions.create_region(_extent(5000), MEMBERS)
         again, created = store.regions.open_heap(HEAP, ())
         assert created and again.number > heap.number
-        assert store.regions.find_region(regions[0].region) == regions[0]  # its own end is told apart
+        assert store.regions.find_region(regions[0].region) == regions[0]
 
     def test_a_region_for_what_is_unknown(self, store):
         with pytest.raises(UsageError, match='use="stack" is unknown'):

@@ -8,7 +8,7 @@
  *     the test.  A fault wakes the copy, and postpones the next test.
  *
  * A node also *yields* a page that a new writer has rewritten (displacement.c).  If it needs the page again before it
- * synchronizes, both use it at once, so it stops yielding it until it has received updates in vain.
+ * synchronizes, both nodes use it in one step.  It then keeps the page until it gets updates in vain.
  */
 #include "manager/updates/state.h"
 
