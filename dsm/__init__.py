@@ -20,6 +20,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from dsm.base import version
+from dsm.base.public import MovedModules
 from dsm.errors import AddressRangeError as AddressRangeError
 from dsm.errors import AuthenticationError as AuthenticationError
 from dsm.errors import BrokenBarrierError as BrokenBarrierError
@@ -54,6 +55,7 @@ if "t" in sys.abiflags:  # even with PYTHON_GIL=1, such a build has other intern
         "page errors and to share state between its threads. Use a standard build of Python"
     )
 
+sys.meta_path.append(MovedModules())
 backports.install()
 fork_hooks.install()
 frozen.install()
@@ -84,21 +86,21 @@ _LAZY = {
     "dsm.protocol.wire.monitoring.status": ["ObjectPoolInfo", "ObjectTypeInfo"],
     "dsm.server": ["Server"],
     "dsm.starter": ["start"],
-    "dsm.store.objects.data_object": ["DataObject", "ObjectDifference"],
-    "dsm.store.objects.handles": ["ObjectHandle"],
-    "dsm.store.objects.pools": ["ObjectPool", "Registration"],
-    "dsm.store.pages.asynchronous": ["AsyncPageLock", "AsyncTransaction", "AsyncVersionedPages"],
-    "dsm.store.pages.blocking": ["PageLock", "Transaction", "VersionedPages"],
-    "dsm.store.pages.steps": ["TableInfo"],
+    "dsm.services.store.objects.data_object": ["DataObject", "ObjectDifference"],
+    "dsm.services.store.objects.handles": ["ObjectHandle"],
+    "dsm.services.store.objects.pools": ["ObjectPool", "Registration"],
+    "dsm.services.store.pages.asynchronous": ["AsyncPageLock", "AsyncTransaction", "AsyncVersionedPages"],
+    "dsm.services.store.pages.blocking": ["PageLock", "Transaction", "VersionedPages"],
+    "dsm.services.store.pages.steps": ["TableInfo"],
     "dsm.worker.arrays.info": ["ArrayInfo"],
     "dsm.worker.arrays.paging": ["Pin"],
-    "dsm.worker.arrays.reference": ["ArrayRef", "ref"],
+    "dsm.worker.arrays.reference": ["ArrayRef", "LeaseRef", "ref"],
     "dsm.worker.arrays.regions": ["Region"],
     "dsm.worker.attach": ["attach"],
-    "dsm.worker.heaps.block": ["Block", "BlockRef"],
-    "dsm.worker.heaps.heap": ["Heap"],
-    "dsm.worker.heaps.statistics": ["HeapStatistics", "PoolStatistics"],
-    "dsm.worker.leases.lease": ["Lease", "LeaseInfo", "LeaseRef"],
+    "dsm.services.worker.heaps.block": ["Block", "BlockRef"],
+    "dsm.services.worker.heaps.heap": ["Heap"],
+    "dsm.services.worker.heaps.statistics": ["HeapStatistics", "PoolStatistics"],
+    "dsm.services.worker.leases.lease": ["Lease", "LeaseInfo"],
     "dsm.worker.group": ["Group"],
     "dsm.worker.node": ["Node"],
     "dsm.worker.statistics": ["Statistics"],
@@ -116,34 +118,34 @@ if TYPE_CHECKING:
     from dsm.protocol.wire.monitoring.status import ObjectPoolInfo as ObjectPoolInfo
     from dsm.protocol.wire.monitoring.status import ObjectTypeInfo as ObjectTypeInfo
     from dsm.server import Server as Server
+    from dsm.services.store.objects.data_object import DataObject as DataObject
+    from dsm.services.store.objects.data_object import ObjectDifference as ObjectDifference
+    from dsm.services.store.objects.handles import ObjectHandle as ObjectHandle
+    from dsm.services.store.objects.pools import ObjectPool as ObjectPool
+    from dsm.services.store.objects.pools import Registration as Registration
+    from dsm.services.store.pages.asynchronous import AsyncPageLock as AsyncPageLock
+    from dsm.services.store.pages.asynchronous import AsyncTransaction as AsyncTransaction
+    from dsm.services.store.pages.asynchronous import AsyncVersionedPages as AsyncVersionedPages
+    from dsm.services.store.pages.blocking import PageLock as PageLock
+    from dsm.services.store.pages.blocking import Transaction as Transaction
+    from dsm.services.store.pages.blocking import VersionedPages as VersionedPages
+    from dsm.services.store.pages.steps import TableInfo as TableInfo
+    from dsm.services.worker.heaps.block import Block as Block
+    from dsm.services.worker.heaps.block import BlockRef as BlockRef
+    from dsm.services.worker.heaps.heap import Heap as Heap
+    from dsm.services.worker.heaps.statistics import HeapStatistics as HeapStatistics
+    from dsm.services.worker.heaps.statistics import PoolStatistics as PoolStatistics
+    from dsm.services.worker.leases.lease import Lease as Lease
+    from dsm.services.worker.leases.lease import LeaseInfo as LeaseInfo
     from dsm.starter import start as start
-    from dsm.store.objects.data_object import DataObject as DataObject
-    from dsm.store.objects.data_object import ObjectDifference as ObjectDifference
-    from dsm.store.objects.handles import ObjectHandle as ObjectHandle
-    from dsm.store.objects.pools import ObjectPool as ObjectPool
-    from dsm.store.objects.pools import Registration as Registration
-    from dsm.store.pages.asynchronous import AsyncPageLock as AsyncPageLock
-    from dsm.store.pages.asynchronous import AsyncTransaction as AsyncTransaction
-    from dsm.store.pages.asynchronous import AsyncVersionedPages as AsyncVersionedPages
-    from dsm.store.pages.blocking import PageLock as PageLock
-    from dsm.store.pages.blocking import Transaction as Transaction
-    from dsm.store.pages.blocking import VersionedPages as VersionedPages
-    from dsm.store.pages.steps import TableInfo as TableInfo
     from dsm.worker.arrays.info import ArrayInfo as ArrayInfo
     from dsm.worker.arrays.paging import Pin as Pin
     from dsm.worker.arrays.reference import ArrayRef as ArrayRef
+    from dsm.worker.arrays.reference import LeaseRef as LeaseRef
     from dsm.worker.arrays.reference import ref as ref
     from dsm.worker.arrays.regions import Region as Region
     from dsm.worker.attach import attach as attach
     from dsm.worker.group import Group as Group
-    from dsm.worker.heaps.block import Block as Block
-    from dsm.worker.heaps.block import BlockRef as BlockRef
-    from dsm.worker.heaps.heap import Heap as Heap
-    from dsm.worker.heaps.statistics import HeapStatistics as HeapStatistics
-    from dsm.worker.heaps.statistics import PoolStatistics as PoolStatistics
-    from dsm.worker.leases.lease import Lease as Lease
-    from dsm.worker.leases.lease import LeaseInfo as LeaseInfo
-    from dsm.worker.leases.lease import LeaseRef as LeaseRef
     from dsm.worker.node import Node as Node
     from dsm.worker.statistics import Statistics as Statistics
     from dsm.worker.synchronization import Atomic as Atomic
@@ -164,7 +166,7 @@ def __getattr__(name: str) -> Any:
     if home is None:
         raise AttributeError(f"module 'dsm' has no attribute {name!r}")
     # A signal handler may use the node during the import.
-    if "attach" in globals() and home.startswith("dsm.worker."):
+    if "attach" in globals() and home.startswith(("dsm.worker.", "dsm.services.worker.")):
         from dsm.worker.runtime.deferred import load
 
         load(home)

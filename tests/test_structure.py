@@ -22,7 +22,7 @@ def test_there_are_no_import_cycles(imports):
 def test_the_simulator_drives_only_the_protocols(imports):
     """The exceptions run the manager's coordinator, fast path, plans, history of writes and updates."""
     layers = {
-        imported.split(".")[1]
+        imported.replace(".services", "").split(".")[1]
         for module in imports
         if module.startswith("simulator.") and ".test_" not in module
         if not {"metadata", "fast_path", "plans", "races", "release", "updates"} & set(module.split("."))

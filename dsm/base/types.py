@@ -25,6 +25,8 @@ JOB_BARRIER = "dsm.job"
 GROUP_PREFIX = "dsm.group."
 #: The prefix of the ticket and the locks with which ranks load an array together.
 LOAD_PREFIX = "dsm.load."
+#: The heap of `Node.numpy_memory`, and the prefix of the heaps that hold data objects.
+NUMPY_HEAP, OBJECT_HEAP_PREFIX = "dsm.numpy", "dsm.objects."
 #: These end the names of the groups whose barriers start and finish the parallel calls of a serial script.
 CALL_START, CALL_FINISH = ".start", ".finish"
 #: Name of the atomic that `Node.acquire` reads and `Node.release` writes.
@@ -160,7 +162,7 @@ class RetiredRegion(msgspec.Struct, frozen=True):
 
 
 class HeapOptions(msgspec.Struct, frozen=True):
-    """The options that a heap was created with; `dsm.base.heap_properties` defines the defaults."""
+    """The options that a heap was created with; `heap_options` fills in the defaults."""
 
     name: str
     #: One of `HEAP_KINDS`.

@@ -39,7 +39,7 @@ from dsm.errors import (
     UnknownLeaseError,
     UsageError,
 )
-from dsm.protocol.memory.lease_token import parse_token
+from dsm.services.protocol.leases.lease_token import parse_token
 from dsm.system.secret import read_secret
 
 #: Maximum number of bytes per request, so that a large lease does not have to fit in this process's memory.

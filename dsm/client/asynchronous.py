@@ -27,11 +27,11 @@ from dsm.client.lease import ClientLease, ServerLeaseInfo, ignoring_release_erro
 from dsm.client.protocol import Buffer, ClientProtocol, Reply, closed_error, fixed
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.address import show_address
-from dsm.protocol.wire.memory.lease_service import LeaseOp, unpack_figures
-from dsm.store.asynchronous import AsyncStoreClient
-from dsm.store.objects.async_calls import AsyncObjectCalls
-from dsm.store.pages.asynchronous import AsyncPageCalls
-from dsm.store.session import StoreClient
+from dsm.services.protocol.wire.lease_service import LeaseOp, unpack_figures
+from dsm.services.store.asynchronous import AsyncStoreClient
+from dsm.services.store.objects.async_calls import AsyncObjectCalls
+from dsm.services.store.pages.asynchronous import AsyncPageCalls
+from dsm.services.store.session import StoreClient
 from dsm.system.callbacks import Callback, check_callback
 from dsm.system.log import logger
 from dsm.system.tls.policy import TlsPolicy

@@ -23,7 +23,7 @@ from dsm.client.pipeline import Pipeline
 from dsm.client.protocol import Buffer, Reply, closed_error
 from dsm.errors import DSMError
 from dsm.protocol.wire.address import show_address
-from dsm.protocol.wire.memory.lease_service import unpack_figures
+from dsm.services.protocol.wire.lease_service import unpack_figures
 from dsm.system.callbacks import Callback, Callbacks, check_callback
 
 #: How long `close` waits for the thread that reports the end of leases.

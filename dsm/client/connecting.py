@@ -6,9 +6,9 @@ from dsm.base.public import public
 from dsm.base.units import Duration
 from dsm.client.blocking import LeaseCalls
 from dsm.client.connection import Secret, ServerConnection
-from dsm.store.objects.calls import ObjectCalls
-from dsm.store.pages.blocking import PageCalls
-from dsm.store.session import StoreClient
+from dsm.services.store.objects.calls import ObjectCalls
+from dsm.services.store.pages.blocking import PageCalls
+from dsm.services.store.session import StoreClient
 
 
 @public

@@ -40,8 +40,8 @@ from dsm.errors import (
     WireError,
 )
 from dsm.protocol.wire.address import DEFAULT_PORT, parse_address, show_address
-from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, TlsRequiredError, bound_secret
-from dsm.protocol.wire.memory.lease_service import NO_TOKEN, REPLY_BYTES, LeaseOp
+from dsm.protocol.wire.handshake import NONCE_BYTES, TlsRequiredError, bound_secret
+from dsm.services.protocol.wire.lease_service import NO_TOKEN, REPLY_BYTES, LeaseHandshake, LeaseOp
 from dsm.system.network.sockets import authenticate, hang_up, is_local, limit_waits, shut_down, tune
 from dsm.system.network.tcp_owners import peer_user
 from dsm.system.secret import checked_secret, find_secret

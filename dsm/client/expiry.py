@@ -14,7 +14,7 @@ from typing import NamedTuple
 from dsm.client.lease import ClientLease
 from dsm.client.protocol import Reply, Request
 from dsm.errors import ClosedError, DSMError, UnknownLeaseError
-from dsm.protocol.wire.memory.lease_service import ROW, LeaseOp
+from dsm.services.protocol.wire.lease_service import ROW, LeaseOp
 from dsm.system.callbacks import Callback
 
 #: How many seconds to pause all requests after the server has failed to answer one.

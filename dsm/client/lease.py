@@ -16,10 +16,10 @@ from dsm.base.masks import check_unmasked
 from dsm.base.units import Duration, bytes_of, milliseconds_of
 from dsm.client.protocol import Buffer, Reply, Request
 from dsm.errors import ClosedError, PeerError, UnknownLeaseError, UsageError, WireError
-from dsm.protocol.memory.lease_handle import LeaseHandle
-from dsm.protocol.memory.lease_token import parse_token
-from dsm.protocol.wire.memory import lease_service as wire
-from dsm.protocol.wire.memory.lease_service import KEYS, NO_TOKEN, ROW, LeaseOp
+from dsm.services.protocol.leases.lease_handle import LeaseHandle
+from dsm.services.protocol.leases.lease_token import parse_token
+from dsm.services.protocol.wire import lease_service as wire
+from dsm.services.protocol.wire.lease_service import KEYS, NO_TOKEN, ROW, LeaseOp
 
 if TYPE_CHECKING:
     import uuid

@@ -12,7 +12,7 @@ from dsm.client.connection import ServerConnection
 from dsm.client.lease import ClientLease
 from dsm.client.protocol import Buffer, Reply, Request
 from dsm.errors import DSMError, UsageError
-from dsm.protocol.wire.memory.lease_service import REPLY_BYTES, REQUEST_BYTES, LeaseOp
+from dsm.services.protocol.wire.lease_service import REPLY_BYTES, REQUEST_BYTES, LeaseOp
 
 _GET = LeaseOp.GET
 #: Maximum size of a batch in bytes, in either direction.  A larger request is sent on its own.

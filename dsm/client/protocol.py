@@ -10,8 +10,8 @@ from collections import deque
 from typing import Final
 
 from dsm.errors import ClosedError, DSMError, NodeLostError, UsageError, WaitTimeoutError, WireError
-from dsm.protocol.wire.memory import lease_service as wire
-from dsm.protocol.wire.memory.lease_service import REPLY, REPLY_BYTES, REQUEST, LeaseOp
+from dsm.services.protocol.wire import lease_service as wire
+from dsm.services.protocol.wire.lease_service import REPLY, REPLY_BYTES, REQUEST, LeaseOp
 
 #: Bytes to write.
 Buffer = bytes | bytearray | memoryview

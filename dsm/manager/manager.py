@@ -8,6 +8,7 @@ regions.
 from __future__ import annotations
 
 import signal
+from collections.abc import Callable
 from functools import partial
 
 from dsm.errors import Status
@@ -18,18 +19,19 @@ from dsm.manager.coordinator.role import CoordinatorRole
 from dsm.manager.core import Core
 from dsm.manager.events import Event
 from dsm.manager.eviction.install import install_eviction
-from dsm.manager.heaps.install import install_heaps
 from dsm.manager.pages.install import install_pages
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.peers.install import install_peers
 from dsm.manager.peers.watchdog import Watchdog
 from dsm.manager.profile.profiler import NodeProfiler
 from dsm.manager.status.install import install_status
-from dsm.manager.status.parts import Parts
-from dsm.manager.store.install import install_store
+from dsm.manager.status.parts import Parts, ServiceReports
 from dsm.manager.sync.install import install_sync
 from dsm.manager.workers.job import Job
 from dsm.protocol.wire.races import ReportRaces
+from dsm.services.manager.heaps.install import install_heaps
+from dsm.services.manager.leases.install import install_leases
+from dsm.services.manager.store.install import install_store
 from dsm.system import log
 
 
@@ -108,15 +110,17 @@ class Manager:
         pages, incoming, release = install_pages(core, replicator)
         residency, memory = install_eviction(core, pages)
         regions, pins, rows = install_arrays(core, job, pages, release, residency)
+        leases = install_leases(core, self.role, pages, regions)
         sync = install_sync(core, self.role, job, pages, release, residency)
         heaps = install_heaps(core, pages, residency, regions)
         store = install_store(core, pages, heaps, join)
         profiler = self.profiler = NodeProfiler(core, pages, residency.evictor, sync, ranks)
+        services = ServiceReports(leases, heaps.pool_counts, store.objects.status if store else None)
         parts = Parts(
-            core, self.role, pages, incoming, residency, pins, rows, sync, heaps, store, profiler, ranks
+            core, self.role, pages, incoming, residency, pins, rows, sync, services, profiler, ranks
         )
         self.administration = install_status(parts, memory)
-        self._install_race_check(parts, release, regions)
+        self._install_race_check(parts, release, regions, heaps.find_block)
         self.job, self.pages, self._store = job, pages, store
 
         # These follow all features, which must know an epoch before its takeovers begin.  Also, C may
@@ -126,7 +130,13 @@ class Manager:
         loop.before_wait.append(partial(core.inbox.route_pending_messages, members.reach))
         pages.fast.start(loop)
 
-    def _install_race_check(self, parts: Parts, release: ReleaseDriver, regions: RegionRequests) -> None:
+    def _install_race_check(
+        self,
+        parts: Parts,
+        release: ReleaseDriver,
+        regions: RegionRequests,
+        find_block: Callable[[int], int | None],
+    ) -> None:
         core = self.core
         if not core.members.checks_races:
             why = "this cluster does not check for races"
@@ -136,7 +146,7 @@ class Manager:
         from dsm.manager.races.reports import RaceReports
 
         driver = RaceDriver(core, parts.pages, release, regions, parts.rows)
-        reports = RaceReports(core, parts.pages, release, driver.take, parts.heaps.find_block)
+        reports = RaceReports(core, parts.pages, release, driver.take, find_block)
         regions.before_destroying.append(reports.flush_all)
 
     def _check_empty(self) -> None:

@@ -20,20 +20,19 @@ import msgspec
 
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S, LEASE_BURST_BYTES, LEASE_LINGER_S, MAX_FOREIGN_BYTES
 from dsm.errors import DSMError, LeaseExpiredError
-from dsm.protocol.memory.lease_token import show_id
-from dsm.protocol.wire.handshake import LeaseHandshake
-from dsm.protocol.wire.memory.lease_service import REQUEST_BYTES
 from dsm.server.cluster_leases import ClusterLeases
 from dsm.server.gateway import StoreGateway
 from dsm.server.leases import Allocation, ServerLeases
 from dsm.server.memory import ServerMemory
 from dsm.server.quota import BufferQuota
+from dsm.services.protocol.leases.lease_token import show_id
+from dsm.services.protocol.wire.lease_service import REQUEST_BYTES, LeaseHandshake
 from dsm.system.log import logger
 from dsm.system.loop import HANGUP, IN, OUT, Loop
 from dsm.system.network.sockets import hang_up
 
 if TYPE_CHECKING:
-    from dsm.worker.leases.lease import Lease
+    from dsm.services.worker.leases.lease import Lease
 
 #: Maximum number of bytes to receive in one call.
 _BUFFER_BYTES: Final = 512 * 1024
@@ -69,7 +68,7 @@ class ServerContext:
         self.gets = self.sets = self.refused = self.bytes_in = self.bytes_out = 0
 
     def figures(self) -> dict[str, int]:
-        """Return the figures that `dsm.protocol.wire.memory.lease_service.FIGURES` lists."""
+        """Return the figures that `dsm.services.protocol.wire.lease_service.FIGURES` lists."""
         return self.leases.figures() | {
             "connections": len(self.connections),
             "refused": self.refused,

@@ -6,7 +6,7 @@ thread of the interpreter.
 
 When a process in the cluster opens one of the server's leases, the lease moves into the cluster.  Its bytes
 are copied into a new region, which the server then accesses as any other process would (see
-`dsm.worker.leases.servers`).
+`dsm.services.worker.leases.servers`).
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ from dsm.errors import (
     TooLargeError,
     UnknownLeaseError,
 )
-from dsm.protocol.memory.lease_token import show_id
-from dsm.protocol.wire.memory import lease_service as wire
-from dsm.protocol.wire.memory.lease_service import ID_BYTES, ROW, LeaseEntry, LeaseOp
 from dsm.protocol.wire.memory.mapped_leases import MapLease
 from dsm.server.leases import Allocation, MovingError, ServerLeases, outside_lease, unknown_lease
 from dsm.server.loop_calls import LoopCalls, now_ms
 from dsm.server.memory import ServerMemory
+from dsm.services.protocol.leases.lease_token import show_id
+from dsm.services.protocol.wire import lease_service as wire
+from dsm.services.protocol.wire.lease_service import ID_BYTES, ROW, LeaseEntry, LeaseOp
 from dsm.system.log import logger
 
 if TYPE_CHECKING:
-    from dsm.protocol.memory.lease_table import LeaseRecord
-    from dsm.worker.leases.held import HeldLease
-    from dsm.worker.leases.lease import Lease
+    from dsm.services.protocol.leases.lease_table import LeaseRecord
+    from dsm.services.worker.leases.held import HeldLease
+    from dsm.services.worker.leases.lease import Lease
     from dsm.worker.node import Node
 
 #: Maximum number of threads that wait for other nodes.
@@ -102,7 +102,7 @@ class ClusterLeases:
         self._moves = threading.Condition()
         #: The lease list that each client is still reading, oldest first.
         self._lists: OrderedDict[object, bytes] = OrderedDict()
-        self._stop_serving = node._features.served.serve(self._map_lease)
+        self._stop_serving = node._services.served.serve(self._map_lease)
 
     def close(self) -> None:
         """Tell the threads to end, without waiting for them."""
@@ -173,7 +173,7 @@ class ClusterLeases:
         if lease is not None and lease.expires_in > 0:
             return lease
         other_servers = (
-            len(self._node._features.served) > 1
+            len(self._node._services.served) > 1
         )  # another server in this process might have the lease
         try:
             lease = self._node._open_lease(token[:ID_BYTES], token[ID_BYTES:], other_servers)
@@ -221,7 +221,7 @@ class ClusterLeases:
         """Unmap leases that are no longer used here, because their regions would otherwise accumulate."""
         while self._unused:
             with contextlib.suppress(IndexError, DSMError):  # another thread was faster, or the node ended
-                self._node._features.leases.close_handle(self._unused.popleft())
+                self._node._services.leases.close_handle(self._unused.popleft())
 
     # -- lists of leases ---------------------------------------------------------------------------------
 
@@ -279,7 +279,7 @@ class ClusterLeases:
                 raise LeaseExpiredError(
                     f"lease {show_id(record.id)} has expired. Take a new lease, and renew it in time"
                 )
-            self._node._features.served.adopt(record, remaining, fill)
+            self._node._services.served.adopt(record, remaining, fill)
             moved = True
         finally:
             with self._moves:

@@ -16,18 +16,24 @@ import numpy as np
 
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S, LEASE_COPY_BYTES, MAX_LEASE_UNREAD_BYTES
 from dsm.errors import DSMError, UnknownLeaseError, WireError, status_of
-from dsm.protocol.memory.lease_token import random_id
-from dsm.protocol.wire.handshake import LeaseHandshake
-from dsm.protocol.wire.memory import lease_service as wire
-from dsm.protocol.wire.memory.lease_service import KEYS, REPLY, REQUEST, REQUEST_BYTES, LeaseOp
 from dsm.server.channel import Channel, ServerContext, Upload, ended_in_set
 from dsm.server.cluster_leases import check_range
 from dsm.server.leases import Allocation, CleaningError, MovingError, outside_lease
 from dsm.server.loop_calls import now_ms
+from dsm.services.protocol.leases.lease_token import random_id
+from dsm.services.protocol.wire import lease_service as wire
+from dsm.services.protocol.wire.lease_service import (
+    KEYS,
+    REPLY,
+    REQUEST,
+    REQUEST_BYTES,
+    LeaseHandshake,
+    LeaseOp,
+)
 from dsm.system.log import logger
 
 if TYPE_CHECKING:
-    from dsm.worker.leases.lease import Lease
+    from dsm.services.worker.leases.lease import Lease
 
 #: The cost of a request that transfers no data, expressed as the number of bytes that could be transferred in
 #: the same time.

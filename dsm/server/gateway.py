@@ -14,13 +14,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dsm.errors import DSMError, Status
-from dsm.protocol.wire.memory import lease_service as wire
-from dsm.protocol.wire.memory.lease_service import LeaseOp
-from dsm.protocol.wire.store.objects import OfferAgent
-from dsm.store.objects.session import ObjectSession, session_of
-from dsm.store.session import StoreClient
+from dsm.services.protocol.wire import lease_service as wire
+from dsm.services.protocol.wire.lease_service import LeaseOp
+from dsm.services.protocol.wire.store.objects import OfferAgent
+from dsm.services.store.objects.session import ObjectSession, session_of
+from dsm.services.store.session import StoreClient
+from dsm.services.worker.store.connection import DirectStoreSocket, dial_store
 from dsm.system.network.sockets import hang_up, shut_down
-from dsm.worker.store.connection import DirectStoreSocket, dial_store
 
 if TYPE_CHECKING:
     from dsm.worker.node import Node

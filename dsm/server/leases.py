@@ -13,10 +13,10 @@ from collections.abc import Callable
 from dsm.base.limits import MAX_SERVER_LEASES, OS_PAGE_BYTES
 from dsm.base.units import show_bytes
 from dsm.errors import FullError, NotPermittedError, TooLargeError, UnknownLeaseError, UsageError
-from dsm.protocol.memory.lease_table import LeaseRecord, LeaseTable
-from dsm.protocol.memory.lease_token import show_id
-from dsm.protocol.memory.pool import Pool
-from dsm.protocol.wire.memory.lease_service import ID_BYTES, TO_THE_END, LeaseEntry
+from dsm.services.protocol.heaps.pool import Pool
+from dsm.services.protocol.leases.lease_table import LeaseRecord, LeaseTable
+from dsm.services.protocol.leases.lease_token import show_id
+from dsm.services.protocol.wire.lease_service import ID_BYTES, TO_THE_END, LeaseEntry
 
 
 class Allocation:

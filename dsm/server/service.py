@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from dsm.base.limits import MAX_HALF_OPEN, MAX_LEASE_CONNECTIONS, SPIN_NS
 from dsm.errors import AuthenticationError, NodeLostError
 from dsm.protocol.wire.address import show_address
-from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason
+from dsm.protocol.wire.handshake import NONCE_BYTES, Reason
 from dsm.server.channel import ServerContext
 from dsm.server.cluster_leases import ClusterLeases
 from dsm.server.connection import ClientConnection
@@ -23,6 +23,7 @@ from dsm.server.gateway import ObjectAgent, StoreGateway
 from dsm.server.leases import Allocation, ServerLeases
 from dsm.server.loop_calls import LoopCalls
 from dsm.server.memory import Cleaner, ServerMemory
+from dsm.services.protocol.wire.lease_service import LeaseHandshake
 from dsm.system.log import LimitedLog, logger
 from dsm.system.loop import Loop
 from dsm.system.network.sockets import tune

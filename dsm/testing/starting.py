@@ -35,7 +35,7 @@ _IMPORTED = (
     "dsm.worker.arrays.info",
     "dsm.worker.attach",
     "dsm.worker.collectives.tasks",
-    "dsm.worker.features",
+    "dsm.services.worker.node_services",
     "dsm.worker.files.loading",
     "dsm.worker.arrays.page_table",
     "dsm.worker.arrays.reference",

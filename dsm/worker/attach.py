@@ -6,6 +6,7 @@ child keeps the same `Node` object, but attaches as a separate worker.
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from typing import TYPE_CHECKING
@@ -152,13 +153,16 @@ def _start_checkpoints(node: Node) -> None:
     global _schedule
     checkpoints = settings.checkpoints
     if checkpoints and not process_tree.is_multiprocessing_child() and not node._attachment.place.guest:
-        from dsm.worker.checkpoints.schedule import CheckpointSchedule  # other jobs start faster without it
+        # Other jobs start faster without these.
+        from dsm.services.worker.heaps.checkpoints import HeapBlocks
+        from dsm.worker.checkpoints.schedule import CheckpointSchedule
         from dsm.worker.checkpoints.team import Team
 
         is_alone = node._attachment.place.private or node.size == 1
         collectives = None if is_alone else node._collectives()
-        heaps = node._features.heaps
-        schedule = CheckpointSchedule(checkpoints, Team(heaps._context, node._objects, heaps, collectives))
+        open_heap = functools.partial(HeapBlocks, node._services.heaps)
+        team = Team(node._attachment, node._regions, node._objects, open_heap, collectives)
+        schedule = CheckpointSchedule(checkpoints, team)
         node._step, _schedule = schedule.start(), schedule
         for name in CHECKPOINT_VARIABLES:  # child processes are not ranks
             os.environ.pop(name, None)

@@ -19,10 +19,9 @@ import numpy.typing as npt
 
 from dsm._native import lib
 from dsm.base import arguments, dtypes, masks
-from dsm.base.heap_properties import heap_options
 from dsm.base.parsers import is_on, spelled
 from dsm.base.public import public
-from dsm.base.types import CONDITION_LOCK, CONSISTENCIES, MAX_UNITS, PLACEMENTS, RegionOptions
+from dsm.base.types import CONDITION_LOCK, CONSISTENCIES, MAX_UNITS, NUMPY_HEAP, PLACEMENTS, RegionOptions
 from dsm.base.units import Duration
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire import control
@@ -49,7 +48,7 @@ from dsm.worker.synchronization.table import ObjectTable, OpenObject
 
 _USE_SHARE = ". node.share() accepts masked arrays, sparse matrices, tables and other objects"
 
-#: The methods that `Node` inherits from `features.StoreCalls`.
+#: The methods that `Node` inherits from `node_services.StoreCalls`.
 _STORE_METHODS = (
     "compare_exchange", "drop", "fetch_add", "get", "load_object", "names", "need", "new_object",
     "open_object", "pack_object", "pages", "pool", "publish", "put", "register_type", "transact",
@@ -59,26 +58,27 @@ _STORE_METHODS = (
 )  # fmt: skip
 
 if TYPE_CHECKING:
-    from dsm.store.session import StoreClient
-    from dsm.worker import features, unshared
+    from dsm.services.store.session import StoreClient
+    from dsm.services.worker import node_services
+    from dsm.services.worker.heaps import heap as heap_module
+    from dsm.services.worker.heaps import numpy_memory as numpy_heap
+    from dsm.services.worker.leases import lease as lease_module
+    from dsm.services.worker.node_services import StoreCalls
+    from dsm.services.worker.store.object_heaps import ObjectHeaps
     from dsm.worker import statistics as statistics_module
+    from dsm.worker import unshared
     from dsm.worker.arrays import info as array_info
     from dsm.worker.arrays import page_table, pickling, rows, sharing
     from dsm.worker.collectives import groups, operations
-    from dsm.worker.features import StoreCalls
     from dsm.worker.files import loading, npy, reading, saving, writing
-    from dsm.worker.heaps import heap as heap_module
-    from dsm.worker.heaps import numpy_memory as numpy_heap
-    from dsm.worker.leases import lease as lease_module
-    from dsm.worker.store.object_heaps import ObjectHeaps
 else:
     array_info = DeferredModule("dsm.worker.arrays.info")
-    features = DeferredModule("dsm.worker.features")
-    heap_module = DeferredModule("dsm.worker.heaps.heap")
-    lease_module = DeferredModule("dsm.worker.leases.lease")
+    node_services = DeferredModule("dsm.services.worker.node_services")
+    heap_module = DeferredModule("dsm.services.worker.heaps.heap")
+    lease_module = DeferredModule("dsm.services.worker.leases.lease")
     loading = DeferredModule("dsm.worker.files.loading")
     npy = DeferredModule("dsm.worker.files.npy")
-    numpy_heap = DeferredModule("dsm.worker.heaps.numpy_memory")
+    numpy_heap = DeferredModule("dsm.services.worker.heaps.numpy_memory")
     groups = DeferredModule("dsm.worker.collectives.groups")
     operations = DeferredModule("dsm.worker.collectives.operations")
     page_table = DeferredModule("dsm.worker.arrays.page_table")
@@ -91,7 +91,7 @@ else:
     writing = DeferredModule("dsm.worker.files.writing")
     statistics_module = DeferredModule("dsm.worker.statistics")
     StoreCalls = type(
-        "StoreCalls", (), {name: DeferredMethod(features, "StoreCalls") for name in _STORE_METHODS}
+        "StoreCalls", (), {name: DeferredMethod(node_services, "StoreCalls") for name in _STORE_METHODS}
     )
 
 
@@ -145,7 +145,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         #: `dsm.attach` sets this if the job has checkpoints.
         self._on_step: Callable[[int], None] | None = None
         #: Each gets one entry on first use.  `setdefault` picks one if threads or signal handlers race.
-        self._created: dict[str, features.NodeFeatures] = {}
+        self._created: dict[str, node_services.NodeServices] = {}
         self._joined: dict[str, groups.Groups] = {}
 
     def _groups(self) -> groups.Groups:
@@ -179,26 +179,26 @@ class Node(StoreCalls, ParallelCalls, Group):
         return self.atomic
 
     @property
-    def _features(self) -> features.NodeFeatures:
+    def _services(self) -> node_services.NodeServices:
         if not self._created:
-            new = features.NodeFeatures(
+            new = node_services.NodeServices(
                 self._attachment, self._regions, self._pins, self.acquire, self.release
             )
-            if self._created.setdefault("features", new) is new and self.closed:
+            if self._created.setdefault("services", new) is new and self.closed:
                 new.close_store()
-        return self._created["features"]
+        return self._created["services"]
 
     @property
-    def _used_features(self) -> features.NodeFeatures | None:
-        return self._created.get("features")
+    def _used_services(self) -> node_services.NodeServices | None:
+        return self._created.get("services")
 
     @property
     def _store(self) -> StoreClient:  # type: ignore[override]
-        return self._features.store
+        return self._services.store
 
     @property
     def _object_heaps(self) -> ObjectHeaps:  # type: ignore[override]
-        return self._features.object_heaps
+        return self._services.object_heaps
 
     # -- this process in its job and cluster -------------------------------------------------------------
 
@@ -1326,7 +1326,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         >>> lease = node.lease("1M", "60s")  # doctest: +SKIP
         >>> lease.array((512, 256), "f8")[:] = 1.0  # doctest: +SKIP
         """
-        return lease_module.take_lease(self._features.leases, nbytes, duration, heap)
+        return lease_module.take_lease(self._services.leases, nbytes, duration, heap)
 
     def open_lease(self, what: str | uuid.UUID | bytes, key: bytes | str | None = None) -> lease_module.Lease:
         """Open an existing lease in the cluster or on one of its lease servers.
@@ -1357,11 +1357,11 @@ class Node(StoreCalls, ParallelCalls, Group):
             A lease server that may have the lease did not answer.
         """
         identity, given = lease_module.identity_of(what, key)
-        return self._open_lease(identity, given, len(self._features.served) > 0)
+        return self._open_lease(identity, given, len(self._services.served) > 0)
 
     def _open_lease(self, identity: bytes, key: bytes, own_servers: bool) -> lease_module.Lease:
         """Open a lease.  If `own_servers` is true, also search this process's own lease servers."""
-        return lease_module.open_lease(self._features.leases, identity, key, own_servers)
+        return lease_module.open_lease(self._services.leases, identity, key, own_servers)
 
     def leases(self) -> list[lease_module.LeaseInfo]:
         """Return descriptions of all mapped leases in the cluster, oldest first."""
@@ -1421,7 +1421,7 @@ class Node(StoreCalls, ParallelCalls, Group):
             "kind": kind, "manager": manager, "min_system_alloc": min_system_alloc, "max_bytes": max_bytes,
             "page_size": page_size, "consistency": consistency, "debug": debug,
         }  # fmt: skip
-        return self._features.heaps.open(*heap_options(name, given, os.environ))
+        return self._services.open_heap(name, given)
 
     def numpy_memory(self) -> AbstractContextManager[heap_module.Heap]:
         """Return a context manager in which numpy places new arrays in shared memory.
@@ -1442,9 +1442,9 @@ class Node(StoreCalls, ParallelCalls, Group):
         ...     a = np.load("input.npy")
         >>> pool.map(work, np.array_split(a, 8))  # sends references  # doctest: +SKIP
         """
-        name, consistency = numpy_heap.HEAP_NAME, default_consistency()
+        consistency = default_consistency()
         return numpy_heap.sharing(
-            lambda: self.heap(name, manager="pooled", consistency=consistency, debug=False)
+            lambda: self.heap(NUMPY_HEAP, manager="pooled", consistency=consistency, debug=False)
         )
 
     # -- the node itself ---------------------------------------------------------------------------------
@@ -1523,7 +1523,7 @@ class Node(StoreCalls, ParallelCalls, Group):
             self._detach(failed)
 
     def _detach(self, failed: bool) -> None:
-        if used := self._used_features:
+        if used := self._used_services:
             used.stop()
             # The store reuses the memory of this process's objects, so first stop all access to it.
             self._attachment.close(failed, stopped=used.close_store)
@@ -1567,11 +1567,11 @@ class Node(StoreCalls, ParallelCalls, Group):
         self._attachment.renew()
         try:
             self._regions.remap()
-            if used := self._used_features:
+            if used := self._used_services:
                 used.renew()
             self._attachment.start_profile()
         except Exception:
-            # `Node.close` would also close the features, which may still refer to the parent's resources.
+            # `Node.close` would also close the services, which may still refer to the parent's resources.
             self._attachment.claim_close()
             self._attachment.close()
             self._regions.abandon()

@@ -12,7 +12,6 @@ import pytest
 
 import dsm
 from dsm.base.arguments import check_timeout
-from dsm.base.heap_properties import heap_options
 from dsm.base.settings import CLUSTER, JOB, VARIABLES, Settings
 from dsm.base.units import bytes_of, milliseconds_of
 from dsm.cli import VERBS
@@ -21,6 +20,7 @@ from dsm.cli.doctor.command import variables
 from dsm.client.connection import checked_timeout
 from dsm.errors import UsageError
 from dsm.launch.hosts.host_list import parse_hosts, read_hostfile
+from dsm.services.protocol.heaps.properties import heap_options
 from dsm.system.secret import checked_secret, create_secret_file, read_secret
 from dsm.testing import Cluster
 

@@ -19,9 +19,9 @@ from msgspec import inspect
 
 from dsm.base.settings import Settings
 from dsm.errors import Status
-from dsm.manager.store import driver as driving
-from dsm.protocol.wire.store import pages
-from dsm.protocol.wire.store.framing import (
+from dsm.services.manager.store import driver as driving
+from dsm.services.protocol.wire.store import pages
+from dsm.services.protocol.wire.store.framing import (
     BeginSession,
     EndSession,
     JoinSession,

@@ -23,11 +23,12 @@ from dsm.protocol.coherence.messages import Kind
 from dsm.protocol.wire import control
 from dsm.protocol.wire import header as headers
 from dsm.protocol.wire import membership as meta
-from dsm.protocol.wire.handshake import NO_CLUSTER, NO_NODE, LeaseHandshake, NodeHandshake
+from dsm.protocol.wire.handshake import NO_CLUSTER, NO_NODE, NodeHandshake
 from dsm.protocol.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family
-from dsm.protocol.wire.memory import lease_service
 from dsm.server.loop_calls import now_ms
 from dsm.server.service import Service
+from dsm.services.protocol.wire import lease_service
+from dsm.services.protocol.wire.lease_service import LeaseHandshake
 from fuzz.store import store_frames, store_requests, valid_frames
 from fuzz.updates import updates, valid_messages
 from helpers.lease_servers import request_header

@@ -11,8 +11,8 @@ import sys
 import time
 
 from dsm.protocol.wire.address import parse_address
-from dsm.protocol.wire.handshake import LeaseHandshake
-from dsm.protocol.wire.memory import lease_service as wire
+from dsm.services.protocol.wire import lease_service as wire
+from dsm.services.protocol.wire.lease_service import LeaseHandshake
 
 
 def request_header(op, number, *, payload=0, offset=0, count=0, token=wire.NO_TOKEN):

@@ -1,8 +1,8 @@
 """The invariants of a `LeaseTable`."""
 
 from dsm.errors import InternalError
-from dsm.protocol.memory.lease_table import _STALE, LeaseTable
-from dsm.protocol.memory.lease_token import show_id
+from dsm.services.protocol.leases.lease_table import _STALE, LeaseTable
+from dsm.services.protocol.leases.lease_token import show_id
 
 
 def check_table(table: LeaseTable) -> None:

@@ -11,8 +11,8 @@ from __future__ import annotations
 import os
 
 from dsm.manager.eviction import residency
-from dsm.manager.heaps.eager import Backing
 from dsm.manager.peers import rpc
+from dsm.services.manager.heaps.eager import Backing
 
 #: Smaller regions get their memory immediately.
 _LARGE = 64 << 20

@@ -39,7 +39,7 @@ def assignments(nodes):
 
 @pytest.fixture(scope="module")
 def nodes():
-    return syntax("manager")
+    return syntax("manager") + syntax("services/manager")
 
 
 def test_no_object_assigns_a_callback_to_another(nodes):
@@ -98,7 +98,7 @@ def core():
 
 
 def features(event):
-    return [subscriber.__module__.split(".")[2] for subscriber in event._subscribers]
+    return [subscriber.__module__.replace(".services", "").split(".")[2] for subscriber in event._subscribers]
 
 
 def test_pages_hear_of_a_lost_node_first_and_heaps_before_the_store(core):
@@ -107,7 +107,15 @@ def test_pages_hear_of_a_lost_node_first_and_heaps_before_the_store(core):
 
 
 def test_the_locks_of_a_departed_worker_are_passed_on_last(core):
-    assert features(core.sessions.on_gone) == ["workers", "pages", *["arrays"] * 3, "sync", "sync"]
+    assert features(core.sessions.on_gone) == [
+        "workers",
+        "pages",
+        "arrays",
+        "arrays",
+        "leases",
+        "sync",
+        "sync",
+    ]
 
 
 def test_pages_know_an_epoch_before_barriers_and_takeovers_use_it(core):

@@ -14,7 +14,7 @@ import pytest
 import dsm
 from dsm.client import asynchronous
 from dsm.client.asynchronous import Transport
-from dsm.protocol.wire.memory import lease_service as wire
+from dsm.services.protocol.wire import lease_service as wire
 from helpers.lease_servers import RawLeaseClient
 from helpers.waiting import wait_until
 

@@ -14,8 +14,8 @@ import time
 import pytest
 
 import dsm
-from dsm.protocol.wire.memory import lease_service as wire
-from dsm.protocol.wire.memory.lease_service import LeaseOp
+from dsm.services.protocol.wire import lease_service as wire
+from dsm.services.protocol.wire.lease_service import LeaseOp
 from helpers.waiting import wait_until
 
 

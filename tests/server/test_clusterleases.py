@@ -7,10 +7,10 @@ import pytest
 
 import dsm
 from dsm.errors import Status
-from dsm.protocol.wire.memory import lease_service as wire
-from dsm.protocol.wire.memory.lease_service import LeaseOp
 from dsm.server import cluster_leases
 from dsm.server.loop_calls import now_ms
+from dsm.services.protocol.wire import lease_service as wire
+from dsm.services.protocol.wire.lease_service import LeaseOp
 from helpers.lease_servers import RawLeaseClient
 from helpers.waiting import wait_until
 

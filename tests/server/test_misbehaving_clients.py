@@ -17,13 +17,13 @@ import dsm
 from dsm.base import limits
 from dsm.errors import Status
 from dsm.protocol.wire.address import show_address
-from dsm.protocol.wire.memory import lease_service as wire
-from dsm.protocol.wire.memory.lease_service import LeaseOp
 from dsm.server import channel
 from dsm.server import service as server_service
 from dsm.server.connection import ClientConnection
 from dsm.server.loop_calls import now_ms
 from dsm.server.quota import BufferQuota
+from dsm.services.protocol.wire import lease_service as wire
+from dsm.services.protocol.wire.lease_service import LeaseOp
 from helpers.lease_servers import RawLeaseClient, is_idle, request_header
 from helpers.waiting import wait_until
 

@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import dsm
-from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake
+from dsm.protocol.wire.handshake import NONCE_BYTES
+from dsm.services.protocol.wire.lease_service import LeaseHandshake
 from dsm.system.network import tcp_owners
 from helpers.users import NOBODY, needs_root, sockets_of_another_user
 

@@ -12,10 +12,10 @@ import pytest
 
 import dsm
 from dsm.client.connection import ServerConnection
-from dsm.protocol.wire.memory.lease_service import FIGURES, LeaseOp
 from dsm.server import leases as server_leases
 from dsm.server import server as server_module
 from dsm.server import service as service_module
+from dsm.services.protocol.wire.lease_service import FIGURES, LeaseOp
 from helpers.lease_servers import is_idle, lasts_for
 from helpers.waiting import wait_until
 

@@ -11,10 +11,10 @@ import pytest
 import dsm
 from dsm.base.limits import LEASE_BURST_BYTES, LEASE_COPY_BYTES
 from dsm.errors import Status
-from dsm.protocol.wire.memory.lease_service import LeaseOp
 from dsm.server.connection import ClientConnection
 from dsm.server.loop_calls import now_ms
 from dsm.server.service import Service
+from dsm.services.protocol.wire.lease_service import LeaseOp
 from helpers.lease_servers import RawLeaseClient, request_header
 from helpers.waiting import wait_until
 

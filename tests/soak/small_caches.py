@@ -6,12 +6,12 @@ The soak's fork server imports this module, so it applies to all managers and wo
 import gc
 
 from dsm.base import limits
-from dsm.manager.coordinator import leases
-from dsm.manager.heaps import requests
 from dsm.manager.metadata import regions
 from dsm.protocol.coherence.prefetch import planner
 from dsm.protocol.memory import addresses
-from dsm.protocol.memory.lease_table import LeaseTable
+from dsm.services.manager.heaps import requests
+from dsm.services.manager.leases import coordinator as leases
+from dsm.services.protocol.leases.lease_table import LeaseTable
 from dsm.worker.synchronization import barriers
 
 _ENTRIES = 8

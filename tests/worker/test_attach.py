@@ -182,7 +182,7 @@ def test_loading_the_worker_skips_slow_modules_and_restores_garbage_collection(c
         "pathlib",
         "tomllib",
         "secrets",
-        "dsm.protocol.store.tables",
+        "dsm.services.protocol.store.tables",
         "dsm.protocol.coherence.engine",
     }
     program = (

@@ -1,9 +1,8 @@
-"""Installs the workers' requests about regions, leases, files, rows and ranges of pages."""
+"""Installs the workers' requests about regions, files, rows and ranges of pages."""
 
 from __future__ import annotations
 
 from dsm.manager.arrays.files import FileRequests
-from dsm.manager.arrays.leases import LeaseRequests
 from dsm.manager.arrays.pins import RangeCalls
 from dsm.manager.arrays.regions import RegionRequests
 from dsm.manager.arrays.retirement import RetirementDriver
@@ -27,10 +26,6 @@ def install_arrays(
     retirement = RetirementDriver(core, pages)
     regions = RegionRequests(core, pages, retirement)
     FileRequests(core, pages)
-
-    leases = LeaseRequests(core, pages, regions)
-    pages.events.on_ending.subscribe(leases.region_ends)
-    sessions.on_gone.subscribe(lambda session: leases.remove_worker(session.worker))
 
     pins = RangeCalls(pages, residency)
     for event in (job.on_finished, sessions.on_gone):

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dsm.manager.coordinator.interface import Answer
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.memory import heaps, mapped_leases
 
-Answer = Callable[[meta.Reply], None]
 #: These take effect immediately, but are answered only when all nodes have dropped the regions.
 _DESTRUCTIVE = (control.DestroyRegion, heaps.DestroyHeap, mapped_leases.ReleaseLease)
 #: These are safe to execute again.  A stored answer could name an object that has since been destroyed.

@@ -11,8 +11,7 @@ from functools import partial
 
 from dsm.base.types import RegionInfo
 from dsm.errors import Status
-from dsm.manager.coordinator.answers import Answer
-from dsm.manager.coordinator.lease_servers import WorkerId
+from dsm.manager.coordinator.interface import Answer, WorkerId
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.system.loop import CallLater

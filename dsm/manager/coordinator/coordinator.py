@@ -13,40 +13,34 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import takewhile
-from typing import Any, get_args
+from typing import Any
 
 from msgspec.structs import replace
 
 from dsm.base.limits import MAX_CONTROL_BYTES
 from dsm.base.types import RegionInfo, RegionOptions, RetiredRegion
-from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
-from dsm.manager.coordinator.answers import Answer, AnswerBook
+from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError
+from dsm.manager.coordinator.answers import AnswerBook
 from dsm.manager.coordinator.awaited_regions import AwaitedRegions
 from dsm.manager.coordinator.host_barrier import RollCall
+from dsm.manager.coordinator.interface import Answer, QuestionHandler, Regions, WorkerId, refusal
 from dsm.manager.coordinator.joining import Admission
-from dsm.manager.coordinator.lease_servers import WorkerId
-from dsm.manager.coordinator.leases import MappedLeases, Regions, refuse_region
 from dsm.manager.coordinator.ranks import JobRanks
 from dsm.manager.coordinator.retirement import Retirement
 from dsm.manager.coordinator.sync_names import SyncNames
-from dsm.manager.events import countdown
+from dsm.manager.events import Event, countdown
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers import validation
 from dsm.manager.peers.acceptor import PeerAcceptor
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.rpc import Announcer
 from dsm.protocol.memory.arenas import is_packable
-from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
-from dsm.protocol.wire.memory import heaps, mapped_leases
+from dsm.protocol.wire.memory import heaps
 from dsm.protocol.wire.monitoring import administration
 from dsm.system.loop import CallLater
-
-#: ``handler(worker, question, answer)`` calls ``answer(reply)`` once, immediately or later, or raises
-#: `DSMError`.
-QuestionHandler = Callable[[WorkerId, Any, Answer], None]
 
 
 class Coordinator:
@@ -64,10 +58,8 @@ class Coordinator:
         Schedules a callback on the event loop.
     ranks
         Number of ranks in the job; 0 without a launcher.
-    lease_bytes
-        Maximum total size of all mapped leases in bytes; None for no limit.
-    lease_space
-        Maximum size of one lease in bytes, which depends on the address range.
+    largest_region
+        Maximum size of one region in bytes, which depends on the address range.
     replicas
         Default number of backups.
     """
@@ -79,8 +71,7 @@ class Coordinator:
         acceptor: PeerAcceptor,
         call_later: CallLater,
         ranks: int,
-        lease_bytes: int | None,
-        lease_space: int,
+        largest_region: int,
         replicas: int = 0,
     ) -> None:
         self._store = store
@@ -104,10 +95,11 @@ class Coordinator:
         #: worker exits.
         self._extent_owners = store.records("extent-owners", dict[int, WorkerId])
         is_unready = self._creators.__contains__
-        regions = Regions(self._create, self._destroy, self._when_ready, is_unready, call_later)
-        self.leases = MappedLeases(regions, lease_bytes, lease_space, members.clock_ns)
-        if members.etcd:
-            self.leases.keep_in(store)
+        self.regions = Regions(self._create, self._destroy, self._when_ready, is_unready, call_later)
+        self.largest_region = largest_region
+        self.on_region_destroyed: Event[RegionInfo] = Event()
+        #: Workers have left or died.  The argument returns whether a worker is among them.
+        self.on_workers_gone: Event[Callable[[WorkerId], bool]] = Event()
         admission = Admission(
             store, members, acceptor, call_later, ranks, lambda: self.ranks.missing, self._node_lost
         )
@@ -136,14 +128,12 @@ class Coordinator:
             administration.RemoveBackup: self._remove_backup,
             administration.DrainNode: self._drain,
             administration.CancelDrain: self._cancel_drain,
-            administration.EndLease: self._end_lease,
             control.ListInventory: self._list_inventory,
             control.ListRegions: self._list_named,
             control.FindUnguarded: self._find_destroyed,
             control.AwaitAddresses: self._await_addresses,
             control.LocateNode: self._locate,
             control.CountWorkers: self._count_workers,
-            **dict.fromkeys(get_args(mapped_leases.CoordinatorRequest), self.leases.ask),
         }
         members.on(MetaKind.ASK, self._asked)
 
@@ -170,6 +160,10 @@ class Coordinator:
 
     # -- questions ---------------------------------------------------------------------------------------
 
+    def add_questions(self, handlers: dict[type, QuestionHandler]) -> None:
+        """Let a service answer further types of questions."""
+        self._questions |= handlers
+
     def ask(self, node: int, ask: meta.WorkerQuestion, answer: Answer) -> None:
         """Handle a request from a worker of `node`: call ``answer(reply)`` once, immediately or later.
 
@@ -190,7 +184,7 @@ class Coordinator:
         try:
             self._questions[type(ask.body)]((node, ask.worker), ask.body, answer)
         except DSMError as error:
-            answer(_refusal(error))
+            answer(refusal(error))
 
     def _asked(self, link: Any, request: int, ask: meta.WorkerQuestion) -> None:
         validation.question(ask)
@@ -211,7 +205,7 @@ class Coordinator:
             self._awaited.add(body.key, worker, body.timeout_s, answer)
             return
         region = self._store.regions.find_region(body.key)
-        refuse_region(region.options)
+        _refuse_lease(region.options)
         if body.is_helper and region.region not in self._announcing:
             answer(meta.KnownRegion(region, False))
         else:
@@ -226,7 +220,7 @@ class Coordinator:
     def _destroy_region(self, worker: WorkerId, body: control.DestroyRegion, answer: Answer) -> None:
         region = self._store.regions.find_region(body.key)
         if self._creators.get(region.region) != worker:
-            refuse_region(region.options)
+            _refuse_lease(region.options)
         if region.options.use == "arena":
             raise UsageError(f"cannot destroy region {region.region}: it holds other arrays. Destroy those")
         if body.unless_protected and region.options.writer is not None:
@@ -287,7 +281,7 @@ class Coordinator:
         lost = (worker[0], body.worker)
         self._workers_lost(lambda each: each == lost)
         self.ranks.remove_workers(lambda each: each == lost, body.finished)
-        self.leases.remove_workers(lambda each: each == lost)
+        self.on_workers_gone(lambda each: each == lost)
         answer(meta.Finished())
 
     def _backups_filled(self, _worker: WorkerId, body: meta.BackupsFilled, answer: Answer) -> None:
@@ -339,12 +333,6 @@ class Coordinator:
     def _cancel_drain(self, worker: WorkerId, _body: administration.CancelDrain, answer: Answer) -> None:
         self.companies.cancel_drain(worker[0])
         answer(meta.Finished())
-
-    def _end_lease(self, _worker: WorkerId, body: administration.EndLease, answer: Answer) -> None:
-        region = next((row.region for row in self.leases.rows() if show_id(row.id) == body.id), None)
-        if region is None:
-            raise UnknownNameError(f"no mapped lease has the id {body.id!r}. `dsm status` lists them")
-        self._destroy(region, lambda: answer(meta.Finished()))
 
     # -- regions -----------------------------------------------------------------------------------------
 
@@ -408,7 +396,7 @@ class Coordinator:
         self._announcing[number] = True
         if not region.arena:
             self._announcer.announce(
-                MetaKind.REGION_ADD, added, region, failed=lambda error: failed(_refusal(error))
+                MetaKind.REGION_ADD, added, region, failed=lambda error: failed(refusal(error))
             )
         elif (
             self._store.regions.count_packed(region.arena, most=2) == 1
@@ -449,7 +437,7 @@ class Coordinator:
 
     def _destroy(self, number: int, done: Callable[[], None]) -> None:
         region = self._store.regions.destroy_region(number)
-        self.leases.region_gone(region)
+        self.on_region_destroyed(region)
         for answer in self._forget(number):
             answer(_destroyed(region))
         self._retirement.begin(_retired(region), done)
@@ -465,7 +453,7 @@ class Coordinator:
     # -- losses ------------------------------------------------------------------------------------------
 
     def _node_lost(self, node: int) -> None:
-        self.leases.remove_workers(lambda each: each[0] == node)
+        self.on_workers_gone(lambda each: each[0] == node)
         self._announcer.node_lost(node)
         self._workers_lost(lambda each: each[0] == node)
         self.ranks.remove_node(node)
@@ -501,8 +489,13 @@ def _retired(region: RegionInfo) -> RetiredRegion:
     return RetiredRegion(region.region, region.address, region.size, region.arena)
 
 
-def _refusal(error: DSMError) -> control.Failed:
-    return control.Failed(status_of(error), str(error))
+def _refuse_lease(options: RegionOptions) -> None:
+    """Raise `NotPermittedError` if the region is a lease, because access to a lease requires its key."""
+    if options.use == "lease":
+        raise NotPermittedError(
+            "cannot open or destroy this region: it is a lease. Use node.open_lease(token) and "
+            "Lease.release() instead"
+        )
 
 
 def _destroyed(region: RegionInfo) -> control.Failed:

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from dsm.manager.coordinator.answers import Answer
-from dsm.manager.coordinator.lease_servers import WorkerId
+from dsm.manager.coordinator.interface import Answer, WorkerId
 from dsm.manager.coordinator.ranks import JobRanks
 from dsm.protocol.wire import membership as meta
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dsm.base.limits import MAX_REPLICATED_NODES
-from dsm.manager.coordinator.lease_servers import WorkerId
+from dsm.manager.coordinator.interface import WorkerId
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.rpc import Announcer
 from dsm.protocol.wire import membership as meta

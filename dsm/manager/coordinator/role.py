@@ -24,8 +24,8 @@ from dsm.system.processes import proc
 if TYPE_CHECKING:
     from dsm.manager.coordinator.failover import Failover
 
-#: The `lease_bytes`, `lease_space` and `replicas` of a `Coordinator`.
-_Settings = tuple[int | None, int, int]
+#: The `largest_region` and `replicas` of a `Coordinator`.
+_Settings = tuple[int, int]
 
 
 class CoordinatorRole:
@@ -63,6 +63,8 @@ class CoordinatorRole:
         self._ranks = ranks
         #: None while another node is the coordinator.
         self.coordinator: Coordinator | None = None
+        #: This node has become the coordinator, and has not answered a question yet.
+        self.on_taken: Event[Coordinator, MetadataStore] = Event()
         #: The coordinator has a request for the home of some synchronization objects.
         self.on_forget: Event[Forget] = Event()
         self._settings = settings
@@ -76,9 +78,7 @@ class CoordinatorRole:
         store = create(self._ranks, low, high)
         store.add_member(self._members.address, proc.host_identity())
         replicas = self._settings.default_replicas or 0
-        coordinator = self._take_role(
-            store, (self._settings.lease_bytes, largest_region(low, high), replicas)
-        )
+        coordinator = self._take_role(store, (largest_region(low, high), replicas))
         coordinator.companies.require(replicas, lambda: None)
 
     def _take_role(self, store: MetadataStore, settings: _Settings | None = None) -> Coordinator:
@@ -90,6 +90,7 @@ class CoordinatorRole:
             store, self._members, self._acceptor, self._loop.call_later, self._ranks, *saved[0]
         )
         self.coordinator.sync_names.on_forget.subscribe(self.on_forget)
+        self.on_taken(self.coordinator, store)
         self._client.connect_locally(self.coordinator.ask)
         return self.coordinator
 

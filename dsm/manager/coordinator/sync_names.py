@@ -18,8 +18,7 @@ from functools import partial
 
 from dsm.base.types import DESTROYABLE_KINDS, SyncObject
 from dsm.errors import ClosedError, DSMError, Status, UsageError, status_of
-from dsm.manager.coordinator.answers import Answer
-from dsm.manager.coordinator.lease_servers import WorkerId
+from dsm.manager.coordinator.interface import Answer, WorkerId
 from dsm.manager.events import Event
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.rpc import Announcer

@@ -41,7 +41,7 @@ class ObservationRequests:
         self._control_block = core.control_block
         self._engine = parts.pages.engine
         self._frames = parts.pages.frames
-        self._heaps = parts.heaps
+        self._pools = parts.services.pools
         self._profiler = parts.profiler
         self._status = status
         self._statistics = statistics
@@ -72,7 +72,7 @@ class ObservationRequests:
             self._members.coordinator,
             *self._statistics.counters(),
             resident={n: it.resident_bytes for n, it in self._frames.items()},
-            heaps=self._heaps.pool_counts(),
+            heaps=self._pools(),
             samples=[
                 wire.FaultSample(region, page, write, *program_line(stack))
                 for worker in self._sessions.workers

@@ -32,7 +32,6 @@ from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE, State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
 from dsm.protocol.coherence.sequential.transactions import CopySearch
 from dsm.protocol.coherence.updates.node import nodes_of
-from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.sync.queue import Party
 from dsm.protocol.sync.state import Description
 from dsm.protocol.wire import control
@@ -43,7 +42,6 @@ from dsm.protocol.wire.monitoring.status import (
     MAX_ENTRIES,
     ClusterStatus,
     Fencing,
-    LeaseStatus,
     NodeStatus,
     ObjectStatus,
     PartyStatus,
@@ -156,11 +154,11 @@ class StatusRequests:
             objects=lists.limited(lists.objects()),
             lent=lists.limited(lists.lent()),
             unready=lists.limited(lists.unready()),
-            leases=lists.limited(lists.leases()),
+            leases=lists.limited(parts.services.leases()),
             fencing=lists.fencing(),
             left_out=lists.left_out,
             memory=parts.residency.memory_limit.status(),
-            store=parts.store.objects.status() if parts.store else None,
+            store=parts.services.store() if parts.services.store else None,
         )
 
 
@@ -228,14 +226,6 @@ class _Lists:
         coordinator = self._coordinator
         for region, creator in coordinator.unready() if coordinator else ():
             yield Unready(region.region, region.options.name, *(creator or (-1, -1)))
-
-    def leases(self) -> Iterable[LeaseStatus]:
-        """Yield the mapped leases of the cluster, if this node is the coordinator."""
-        coordinator = self._coordinator
-        for row in sorted(coordinator.leases.rows(), key=lambda row: row.remaining_ns) if coordinator else ():
-            yield LeaseStatus(
-                show_id(row.id), row.region, row.nbytes, row.remaining_ns / 1e9, row.node, row.heap
-            )
 
     def _wait(self, worker: int, slot: SlotWait) -> WaitStatus | None:
         """Describe what a slot's thread is waiting for; None for calls that are always short."""

@@ -1,1 +1,1 @@
-"""Bookkeeping for the cluster's memory: addresses, blocks and leases.  It never maps or touches memory."""
+"""Bookkeeping for the cluster's memory: addresses, arenas and eviction.  It never maps or touches memory."""

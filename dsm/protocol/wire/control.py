@@ -303,7 +303,7 @@ class StoreRoute(msgspec.Struct, frozen=True, tag=True):
 
     address: str = ""
     key: bytes = b""
-    #: With replicas: the worker's node, for `dsm.protocol.wire.store.framing.ServedBy`.
+    #: With replicas: the worker's node, for `dsm.services.protocol.wire.store.framing.ServedBy`.
     gateway: int | None = None
 
 

@@ -31,7 +31,6 @@ from typing import ClassVar, Final, NamedTuple
 
 from dsm.base.limits import MAX_NODES
 from dsm.errors import AuthenticationError, DSMError, InternalError, LimitError, WireError
-from dsm.protocol.wire.memory import lease_service
 
 #: Version of all messages between nodes; increment it whenever their format or meaning changes.
 VERSION: Final = 20
@@ -385,17 +384,6 @@ _STEPS: Final[dict[tuple[int, int], Callable[[Handshake, bytes], bytes]]] = {
     (_State.WELCOME, MessageType.WELCOME): Handshake._check_welcome,
     (_State.WELCOME, MessageType.REFUSE): Handshake._explain_refusal,
 }
-
-
-class LeaseHandshake(Handshake):
-    """One end of a connection between a client and a lease server; see `Handshake`."""
-
-    magic = b"DSML"
-    version = lease_service.VERSION
-    client_label = b"dsm leases: client\0"
-    server_label = b"dsm leases: server\0"
-    protocol = "dsm's lease protocol"
-    server_name = "the lease server"
 
 
 class StoreHandshake(Handshake):

@@ -35,7 +35,6 @@ from dsm.protocol.wire.handshake import VERSION
 from dsm.protocol.wire.membership import PAYLOAD_LIMITS
 from dsm.protocol.wire.memory.offers import MAX_OFFERED_PAGES, OFFERED_RUN, RoomKind
 from dsm.protocol.wire.page_backups import REPORT_KIND
-from dsm.protocol.wire.store.framing import ForwardKind
 
 #: ``b"DS"`` read as a little-endian integer.
 MAGIC = 0x5344
@@ -43,6 +42,13 @@ MAGIC = 0x5344
 _HEADER = struct.Struct("<HBBBBHIIIII4xQQ")
 HEADER_BYTES = _HEADER.size
 assert HEADER_BYTES == 48
+
+
+class ForwardKind(IntEnum):
+    """Kinds of messages in the family STORE."""
+
+    TO_STORE = 1
+    TO_PROXY = 2
 
 
 class Fields(NamedTuple):

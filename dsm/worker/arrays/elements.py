@@ -56,7 +56,9 @@ def _after_view(view: np.ndarray[Any, Any] | memoryview) -> None:
 
 def _is_program(caller: FrameType | None) -> bool:
     """Dsm itself views arrays as bytes only to read them, or to fill whole elements."""
-    return caller is None or not caller.f_globals.get("__name__", "").startswith("dsm.worker.")
+    return caller is None or not caller.f_globals.get("__name__", "").startswith(
+        ("dsm.worker.", "dsm.services.worker.")
+    )
 
 
 @functools.lru_cache

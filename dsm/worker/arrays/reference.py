@@ -11,26 +11,53 @@ import math
 import operator
 import sys
 import uuid
-from dataclasses import dataclass
-from typing import Any, overload
+from dataclasses import dataclass, field
+from typing import Any, Protocol, overload, runtime_checkable
 
 import numpy as np
 
 from dsm._native import region_find
 from dsm.base.public import public
+from dsm.base.types import OBJECT_HEAP_PREFIX
 from dsm.errors import ClosedError, UsageError
-from dsm.protocol.wire.store.objects import HEAP_PREFIX
-from dsm.store.objects.data_object import whole_object
-from dsm.store.objects.session import object_at
 from dsm.worker.arrays.paging import check_not_stale, region_of
 from dsm.worker.arrays.readonly import ReadOnlyArray
 from dsm.worker.arrays.regions import Region, array_in
 from dsm.worker.compat import numpy_allocator, tensors
-from dsm.worker.heaps.block import Block, BlockRef
-from dsm.worker.leases.held import HeldLease
-from dsm.worker.leases.lease import Lease, LeaseRef
 from dsm.worker.runtime import region_labels
 from dsm.worker.runtime.current import attach_to, current_node
+
+
+@public
+@dataclass(frozen=True)
+class LeaseRef:
+    """A reference to a lease, with a key; `dsm.ref` creates it.
+
+    Attributes
+    ----------
+    cluster
+        Unique id of the cluster.
+    id
+        The same as `Lease.id`.
+    key
+        The write key or the read key.  Any process that has the reference can use the key.
+    """
+
+    cluster: str
+    id: uuid.UUID
+    key: bytes = field(repr=False)
+
+    def lease(self) -> Any:
+        """Open the lease in this process, which attaches to its node first if necessary; return a `Lease`.
+
+        Raises
+        ------
+        UsageError
+            This process is attached to another cluster.
+        LeaseExpiredError
+            The lease has ended.
+        """
+        return attach_to(self.cluster, "this lease").open_lease(self.id, self.key)
 
 
 @public
@@ -86,21 +113,27 @@ class ArrayRef:
             region = node._regions.get(self.region) or node._regions.reopen(self.region)
             memory = region._memory()
         if self.data_object is not None:  # its memory is reused once no process holds it
-            memory = whole_object(node, self.data_object)
+            memory = node._services.whole_object(node, self.data_object)
         offset = self.offset - (memory.ctypes.data - region.address if self.data_object is not None else 0)
         array = array_in(memory, self.shape, self.dtype, offset, strides=self.strides)
         array.flags.writeable = self.writeable and memory.flags.writeable
-        return region._guard(array)
+        guarded: np.ndarray[Any, Any] = region._guard(array)
+        return guarded
+
+
+@runtime_checkable
+class Referable[R](Protocol):
+    """A lease or a block."""
+
+    def _as_ref(self) -> R: ...
 
 
 @overload
-def ref(what: Lease) -> LeaseRef: ...
-@overload
-def ref(what: Block) -> BlockRef: ...
+def ref[R](what: Referable[R]) -> R: ...
 @overload
 def ref(what: np.ndarray[Any, Any]) -> ArrayRef: ...
 @public
-def ref(what: np.ndarray[Any, Any] | Lease | Block) -> ArrayRef | LeaseRef | BlockRef:
+def ref(what: np.ndarray[Any, Any] | Referable[Any]) -> Any:
     """Return a small picklable reference to a shared array, a lease or a block.
 
     Parameters
@@ -124,12 +157,10 @@ def ref(what: np.ndarray[Any, Any] | Lease | Block) -> ArrayRef | LeaseRef | Blo
     --------
     >>> pool.map(work, [dsm.ref(block) for block in blocks])  # doctest: +SKIP
     """
-    if isinstance(what, Lease):
-        return what._reference()
-    if isinstance(what, Block):
-        return what.ref()
     array = what
     if not isinstance(array, np.ndarray):
+        if isinstance(array, Referable):
+            return array._as_ref()
         raise UsageError(
             f"{type(array).__name__} is not an array; pass an array in a dsm region, or a view of one"
         )
@@ -151,8 +182,7 @@ def _reference(array: np.ndarray[Any, Any]) -> ArrayRef | None:
     region, _ = found
     numpy_allocator.keep(array)
     region._was_sent = True
-    held = used.leases.find(region.number) if (used := node._used_features) else None
-    lease = None if held is None else _lease_of(node.cluster, held, array.flags.writeable)
+    lease = used.lease_in(region.number, array.flags.writeable) if (used := node._used_services) else None
     offset = array.__array_interface__["data"][0] - region.address
     return ArrayRef(
         node.cluster,
@@ -163,18 +193,8 @@ def _reference(array: np.ndarray[Any, Any]) -> ArrayRef | None:
         array.dtype,
         array.flags.writeable or isinstance(array, ReadOnlyArray),
         lease,
-        object_at(region.address + offset) if array.size and _holds_objects(region) else None,
+        node._services.object_at(region.address + offset) if array.size and _holds_objects(region) else None,
     )
-
-
-def _lease_of(cluster: str, held: HeldLease, write: bool) -> LeaseRef:
-    """Return a reference to the lease that contains an array.
-
-    For a read-only array, the reference contains the read key if this process knows it.
-    """
-    key = (held.write_key or held.read_key) if write else (held.read_key or held.write_key)
-    assert key is not None
-    return LeaseRef(cluster, uuid.UUID(held.lease), key)
 
 
 def reduce(what: Any) -> Any:
@@ -247,7 +267,7 @@ def _in_object(reference: ArrayRef, copy: np.ndarray[Any, Any]) -> np.ndarray[An
 
 
 def _holds_objects(region: Region) -> bool:
-    return (region.options.heap or "").startswith(HEAP_PREFIX)
+    return (region.options.heap or "").startswith(OBJECT_HEAP_PREFIX)
 
 
 def _reduce_storage(storage: Any) -> Any:

@@ -26,9 +26,9 @@ from dsm.system.files.checkpoint_manifest import SavedRegion, damaged
 from dsm.system.files.spill import is_hole, write_all
 from dsm.worker.arrays import paging
 from dsm.worker.arrays.regions import Region
+from dsm.worker.checkpoints.team import Team
 from dsm.worker.files import npy
 from dsm.worker.files.saving import read_edge, written_ranges
-from dsm.worker.heaps.memory import HeapContext
 
 #: Part of the format.  It is a multiple of every page size and of a file block.
 PIECE_BYTES = 2 * 1024 * 1024
@@ -85,7 +85,7 @@ def check_size(path: Path, saved: SavedRegion) -> None:
 
 
 def write_share(
-    context: HeapContext,
+    team: Team,
     number: int,
     path: Path,
     saved: SavedRegion,
@@ -98,13 +98,13 @@ def write_share(
     """
     if not share:
         return WrittenShare(0, {})
-    region, overhang = context.regions.open(number), saved.offset % FILE_BLOCK_BYTES
+    region, overhang = team.regions.open(number), saved.offset % FILE_BLOCK_BYTES
     first, end = share[0], share[-1] + PIECE_BYTES
     sums, borders = {}, {}
     with open(path, "r+b", buffering=0) as file:
 
         def write(data: bytes, start: int) -> None:
-            context.attachment.raiser.check()
+            team.attachment.raiser.check()
             if not _is_zero(data):
                 write_all(file.fileno(), memoryview(data), saved.offset + start)
 
@@ -191,7 +191,7 @@ def _read_pieces(path: Path, saved: SavedRegion, starts: Iterable[int]) -> Itera
             yield start, _ZEROS[:length] if is_empty else os.pread(file.fileno(), length, offset)
 
 
-def fill_region(context: HeapContext, region: Region, pieces: Iterable[tuple[int, bytes]]) -> None:
+def fill_region(team: Team, region: Region, pieces: Iterable[tuple[int, bytes]]) -> None:
     """Copy pieces into a new region, unless it reads them on demand.  A sparse region stays sparse."""
     if region.options.source:
         return
@@ -199,9 +199,9 @@ def fill_region(context: HeapContext, region: Region, pieces: Iterable[tuple[int
         values = np.frombuffer(data, "u1")
         piece = np.asarray(region)[start : start + len(data)]
         for run in [slice(None)] if region.options.fill else _nonzero_runs(data, region.page_size):
-            paging.prefetch(piece[run], context.regions, True)
+            paging.prefetch(piece[run], team.regions, True)
             piece[run] = values[run]
-            context.attachment.raiser.check()
+            team.attachment.raiser.check()
 
 
 def _nonzero_runs(data: bytes, page_size: int) -> list[slice]:

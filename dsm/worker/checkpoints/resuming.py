@@ -19,14 +19,12 @@ from dsm.base.limits import OS_PAGE_BYTES
 from dsm.base.settings import settings
 from dsm.base.types import JOB_BARRIER, HeapOptions, RegionOptions
 from dsm.errors import UsageError
-from dsm.protocol.wire.memory import heaps
 from dsm.system.files.checkpoint_directory import data_path
 from dsm.system.files.checkpoint_manifest import Manifest, SavedRegion, damaged, read_manifest
 from dsm.worker.checkpoints import data_files
 from dsm.worker.checkpoints.progress import CheckpointBar
-from dsm.worker.checkpoints.team import Team
+from dsm.worker.checkpoints.team import HeapContents, Team
 from dsm.worker.files.loading import source_for
-from dsm.worker.heaps.heap import Heap
 from dsm.worker.synchronization import Atomic
 
 
@@ -40,9 +38,8 @@ class _Resumption:
 
     def __init__(self, team: Team, checkpoint: Path) -> None:
         self._team = team
-        self._context = team.context
         self._checkpoint = checkpoint
-        self._heaps: dict[str, Heap] = {}
+        self._heaps: dict[str, HeapContents] = {}
         #: The node of each rank.
         self._nodes: list[int] = []
 
@@ -76,7 +73,7 @@ class _Resumption:
                         f"cannot resume from {self._checkpoint}: {saved.name!r} has writer={saved.writer}, "
                         f"and this job has no such rank. Start at least {saved.writer + 1} workers"
                     )
-            existing = self._context.attachment.inventory()
+            existing = self._team.attachment.inventory()
             taken = {it.options.name for it in existing.regions} & {it.name for it in manifest.regions}
             taken |= {it.options.name for it in existing.heaps} & {it.name for it in manifest.heaps}
             if name := min(filter(None, taken), default=None):
@@ -84,7 +81,7 @@ class _Resumption:
                     f"cannot resume from {self._checkpoint}: {name!r} already exists in this cluster. "
                     "Restart the nodes"
                 )
-        return self._context.attachment.node_id
+        return self._team.attachment.node_id
 
     def _pieces(self, index: int, bar: CheckpointBar) -> Iterator[tuple[int, bytes]]:
         saved = self._manifest.regions[index]
@@ -109,26 +106,26 @@ class _Resumption:
     def _open_heaps(self) -> None:
         for saved in self._manifest.heaps:
             options = msgspec.convert(saved, HeapOptions, from_attributes=True)
-            self._heaps[saved.name] = self._team.heaps.open(options, (), prepare=False)
+            self._heaps[saved.name] = self._team.open_heap(options)
 
     def _create(self) -> list[int]:
         self._open_heaps()
         for name, value in self._manifest.atomics.items():
             if not name.startswith(JOB_BARRIER):  # those refer to the old job's calls by their numbers
-                Atomic(self._context.attachment.cluster, self._team.objects.get("atomic", name)).store(value)
-        regions, live = self._manifest.regions, self._context.attachment.nodes()
+                Atomic(self._team.attachment.cluster, self._team.objects.get("atomic", name)).store(value)
+        regions, live = self._manifest.regions, self._team.attachment.nodes()
         numbers = [0] * len(regions)
         # Regions that can be anywhere go last.
         for index, saved in sorted(enumerate(regions), key=lambda it: it[1].address or math.inf):
             options = self._options(saved, live)
             if saved.on_demand:
                 path = str(data_path(self._checkpoint, index))
-                source = source_for(self._context.regions, path, saved.offset)
+                source = source_for(self._team.regions, path, saved.offset)
                 options = msgspec.structs.replace(options, source=source)
-            region, _ = self._context.regions.create(options, address=saved.address)
+            region, _ = self._team.regions.create(options, address=saved.address)
             numbers[index] = region.number
             if saved.heap and saved.use == "block":
-                self._heaps[saved.heap]._memory.cache.count(1, 0, 0, 0)
+                self._heaps[saved.heap].count_direct_block()
         return numbers
 
     def _options(self, saved: SavedRegion, live: tuple[int, ...]) -> RegionOptions:
@@ -147,18 +144,13 @@ class _Resumption:
         for index, saved in enumerate(self._manifest.regions):
             if saved.heap and saved.blocks:
                 self._restore_blocks(saved.heap, numbers[index], saved, requested.pop(saved.heap, 0))
-            region = self._context.regions.open(numbers[index])
+            region = self._team.regions.open(numbers[index])
             with region._filling():
-                data_files.fill_region(self._context, region, self._pieces(index, bar))
+                data_files.fill_region(self._team, region, self._pieces(index, bar))
             bar.finish(saved)
 
     def _restore_blocks(self, heap: str, number: int, saved: SavedRegion, requested: int) -> None:
         """Add an extent to its pool, if this is the lowest rank on the pool's node."""
-        home = self._context.regions.open(number).options.home
-        if self._nodes.index(int(home)) != self._team.position:
-            return
-        memory = self._heaps[heap]._memory
-        runs = msgspec.convert(saved.blocks, list[heaps.AllocatedRun], from_attributes=True)
-        while batch := heaps.fitting_runs(runs):
-            memory.call(heaps.HeapImport(memory.number, number, batch, requested), heaps.HeapReturned)
-            runs, requested = runs[len(batch) :], 0
+        node = self._team.regions.open(number).options.home
+        if self._nodes.index(int(node)) == self._team.position:
+            self._heaps[heap].restore_extent(number, saved.blocks, requested)

@@ -12,17 +12,13 @@ from pathlib import Path
 import msgspec
 
 from dsm.base.settings import settings
-from dsm.base.types import FENCE, RegionInfo
-from dsm.errors import ClosedError, PageTimeoutError
-from dsm.protocol.wire.memory import heaps
-from dsm.protocol.wire.store.objects import HEAP_PREFIX
+from dsm.base.types import FENCE, NUMPY_HEAP, OBJECT_HEAP_PREFIX
+from dsm.errors import ClosedError
 from dsm.system.files.checkpoint_directory import CheckpointDirectory, data_path
-from dsm.system.files.checkpoint_manifest import Manifest, SavedBlocks, SavedHeap, SavedRegion
+from dsm.system.files.checkpoint_manifest import Manifest, SavedRegion
 from dsm.worker.checkpoints import data_files
 from dsm.worker.checkpoints.progress import CheckpointBar
-from dsm.worker.checkpoints.team import REGION_PREFIX, Team
-from dsm.worker.heaps import numpy_memory
-from dsm.worker.heaps.memory import HeapMemory
+from dsm.worker.checkpoints.team import REGION_PREFIX, HeapContents, Team
 from dsm.worker.synchronization import Atomic
 
 
@@ -38,7 +34,7 @@ def save(team: Team, directory: CheckpointDirectory, program: str, step: int, an
         regions = _describe(team, manifest)
         partial = directory.begin()
         for index, saved in enumerate(manifest.regions):
-            region = team.context.regions.open(regions[index])
+            region = team.regions.open(regions[index])
             saved.offset = data_files.create_file(data_path(partial, index), region, saved)
         return partial.name, regions, [msgspec.structs.replace(it, blocks=[]) for it in manifest.regions]
 
@@ -46,7 +42,7 @@ def save(team: Team, directory: CheckpointDirectory, program: str, step: int, an
         for index, saved in enumerate(contents):
             share = data_files.share_of(saved, team.position, len(team.ranks))
             path = data_path(directory.path / name, index)
-            result = data_files.write_share(team.context, numbers[index], path, saved, share, bar.reach)
+            result = data_files.write_share(team, numbers[index], path, saved, share, bar.reach)
             bar.finish(saved)
             written.append((path, saved, result))
         return [result.checksum for _, _, result in written]
@@ -77,23 +73,23 @@ def save(team: Team, directory: CheckpointDirectory, program: str, step: int, an
 
 def _describe(team: Team, manifest: Manifest) -> list[int]:
     """Add the cluster's contents to the manifest; return the numbers of its regions."""
-    attachment = team.context.attachment
+    attachment = team.attachment
     inventory = attachment.inventory()
     for atomic in (each for each in inventory.atomics if each.name != FENCE):
         with contextlib.suppress(ClosedError):  # another thread or process has just destroyed it
             manifest.atomics[atomic.name] = Atomic(attachment.cluster, team.objects.find(atomic), True).load()
-    memories: dict[str | None, HeapMemory] = {}
+    heaps: dict[str | None, HeapContents] = {}
     for options in (each.options for each in inventory.heaps):
-        if options.name != numpy_memory.HEAP_NAME and not options.name.startswith(HEAP_PREFIX):
-            memories[options.name] = team.heaps.open(options, (), prepare=False)._memory
-            manifest.heaps.append(_describe_heap(memories[options.name]))
+        if options.name != NUMPY_HEAP and not options.name.startswith(OBJECT_HEAP_PREFIX):
+            heaps[options.name] = team.open_heap(options)
+            manifest.heaps.append(heaps[options.name].describe())
     numbers = []
     for region in inventory.regions:
         saved = msgspec.convert(region.options, SavedRegion, from_attributes=True)
-        if saved.heap in memories and saved.use != "lease":
+        if saved.heap in heaps and saved.use != "lease":
             saved.address = region.address
             if saved.use == "extent":
-                saved.blocks = _blocks_in(memories[saved.heap], region)
+                saved.blocks = heaps[saved.heap].blocks_in(region)
                 if not saved.blocks:
                     continue
         elif saved.use != "array" or saved.name is None or saved.name.startswith(REGION_PREFIX):
@@ -104,25 +100,3 @@ def _describe(team: Team, manifest: Manifest) -> list[int]:
         manifest.regions.append(saved)
         numbers.append(region.region)
     return numbers
-
-
-def _describe_heap(memory: HeapMemory) -> SavedHeap:
-    saved = msgspec.convert(memory.options, SavedHeap, from_attributes=True)
-    # Counting also returns the blocks that other nodes have freed to their pools.
-    counted = memory.call(heaps.HeapFigures(memory.number), heaps.HeapCounted)
-    if counted.silent:
-        raise PageTimeoutError(f"node {counted.silent[0]} did not answer. See `dsm status`")
-    saved.requested = sum(pool.requested + pool.unrequested for pool in counted.pools)
-    return saved
-
-
-def _blocks_in(memory: HeapMemory, extent: RegionInfo) -> list[SavedBlocks]:
-    assert isinstance(extent.options.home, int)
-    blocks: list[SavedBlocks] = []
-    while True:
-        start = blocks[-1].address + 1 if blocks else extent.address
-        request = heaps.HeapExport(memory.number, extent.options.home, start, extent.address + extent.size)
-        runs = memory.call(request, heaps.HeapExported).runs
-        if not runs:
-            return blocks
-        blocks += msgspec.convert(runs, list[SavedBlocks], from_attributes=True)

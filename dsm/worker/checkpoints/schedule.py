@@ -112,7 +112,7 @@ class CheckpointSchedule:
 
     def _reach(self, step: int) -> None:
         team = self._team
-        if team.context.attachment.closed:
+        if team.attachment.closed:
             raise ClosedError(
                 "cannot set node.step: checkpoints ended when this process closed its node. Keep the first "
                 "node open until the last step"
@@ -166,7 +166,7 @@ class CheckpointSchedule:
 
         with contextlib.suppress(PeerError):  # the barrier deals with dead and stopped nodes
             if self._team.is_lowest_waiter():  # each check queries all nodes
-                check_progress(self._team.context.attachment.address, timeout_s)
+                check_progress(self._team.attachment.address, timeout_s)
 
     def _remind(self, delay_s: float, problem: str) -> None:
         """Report a problem after a delay.  It is not an error, because the first step may just be slow."""

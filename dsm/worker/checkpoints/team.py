@@ -7,15 +7,16 @@ died since the previous one, because that rank's share of the work may be missin
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
-from dsm.base.types import RegionOptions
+from dsm.base.types import HeapOptions, RegionInfo, RegionOptions
 from dsm.errors import AddressRangeError, DSMError, Status, error_for, status_of
+from dsm.system.files.checkpoint_manifest import SavedBlocks, SavedHeap
+from dsm.worker.arrays.regions import RegionTable
 from dsm.worker.collectives.operations import Collectives
-from dsm.worker.heaps.heap import HeapTable
-from dsm.worker.heaps.memory import HeapContext
+from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.calls import PeriodicCheck
 from dsm.worker.synchronization.table import ObjectTable
 
@@ -33,15 +34,33 @@ class TeamError(Exception):
         self.error = error_for(status, message)
 
 
+class HeapContents(Protocol):
+    """The part of a heap's state that is not in its regions."""
+
+    def describe(self) -> SavedHeap:
+        """Return the heap's options and counters."""
+
+    def blocks_in(self, extent: RegionInfo) -> list[SavedBlocks]:
+        """Return the allocated blocks of an extent."""
+
+    def restore_extent(self, region: int, blocks: list[SavedBlocks], requested: int) -> None:
+        """Add a region with these blocks to this node's pool, and `requested` bytes to its counter."""
+
+    def count_direct_block(self) -> None:
+        """Count a restored block that has a region of its own."""
+
+
 class Team:
     """One rank's connection to the other ranks of its job.  Without `collectives`, the rank is alone."""
 
     def __init__(
-        self, context: HeapContext, objects: ObjectTable, heaps: HeapTable, collectives: Collectives | None
-    ) -> None:
-        self.context = context
+        self, attachment: Attachment, regions: RegionTable, objects: ObjectTable,
+        open_heap: Callable[[HeapOptions], HeapContents], collectives: Collectives | None,
+    ) -> None:  # fmt: skip
+        self.attachment = attachment
+        self.regions = regions
         self.objects = objects
-        self.heaps = heaps
+        self.open_heap = open_heap
         self._collectives = collectives
         self._rank, size = (collectives.rank, collectives.size) if collectives else (0, 1)
         #: The ranks that took part in the last action.
@@ -51,7 +70,7 @@ class Team:
 
     def open_region(self) -> None:
         """Call this after any resume, because the region could take the addresses of a saved heap."""
-        self._region, _ = self.context.regions.create(RegionOptions(_REGION_BYTES, self._region_name))
+        self._region, _ = self.regions.create(RegionOptions(_REGION_BYTES, self._region_name))
 
     @property
     def position(self) -> int:

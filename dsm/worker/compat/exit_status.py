@@ -95,7 +95,7 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
     shutdown()
     discarded_errors.check_at_end()
     if node := current_node():
-        if used := node._used_features:
+        if used := node._used_services:
             used.object_heaps.registrations.close()
         node._attachment.raiser.check()  # instead of its `atexit` function
     if _failed_child != os.getpid():  # only now, because the process can be killed while its threads run
@@ -114,7 +114,7 @@ def _at_exit() -> None:
         return
     # The last garbage collection must not close the connection while other finalizers still need it.
     c_api.keep(node._attachment.session)
-    if used := node._used_features:
+    if used := node._used_services:
         used.stop()
     failed = has_failed()
     try:

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 import dsm
+from dsm.services.worker.heaps import debug as heap_debug
 from dsm.testing import Cluster
 from dsm.testing.cluster import ManagerProcess
-from dsm.worker.heaps import debug as heap_debug
 from helpers import heap_programs as programs
 
 DEBUG = {"debug": True}

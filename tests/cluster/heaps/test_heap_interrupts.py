@@ -16,10 +16,10 @@ import time
 import pytest
 
 from dsm.errors import UsageError
+from dsm.services.worker.heaps import block, direct_blocks, heap
+from dsm.services.worker.heaps import debug as heap_debug
+from dsm.services.worker.heaps import memory as heap_memory
 from dsm.testing import Cluster
-from dsm.worker.heaps import block, direct_blocks, heap
-from dsm.worker.heaps import debug as heap_debug
-from dsm.worker.heaps import memory as heap_memory
 from helpers import heap_programs as programs
 from helpers.matrix import EVERYTHING
 from helpers.threads import InterruptAtStep

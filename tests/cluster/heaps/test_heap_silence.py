@@ -7,9 +7,9 @@ import signal
 
 import pytest
 
+from dsm.services.worker.heaps import debug as heap_debug
 from dsm.system.processes.proc import process_state
 from dsm.testing import Cluster
-from dsm.worker.heaps import debug as heap_debug
 from helpers import heap_programs as programs
 from helpers.waiting import wait_until, wait_value
 

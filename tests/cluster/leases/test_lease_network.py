@@ -12,9 +12,9 @@ import dsm
 from dsm.base import limits
 from dsm.base.limits import MAX_FOREIGN_BYTES
 from dsm.errors import Status
-from dsm.protocol.wire.memory.lease_service import LeaseOp
 from dsm.server import cluster_leases
 from dsm.server.quota import BufferQuota
+from dsm.services.protocol.wire.lease_service import LeaseOp
 from dsm.testing import Cluster
 from dsm.worker.runtime.region_labels import is_lease
 from helpers.lease_servers import RawLeaseClient, is_idle
@@ -98,7 +98,7 @@ def leases_mapped(node):
     mapped = sum(is_lease(number) for number in list(regions._open))
     return (
         mapped,
-        len(node._features.leases._held),
+        len(node._services.leases._held),
         sum(region._handles for region in list(regions._open.values())),
     )
 

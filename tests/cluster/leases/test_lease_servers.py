@@ -10,9 +10,9 @@ import time
 import pytest
 
 import dsm
-from dsm.protocol.memory.lease_table import LeaseTable
-from dsm.protocol.memory.lease_token import token_of
 from dsm.protocol.wire.memory import mapped_leases as wire
+from dsm.services.protocol.leases.lease_table import LeaseTable
+from dsm.services.protocol.leases.lease_token import token_of
 from dsm.testing import Cluster
 from dsm.worker.arrays import paging, regions
 from helpers import processes
@@ -53,7 +53,7 @@ class Server:
         self.filling = threading.Event()
         self.go_on = threading.Event()
         self.go_on.set()
-        self.stop = node._features.served.serve(self.demand)
+        self.stop = node._services.served.serve(self.demand)
 
     def add(self, identity, contents=CONTENTS, duration_ms=LONG_MS):
         self.table.add(identity, WRITE, READ, len(contents), contents, now_ms(), duration_ms)
@@ -65,7 +65,7 @@ class Server:
         except dsm.UnknownLeaseError:
             return False
         remaining = record.remaining_ms(now_ms())
-        self.node._features.served.adopt(record, remaining, lambda to: self.fill(record, to))
+        self.node._services.served.adopt(record, remaining, lambda to: self.fill(record, to))
         self.table.move(record.id)
         return True
 
@@ -114,7 +114,7 @@ def hold_before(node, step):
         wait_until(lambda: is_gone(*arguments))
         return real(*arguments)
 
-    node._features.leases.listen()
+    node._services.leases.listen()
     servers[0].filling.clear()
     setattr(owner, step, late)
 

@@ -54,7 +54,7 @@ def _free(node, name, manager, nbytes, count):
     blocks = [heap.alloc(nbytes) for _ in range(count)]
     for block in blocks:
         block.array()[:1] = 1
-    with node._features.heaps._context.lock:  # as during a call of the heap
+    with node._services.heaps._context.lock:  # as during a call of the heap
         failed = _finalize(node, *(block.free for block in blocks))
     wait_until(lambda: heap.statistics().in_use == 0, 20)
     heap.check()

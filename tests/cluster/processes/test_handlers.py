@@ -12,12 +12,12 @@ import itertools
 import pytest
 
 from dsm.errors import UnknownNameError
+from dsm.services.worker.leases import held as held_leases
+from dsm.services.worker.leases import lease, servers
 from dsm.system import callbacks
 from dsm.system.network import control_socket
 from dsm.testing import Cluster
 from dsm.worker.arrays import paging, regions
-from dsm.worker.leases import held as held_leases
-from dsm.worker.leases import lease, servers
 from dsm.worker.runtime import session
 from helpers.matrix import EVERYTHING
 from helpers.threads import InterruptAtStep
@@ -70,7 +70,7 @@ class _Program:
         with self.node.lease(NBYTES, "1h") as lease:
             lease.set(b"abc")
             for _ in range(2):
-                self.node._features.leases.close_handle(lease._held)
+                self.node._services.leases.close_handle(lease._held)
                 lease = self.node.open_lease(lease.token)
                 assert lease.get(0, 3) == b"abc"
 

@@ -19,6 +19,7 @@ from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.header import Family, pack, unpack
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.memory import mapped_leases
+from dsm.services.manager.leases.install import coordinate_leases
 
 
 class Link:
@@ -63,9 +64,8 @@ class Node:
         store.add_member("")
         store.add_member("")
         self.timers = {}
-        self.coordinator = Coordinator(
-            store, self.members, Acceptor(), self.timers.__setitem__, 0, None, 1 << 40
-        )
+        self.coordinator = Coordinator(store, self.members, Acceptor(), self.timers.__setitem__, 0, 1 << 40)
+        self.leases = coordinate_leases(self.coordinator, store, self.members, None)
 
     def receive(self, link, kind, body=None, request=0):
         payload = b"" if body is None else meta.encode(body)
@@ -172,7 +172,7 @@ def test_a_lease_whose_worker_dies_while_it_is_announced_ends(coordinator, node)
         meta.Finished,
     ]
     drops = [region for kind, _, region in node.link.sent if kind == MetaKind.REGION_DROP]
-    assert drops == [1] and [row.region for row in coordinator.leases.rows()] == [2]
+    assert drops == [1] and [row.region for row in node.leases.rows()] == [2]
 
 
 def test_a_lease_whose_node_dies_while_it_is_announced_ends(coordinator, node):
@@ -180,7 +180,7 @@ def test_a_lease_whose_node_dies_while_it_is_announced_ends(coordinator, node):
     coordinator.ask(1, meta.WorkerQuestion(7, _lease()), kept.append)
     node.members.link_lost(node.link, "reset")
     assert [type(each) for each in kept] == [control.Failed]
-    assert coordinator.leases.used == 0 == len(coordinator.leases)
+    assert node.leases.used == 0 == len(node.leases)
 
 
 def test_the_region_of_a_lease_is_opened_and_destroyed_by_its_key_alone(coordinator, node):
@@ -190,7 +190,7 @@ def test_the_region_of_a_lease_is_opened_and_destroyed_by_its_key_alone(coordina
         assert ask(coordinator, body)[0].status == Status.NOT_PERMITTED
     own = control.CreateRegion(RegionOptions(nbytes=1, use="lease"))
     assert ask(coordinator, own)[0].status == Status.USAGE
-    assert len(coordinator.leases) == 1
+    assert len(node.leases) == 1
 
 
 @pytest.mark.parametrize(

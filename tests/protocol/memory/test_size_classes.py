@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsm.errors import UsageError
-from dsm.protocol.memory.allocator import block_bytes
 from dsm.protocol.memory.size_classes import (
     BATCHES,
     CAPACITIES,
@@ -19,6 +18,7 @@ from dsm.protocol.memory.size_classes import (
     class_of,
     span_bytes,
 )
+from dsm.services.protocol.heaps.allocator import block_bytes
 
 
 def test_each_size_has_the_smallest_class_that_holds_it():

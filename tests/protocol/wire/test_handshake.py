@@ -9,11 +9,11 @@ from dsm.protocol.wire.handshake import (
     NO_CLUSTER,
     NO_NODE,
     VERSION,
-    LeaseHandshake,
     NodeHandshake,
     Peer,
     Reason,
 )
+from dsm.services.protocol.wire.lease_service import LeaseHandshake
 
 SECRET = b"the secret of this cluster"
 OTHER_SECRET = b"another secret, long enough"

@@ -13,6 +13,7 @@ from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.header import Family, unpack
 from dsm.protocol.wire.membership import MetaKind
+from dsm.services.manager.leases.install import coordinate_leases
 from simulator.metadata.etcd import MS, SimulatedKeyspace
 from simulator.world import Violation
 
@@ -122,7 +123,8 @@ class MetadataNode:
     def _take_role(self, store):
         self.store = store
         acceptor = SimpleNamespace(set_deadline=_ignore, cancel_deadline=_ignore)
-        coordinator = Coordinator(store, self.members, acceptor, self.call_later, 0, None, 1 << 30)
+        coordinator = Coordinator(store, self.members, acceptor, self.call_later, 0, 1 << 30)
+        coordinate_leases(coordinator, store, self.members, None)
         self._client.connect_locally(coordinator.ask)
         return coordinator
 

@@ -7,13 +7,13 @@ import math
 from msgspec import structs
 
 from dsm.base.limits import COPY_EXPIRY_S
-from dsm.protocol.store import cache
-from dsm.protocol.store.cache import PageCache
-from dsm.protocol.store.copies import PageCopies
-from dsm.protocol.store.dispatcher import Dispatcher
-from dsm.protocol.store.locks import LockedPage, PageLocks
-from dsm.protocol.store.replicated import StoreHost
-from dsm.protocol.store.tables import TableService
+from dsm.services.protocol.store import cache
+from dsm.services.protocol.store.cache import PageCache
+from dsm.services.protocol.store.copies import PageCopies
+from dsm.services.protocol.store.dispatcher import Dispatcher
+from dsm.services.protocol.store.locks import LockedPage, PageLocks
+from dsm.services.protocol.store.replicated import StoreHost
+from dsm.services.protocol.store.tables import TableService
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 from simulator.pages.program import PageStyle, TakeoverStyle

@@ -1,4 +1,4 @@
-"""A simulated process that uses the store.  It models `dsm.store.session` around a real `PageCache`."""
+"""A simulated client of the store.  It models `dsm.services.store.session` around a real `PageCache`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 from dsm.errors import Status
-from dsm.protocol.store.cache import PageCache
-from dsm.protocol.wire.store.framing import BeginSession, EndSession, JoinSession, Withdraw
-from dsm.protocol.wire.store.pages import Invalidated
+from dsm.services.protocol.store.cache import PageCache
+from dsm.services.protocol.wire.store.framing import BeginSession, EndSession, JoinSession, Withdraw
+from dsm.services.protocol.wire.store.pages import Invalidated
 from simulator.pages.store import PAGE_LENGTH, TABLE, SimulatedSocket, SimulatedStore
 from simulator.trace import What
 from simulator.world import Violation

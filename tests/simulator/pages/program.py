@@ -12,9 +12,9 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 from dsm.errors import ConflictError, DSMError, LeaseExpiredError, NodeLostError, UsageError, WaitTimeoutError
-from dsm.protocol.store import cache
-from dsm.protocol.wire.store.framing import Withdraw, value_of
-from dsm.protocol.wire.store.pages import GetVersion, RenewLock, ResizeTable
+from dsm.services.protocol.store import cache
+from dsm.services.protocol.wire.store.framing import Withdraw, value_of
+from dsm.services.protocol.wire.store.pages import GetVersion, RenewLock, ResizeTable
 from histories.checker import PageOperation
 from simulator.pages.client import SimulatedClient
 from simulator.pages.store import PAGE_LENGTH, SECOND, TABLE, SimulatedSocket

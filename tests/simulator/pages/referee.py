@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from dsm.errors import Status
-from dsm.protocol.store.locks import PageLocks
-from dsm.protocol.wire.store.framing import Withdraw
-from dsm.protocol.wire.store.pages import CommitPages, LockPage, PageKey, RenewLock
+from dsm.services.protocol.store.locks import PageLocks
+from dsm.services.protocol.wire.store.framing import Withdraw
+from dsm.services.protocol.wire.store.pages import CommitPages, LockPage, PageKey, RenewLock
 from simulator.world import Violation
 
 

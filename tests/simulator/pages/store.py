@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from dsm.protocol.store.dispatcher import Dispatcher
-from dsm.protocol.store.tables import TableService
-from dsm.protocol.wire.store.framing import BeginSession, EndSession
-from dsm.protocol.wire.store.pages import OpenTable
+from dsm.services.protocol.store.dispatcher import Dispatcher
+from dsm.services.protocol.store.tables import TableService
+from dsm.services.protocol.wire.store.framing import BeginSession, EndSession
+from dsm.services.protocol.wire.store.pages import OpenTable
 from simulator.pages.referee import LockReferee, check_no_deadlock
 from simulator.trace import What
 from simulator.world import Violation, World

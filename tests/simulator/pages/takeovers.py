@@ -14,13 +14,13 @@ import msgspec
 from dsm.errors import Status
 from dsm.protocol.replication.planning import plan
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.store.dispatcher import Dispatcher
-from dsm.protocol.store.proxy import StoreProxy
-from dsm.protocol.store.replicated import StoreHost
-from dsm.protocol.store.tables import TableService
 from dsm.protocol.wire.companies import GroupConfig
-from dsm.protocol.wire.store.framing import Forwarded
-from dsm.protocol.wire.store.pages import LockPage, RenewLock
+from dsm.services.protocol.store.dispatcher import Dispatcher
+from dsm.services.protocol.store.proxy import StoreProxy
+from dsm.services.protocol.store.replicated import StoreHost
+from dsm.services.protocol.store.tables import TableService
+from dsm.services.protocol.wire.store.framing import Forwarded
+from dsm.services.protocol.wire.store.pages import LockPage, RenewLock
 from simulator.pages.store import SECOND, TABLE, TICK, DelayedStream, SimulatedStore, check_empty
 from simulator.trace import What
 from simulator.world import Violation, World

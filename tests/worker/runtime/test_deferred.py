@@ -8,8 +8,8 @@ import typing
 import pytest
 
 import dsm
+from dsm.services.worker.node_services import StoreCalls
 from dsm.testing import Cluster
-from dsm.worker.features import StoreCalls
 
 
 @pytest.fixture(scope="module")
@@ -44,9 +44,8 @@ with dsm.attach() as node, node.lock("plain"):
 """
 UNUSED = {
     "asyncio", "dataclasses", "hashlib", "multiprocessing", "queue", "ssl",
-    "subprocess", "tempfile", "dsm.protocol.coherence", "dsm.store", "dsm.system.join_token",
-    "dsm.store.objects", "dsm.worker.checkpoints", "dsm.worker.heaps.heap", "dsm.worker.leases.lease",
-    "dsm.worker.files.saving",
+    "subprocess", "tempfile", "dsm.protocol.coherence", "dsm.services", "dsm.system.join_token",
+    "dsm.worker.checkpoints", "dsm.worker.files.saving",
 }  # fmt: skip
 
 
@@ -82,7 +81,7 @@ node, started = dsm.attach(), threading.Event()
 def use():
     node.heap("heap").alloc(100).free()
     os.write(1, b"used ")
-name = "dsm.worker.heaps.debug"
+name = "dsm.services.worker.heaps.debug"
 sys.addaudithook(lambda event, args: event == "import" and args[0] == name and interrupt())
 """
 BY_A_SIGNAL = """

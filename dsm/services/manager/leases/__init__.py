@@ -1,0 +1,1 @@
+"""Mapped leases: the coordinator's table, and each node's requests to it."""

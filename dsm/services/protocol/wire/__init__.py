@@ -1,0 +1,1 @@
+"""The messages between clients and the lease server or the store."""

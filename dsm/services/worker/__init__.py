@@ -1,0 +1,1 @@
+"""The parts of the services that run in a worker."""
