@@ -28,8 +28,8 @@ VERSIONS ?= 3.15 3.14
 SHIM_SOURCES := $(shell find dsm/_native -name '*.[ch]' ! -name _shim.c -o -name build_shim.py 2>/dev/null)
 LINTED := dsm tests examples setup.py
 # Tests of code that depends on details of the interpreter: exceptions, signals, forks and shutdown.
-VERSION_SENSITIVE := $(patsubst %,tests/worker/runtime/test_%.py,errors fork handlers other_threads) tests/worker/compat \
-	tests/whole/test_temporaries.py tests/cluster/processes/test_exit.py tests/cli/test_internals.py tests/cluster/collectives/test_tasks.py \
+VERSION_SENSITIVE := $(patsubst %,tests/worker/runtime/test_%.py,errors discarded discarded_interrupts fork handlers other_threads) \
+	tests/worker/compat tests/whole/test_temporaries.py tests/cluster/processes/test_exit.py tests/cli/test_internals.py tests/cluster/collectives/test_tasks.py \
 	$(patsubst %,tests/starter/test_%.py,captures failures state caches process)
 MEMORY_TESTS := tests/large/test_cgroup.py tests/machines/test_overcommit.py tests/system/test_capacity.py tests/system/spill \
 	tests/cluster/arrays/test_memory_settings.py

@@ -34,7 +34,7 @@ READ_BYTES = 1 << 16
 #: This many reads are enough to empty even the largest pipe.
 DRAIN_READS = 64
 _ERASE = b"\x1b[K"
-#: Updates of a progress bar (`dsm.worker.files.progress`).  Each returns to the start of its line.
+#: Updates of a progress bar (`dsm.worker.runtime.progress`).  Each returns to the start of its line.
 _BAR = re.compile(rb"(?:\x1b\[K[^\r\n]*\r(?!\n))+")
 
 

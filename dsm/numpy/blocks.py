@@ -18,7 +18,7 @@ import numpy as np
 import dsm
 from dsm.numpy.job import Array, require
 from dsm.worker.arrays import copying
-from dsm.worker.files.progress import ProgressBar
+from dsm.worker.runtime.progress import ProgressBar
 
 #: One for each axis.  Axes with the same label are cut together, and one with None is never cut.
 type Labels = tuple[Hashable, ...]

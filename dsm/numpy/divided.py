@@ -28,7 +28,7 @@ from dsm.numpy import (
     temporaries,
 )
 from dsm.numpy.job import Array
-from dsm.worker.compat import numpy_subscripts
+from dsm.worker.arrays import numpy_subscripts
 
 _ndarray = np.ndarray
 _BASIC = frozenset({int, slice, type(None), type(...), np.intp})

@@ -69,7 +69,7 @@ def can_divide() -> bool:
         return False
     if found is None:
         return main.is_alive() and not is_child()
-    return bool(found._is_serial and found._dispatcher and found._dispatcher.is_own)
+    return bool(found._can_dispatch)
 
 
 def has_started() -> bool:

@@ -40,7 +40,7 @@ def timed(function: Any, operands: Sequence[Array]) -> Iterator[None]:
     seconds = time.perf_counter() - start - (job.seconds - before)
     if seconds > max(_SHORT_S, 0.1 * (job.seconds - before)) and settings.profile and job.has_started():
         if not _totals:
-            job.node()._dispatcher.after_close.callback(_report)
+            job.node()._serial_dispatcher("dsm.numpy").after_close.callback(_report)
         frames = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(sys._getframe()))
         owner = getattr(getattr(function, "__self__", None), "__name__", "")
         name = f"{owner}.{function.__name__}" if owner.isalpha() else function.__name__

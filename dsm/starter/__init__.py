@@ -20,13 +20,13 @@ from dsm.base.settings import VARIABLES, settings
 from dsm.errors import UsageError
 from dsm.starter import engines, launcher, serving, versions
 from dsm.system.processes.manager_process import is_of_outer_job
+from dsm.worker import exit_status
 from dsm.worker.attach import attach, end_checkpoints
-from dsm.worker.compat import exit_status
-from dsm.worker.discovery import launchers, process_tree
+from dsm.worker.discovery import launchers
 from dsm.worker.loops.calls import Dispatcher
 from dsm.worker.loops.process import settings as loop_settings
-from dsm.worker.node import Node
-from dsm.worker.runtime.current import current_node
+from dsm.worker.node import Node, current_node
+from dsm.worker.runtime import process_tree
 
 #: The flags of `dsm run` that stand for a variable, by the name of their argument.
 _VARIABLE_OF = {row.flag[2:].replace("-", "_"): row for row in VARIABLES.values() if row.flag}
@@ -118,7 +118,7 @@ def start(
         undo.callback(node.close)
         if reason := versions.mismatch(node):
             raise UsageError(f"cannot start the job: {reason}")
-        dispatcher = Dispatcher(node, loop_settings.of_new_ranks(before, is_launched))
+        dispatcher = Dispatcher(node._as_rank(), loop_settings.of_new_ranks(before, is_launched))
         undo.callback(atexit.unregister, atexit.register(lambda: node._close(exit_status.has_failed())))
         dispatcher.after_close = undo.pop_all()
     node._lead(dispatcher)
@@ -151,7 +151,7 @@ def _reusable_node(is_same: bool) -> Node | None:
     """Return the node of an earlier call if it is still wanted and usable.  Otherwise, end its job."""
     if threading.current_thread() is not threading.main_thread():
         raise UsageError("cannot start a job outside the main thread. Call dsm.start() there")
-    node: Node | None = current_node()
+    node = current_node()
     if node is None or (not node._is_started and is_rank()):
         return None
     if not node._is_started and not node.lost:

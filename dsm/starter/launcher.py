@@ -22,7 +22,7 @@ from dsm.system.processes.interpreter import module_command
 from dsm.system.processes.manager_process import free_addresses, manager_environment
 from dsm.system.race_report import RACE_STATUS
 from dsm.worker.discovery import find_node
-from dsm.worker.discovery.process_tree import Place
+from dsm.worker.runtime.process_tree import Place
 
 #: The options that only `dsm run` knows, apart from the number of workers and nodes, and the hosts.
 FLAGS = ("hostfile", "export", "timeout", "secret_file")

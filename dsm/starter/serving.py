@@ -20,7 +20,7 @@ def serve(holds_output: bool) -> None:
     if versions.mismatch(node):  # rank 0 reports it
         return
     node._lead(None)
-    calls.serve(node, holds_output)
+    calls.serve(node._as_rank(), holds_output)
 
 
 def _exit_at_end_of_input() -> None:

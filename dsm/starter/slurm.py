@@ -14,7 +14,8 @@ import subprocess
 
 from dsm.base.settings import settings
 from dsm.errors import NodeLostError
-from dsm.worker.discovery import launchers, process_tree
+from dsm.worker.discovery import launchers
+from dsm.worker.runtime import process_tree
 
 _HERE = "localhost"
 #: Seconds within which scontrol must expand a list of hosts.

@@ -1,6 +1,6 @@
 """`attach`: connect this process to a node.
 
-A process has one `Node`, which stays open until the process ends (`dsm.worker.compat.exit_status`).  A forked
+A process has one `Node`, which stays open until the process ends (`dsm.worker.exit_status`).  A forked
 child keeps the same `Node` object, but attaches as a separate worker.
 """
 
@@ -15,11 +15,20 @@ from dsm.base.public import public
 from dsm.base.settings import CHECKPOINT_VARIABLES, Settings, settings
 from dsm.errors import DSMError, LimitError, UsageError
 from dsm.system.processes import fork_lock
-from dsm.worker.compat import discarded_errors, exit_status, numpy_subscripts, pandas_blocks, picklers
-from dsm.worker.discovery import find_node, process_tree
-from dsm.worker.node import Node
-from dsm.worker.runtime import current, deferred, os_limits, races, system_calls
-from dsm.worker.runtime.current import current_node
+from dsm.worker import exit_status
+from dsm.worker.arrays import numpy_subscripts
+from dsm.worker.compat import pandas_blocks, picklers
+from dsm.worker.discovery import find_node
+from dsm.worker.node import Node, current_node
+from dsm.worker.runtime import (
+    current,
+    deferred,
+    discarded_errors,
+    os_limits,
+    process_tree,
+    races,
+    system_calls,
+)
 from dsm.worker.runtime.fault_errors import Raiser
 from dsm.worker.runtime.threads import RequestLock
 
@@ -105,7 +114,7 @@ def attach(*, consistency: str | None = None) -> Node:
 def _open_node() -> Node:
     """Return this process's node, after attaching if it has no usable one."""
     global _attaching
-    node: Node | None = current_node()
+    node = current_node()
     if node is not None and not node.lost:
         return node
     if sys.is_finalizing():

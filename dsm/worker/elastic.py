@@ -34,9 +34,9 @@ from dsm.system.processes.progress import SharedDeadline
 from dsm.system.secret import admin_key
 from dsm.worker.attach import attach
 from dsm.worker.discovery import find_node, token_file
-from dsm.worker.discovery.process_tree import Place
+from dsm.worker.node import current_node
 from dsm.worker.runtime import current
-from dsm.worker.runtime.current import current_node
+from dsm.worker.runtime.process_tree import Place
 
 #: The share of DSM_JOIN_TIMEOUT within which the first node must accept a connection.
 _ROUTE_SHARE = 0.6

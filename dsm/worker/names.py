@@ -41,11 +41,20 @@ class NameOptional[**P, R](Protocol):
     def __get__(self, node: object, owner: Any) -> Self: ...
 
 
+class _Namer(Protocol):
+    """The state of a `Node` that decides whether a name may be omitted."""
+
+    _on_step: Callable[[int], None] | None
+
+    @property
+    def _has_serial_names(self) -> bool: ...
+
+
 def optional_name[**P, R](method: Callable[Concatenate[Any, str | None, P], R]) -> NameOptional[P, R]:
     """Let the serial part omit the first argument of a method of `Node`, which then gets None."""
 
     @functools.wraps(method)
-    def call(node: Any, /, *args: Any, **kwargs: Any) -> R:
+    def call(node: _Namer, /, *args: Any, **kwargs: Any) -> R:
         if not (args and isinstance(args[0], str | None)):
             if "name" not in kwargs:
                 _check_omission(node, method.__name__, args)
@@ -57,7 +66,7 @@ def optional_name[**P, R](method: Callable[Concatenate[Any, str | None, P], R]) 
     return cast(NameOptional[P, R], call)
 
 
-def _check_omission(node: Any, method: str, args: tuple[Any, ...]) -> None:
+def _check_omission(node: _Namer, method: str, args: tuple[Any, ...]) -> None:
     if not node._has_serial_names:
         given = (
             f"is {arguments.short_repr(args[0])}, of type {type(args[0]).__name__}" if args else "is missing"

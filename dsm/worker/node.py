@@ -10,7 +10,7 @@ import functools
 import os
 import uuid
 import warnings
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ContextDecorator, ExitStack, suppress
 from typing import TYPE_CHECKING, Any, SupportsIndex, cast
 
@@ -30,6 +30,7 @@ from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.compat.cleanup import always_runs
 from dsm.worker.group import BARRIER_AFTER_CHANGE, Group
+from dsm.worker.loops.rank import Rank
 from dsm.worker.names import SerialNames, check_same_sources, optional_name
 from dsm.worker.parallel import ParallelCalls
 from dsm.worker.runtime import current
@@ -42,8 +43,7 @@ from dsm.worker.runtime.timer import Timed
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
 from dsm.worker.synchronization.barriers import Barrier, Barriers
 from dsm.worker.synchronization.locks import HeldLocks
-from dsm.worker.synchronization.objects import acquire_memory, release_memory, return_units
-from dsm.worker.synchronization.owners import has_finished, thread_token
+from dsm.worker.synchronization.objects import acquire_memory, release_memory
 from dsm.worker.synchronization.table import ObjectTable, OpenObject
 
 _USE_SHARE = ". node.share() accepts masked arrays, sparse matrices, tables and other objects"
@@ -157,6 +157,16 @@ class Node(StoreCalls, ParallelCalls, Group):
         if self._is_serial:
             self._check_parallel("a collective operation")
         return (self._joined.get("groups") or self._groups()).job
+
+    def _as_rank(self) -> Rank:
+        def check_objects() -> None:
+            if self._unshared:
+                self._unshared.check_if_due()
+
+        return Rank(
+            self, self._groups(), self, self._attachment, self._regions, self._objects, self._held,
+            check_objects, lambda: self._is_serial,
+        )  # fmt: skip
 
     @property
     def _has_serial_names(self) -> bool:
@@ -1056,23 +1066,6 @@ class Node(StoreCalls, ParallelCalls, Group):
         timeout = arguments.check_timeout(timeout)
         return Lock(self.cluster, self._objects.get("lock", self._lock_name(name)), self._held, timeout)
 
-    def _release_acquired(self, kept: Container[tuple[int, int]]) -> list[str]:
-        """Release `units_taken` and the caller's locks, and return their descriptions.
-
-        `kept` has the keys in `HeldLocks.holds` of the locks that stay held.
-        """
-        released = return_units()
-        for number, token in list(self._held.holds):
-            if (number, token) in kept or not (token == thread_token() or has_finished(token)):
-                continue
-            if opened := self._objects.by_number(number):
-                kind = RWLock if opened.info.kind == "rwlock" else Lock
-                lock = kind(self.cluster, opened, self._held, None)
-                released.append(lock._what)
-                with suppress(DSMError):  # its home may have died
-                    lock._release(token)
-        return released
-
     def barrier(
         self,
         name: str | None = None,
@@ -1576,3 +1569,7 @@ class Node(StoreCalls, ParallelCalls, Group):
             self._attachment.close()
             self._regions.abandon()
             raise
+
+
+#: For the modules above this one, which know the type of the result.
+current_node: Callable[[], Node | None] = current.current_node

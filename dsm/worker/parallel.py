@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, SupportsIndex
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from dsm.base import arguments
 from dsm.errors import ClosedError, UsageError
 from dsm.worker.loops import runners
+
+if TYPE_CHECKING:
+    from dsm.worker.loops.calls import Dispatcher
 
 #: The labels of the values that each runner takes before the function's arguments.
 _ONCE, _PARTS = ("the function", ""), ("the body", "the array", "", "")
@@ -28,14 +31,19 @@ class ParallelCalls:
     _is_started = False
     #: True on rank 0 of such a job, except during a parallel call.
     _is_serial = False
-    #: The `dsm.worker.loops.calls.Dispatcher` of that rank, until its node is closed.
-    _dispatcher: Any = None
+    #: Only on that rank, until its node is closed.
+    _dispatcher: Dispatcher | None = None
 
-    def _lead(self, dispatcher: Any) -> None:
+    @property
+    def _can_dispatch(self) -> bool:
+        """Whether this process runs the serial part of a job that has not ended."""
+        return self._is_serial and self._dispatcher is not None and self._dispatcher.is_own
+
+    def _lead(self, dispatcher: Dispatcher | None) -> None:
         """Become rank 0 or, with None, another rank of a serial program."""
         self._is_started, self._is_serial, self._dispatcher = True, dispatcher is not None, dispatcher
 
-    def _serial_dispatcher(self, call: str) -> Any:
+    def _serial_dispatcher(self, call: str) -> Dispatcher:
         if not self._is_started:
             raise UsageError(
                 f"cannot call {call}: this process has attached with dsm.attach(), so all ranks run the "
@@ -69,10 +77,9 @@ class ParallelCalls:
             )
         try:
             self._is_serial = False
-            results: list[Any] = dispatcher.call(runner, given, labels, columns)
+            return dispatcher.call(runner, given, labels, columns)
         finally:
             self._is_serial = True
-        return results
 
     def allow_changes[T](self, value: T) -> T:
         """Let the functions of parallel calls change their copies of an object, and return the object.

@@ -140,7 +140,7 @@ def test_failed_steps_leave_the_previous_checkpoint(python, tmp_path):
 def test_a_terminal_shows_one_bar_and_few_lines(python, tmp_path):
     program = """
         from dsm.worker.checkpoints import schedule
-        from dsm.worker.files import progress
+        from dsm.worker.runtime import progress
         schedule._QUIET_S, progress._DELAY_S, progress._INTERVAL_S = 1000, 1000, 0
         node = dsm.attach()
         node.array("a", 2**20, fill=1)

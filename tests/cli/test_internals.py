@@ -24,7 +24,7 @@ def test_a_supported_python_passes_all_checks():
         ("multiprocessing", "multiprocessing.process.BaseProcess._bootstrap", lambda self: 0),
         ("thread pools", "concurrent.futures.thread.__name__", "renamed"),
         ("futures", "multiprocessing.pool.ApplyResult", object),
-        ("array subscripts", "dsm.worker.compat.numpy_subscripts._LOAD", 3),
+        ("array subscripts", "dsm.worker.arrays.numpy_subscripts._LOAD", 3),
         ("array allocation", "dsm.worker.compat.numpy_allocator._SLOT_NUMBERS", {5: 52}),
     ],
 )
@@ -36,7 +36,7 @@ def test_a_changed_internal_is_reported_with_its_fallback(monkeypatch, name, tar
 
 UNKNOWN_CHILD = """
 import dsm, multiprocessing
-from dsm.worker.compat import exit_status as ending
+from dsm.worker import exit_status as ending
 ending.knows_multiprocessing = lambda: False
 lock = dsm.attach().lock("lock")
 child = multiprocessing.get_context("fork").Process(target=lock.acquire)

@@ -188,7 +188,8 @@ def test_the_error_names_the_host_and_the_unreachable_address(run, hosts):
 def test_a_stale_file_is_replaced(run):
     program = """
         from dsm.system.join_token import JoinToken
-        from dsm.worker.discovery import token_file as invitationfile, launchers, process_tree as relatives
+        from dsm.worker.runtime import process_tree as relatives
+        from dsm.worker.discovery import token_file as invitationfile, launchers
         job = launchers.find_job(relatives.own_lineage())
         path = invitationfile.path_for(launchers.cluster_wide_name(job))
         if rank == 1:
@@ -354,7 +355,8 @@ def test_all_ranks_wait_for_managers_that_start_slowly(run):
 def test_a_rank_stops_waiting_for_a_node_that_never_answers(run):
     program = """
     from dsm.system.processes.manager_process import listen_at
-    from dsm.worker.discovery import launchers, process_tree as relatives
+    from dsm.worker.runtime import process_tree as relatives
+    from dsm.worker.discovery import launchers
     job = launchers.find_job(relatives.own_lineage())
     stalled = listen_at(relatives.address_of(job.daemon, job.identity))"""
     lines = run(program + REFUSED, "env", "DSM_JOIN_TIMEOUT=1")

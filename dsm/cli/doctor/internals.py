@@ -14,15 +14,9 @@ from dsm.cli.doctor.machine import NOTE, OK, Finding
 def check() -> Iterator[Finding]:
     """Run the self-checks, and name the fallback of each one that fails."""
     try:
-        from dsm.worker.compat import (
-            exit_status,
-            numpy_allocator,
-            numpy_subscripts,
-            numpy_views,
-            safepoints,
-            source_lines,
-            unread_futures,
-        )
+        from dsm.worker import exit_status
+        from dsm.worker.arrays import numpy_subscripts
+        from dsm.worker.compat import numpy_allocator, numpy_views, safepoints, source_lines, unread_futures
         from dsm.worker.synchronization import owners
     except ImportError:  # another check reports that the shim is missing
         return

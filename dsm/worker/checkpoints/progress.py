@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from dsm.system.files.checkpoint_manifest import SavedRegion
 from dsm.worker.checkpoints.team import Team
-from dsm.worker.files.progress import ProgressBar
+from dsm.worker.runtime.progress import ProgressBar
 
 
 class CheckpointBar(ProgressBar):

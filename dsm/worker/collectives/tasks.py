@@ -26,7 +26,7 @@ from dsm.base.units import Duration
 from dsm.errors import BrokenBarrierError, DSMError, UsageError
 from dsm.worker.collectives.operations import Collectives
 from dsm.worker.compat import unwinding
-from dsm.worker.files.progress import ProgressBar
+from dsm.worker.runtime.progress import ProgressBar
 from dsm.worker.synchronization import Atomic
 from dsm.worker.synchronization.contributions import show_ranks
 

@@ -35,12 +35,12 @@ from dsm.system.processes.manager_process import (
     start_private,
 )
 from dsm.system.processes.progress import STALL_S
-from dsm.worker.discovery import launchers, process_tree
-from dsm.worker.discovery.process_tree import Place
+from dsm.worker.discovery import launchers
 from dsm.worker.discovery.rendezvous import Rendezvous
-from dsm.worker.runtime import current
+from dsm.worker.runtime import current, process_tree
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.fault_errors import Raiser
+from dsm.worker.runtime.process_tree import Place
 
 #: Seconds between attempts while another process has bound an address but is not listening on it.
 _BOUND_PAUSE_S = 0.002

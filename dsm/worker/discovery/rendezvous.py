@@ -34,9 +34,9 @@ from dsm.protocol.wire import control
 from dsm.system.processes.manager_process import HostPlan, ManagerStart, claim_address, peer_of
 from dsm.system.processes.progress import SharedDeadline
 from dsm.worker.discovery import launchers
-from dsm.worker.discovery.process_tree import Place
 from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.fault_errors import Raiser
+from dsm.worker.runtime.process_tree import Place
 
 if TYPE_CHECKING:
     from dsm.system.join_token import JoinToken

@@ -12,12 +12,12 @@ import contextlib
 import functools
 import hashlib
 from collections.abc import Callable, Iterator
-from typing import Any
 
 from dsm.base.types import LOAD_PREFIX, RegionOptions
 from dsm.errors import ClosedError, OwnerDiedError, UnknownNameError, UsageError
 from dsm.worker.arrays import layouts
 from dsm.worker.arrays.regions import Region
+from dsm.worker.files.job import Job
 
 #: A smaller array takes less time to read than to arrange help for.
 _MIN_BYTES = 1 << 20
@@ -25,7 +25,7 @@ _MIN_BYTES = 1 << 20
 _NUMBER, _FILES, _FLAGS = range(3)
 
 
-def is_worthwhile(node: Any, options: RegionOptions) -> bool:
+def is_worthwhile(node: Job, options: RegionOptions) -> bool:
     """Return whether other ranks can help to fill a new array."""
     if options.name is None or options.writer is not None or options.nbytes < _MIN_BYTES or node._is_serial:
         return False
@@ -50,7 +50,7 @@ class Team:
         ``read(region, rank)`` stores a rank's rows.
     """
 
-    def __init__(self, node: Any, name: object, files: object, read: Callable[[Region, int], None]) -> None:
+    def __init__(self, node: Job, name: object, files: object, read: Callable[[Region, int], None]) -> None:
         self._node, self._files, self._read = node, _checksum(files), read
         self._name = f"{LOAD_PREFIX}{_checksum(name, node.size):x}"
 

@@ -22,7 +22,7 @@ from dsm.system.processes import proc
 from dsm.worker.arrays import paging
 from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.files import npy
-from dsm.worker.files.progress import ProgressBar
+from dsm.worker.runtime.progress import ProgressBar
 
 #: Size of one read.  A file whose data fits into one is copied immediately.
 _READ_BYTES = 1 << 20

@@ -10,7 +10,6 @@ import contextlib
 import dataclasses
 import os
 import pickle
-import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -23,12 +22,14 @@ from dsm.base.types import FileOrigin, RegionOptions
 from dsm.errors import DSMError, UsageError
 from dsm.system.processes import proc
 from dsm.worker.arrays import copying
-from dsm.worker.arrays.regions import Region, RegionTable
+from dsm.worker.arrays.regions import Region
 from dsm.worker.files import formats, helping, loading
 from dsm.worker.files.formats.source import Opener, Source, Tile, refusal
+from dsm.worker.files.job import Job, has_idle_ranks
 from dsm.worker.files.npy import NpyHeader
-from dsm.worker.files.progress import ProgressBar
+from dsm.worker.group import Group
 from dsm.worker.runtime.current import current_node
+from dsm.worker.runtime.progress import ProgressBar
 
 type Array = np.ndarray[Any, Any]
 #: The size and the modification time of each file.
@@ -124,15 +125,7 @@ def request_for(path: str, key: str | None) -> Request | None:
     return opener and Request(opener, os.path.abspath(path), key)
 
 
-def has_idle_ranks(node: Any) -> bool:
-    """Return whether this thread can make a parallel call that other ranks help with."""
-    is_main = threading.current_thread() is threading.main_thread()
-    return bool(
-        node._is_serial and node.size > 1 and is_main and node._dispatcher and node._dispatcher.is_own
-    )
-
-
-def load_region(node: Any, request: Request, options_for: Callable[[NpyHeader], RegionOptions]) -> Region:
+def load_region(node: Job, request: Request, options_for: Callable[[NpyHeader], RegionOptions]) -> Region:
     """Create a region with an array of a file, or open the existing region with that name."""
     with request.open() as source, contextlib.ExitStack() as stack:
         version = request.version(source)
@@ -149,7 +142,7 @@ def load_region(node: Any, request: Request, options_for: Callable[[NpyHeader], 
         if request.is_file and source.shape and helping.is_worthwhile(node, options):
             files = place, source.shape, source.dtype, version
             fill = stack.enter_context(helping.Team(node, options.name, files, read_part).join())
-        regions: RegionTable = node._regions
+        regions = node._regions
         region, created = regions.create(options, ready=False)
         if not created:
             if request.is_file:
@@ -180,7 +173,7 @@ def read_privately(request: Request, source: Source) -> Array:
     return array
 
 
-def _divide(node: Any, request: Request, version: Version, number: int) -> None:
+def _divide(node: Job, request: Request, version: Version, number: int) -> None:
     _running.append(request)
     try:
         parts = node.parallel(_read_own, pickle.dumps(request), version, number)
@@ -192,7 +185,7 @@ def _divide(node: Any, request: Request, version: Version, number: int) -> None:
 
 def _read_own(sent: bytes, version: Version, number: int) -> tuple[int, int] | None:
     """Read this rank's rows.  Return them instead if it lacks the file, the library or a codec."""
-    node: Any = current_node()
+    node: Group = current_node()
     array = node._regions.open_to_help(number).whole_array()
     rows, request = node.part(len(array)), pickle.loads(sent) if node.rank else _running[-1]
     with contextlib.suppress(OSError, UsageError), request.open() as source:
@@ -213,7 +206,7 @@ def _read_rows(request: Request, source: Source, array: Array, rows: slice | Non
 
 def _read_for_others(parts: list[tuple[int, int] | None], number: int) -> None:
     """Send tiles to their ranks.  If rank 0 stored them, its node would need memory for all."""
-    node: Any = current_node()
+    node: Group = current_node()
     array = node._regions.open_to_help(number).whole_array()
     if node.rank:
         while (message := node.scatter(None)) is not None:

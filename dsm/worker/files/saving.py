@@ -32,7 +32,7 @@ from dsm.worker.arrays.regions import Region, RegionTable
 from dsm.worker.compat import numpy_allocator
 from dsm.worker.files import npy
 from dsm.worker.files.loading import ask_node, check_path
-from dsm.worker.files.progress import ProgressBar
+from dsm.worker.runtime.progress import ProgressBar
 
 #: Maximum size of one write by a manager, and of one by the caller.
 _PART_BYTES = 16 << 20

@@ -22,18 +22,20 @@ from dsm.base.arguments import short_repr
 from dsm.errors import DSMError, UsageError
 from dsm.system.files import staging
 from dsm.worker.arrays import copying, paging
-from dsm.worker.compat import discarded_errors
 from dsm.worker.files import formats, loading, reading
 from dsm.worker.files.formats.source import Description, Source, Tile
 from dsm.worker.files.formats.target import Array, Sink, Target
-from dsm.worker.files.progress import ProgressBar
+from dsm.worker.files.job import Job, has_idle_ranks
+from dsm.worker.group import Group
+from dsm.worker.runtime import discarded_errors
 from dsm.worker.runtime.current import current_node
+from dsm.worker.runtime.progress import ProgressBar
 
 #: On rank 0, the sink of the running parallel call.  It may hold an open file, which cannot be sent.
 _open: list[Sink] = []
 
 
-def save(node: Any, path: str, data: Any, key: str | None, like: Any) -> bool:
+def save(node: Job | None, path: str, data: Any, key: str | None, like: Any) -> bool:
     """Write an array, or a mapping of them.  Return False instead if the path is for one .npy file."""
     creator = formats.creator_of(path)
     if not creator:
@@ -108,11 +110,10 @@ def _model(like: Any, key: str) -> Description:
         raise
 
 
-def _write(node: Any, path: str, folder: str, sink: Sink, arrays: list[Array]) -> None:
+def _write(node: Job | None, path: str, folder: str, sink: Sink, arrays: list[Array]) -> None:
     widest = max(arrays, key=lambda it: it.itemsize)
     tiles = list(Source(widest.shape, widest.dtype, None, sink.chunks).tiles(None))
-    is_divided = node and reading.has_idle_ranks(node) and widest.ndim
-    if not (is_divided and all(it.size and paging.region_of(it, node._regions) for it in arrays)):
+    if not (node and has_idle_ranks(node) and all(_is_shared(it, node) for it in arrays) and widest.ndim):
         for tile in _with_progress(path, tiles, True):
             _store(sink, tile, _copies(arrays, tile))
         return
@@ -120,10 +121,14 @@ def _write(node: Any, path: str, folder: str, sink: Sink, arrays: list[Array]) -
     try:
         work = sink.write if sink.is_parallel else sink.compress
         sent = pickle.dumps(work) if work else b""
-        job = _Job(path, formats.library_of(path), folder if sink.is_parallel else None, sent, tiles)
-        node.parallel(_write_on_rank, job, arrays)
+        task = _Task(path, formats.library_of(path), folder if sink.is_parallel else None, sent, tiles)
+        node.parallel(_write_on_rank, task, arrays)
     finally:
         _open.pop()
+
+
+def _is_shared(array: Array, node: Job) -> bool:
+    return bool(array.size and paging.region_of(array, node._regions))
 
 
 def _copies(arrays: list[Array], tile: Tile) -> list[Array]:
@@ -148,7 +153,7 @@ def _with_progress[T](path: str, steps: list[T], is_shown: bool) -> Iterator[T]:
             bar.advance(1)
 
 
-class _Job(NamedTuple):
+class _Task(NamedTuple):
     """What the other ranks need of a sink."""
 
     path: str
@@ -160,26 +165,26 @@ class _Job(NamedTuple):
     tiles: list[Tile]
 
 
-def _write_on_rank(job: _Job, arrays: list[Array]) -> None:
-    node: Any = current_node()
-    own, work = node.part(len(arrays[0])), pickle.loads(job.work) if _can_help(job) else None
-    *shares, rest = _shares(job.tiles, node.allgather(own if work else slice(0, 0)))
-    for tiles in _with_progress(job.path, list(itertools.zip_longest(*shares)), not node.rank):
+def _write_on_rank(task: _Task, arrays: list[Array]) -> None:
+    node: Group = current_node()
+    own, work = node.part(len(arrays[0])), pickle.loads(task.work) if _can_help(task) else None
+    *shares, rest = _shares(task.tiles, node.allgather(own if work else slice(0, 0)))
+    for tiles in _with_progress(task.path, list(itertools.zip_longest(*shares)), not node.rank):
         done = work(tile, *_views(arrays, tile)) if work and (tile := tiles[node.rank]) else None
-        if job.folder is None:
+        if task.folder is None:
             for tile, chunks in zip(tiles, node.gather(done) or (), strict=False):
                 if tile:
                     _open[-1].write(tile, chunks)
-    for tile in _with_progress(job.path, rest, not node.rank):
+    for tile in _with_progress(task.path, rest, not node.rank):
         rows = slice(max(own.start, tile[0].start), min(own.stop, tile[0].stop))
         if pieces := node.gather(_copies(arrays, (rows, *tile[1:]))):
             _store(_open[-1], tile, list(map(np.concatenate, zip(*pieces, strict=True))))
 
 
-def _can_help(job: _Job) -> bool:
+def _can_help(task: _Task) -> bool:
     """Return whether this host has the format's library and, if it would write, the folder."""
-    has_folder = job.folder is None or os.path.isdir(job.folder)
-    return bool(job.work and has_folder and importlib.util.find_spec(job.library))
+    has_folder = task.folder is None or os.path.isdir(task.folder)
+    return bool(task.work and has_folder and importlib.util.find_spec(task.library))
 
 
 def _shares(tiles: list[Tile], parts: list[slice]) -> list[list[Tile]]:

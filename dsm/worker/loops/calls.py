@@ -20,7 +20,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from types import FrameType, FunctionType
 from typing import Any
 
@@ -39,12 +39,13 @@ from dsm.worker.loops.cancellation import Cancelled, Watch
 from dsm.worker.loops.items import RootItems
 from dsm.worker.loops.position import PositionSampler
 from dsm.worker.loops.process.forwarding import Inbox, Outbox
+from dsm.worker.loops.rank import Rank
 from dsm.worker.loops.receiver import Receiver
 from dsm.worker.loops.reports import Report
 from dsm.worker.loops.sender import Sender
 from dsm.worker.loops.state.messages import Message, Note
 from dsm.worker.runtime import calls
-from dsm.worker.synchronization import Atomic, objects
+from dsm.worker.synchronization import Atomic, Semaphore, locks, objects
 from dsm.worker.synchronization.contributions import show_ranks
 
 #: `signal.signal` converts its arguments to enums, which takes as long as a fifth of a barrier.
@@ -68,13 +69,14 @@ _DISMISS_S = 5.0
 _START_AGAIN = "Arrays on living nodes remain readable. Save them, and call dsm.start() again"
 
 
-class _Rank:
+class _Side:
     """What both sides have.  All ranks of the job must create one."""
 
-    def __init__(self, node: Any, tick: Callable[[], None]) -> None:
-        groups = node._groups()
-        self._node, self._job = node, groups.job
-        self._serving = node.semaphore(f"{JOB_BARRIER}.serving", self._job.size, bounded=True)
+    def __init__(self, rank: Rank, tick: Callable[[], None]) -> None:
+        groups = rank.groups
+        self._rank, self._job, self._cluster = rank, groups.job, rank.attachment.cluster
+        serving = rank.objects.get("semaphore", f"{JOB_BARRIER}.serving", self._job.size, True)
+        self._serving = Semaphore(self._cluster, serving, None)
         if self._job.rank:
             self._serving.acquire()
         start, group = (groups.split(self._job, 0, None, None, it) for it in (CALL_START, CALL_FINISH))
@@ -87,41 +89,45 @@ class _Rank:
         self._job.barriers.returned_ranks = self._watch.returned_ranks  # only in later groups
 
     def _atomic(self, name: str) -> Atomic:
-        opened = self._node._objects.get("atomic", f"{JOB_BARRIER}.{name} call")
-        return Atomic(self._node.cluster, opened, relaxed=True)
+        opened = self._rank.objects.get("atomic", f"{JOB_BARRIER}.{name} call")
+        return Atomic(self._cluster, opened, relaxed=True)
 
     def _execute(self, runner: int, given: Sequence[Any]) -> Any:
         """Run the function, and release what it leaves acquired."""
-        held, units = self._node._held.holds, objects.units_taken
+        held, units = self._rank.held.holds, objects.units_taken
         kept = set(held) if held else ()
         if units:
             units.clear()
         try:
-            result = self._watch.run(runners.RUNNERS[runner], self._node, given)
-            if (held or units) and (left := self._node._release_acquired(kept)):
+            result = self._watch.run(runners.RUNNERS[runner], self._rank.job, given)
+            if (held or units) and (left := self._release_acquired(kept)):
                 raise UsageError(
                     f"the function has returned without releasing {' and '.join(left)}, so other ranks could "
                     "wait forever. Acquire it in a with statement"
                 )
-            if self._node._unshared:
-                self._node._unshared.check_if_due()
+            self._rank.check_objects()
         except BaseException as error:
             self._watch.end()
             is_cancelled = self._watch.is_cancelled
             try:
                 # An interrupt can replace the exception of a failed access before Python has created it.
                 # That error would stay queued, and fail an unrelated access after this call.
-                self._node._attachment.raiser.check()
+                self._rank.attachment.raiser.check()
             except DSMError:
                 if not is_cancelled:
                     raise
             finally:
                 self._watch.cancel()
-                self._node._release_acquired(kept)
+                self._release_acquired(kept)
             if is_cancelled:  # an error in cleanup code must not hide that of the first rank
                 raise Cancelled from error
             raise
         return result
+
+    def _release_acquired(self, kept: Container[tuple[int, int]]) -> list[str]:
+        """Release the function's units of semaphores and its locks, and return their descriptions."""
+        rank = self._rank
+        return objects.return_units() + locks.release_own(self._cluster, rank.objects, rank.held, kept)
 
     def _loss(self, rounds: Rounds) -> BrokenBarrierError:
         """Return the error for a round that lacks items."""
@@ -142,16 +148,16 @@ class _Rank:
         if not has_reports:
             return outcomes, []
         if any(kind == _FAILURE for _, kind, _ in outcomes):  # no rank is in this function or the next one
-            self._node._groups().repair(spared=(self._start, self._group))
+            self._rank.groups.repair(spared=(self._start, self._group))
         return outcomes, self._group.gather(report and tuple(report), 0, None) or []
 
 
-class Dispatcher(_Rank):
+class Dispatcher(_Side):
     """Rank 0.  `after_close` runs once its node has been closed.  See `Sender` for `settings`."""
 
-    def __init__(self, node: Any, settings: dict[str, Any]) -> None:
-        self._inbox = Inbox(node)
-        super().__init__(node, self._tick)
+    def __init__(self, rank: Rank, settings: dict[str, Any]) -> None:
+        self._inbox = Inbox(rank.memory)
+        super().__init__(rank, self._tick)
         self.after_close = contextlib.ExitStack()
         self.sender = Sender(settings)
         encoding.codec = self.sender.codec
@@ -161,7 +167,7 @@ class Dispatcher(_Rank):
         self._place = "", 0
         #: Why the job cannot run further calls, if it cannot.
         self.damage = ""
-        self.sampler = PositionSampler(node)
+        self.sampler = PositionSampler(rank.attachment, rank.regions, rank.is_serial)
 
     @property
     def is_own(self) -> bool:
@@ -182,7 +188,7 @@ class Dispatcher(_Rank):
             raise BrokenBarrierError(f"cannot make a parallel call: {self.damage}. {_START_AGAIN}")
         calls.check_unpinned("cannot make a parallel call")
         self._place = program_place(sys._getframe(3))  # above the method of `Node`, and its `_dispatch`
-        sender, items = self.sender, columns and RootItems(self._node, columns)
+        sender, items = self.sender, columns and RootItems(self._rank.memory, self._size, columns)
         try:
             message = sender.pack(given, labels, items)
             ending = self._run_uninterrupted(runner, message, (*given, items) if items else given)
@@ -238,7 +244,7 @@ class Dispatcher(_Rank):
             if isinstance(error, BrokenBarrierError):  # the other ranks get it too
                 with contextlib.suppress(DSMError):
                     self._serving.acquire(self._size)
-            if self._node.lost:
+            if self._rank.attachment.lost:
                 raise
             raise BrokenBarrierError(f"the parallel call failed: {self.damage}. {_START_AGAIN}") from error
         return result, failure, notes, outcomes, received
@@ -264,7 +270,7 @@ class Dispatcher(_Rank):
     def _deaths(self) -> str:
         """The other ranks exit after a death, and a barrier's error may name one of them."""
         with contextlib.suppress(DSMError):
-            if dead := self._group.process.attachment.dead_ranks():
+            if dead := self._rank.attachment.dead_ranks():
                 return f"{show_ranks(sorted(dead))} {'has' if len(dead) == 1 else 'have'} died"
         return ""
 
@@ -296,7 +302,7 @@ class Dispatcher(_Rank):
         """Show log records.  Cancel the call after a death, which a rank in the function would miss."""
         with contextlib.suppress(DSMError):  # the next tick continues
             self._inbox.poll()
-        if self._group.process.attachment.dead_ranks():
+        if self._rank.attachment.dead_ranks():
             self._watch.cancel()
 
     def _on_interrupt(self, _: int, frame: FrameType | None) -> None:
@@ -351,9 +357,9 @@ def _caller_at(file: str, line: int) -> Callable[..., None]:
     return FunctionType(code.replace(co_filename=file, co_firstlineno=line) if file else code, {})
 
 
-class _Server(_Rank):
-    def __init__(self, node: Any, output: Outbox) -> None:
-        super().__init__(node, output.flush)
+class _Server(_Side):
+    def __init__(self, rank: Rank, output: Outbox) -> None:
+        super().__init__(rank, output.flush)
         self._output = output
         self._receiver = Receiver(self._job.rank)
         encoding.codec = self._receiver.codec
@@ -404,13 +410,13 @@ class _Server(_Rank):
             return (self._group.rank, _FAILURE, None), report
 
 
-def serve(node: Any, holds_output: bool) -> None:
+def serve(rank: Rank, holds_output: bool) -> None:
     """Run the calls of rank 0 until it ends the job.
 
     With `holds_output`, rank 0 prints what this rank has printed during a short call.
     """
     signal.signal(signal.SIGINT, lambda *_: None)  # rank 0 decides what Ctrl-C ends
-    with contextlib.closing(Outbox(node, holds_output)) as output:
-        server = _Server(node, output)
+    with contextlib.closing(Outbox(rank.memory, holds_output)) as output:
+        server = _Server(rank, output)
         with contextlib.suppress(DSMError):  # rank 0 reports the cause
             server.serve()

@@ -22,6 +22,7 @@ from typing import Any
 
 from dsm._native import lib
 from dsm.errors import DSMError
+from dsm.worker.group import Group
 from dsm.worker.synchronization import Atomic, objects
 
 _SIGNAL = signal.SIGRTMAX - 2
@@ -69,14 +70,14 @@ class Watch:
         """Take the number of a call, before this rank runs it."""
         self.number, self._pending, self._import_deadline = number, None, 0.0
 
-    def run(self, function: Callable[..., Any], node: Any, arguments: Sequence[Any]) -> Any:
+    def run(self, function: Callable[..., Any], job: Group, arguments: Sequence[Any]) -> Any:
         """Call a function that `interrupt` can end."""
         self._state = _RUNNING
         if self._is_asleep:
             self._wake.put(None)
         if self._pending:
             raise self._pending[0]
-        result = function(node, *arguments)
+        result = function(job, *arguments)
         self._state = _RETURNED
         return result
 

@@ -18,9 +18,11 @@ import numpy as np
 
 from dsm.errors import DSMError, LimitError, UsageError
 from dsm.worker.collectives.encoding import Parts
+from dsm.worker.group import Group
 from dsm.worker.loops.pickles import pickling
 from dsm.worker.loops.pickles.snapshots import Snapshot
 from dsm.worker.loops.process import streams
+from dsm.worker.loops.rank import SharedMemory
 from dsm.worker.loops.state import packing
 from dsm.worker.loops.state.codec import Codec, has_identity
 from dsm.worker.loops.state.messages import Event, Note
@@ -72,13 +74,13 @@ class Items:
         """Return the form in which the call returns a batch's results."""
         return results
 
-    def run(self, node: Any, function: Any, may_change: bool) -> list[tuple[int, Any]]:
+    def run(self, job: Group, function: Any, may_change: bool) -> list[tuple[int, Any]]:
         """Return the number and the results of each batch in which this rank has had items."""
         starts, done = self.layout.starts, list[tuple[int, Any]]()
         start = stop = 0
         with streams.of_items(self.layout.keys) as random, contextlib.ExitStack() as current:
             try:
-                for index in node.tasks(starts[-1]):
+                for index in job.tasks(starts[-1]):
                     if not start <= index < stop:
                         current.close()
                         number = bisect.bisect(starts, index) - 1
@@ -107,9 +109,9 @@ class Items:
 class RootItems(Items):
     """On rank 0, which uses the original items."""
 
-    def __init__(self, node: Any, columns: list[Sequence[Any]]) -> None:
+    def __init__(self, memory: SharedMemory, ranks: int, columns: list[Sequence[Any]]) -> None:
         super().__init__()
-        self._node, self._columns = node, columns
+        self._memory, self._ranks, self._columns = memory, ranks, columns
         self._batches: list[_Batch] = []
         self._array: Any = None
         #: How many batches have had each member or long text, by its id.
@@ -123,7 +125,7 @@ class RootItems(Items):
             reach.expand()
             is_final = all(reach.members.keys().isdisjoint(map(id, each.members)) for each in self._batches)
         offsets, parts = list[list[int]](), list[Any]()
-        for each in pickles if self._node.size > 1 else ():
+        for each in pickles if self._ranks > 1 else ():
             offsets.append(
                 list(itertools.accumulate(map(len, each), initial=offsets[-1][-1] if offsets else 0))
             )
@@ -135,12 +137,12 @@ class RootItems(Items):
         """Join the parts in a shared array or, if they are small or the nodes lack room, in the message."""
         if (size := sum(map(len, parts))) > _INLINE_BYTES:
             with contextlib.suppress(LimitError):
-                self._array = self._node.array(
+                self._array = self._memory.array(
                     None, size, "u1", consistency="sequential", page_size=_PAGE_BYTES, replicas=0
                 )
-                self._node.prefetch(self._array, write=True)
+                self._memory.prefetch(self._array, write=True)
                 np.concatenate(parts, out=self._array)
-                self._node.check()
+                self._memory.check()
                 return self._array
             self.close()
         return np.concatenate([np.empty(0, "u1"), *parts])
@@ -215,7 +217,7 @@ class RootItems(Items):
         """Free the shared array."""
         if self._array is not None:
             with contextlib.suppress(DSMError):
-                self._node.destroy(self._array)
+                self._memory.destroy(self._array)
             self._array = None
 
 

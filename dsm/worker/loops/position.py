@@ -12,11 +12,13 @@ import sys
 import threading
 import time
 from collections import defaultdict
-from typing import Any
+from collections.abc import Callable
 
 from dsm.errors import DSMError
 from dsm.profiling.frames import program_place
 from dsm.protocol.wire.monitoring.profile import Position, SerialLine
+from dsm.worker.arrays.regions import RegionTable
+from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.threads import Watcher
 
 #: The pause is a tenth of the time for which the line has not changed, so an idle notebook hardly wakes.  The
@@ -42,8 +44,9 @@ def _text(file: str, line: int) -> str:
 class PositionSampler:
     """Samples the main thread until `stop`."""
 
-    def __init__(self, node: Any) -> None:
-        self._node, self._random, self._lock = node, random.Random(), threading.RLock()
+    def __init__(self, attachment: Attachment, regions: RegionTable, is_serial: Callable[[], bool]) -> None:
+        self._attachment, self._regions, self._is_serial = attachment, regions, is_serial
+        self._random, self._lock = random.Random(), threading.RLock()
         self._place = "", 0
         self._serial_s: dict[tuple[str, int], float] = defaultdict(float)
         #: The lines that the manager knows for reused regions.
@@ -73,7 +76,7 @@ class PositionSampler:
 
     def _charge(self) -> None:
         before, self._sampled_at = self._sampled_at, time.monotonic()
-        if self._node._is_serial:
+        if self._is_serial():
             self._serial_s[self._place] += self._sampled_at - before
 
     def _sample(self) -> float:
@@ -89,13 +92,11 @@ class PositionSampler:
         return pause_s * self._random.uniform(0.5, 1.5)
 
     def _send(self) -> None:
-        lines = self._node._regions.reused()
+        lines = self._regions.reused()
         changed = [it for it in lines.items() if self._sent.get(it[0]) != it[1]][:_MAX_ARRAYS]
         self._sent = {number: it for number, it in self._sent.items() if number in lines} | dict(changed)
         serial = [SerialLine(*place, _text(*place), seconds) for place, seconds in self._serial_s.items()]
         self._serial_s.clear()
         self._sent_at = time.monotonic()
         with contextlib.suppress(DSMError, OSError):  # the program's next call reports a lost node
-            self._node._attachment.session.post(
-                Position(*self._place, self._node._is_serial, serial, changed)
-            )
+            self._attachment.session.post(Position(*self._place, self._is_serial(), serial, changed))

@@ -11,6 +11,7 @@ import numpy as np
 
 from dsm.base import arguments
 from dsm.errors import UsageError
+from dsm.worker.group import Group
 from dsm.worker.runtime.deferred import DeferredModule
 
 if TYPE_CHECKING:
@@ -70,18 +71,18 @@ def _call(function: Callable[..., Any], keywords: str, args: tuple[Any, ...]) ->
     return function(*args[: -len(names)], **dict(zip(names, args[-len(names) :], strict=True)))
 
 
-def _once(node: Any, function: Callable[..., Any], keywords: str, *args: Any) -> Any:
+def _once(job: Group, function: Callable[..., Any], keywords: str, *args: Any) -> Any:
     return _call(function, keywords, args) if keywords else function(*args)
 
 
-def _part(node: Any, body: Callable[..., Any], what: Any, axis: int, keywords: str, *args: Any) -> Any:
+def _part(job: Group, body: Callable[..., Any], what: Any, axis: int, keywords: str, *args: Any) -> Any:
     if type(what) is int:
-        rank, size = node.rank, node.size
+        rank, size = job.rank, job.size
         part = slice(what * rank // size, what * (rank + 1) // size)
     elif type(what) is range:
-        part = _slice_of(what[node.part(len(what))])
+        part = _slice_of(what[job.part(len(what))])
     else:
-        part = node.part(what, axis) if axis else _array_part(node, what)
+        part = job.part(what, axis) if axis else _array_part(job, what)
     return _call(body, keywords, (part, *args)) if keywords else body(part, *args)
 
 
@@ -93,15 +94,15 @@ def _slice_of(indices: range) -> slice:
     return slice(indices.start, indices.stop if indices.stop >= 0 else None, indices.step)
 
 
-def _array_part(node: Any, array: Any) -> slice:
+def _array_part(job: Group, array: Any) -> slice:
     key = id(array)
     if key not in _parts or _parts[key][0] != array.shape:
-        _parts[key] = array.shape, node.part(array), weakref.ref(array, functools.partial(_parts.pop, key))
+        _parts[key] = array.shape, job.part(array), weakref.ref(array, functools.partial(_parts.pop, key))
     return _parts[key][1]
 
 
-def _tasks(node: Any, function: Callable[..., Any], may_change: bool, items: Any) -> Any:
-    return items.run(node, function, may_change)
+def _tasks(job: Group, function: Callable[..., Any], may_change: bool, items: Any) -> Any:
+    return items.run(job, function, may_change)
 
 
 ONCE, PARTS, TASKS = range(3)

@@ -19,9 +19,9 @@ from dsm.base.settings import settings
 from dsm.errors import ClosedError, NodeLostError
 from dsm.protocol.wire import control
 from dsm.system.processes import fork_lock, proc
-from dsm.worker.discovery.process_tree import Place, is_multiprocessing_child, publish
 from dsm.worker.runtime import calls, session
 from dsm.worker.runtime.fault_errors import PAUSE_NS, Raiser
+from dsm.worker.runtime.process_tree import Place, is_multiprocessing_child, publish
 from dsm.worker.runtime.threads import Watcher
 
 if TYPE_CHECKING:

@@ -1,9 +1,9 @@
 """Gives access to this process's node from modules that `Node` itself imports.
 
-Arrays, regions, locks, blocks and leases are sent to other processes as references.  The receiving process
-opens them on its own node, after attaching to it if necessary.  The modules that define these classes cannot
-import `dsm.attach`, because it imports them.  This module therefore imports it only when a reference is
-opened.
+Arrays, regions, locks, blocks and leases are sent to other processes as references.  Unpickling passes no
+context, so the receiver opens them on its own node, after attaching to it if necessary.  This is the one way
+in which a lower layer of the worker reaches up, which is why the node has no type here.  All other code gets
+what it needs as arguments.
 """
 
 from __future__ import annotations

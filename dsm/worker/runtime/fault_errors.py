@@ -41,8 +41,8 @@ from typing import Any, ClassVar
 
 from dsm import _native
 from dsm.errors import DSMError, InternalError, PeerError, Status, error_for
-from dsm.worker.compat import discarded_errors, safepoints, source_lines
-from dsm.worker.runtime import region_labels
+from dsm.worker.compat import safepoints, source_lines
+from dsm.worker.runtime import discarded_errors, region_labels
 from dsm.worker.runtime.threads import Watcher
 
 _REASONS = {

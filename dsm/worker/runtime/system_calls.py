@@ -18,7 +18,7 @@ from typing import Any
 
 from dsm import _native
 from dsm.base.settings import settings
-from dsm.worker.compat import discarded_errors
+from dsm.worker.runtime import discarded_errors
 
 #: The error message of `ndarray.tofile` and `numpy.save` after a short write.  The exception has no errno.
 _SHORT_WRITE = re.compile(r"^\d+ requested and \d+ written$")

@@ -17,10 +17,10 @@ from dsm.base import arguments
 from dsm.base.types import GROUP_PREFIX, JOB_BARRIER, MAX_PARTIES, SyncObject
 from dsm.errors import BrokenBarrierError, ClosedError, DSMError, UsageError
 from dsm.protocol.wire.calls import ABSENCES_SHIFT, HAS_VALUES, WITH_VALUE, Op, Parties
-from dsm.worker.discovery.process_tree import multiprocessing_parent
 from dsm.worker.runtime import calls
 from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.runtime.deferred import DeferredModule
+from dsm.worker.runtime.process_tree import multiprocessing_parent
 from dsm.worker.synchronization.handle import SyncHandle
 from dsm.worker.synchronization.objects import LONG_TIMEOUT_S
 from dsm.worker.synchronization.owners import task_token, thread_token

@@ -11,7 +11,7 @@ import contextlib
 import functools
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from enum import Enum
 from itertools import starmap
 from typing import Any, ClassVar, SupportsIndex
@@ -22,6 +22,7 @@ from dsm.base.public import public
 from dsm.base.units import Duration
 from dsm.errors import (
     ClosedError,
+    DSMError,
     LimitError,
     NodeLostError,
     NotOwnerError,
@@ -37,7 +38,7 @@ from dsm.worker.compat.cleanup import always_runs, runs_after_failed_access
 from dsm.worker.runtime import calls
 from dsm.worker.synchronization import owners
 from dsm.worker.synchronization.handle import SyncHandle
-from dsm.worker.synchronization.table import OpenObject
+from dsm.worker.synchronization.table import ObjectTable, OpenObject
 
 #: After these errors, the lock of a condition cannot be acquired again.
 _LOCK_LOST = (ClosedError, NodeLostError, PageLostError, NotOwnerError)
@@ -835,3 +836,22 @@ class Condition(SyncHandle):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return self._reference(None if self._own else self._lock)
+
+
+def release_own(
+    cluster: str, objects: ObjectTable, held: HeldLocks, kept: Container[tuple[int, int]]
+) -> list[str]:
+    """Release the locks of the caller and of finished owners, and return their descriptions.
+
+    `kept` has the keys in `HeldLocks.holds` of the locks that stay held.
+    """
+    released = []
+    for number, token in list(held.holds):
+        if (number, token) in kept or not (token == owners.thread_token() or owners.has_finished(token)):
+            continue
+        if opened := objects.by_number(number):
+            lock = (RWLock if opened.info.kind == "rwlock" else Lock)(cluster, opened, held, None)
+            released.append(lock._what)
+            with contextlib.suppress(DSMError):  # its home may have died
+                lock._release(token)
+    return released

@@ -18,7 +18,7 @@ import pytest
 
 import dsm
 from dsm.testing import Cluster
-from dsm.worker.files import progress
+from dsm.worker.runtime import progress
 from helpers.file_programs import (
     MODELS,
     load_array,

@@ -12,7 +12,7 @@ import pytest
 import dsm
 from dsm.testing import Cluster
 from dsm.worker.collectives.tasks import next_chunk
-from dsm.worker.files import progress
+from dsm.worker.runtime import progress
 from helpers.waiting import wait_until
 
 

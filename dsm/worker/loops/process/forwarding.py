@@ -21,6 +21,7 @@ import numpy as np
 from dsm.base.types import JOB_BARRIER
 from dsm.errors import DSMError, WaitTimeoutError
 from dsm.worker.loops.process import imports, program
+from dsm.worker.loops.rank import SharedMemory
 
 #: A stream's name and its text, or `_RECORD` or `_WARNING` and a pickle.
 type Piece = tuple[str, Any]
@@ -33,9 +34,9 @@ _POST_S = 5.0
 class Outbox:
     """Holds back what a rank reports, so that rank 0 can show it before the call returns."""
 
-    def __init__(self, node: Any, holds_output: bool) -> None:
+    def __init__(self, memory: SharedMemory, holds_output: bool) -> None:
         self.pieces: collections.deque[Piece] = collections.deque()
-        self._node, self._count = node, node.atomic(_MAILBOX, relaxed=True)
+        self._memory, self._count = memory, memory.atomic(_MAILBOX, relaxed=True)
         self._streams: dict[str, TextIO] = {name: getattr(sys, name) for name in _STREAMS if holds_output}
         self._lock = threading.Lock()
         for name, stream in self._streams.items():
@@ -94,7 +95,7 @@ class Outbox:
         try:
             data = np.frombuffer(pickle.dumps(pieces), np.uint8)
             name = f"{_MAILBOX} {self._count.fetch_add(1)}"
-            self._node.from_array(name, data, consistency="sequential", replicas=0)
+            self._memory.from_array(name, data, consistency="sequential", replicas=0)
         except DSMError:  # the report takes them instead
             self.pieces.extendleft(reversed(pieces))
 
@@ -157,8 +158,8 @@ class _HeldStream:
 class Inbox:
     """Shows the pieces on rank 0."""
 
-    def __init__(self, node: Any) -> None:
-        self._node, self._count = node, node.atomic(_MAILBOX, relaxed=True)
+    def __init__(self, memory: SharedMemory) -> None:
+        self._memory, self._count = memory, memory.atomic(_MAILBOX, relaxed=True)
         self._read, self._lock = 0, threading.RLock()
 
     def poll(self) -> None:
@@ -167,9 +168,9 @@ class Inbox:
             for number in range(self._read, self._count.load()):
                 self._read = number + 1
                 with contextlib.suppress(WaitTimeoutError):  # its rank could not create it
-                    array = self._node.open(f"{_MAILBOX} {number}", _POST_S)
+                    array = self._memory.open(f"{_MAILBOX} {number}", _POST_S)
                     pieces = pickle.loads(array.tobytes())
-                    self._node.destroy(array)
+                    self._memory.destroy(array)
                     self.show(pieces)
 
     def show(self, pieces: list[Piece]) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import importlib
 import sys
 from typing import Any
 
@@ -39,9 +38,13 @@ def _wrap(module: Any) -> None:
 
 
 def _record(function: Any) -> None:
-    program = importlib.import_module("dsm.worker.loops.process.program")
-    node = getattr(sys.modules.get("dsm.worker.runtime.current"), "node", None)
-    is_rank_0 = node is None or node.closed or node._dispatcher is not None
+    from dsm.worker.loops.process import program
+    from dsm.worker.runtime.current import current_node
+
+    node = current_node()
+    is_rank_0 = node is None or node._dispatcher is not None
     if is_rank_0 and program.is_own(program.module_of(function.py_func)):
         with contextlib.suppress(Exception):  # a parallel call reports what cannot be sent
-            importlib.import_module("dsm.worker.loops.state.reach").record_inputs(function)
+            from dsm.worker.loops.state import reach
+
+            reach.record_inputs(function)

@@ -136,7 +136,7 @@ def test_the_end_of_a_program_does_not_hide_the_error(run_worker, ending, size):
     assert_fails_unsaved(run_worker(program([], ENDINGS[ending], size=size)))
 
 
-@pytest.mark.parametrize("module", ["compat.safepoints", "compat.discarded_errors", "runtime.region_labels"])
+@pytest.mark.parametrize("module", ["compat.safepoints", "runtime.discarded_errors", "runtime.region_labels"])
 def test_the_order_in_which_python_clears_modules_does_not_hide_the_error(run_worker, module):
     ending = f"""
 import dsm.worker.{module} as cleared
@@ -196,7 +196,7 @@ def test_a_program_may_recover_from_the_first_error_of_a_map(run_worker):
 )
 def test_the_end_of_a_program_waits_for_a_daemon_thread_with_an_error(run_worker, clause, seconds, status):
     ending = f"""
-dsm.worker.compat.discarded_errors._HANDLING_S = {10 if seconds < 1 else 0.1}
+dsm.worker.runtime.discarded_errors._HANDLING_S = {10 if seconds < 1 else 0.1}
 def work():
     try:
         fail()

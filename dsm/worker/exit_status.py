@@ -24,9 +24,10 @@ from typing import Any
 
 from dsm.errors import ClosedError, NodeLostError
 from dsm.protocol.wire import control
-from dsm.worker.compat import c_api, discarded_errors
+from dsm.worker.compat import c_api
 from dsm.worker.compat.import_hooks import when_imported
-from dsm.worker.runtime.current import current_node
+from dsm.worker.node import current_node
+from dsm.worker.runtime import discarded_errors
 from dsm.worker.runtime.races import report_races
 
 #: The id of this process if it is a multiprocessing child whose target function raised an exception.
