@@ -6,10 +6,12 @@ it has received the answer, which is then deleted.  Other questions are simply e
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 
 from dsm.manager.coordinator.interface import Answer
 from dsm.manager.metadata.embedded import MetadataStore
+from dsm.protocol.replication.stream import AnswerLog
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.memory import heaps, mapped_leases
@@ -21,14 +23,16 @@ _REPEATABLE = (control.OpenSync, control.CloseSync, control.DestroySync)
 
 
 class AnswerBook:
-    """The answers that may not have reached their nodes."""
+    """Decides which answers go into an `AnswerLog`, and keeps that log in the store."""
 
     def __init__(self, store: MetadataStore) -> None:
         self._store = store
-        #: Answers by node and number of the question.
-        self._answers = store.records("answers", dict[tuple[int, int], meta.CoordinatorAnswer])
-        #: Answers to delete with the next change, so that a lookup never causes a write.
-        self._received: list[tuple[int, int]] = []
+        self._saved = store.records("answers", dict[tuple[int, int], meta.CoordinatorAnswer])
+        self._log: AnswerLog[meta.Reply] = AnswerLog(self._save)
+        for (node, number), saved in self._saved.items():
+            self._log.restore(node, number, saved.body)
+        #: By node: the answers to delete with the next change, so that a lookup never causes a write.
+        self._received: defaultdict[int, list[int]] = defaultdict(list)
         #: Repeated answers that wait for `resume`; None afterwards.
         self._held: list[Callable[[], None]] | None = []
 
@@ -37,12 +41,12 @@ class AnswerBook:
     ) -> None:
         """Call ``handle(answer)`` unless a predecessor has, and `send` the answer once it is durable."""
         store, key = self._store, (node, ask.number)
-        self._received += [(node, number) for number in ask.received if (node, number) in self._answers]
-        if known := self._answers.get(key):
+        self._received[node] += [number for number in ask.received if self._log.find(node, number)]
+        if known := self._log.find(*key):
             if self._held is None:
-                store.when_durable(lambda: send(known.body))
+                store.when_durable(lambda: send(known))
             else:
-                self._held.append(lambda: send(known.body))
+                self._held.append(lambda: send(known))
             return
         before = store.version()
         after: int | None = None
@@ -55,7 +59,7 @@ class AnswerBook:
 
         handle(answer)
         after = store.version()
-        if before != after and isinstance(ask.body, _DESTRUCTIVE) and key not in self._answers:
+        if before != after and isinstance(ask.body, _DESTRUCTIVE) and not self._log.find(*key):
             self._record(key, meta.Finished())
 
     def resume(self) -> None:
@@ -66,10 +70,15 @@ class AnswerBook:
 
     def remove_node(self, node: int) -> None:
         """Delete the answers for a dead node."""
-        for key in [key for key in self._answers if key[0] == node]:
-            del self._answers[key]
+        self._log.remove_caller(node)
 
     def _record(self, key: tuple[int, int], reply: meta.Reply) -> None:
-        self._answers[key] = meta.CoordinatorAnswer(reply)
+        self._log.keep(*key, reply)
         while self._received:
-            self._answers.pop(self._received.pop(), None)
+            self._log.forget(*self._received.popitem())
+
+    def _save(self, node: int, number: int) -> None:
+        if reply := self._log.find(node, number):
+            self._saved[node, number] = meta.CoordinatorAnswer(reply)
+        else:
+            del self._saved[node, number]

@@ -10,16 +10,16 @@ None of them waits for a node that is lost.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Container, Iterable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from dsm.errors import DSMError, Status, WireError
 from dsm.manager.metadata.embedded import MetadataStore
 from dsm.manager.peers.link import Link
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.messaging import Sender
+from dsm.protocol.replication.stream import CallStream
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.address import show_address
 from dsm.protocol.wire.control import Failed
@@ -48,6 +48,13 @@ class RequestNumbers:
 # -- the coordinator -------------------------------------------------------------------------------------
 
 
+class _Call(NamedTuple):
+    worker: int
+    question: meta.Question
+    received: tuple[int, ...]
+    then: Callable[[meta.Reply], None]
+
+
 class CoordinatorClient:
     """Sends questions to the coordinator, whether it runs on this node or on another one.
 
@@ -61,9 +68,10 @@ class CoordinatorClient:
 
     def __init__(self, members: Membership) -> None:
         self._members = members
+        self._stream: CallStream[_Call] = CallStream(self._transmit)
+        #: The serial number of each question on the link, by the request number in its header.
+        self._on_link: dict[int, int] = {}
         self._numbers = RequestNumbers()
-        #: Unanswered questions by number, oldest first.
-        self._waiting: dict[int, tuple[meta.WorkerQuestion, Callable[[meta.Reply], None]]] = {}
         #: The node that has the unanswered questions.
         self._asked = members.coordinator
         #: With etcd: questions that were answered since the latest one was sent.
@@ -72,9 +80,7 @@ class CoordinatorClient:
         self._abandoned: set[int] = set()
         #: `Coordinator.ask` if the coordinator runs on this node.
         self._local: _Ask | None = None
-        members.on(
-            MetaKind.REPLY, lambda _, number, told: self._replied(number, told.body), Sender.COORDINATOR
-        )
+        members.on(MetaKind.REPLY, self._receive, Sender.COORDINATOR)
         members.on_adopted.subscribe(self._repeat)
 
     def connect_locally(self, ask: _Ask) -> None:
@@ -90,48 +96,47 @@ class CoordinatorClient:
 
         Calls ``then(reply)`` once, possibly before this returns.
         """
-        number = self._numbers.take(self._waiting)
-        ask = meta.WorkerQuestion(worker, question)
-        if self._members.etcd:
-            ask = meta.WorkerQuestion(worker, question, number, tuple(self._received))
-            self._received.clear()
-        self._waiting[number] = ask, then
-        self._send(number)
+        received, self._received = tuple(self._received), []
+        self._stream.send(_Call(worker, question, received, then))
 
-    def _send(self, number: int) -> None:
+    def _transmit(self, call: _Call, serial: int, _received: int) -> None:
         members = self._members
-        ask, _ = self._waiting[number]
+        ask = meta.WorkerQuestion(call.worker, call.question, serial if members.etcd else 0, call.received)
         if self._local is not None and self._asked == members.node:
-            self._local(members.node, ask, partial(self._replied, number))
+            self._local(members.node, ask, partial(self._answered, serial))
         elif link := members.links.get(self._asked):
+            number = self._numbers.take(self._on_link)
+            self._on_link[number] = serial
             members.send(link, MetaKind.ASK, ask, number)
         elif not members.etcd:  # lost in this round of the loop
-            self._replied(
-                number, Failed(Status.NODE_LOST, "the coordinator is lost, so this node shuts down")
-            )
+            why = "the coordinator is lost, so this node shuts down"
+            self._answered(serial, Failed(Status.NODE_LOST, why))
 
     def _repeat(self) -> None:
         if self._asked != self._members.coordinator:
-            for number in sorted(self._abandoned):
-                self._replied(number, Failed(Status.CLOSED, "the worker has exited"))
+            for serial in sorted(self._abandoned):
+                self._answered(serial, Failed(Status.CLOSED, "the worker has exited"))
             self._asked = self._members.coordinator
-            for number in list(self._waiting):
-                self._send(number)
+            self._on_link.clear()
+            self._stream.redirect(self._transmit)
 
-    def _replied(self, number: int, reply: meta.Reply) -> None:
-        if number not in self._waiting:
+    def _receive(self, _link: Link, number: int, answer: meta.CoordinatorAnswer) -> None:
+        if number not in self._on_link:
             raise WireError(
                 f"the coordinator replied to request {number}, which was never sent or was already answered"
             )
-        ask, then = self._waiting[number]
+        self._answered(self._on_link.pop(number), answer.body)
+
+    def _answered(self, serial: int, reply: meta.Reply) -> None:
+        call = self._stream.complete(serial)
+        assert call is not None, "a coordinator answers each question once"
         if self._members.etcd:
-            self._received.append(number)
-            self._abandoned.discard(number)
-            if isinstance(ask.body, meta.WorkerGone):
-                earlier = itertools.takewhile(lambda each: each != number, self._waiting)
-                self._abandoned.update(it for it in earlier if self._waiting[it][0].worker == ask.body.worker)
-        del self._waiting[number]
-        then(reply)
+            self._received.append(serial)
+            self._abandoned.discard(serial)
+            if isinstance(call.question, meta.WorkerGone):
+                gone, unanswered = call.question.worker, self._stream.sent.items()
+                self._abandoned.update(it for it, each in unanswered if it < serial and each.worker == gone)
+        call.then(reply)
 
 
 # -- several nodes ---------------------------------------------------------------------------------------

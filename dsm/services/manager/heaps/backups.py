@@ -7,15 +7,17 @@ all regions.  The replies to other nodes are replicated too, so that a repeated 
 from __future__ import annotations
 
 from bisect import bisect
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import msgspec
 
 from dsm.base.types import HeapRecord
 from dsm.protocol.replication.ledger import Key, Ledger, Record
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.replication.tracker import ChangeTracker, RecordKind
+from dsm.protocol.replication.stream import AnswerLog
+from dsm.protocol.replication.tracker import ChangeTracker
 from dsm.protocol.wire.companies import Topic
 from dsm.protocol.wire.memory import heaps
 from dsm.services.manager.heaps.pool import NodePool
@@ -45,33 +47,27 @@ class CompanyPools:
     def __init__(self) -> None:
         #: By the number of the heap.
         self.pools: dict[int, NodePool] = {}
-        #: By origin: the replies by serial number, and the lowest serial number that is still unanswered.
-        self._replies: defaultdict[int, OrderedDict[int, heaps.NodeReply]] = defaultdict(OrderedDict)
-        self._oldest: dict[int, int] = {}
         self.tracker = ChangeTracker()
         self.tracker.active = True
+        self._replies: AnswerLog[heaps.NodeReply] = AnswerLog(partial(self.tracker.mark, "reply"))
+        #: By origin: the lowest serial number that is still unanswered.  A new leader of the store can repeat
+        #: a request whose reply its predecessor has confirmed.
+        self._oldest: dict[int, int] = {}
         self.tracker.keep("oldest", int, self._oldest)
-        self.tracker.kinds["reply"] = RecordKind(
-            heaps.NodeReply,
-            lambda: ((origin, serial) for origin, replies in self._replies.items() for serial in replies),
-            lambda origin, serial: self._replies[origin].get(serial),
-            lambda origin, serial, reply: self._replies[origin].update({serial: reply}),
-        )
+        self.tracker.kinds["reply"] = self._replies.records(heaps.NodeReply)
 
     def earlier_reply(self, request_id: heaps.PoolRequestId) -> heaps.NodeReply | None:
         """Return the reply to a request that was already carried out."""
         if request_id.serial < self._oldest.get(request_id.origin, 0):
             return heaps.HeapDone()
-        return self._replies[request_id.origin].get(request_id.serial)
+        return self._replies.find(request_id.origin, request_id.serial)
 
     def remember(self, request_id: heaps.PoolRequestId, reply: heaps.NodeReply) -> None:
         """Keep a reply, and forget those that the origin has received."""
-        origin, replies = request_id.origin, self._replies[request_id.origin]
+        origin = request_id.origin
+        self._replies.forget_below(origin, request_id.oldest)
+        self._replies.keep(origin, request_id.serial, reply)
         self._oldest[origin] = max(request_id.oldest, self._oldest.get(origin, 0))
-        while replies and next(iter(replies)) < request_id.oldest:
-            self.tracker.mark("reply", origin, replies.popitem(last=False)[0])
-        replies[request_id.serial] = reply
-        self.tracker.mark("reply", origin, request_id.serial)
         self.tracker.mark("oldest", origin)
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import itertools
-from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.rpc import Fanout
 from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.replication.stream import CallStream
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.memory import heaps
 from dsm.protocol.wire.monitoring.status import SilentNode
@@ -17,6 +17,13 @@ from dsm.system.loop import CallLater
 
 #: Called with a pool's reply, or with None if the pool is lost or did not reply in time.
 OnReply = Callable[[heaps.NodeReply | None], None]
+
+
+class _Call(NamedTuple):
+    body: heaps.NodeRequest
+    then: OnReply
+    #: Only the store numbers its own requests, because its next leader repeats them from another node.
+    request_id: heaps.PoolRequestId | None
 
 
 class PoolRouter:
@@ -35,10 +42,11 @@ class PoolRouter:
         self._requests: Fanout[heaps.PoolReply] = Fanout(
             members, call_later, MetaKind.ASK_HEAP, MetaKind.HEAP, answer
         )
-        self._serials = itertools.count(1)
-        #: The serial numbers of unanswered requests, in ascending order.
-        self._unanswered: OrderedDict[int, None] = OrderedDict()
-        #: Requests whose link broke.  They wait for the coordinator to declare one of its ends dead.
+        #: With replicas: the unanswered requests, by company.
+        self._streams: dict[int, CallStream[_Call]] = {}
+        #: Work whose link broke, which waits for the coordinator to declare one of the link's ends dead: the
+        #: companies whose streams are to be repeated, and the requests to all nodes.
+        self._broken: set[int] = set()
         self._retries: list[Callable[[], None]] = []
         members.on_node_lost.subscribe(self._retry)  # after the fanout, whose failed requests it repeats
 
@@ -55,28 +63,25 @@ class PoolRouter:
         ):
             self._send(company, heaps.PoolRequest(body), then)
             return
-        serial = next(self._serials)
-        self._unanswered[serial] = None
+        if company not in self._streams:
+            self._streams[company] = CallStream(partial(self._transmit, company))
+        self._streams[company].send(_Call(body, then, request_id))
 
-        def answered(reply: heaps.NodeReply | None) -> None:
-            del self._unanswered[serial]
-            then(reply)
+    def _transmit(self, company: int, call: _Call, serial: int, _received: int) -> None:
+        stream = self._streams[company]
 
-        request_id = request_id or heaps.PoolRequestId(
-            self._members.node, serial, next(iter(self._unanswered))
-        )
-        self._send(company, heaps.PoolRequest(body, company, request_id), answered)
+        def replied(reply: heaps.NodeReply | None) -> None:
+            if reply is None and self._replicator.leader(company) in self._members.nodes:
+                self._broken.add(company)
+            elif stream.complete(serial):
+                call.then(reply)
+
+        request_id = call.request_id or heaps.PoolRequestId(self._members.node, serial, stream.oldest)
+        self._send(company, heaps.PoolRequest(call.body, company, request_id), replied)
 
     def _send(self, company: int, request: heaps.PoolRequest, then: OnReply) -> None:
         def replied(reply: heaps.PoolReply | None) -> None:
-            if (
-                reply is None
-                and request.request_id
-                and self._replicator.leader(company) in self._members.nodes
-            ):
-                self._retries.append(partial(self._send, company, request, then))
-            else:
-                then(None if reply is None else reply.body)
+            then(None if reply is None else reply.body)
 
         leader = self._replicator.leader(company)
         if leader == self._members.node:
@@ -115,6 +120,9 @@ class PoolRouter:
 
     def _retry(self, _dead: int) -> None:
         """Ask the successors of a dead node."""
+        broken, self._broken = self._broken, set()
         retries, self._retries = self._retries, []
+        for company in sorted(broken):
+            self._streams[company].redirect(partial(self._transmit, company))
         for retry in retries:
             retry()

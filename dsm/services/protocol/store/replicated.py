@@ -10,7 +10,7 @@ early on the new leader (ordering rule 39).
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -21,6 +21,7 @@ from dsm.base.limits import MAX_NODES
 from dsm.errors import WireError
 from dsm.protocol.replication.ledger import Key, Ledger
 from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.replication.stream import AnswerLog
 from dsm.protocol.replication.tracker import RecordKind
 from dsm.protocol.wire.companies import Topic
 from dsm.services.protocol.store.dispatcher import Dispatcher, StoreCall
@@ -67,20 +68,15 @@ class StoreHost:
         self._offset = self._recorded_at = 0.0
         self._decode = msgspec.msgpack.Decoder(dispatcher.request_type()).decode
         self._proxies: defaultdict[int, ProxyProgress] = defaultdict(ProxyProgress)
-        #: By node: the messages that its proxy has not acknowledged.
-        self._kept: defaultdict[int, deque[Forwarded]] = defaultdict(deque)
+        #: The messages that the proxies have not acknowledged.
+        self._output: AnswerLog[Forwarded] = AnswerLog(partial(dispatcher.tracker.mark, "output"))
         #: Actions outside the store, which wait until the current event is safe.
         self.effects: list[Callable[[], None]] = []
         tracker = self._tracker = dispatcher.tracker
         tracker.active = True
         tracker.keep("proxy", ProxyProgress, self._proxies)
         tracker.kinds["clock"] = RecordKind(float, lambda: [()], lambda: dispatcher.now, self._set_clock)
-        tracker.kinds["output"] = RecordKind(
-            Forwarded,
-            lambda: ((node, each.serial) for node, kept in self._kept.items() for each in kept),
-            self._output,
-            lambda node, _, message: self._kept[node].append(message),
-        )
+        tracker.kinds["output"] = self._output.records(Forwarded)
         waiting: Any = tuple
         tracker.kinds["postponed"] = RecordKind(
             waiting[int, float, dispatcher.request_type()],
@@ -106,10 +102,6 @@ class StoreHost:
     def _set_clock(self, now: float) -> None:
         self._dispatcher.now, self._offset = now, now - self._clock()
 
-    def _output(self, node: int, serial: int) -> Forwarded | None:
-        kept = self._kept.get(node)
-        return kept[serial - kept[0].serial] if kept and serial >= kept[0].serial else None
-
     # -- events ------------------------------------------------------------------------------------------
 
     def receive(self, node: int, message: Forwarded) -> None:
@@ -123,7 +115,8 @@ class StoreHost:
         except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
             raise WireError(f"node {node} forwarded a malformed store request: {error}") from None
         self._proxies[node].received = message.serial
-        self._forget_output(node, message.seen)
+        self._tracker.mark("proxy", node)
+        self._output.forget_below(node, message.seen + 1)
         connection = message.connection * MAX_NODES + node
         if request is None:
             self._dispatcher.disconnected(connection, self._now())
@@ -133,12 +126,6 @@ class StoreHost:
 
     def _is_repeated(self, node: int, message: Forwarded) -> bool:
         return message.serial <= self._proxies[node].received
-
-    def _forget_output(self, node: int, serial: int) -> None:
-        self._tracker.mark("proxy", node)
-        kept = self._kept[node]
-        while kept and kept[0].serial <= serial:
-            self._tracker.mark("output", node, kept.popleft().serial)
 
     def tick(self) -> bool:
         """Handle the deadlines that have passed; return whether others are pending."""
@@ -154,8 +141,9 @@ class StoreHost:
         """Close the connections of dead nodes."""
         dispatcher = self._dispatcher
         for node in [each for each in self._proxies if not self._is_alive(each)]:
-            self._forget_output(node, self._proxies.pop(node).sent)
-            del self._kept[node]
+            del self._proxies[node]
+            self._tracker.mark("proxy", node)
+            self._output.remove_caller(node)
             for connection in [*dispatcher.session_of, *dispatcher.gateways]:
                 if connection % MAX_NODES == node:
                     dispatcher.disconnected(connection, self._now())
@@ -166,7 +154,7 @@ class StoreHost:
             return
         [term] = [each.term for each in self._replicator.group_config.companies if each.number == company]
         self._tracker.restore(records)
-        output = [(node, each) for node, kept in self._kept.items() for each in kept]
+        output = [(node, each) for (node, _), each in self._output.items()]
         self._reveal(output + list(map(self._acknowledgement, self._proxies)), [])
         self._dispatcher.resume(term)
         self.remove_dead()
@@ -182,10 +170,9 @@ class StoreHost:
                 proxy.sent += 1
                 data = b"" if body is None else _encode(body)
                 message = Forwarded(proxy.sent, proxy.received, connection, number, data)
-                self._kept[node].append(message)
+                self._output.keep(node, proxy.sent, message)
                 output.append((node, message))
                 tracker.mark("proxy", node)
-                tracker.mark("output", node, proxy.sent)
         self._dispatcher.outbox.clear()
         if not tracker.changed and not self.effects:
             return
