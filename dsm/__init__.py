@@ -106,7 +106,7 @@ _LAZY = {
     "dsm.worker.statistics": ["Statistics"],
     "dsm.worker.synchronization": ["Atomic", "Condition", "Event", "Lock", "RWLock", "Semaphore"],
 }
-_HOMES = {name: module for module, names in _LAZY.items() for name in names}
+_MODULES = {name: module for module, names in _LAZY.items() for name in names}
 
 if TYPE_CHECKING:
     from dsm.client import AsyncLeaseClient as AsyncLeaseClient
@@ -155,25 +155,25 @@ if TYPE_CHECKING:
     from dsm.worker.synchronization import RWLock as RWLock
     from dsm.worker.synchronization import Semaphore as Semaphore
 else:
-    __all__ = sorted(["__version__", *_HOMES, *(name for name in dir() if name.endswith("Error"))])
+    __all__ = sorted(["__version__", *_MODULES, *(name for name in dir() if name.endswith("Error"))])
 
 
 def __getattr__(name: str) -> Any:
     """Import the module that defines a public name the first time the name is used (PEP 562)."""
     if name in ("dask", "ray"):  # not in __all__, because they need extras
         return importlib.import_module(f"dsm.{name}")
-    home = _HOMES.get(name)
-    if home is None:
+    module = _MODULES.get(name)
+    if module is None:
         raise AttributeError(f"module 'dsm' has no attribute {name!r}")
     # A signal handler may use the node during the import.
-    if "attach" in globals() and home.startswith(("dsm.worker.", "dsm.services.worker.")):
+    if "attach" in globals() and module.startswith(("dsm.worker.", "dsm.services.worker.")):
         from dsm.worker.runtime.deferred import load
 
-        load(home)
+        load(module)
     collects = gc.isenabled()
     try:
         gc.disable()  # imports leave almost no garbage, but would trigger many collections
-        value = globals()[name] = getattr(importlib.import_module(home), name)
+        value = globals()[name] = getattr(importlib.import_module(module), name)
         if collects and name == "attach" and not gc.get_freeze_count():
             gc.freeze()  # together, these move the new objects to the oldest generation without a scan
             gc.unfreeze()

@@ -9,7 +9,7 @@ from dsm.base.limits import OS_PAGE_BYTES
 
 #: Consistency models that a region can use.
 CONSISTENCIES = ("sequential", "release", "bounded")
-#: Rules that assign a home to each page of a region.  `RegionOptions.home` can also be the number of a node.
+#: Rules that assign a directory node to each page.  `RegionOptions.home` can also be the number of a node.
 PLACEMENTS = ("first-touch", "block", "cyclic")
 #: What a region holds: an array or raw memory that the program created, an extent of a heap's pool, a single
 #: block, a lease, or packed regions.

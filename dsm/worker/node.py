@@ -569,8 +569,8 @@ class Node(StoreCalls, ParallelCalls, Group):
                     if region.size > region.page_size:
                         self.prefetch(region, write=True)
                     fill(region)
-                has_other_homes = options.home != "first-touch"
-                if options.consistency == "release" and (has_other_homes or region.options.replicas):
+                has_other_owners = options.home != "first-touch"
+                if options.consistency == "release" and (has_other_owners or region.options.replicas):
                     self.release()  # other nodes and backups need the contents
                 self._regions.mark_ready(region)
             except BaseException:
@@ -920,7 +920,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         if pages is None:
             return np.empty(0, np.int16)
         _, first, count = pages
-        own = self._gather_rows(pages, self.nodes, only_homes=True)
+        own = self._gather_rows(pages, self.nodes, only_directory=True)
         with numpy_allocator.private():
             homes = np.full(count, -1, np.int16)
         homes[own["page"] - first] = own["node"]
@@ -1019,16 +1019,16 @@ class Node(StoreCalls, ParallelCalls, Group):
         asked = page_table.chosen(spelled(nodes, ("all", "here")), self.node_id, self.nodes)
         if pages is None:
             return np.empty(0, page_table.COLUMNS)
-        table = self._gather_rows(pages, asked, only_homes=False)
+        table = self._gather_rows(pages, asked, only_directory=False)
         table["page"] -= paging.first_page(array, self._regions)
         return table
 
     def _gather_rows(
-        self, pages: paging.PageRange, asked: tuple[int, ...], *, only_homes: bool
+        self, pages: paging.PageRange, asked: tuple[int, ...], *, only_directory: bool
     ) -> np.ndarray[Any, Any]:
-        paging.check_table(pages, 1 if only_homes else len(asked), page_table.COLUMNS.itemsize)
+        paging.check_table(pages, 1 if only_directory else len(asked), page_table.COLUMNS.itemsize)
         with numpy_allocator.private():
-            table, silent = page_table.gather(self._ask_pages, *pages, asked, only_homes=only_homes)
+            table, silent = page_table.gather(self._ask_pages, *pages, asked, only_directory=only_directory)
         if silent:
             nodes = ", ".join(str(each.node) for each in silent)
             warnings.warn(

@@ -1,4 +1,4 @@
-"""Handles workers' calls that act on page ranges: prefetch, pin, unpin, and moving homes to this node.
+"""Handles workers' calls that act on page ranges: prefetch, pin, unpin, and `rehome`.
 
 This module records the pins that each worker holds, so that they can be removed when the worker exits.
 """
@@ -60,7 +60,7 @@ class RangeCalls:
         worker: int,
         moved: int = 0,
     ) -> None:
-        """Prefetch pages or move their homes here, in portions that fit into memory.
+        """Prefetch pages or become their owner, in portions that fit into memory.
 
         `moved` is the sum of the results of earlier portions.
         """

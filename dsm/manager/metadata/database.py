@@ -16,7 +16,7 @@ CREATE TABLE members (
 CREATE TABLE regions (
     number INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, options BLOB NOT NULL,
     address INTEGER NOT NULL, members BLOB NOT NULL, ready INTEGER NOT NULL,
-    heap INTEGER, size INTEGER NOT NULL, home INTEGER, arena INTEGER NOT NULL,
+    heap INTEGER, size INTEGER NOT NULL, node INTEGER, arena INTEGER NOT NULL,
     packable TEXT -- the consistency of a region that could be packed
 );
 CREATE INDEX arenas_regions ON regions (arena, packable);

@@ -159,11 +159,11 @@ class MetadataStore:
         self._group_config = group_config
 
     def _served(self, members: tuple[int, ...]) -> set[int]:
-        """Return the homes that are not lost: the live nodes, and the companies that they lead."""
+        """Return the companies that are not lost: those that these nodes have founded or lead."""
         return {*members, *(each.number for each in self._group_config.companies if each.leader in members)}
 
-    def live_homes(self) -> set[int]:
-        """Return the homes that the live nodes serve."""
+    def live_companies(self) -> set[int]:
+        """Return the companies that the live nodes serve."""
         return self._served(self.nodes())
 
     # -- ranks -------------------------------------------------------------------------------------------

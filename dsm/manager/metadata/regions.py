@@ -53,8 +53,8 @@ class Members(Protocol):
     def next_node(self) -> int:
         """Return the number that the next node will get."""
 
-    def live_homes(self) -> set[int]:
-        """Return the homes that are not lost."""
+    def live_companies(self) -> set[int]:
+        """Return the companies that are not lost."""
 
 
 class RegionTable:
@@ -119,7 +119,7 @@ class RegionTable:
             check_name("region", options.name)
         with self._database.transaction():
             if options.name is not None and (found := self._regions("name = ?", options.name)):
-                existing = found[0]  # accept the region's home even if that node has died
+                existing = found[0]  # accept the region's placement even if its node has died
                 check_same(existing.options, check_options(options, (*members, *existing.members)))
                 return existing, False
             options = check_options(options, members)
@@ -164,11 +164,11 @@ class RegionTable:
         heap = None if options.heap is None else self._room(options.heap, size)
         if not arena:
             address = self.addresses.place(address, size) if address else self.addresses.allocate(size)
-        home = options.home if isinstance(options.home, int) else None
+        node = options.home if isinstance(options.home, int) else None
         packable = options.consistency if may_pack else None
-        row = options.name, _encode(options), address, _encode(members), ready, heap, size, home
+        row = options.name, _encode(options), address, _encode(members), ready, heap, size, node
         cursor = self._database.execute(
-            "INSERT INTO regions (name, options, address, members, ready, heap, size, home, arena, packable) "
+            "INSERT INTO regions (name, options, address, members, ready, heap, size, node, arena, packable) "
             "VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (*row, arena, packable),
         )
@@ -299,11 +299,11 @@ class RegionTable:
                 "Allocate less, or create a heap with a larger max_bytes."
             )
         if most:
-            homes = {None, *self._members.live_homes()}
+            live = {None, *self._members.live_companies()}
             rows = self._database.execute(
-                "SELECT home, sum(size) FROM regions WHERE heap = ? GROUP BY home", (heap.number,)
+                "SELECT node, sum(size) FROM regions WHERE heap = ? GROUP BY node", (heap.number,)
             )
-            used = sum(total for home, total in rows if home in homes)  # lost regions do not count
+            used = sum(total for node, total in rows if node in live)  # lost regions do not count
             if used + size > most:
                 raise FullError(
                     f"cannot add {size} bytes to heap {name!r}: it already uses {used} bytes, and max_bytes "

@@ -30,7 +30,7 @@ _SHARED_NUMBERS, _CYCLIC_NUMBERS = 1 << 20, range(3 << 30, 1 << 32)
 
 
 class SyncTable:
-    """The objects in a database.  ``served(members)`` returns the homes that are not lost."""
+    """The objects in a database.  ``served(members)`` returns the companies that are not lost."""
 
     def __init__(self, database: Database, served: Callable[[tuple[int, ...]], set[int]]) -> None:
         self._database = database

@@ -29,7 +29,8 @@ from dsm.system.secret import admin_key
 
 Report = Callable[[wire.Administered | Failed], None]
 
-#: Homes move in steps of this size, so that the node keeps serving faults.  Each step has a timeout.
+#: Pages change their owner in steps of this size, so that the node keeps serving faults.  Each step has a
+#: timeout.
 _STEP_BYTES = 8 << 20
 _STEP_PAUSE_S = 0.001
 _STEP_TIMEOUT_S = 20.0
@@ -136,19 +137,19 @@ class AdminRequests:
 
     def _is_needed_for(self, info: RegionInfo) -> bool:
         """Return whether this node may keep pages or directory entries of a region."""
-        node, home = self._members.node, info.options.home
-        if node in ((home,) if isinstance(home, int) else info.members):
+        node, placement = self._members.node, info.options.home
+        if node in ((placement,) if isinstance(placement, int) else info.members):
             return True
         return bool(self._pages.engine.regions[info.region].table.states.any())
 
 
 class _HomeMove:
-    """Moves the homes of a range of pages to this node, one step at a time.
+    """Makes this node the owner of a range of pages, one step at a time.
 
     Raises
     ------
     UsageError
-        The pages do not exist, or their homes cannot move.
+        The pages do not exist, or their region is not a "release" one.
     """
 
     def __init__(

@@ -9,7 +9,7 @@ Values of atomics are sent in two's complement.
 operation                     object                  a, b, c                          result
 ============================  ======================  ===============================  ==================
 PREFETCH, PIN, UNPIN          region                  page, count, write               0
-REHOME                        region                  page, count                      pages now homed here
+REHOME                        region                  page, count                      pages now owned here
 LOCK_ACQUIRE                  lock                    a = token; b = 1: tight loop     1: back off
 LOCK_RELEASE                  lock                    a = token; b = 1: inconsistent   0
 RW_READ, RW_WRITE             rwlock                  a = token of the thread          0

@@ -10,7 +10,7 @@ NO_LEADER = -1
 
 
 class Company(msgspec.Struct, frozen=True):
-    """The nodes that keep everything whose home is one node, even after that node has died."""
+    """The nodes that keep one node's directories, objects and pools, even after that node has died."""
 
     #: The number of the node that founded the company by joining the cluster.
     number: int

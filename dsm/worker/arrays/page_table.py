@@ -58,12 +58,12 @@ def describe(ask: Ask, key: str | int) -> PageTableRows:
 
 
 def gather(
-    ask: Ask, region: int, page: int, count: int, nodes: Sequence[int], *, only_homes: bool = False
+    ask: Ask, region: int, page: int, count: int, nodes: Sequence[int], *, only_directory: bool = False
 ) -> tuple[npt.NDArray[Any], list[SilentNode]]:
     """Return the rows of a range of pages, and the nodes that did not answer.
 
     The rows are sorted by page and then by node.  If a node does not answer a request, later requests leave
-    it out.  With `only_homes`, each page keeps only its home's row, so the size does not depend on the nodes.
+    it out.  With `only_directory`, a page has only the row of the node that `home_of` reports.
     """
     parts: list[npt.NDArray[Any]] = [np.empty(0, COLUMNS)]
     silent: list[SilentNode] = []
@@ -74,7 +74,7 @@ def gather(
         answer, descriptor = ask(GetPages(region, page, pages, left))
         try:
             part = assemble(answer, _read(descriptor, answer))
-            parts.append(part[part["home"] == part["node"]] if only_homes else part)
+            parts.append(part[part["home"] == part["node"]] if only_directory else part)
         finally:
             os.close(descriptor)
         silent += answer.silent
@@ -98,8 +98,8 @@ def _read(descriptor: int, answer: PageTableRows) -> Rows:
 def assemble(answer: PageTableRows, rows: Rows) -> npt.NDArray[Any]:
     """Convert `rows`, which has the shape (nodes, pages), to a table that is sorted by page and then by node.
 
-    Only a page's directory knows the page's home, owner and copyset.  These three values are copied from the
-    home's row to the rows of the other nodes.
+    Only a page's directory knows the columns ``home``, ``owner`` and ``copyset``.  They are copied from its
+    row to the rows of the other nodes.
     """
     nodes = np.array(answer.nodes, np.int16)
     table = np.empty((answer.count, len(nodes)), COLUMNS)
@@ -123,7 +123,7 @@ def assemble(answer: PageTableRows, rows: Rows) -> npt.NDArray[Any]:
     for name in ("owner", "copyset"):
         table[name] = np.where(known, rows[name][which, every], rows[name].max(axis=0))[:, None]
     table["home"] = np.where(known, nodes[which], rows["home"]).T
-    if answer.consistency == "release":  # the owner counts as the home
+    if answer.consistency == "release":  # this column then shows the owner
         table["home"] = np.where(table["owner"] >= 0, table["owner"], table["home"])
     return table.reshape(-1)
 

@@ -1,4 +1,4 @@
-"""Finds, prefetches and pins the pages of an array, and moves their homes.
+"""Finds, prefetches and pins the pages of an array, and implements `rehome`.
 
 Pins can overlap, but the shim has only one pin bit for each page.  `PinTable` therefore records every pin in
 this process.

@@ -129,14 +129,14 @@ class _Resumption:
         return numbers
 
     def _options(self, saved: SavedRegion, live: tuple[int, ...]) -> RegionOptions:
-        home, replicas = saved.home, saved.replicas
+        placement, replicas = saved.home, saved.replicas
         nodes = sorted(set(self._nodes)) if saved.heap else live  # a pool needs a worker on its node
-        if isinstance(home, int) and home not in nodes:
-            home = nodes[home % len(nodes)]
+        if isinstance(placement, int) and placement not in nodes:
+            placement = nodes[placement % len(nodes)]
         if default := settings.default_replicas:
             replicas = max(replicas or 0, default)
         options = msgspec.convert(saved, RegionOptions, from_attributes=True)
-        return msgspec.structs.replace(options, home=home, replicas=replicas, origin="checkpoint")
+        return msgspec.structs.replace(options, home=placement, replicas=replicas, origin="checkpoint")
 
     def _read(self, numbers: list[int], bar: CheckpointBar) -> None:
         self._open_heaps()

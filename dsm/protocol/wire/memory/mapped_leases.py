@@ -88,7 +88,7 @@ class LeaseRow(msgspec.Struct, frozen=True):
     nbytes: int
     remaining_ns: int
     age_ns: int
-    #: The node on which the lease was taken, which is the home of its pages.
+    #: The node on which the lease was taken, which keeps the directory of its pages.
     node: int
     region: int
     heap: str | None = None

@@ -21,7 +21,7 @@ class CancelDrain(msgspec.Struct, frozen=True, tag=True):
 
 
 class MoveHomes(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
-    """Make a node the home of `count` pages of a region, by default all from `page` on."""
+    """Make a node the owner of `count` pages of a region, by default all from `page` on."""
 
     region: Index
     node: NodeNumber

@@ -164,7 +164,7 @@ class HeapRequests:
         if pool is None:
             pool = self._pools[heap.number] = self._make_pool(heap, self._node)
         if heap.number not in body.cached:  # a signal handler may have interrupted the worker's first attempt
-            self._send_home(pool, pool.remove_worker(session.worker), lambda refused: None)
+            self._return_to_pools(pool, pool.remove_worker(session.worker), lambda refused: None)
         try:
             cache = pool.open(session.worker)
         except (OSError, MemoryError) as error:
@@ -282,7 +282,7 @@ class HeapRequests:
     def remove_worker(self, session: WorkerSession) -> None:
         """Return a worker's cached blocks to their pools after the worker has left or died."""
         for pool in list(self._pools.values()):
-            self._send_home(pool, pool.remove_worker(session.worker), lambda refused: None)
+            self._return_to_pools(pool, pool.remove_worker(session.worker), lambda refused: None)
             self._backups.when_safe(self._node, pool.heap.number, lambda: None)
 
     # -- blocks of other nodes ---------------------------------------------------------------------------
@@ -296,9 +296,9 @@ class HeapRequests:
             cache = pool.caches.get(worker)
             for node, blocks in (cache.away() if cache is not None else {}).items():
                 away.setdefault(node, []).extend(blocks)
-        self._send_home(pool, away, then)
+        self._return_to_pools(pool, away, then)
 
-    def _send_home(
+    def _return_to_pools(
         self,
         pool: NodePool,
         away: dict[int, list[tuple[int, int]]],

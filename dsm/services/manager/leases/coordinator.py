@@ -2,7 +2,7 @@
 
 This module keeps the table of leases, enforces their memory limit, and runs the timer that expires them.
 Each lease gets its own region, with zeroed pages at new addresses, so it cannot contain another lease's data.
-The node on which a lease was created is the home of the lease's pages.  If a node dies without a backup,
+The node on which a lease was created keeps the directory of its pages.  If a node dies without a backup,
 the leases that were created there lose their memory.
 
 When a lease expires or is released, its region is destroyed.
@@ -176,12 +176,12 @@ class MappedLeases:
         for record in sorted(self._table.records(), key=lambda record: record.place.region):
             if record.deadline_ms > now_ms:
                 region: RegionInfo = record.place
-                home = region.options.home
-                assert isinstance(home, int), "the home of a lease is the node that took it"
+                node = region.options.home
+                assert isinstance(node, int), "a lease is placed on the node that took it"
                 left, age = self._remaining_ns(record), (self._begin_ms() - record.created_ms) * _MS
                 heap = region.options.heap
                 found.append(
-                    mapped_leases.LeaseRow(record.id, record.nbytes, left, age, home, region.region, heap)
+                    mapped_leases.LeaseRow(record.id, record.nbytes, left, age, node, region.region, heap)
                 )
         return found
 

@@ -210,11 +210,11 @@ class PoolBlock(Block, eq=False):
 
     _size: int
     #: The node whose pool contains the block.
-    _home: int
+    _pool_node: int
 
     def _usable(self) -> int:
         if self._size == UNKNOWN_SIZE:
-            self._size = self._heap._memory.usable_size(self._home, self._address, self._nbytes)
+            self._size = self._heap._memory.usable_size(self._pool_node, self._address, self._nbytes)
         return self._size
 
     def _update(self, ref: BlockRef) -> bool:

@@ -25,7 +25,7 @@ class VerifiedBlock(NamedTuple):
 
     Attributes
     ----------
-    home
+    node
         The node whose pool contains the block.
     place
         The line of the program that frees the block.
@@ -35,7 +35,7 @@ class VerifiedBlock(NamedTuple):
         The error to raise if the block is damaged, or None.
     """
 
-    home: int
+    node: int
     place: str
     block: heaps.DebugBlock
     damage: HeapCorruptionError | None
@@ -84,12 +84,12 @@ def verify(memory: HeapMemory, address: int) -> VerifiedBlock:
     """
     where = place()
     region, _ = memory.region_of(address)
-    home = region.options.home
-    assert isinstance(home, int)
-    found = memory.call(heaps.HeapFindBlock(memory.number, home, address, where), heaps.HeapBlockFound)
+    node = region.options.home
+    assert isinstance(node, int)
+    found = memory.call(heaps.HeapFindBlock(memory.number, node, address, where), heaps.HeapBlockFound)
     block = heaps.DebugBlock(address, found.usable, found.align, found.place)
     _refresh(memory)
-    return VerifiedBlock(home, where, block, _damage_of(memory, block))
+    return VerifiedBlock(node, where, block, _damage_of(memory, block))
 
 
 def free(memory: HeapMemory, verified: VerifiedBlock) -> None:
@@ -100,26 +100,26 @@ def free(memory: HeapMemory, verified: VerifiedBlock) -> None:
     HeapCorruptionError
         The block is damaged, or a process has written to another freed block that is now leaving quarantine.
     """
-    home, where, block, damage = verified
+    node, where, block, damage = verified
     address = block.address
     whole = _guarded(memory, address, block.nbytes, block.align)
     start = block_guards.front_bytes(block.align)
     whole[:start] = block_guards.front(block.nbytes, block.align, freed=True)
     whole[start:] = bytes([block_guards.FREED]) * block.nbytes + block_guards.back()
     _publish(memory, address)
-    freed = memory.call(heaps.HeapFree(memory.number, home, address, block.nbytes, where), heaps.HeapFreed)
+    freed = memory.call(heaps.HeapFree(memory.number, node, address, block.nbytes, where), heaps.HeapFreed)
     if freed.retiring:
         _refresh(memory)
     if not all(_native.region_find(each.address) for each in freed.retiring):
         # Some of the retiring blocks are in extents that this process has not mapped, because it has never
         # used a block there.
-        question = heaps.HeapBlocks(memory.number, home, address, patient=True)
+        question = heaps.HeapBlocks(memory.number, node, address, patient=True)
         _map(memory, memory.call(question, heaps.HeapListed).extents)
     for each in freed.retiring:
         damage = damage or _damage_of(memory, each)
     if freed.retiring:
         addresses = tuple(each.address for each in freed.retiring)
-        memory.call(heaps.HeapRetire(memory.number, home, addresses), control.Done)
+        memory.call(heaps.HeapRetire(memory.number, node, addresses), control.Done)
     if damage is not None:
         raise damage
 

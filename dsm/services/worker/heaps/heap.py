@@ -275,23 +275,23 @@ class Heap:
         region = memory.find_region(address)
         if region is None or address % STEP_BYTES or address + nbytes > region.address + region.size:
             raise memory.no_block(address, nbytes)
-        home, is_direct = int(region.options.home), region.options.use == "block"
+        pool_node, is_direct = int(region.options.home), region.options.use == "block"
         if region.options.use == "lease" or (is_direct and address != region.address):
             raise memory.no_block(address, nbytes)
         known = self._live.get(address)
         usable, size_class = UNKNOWN_SIZE, NO_CLASS if known is None else known._class
         grows_known = isinstance(known, PoolBlock) and size_class == NO_CLASS and nbytes > known._nbytes
         if self.options.debug or grows_known:
-            usable = memory.usable_size(home, address, nbytes)
+            usable = memory.usable_size(pool_node, address, nbytes)
         elif size_class != NO_CLASS:
             usable = SIZES[size_class]
             # Another process may have freed `known`.  A smaller block must not enter the cache in its place.
             if nbytes > usable or class_of(nbytes) != size_class:
-                usable = memory.usable_size(home, address, nbytes)
+                usable = memory.usable_size(pool_node, address, nbytes)
                 size_class = size_class if usable == SIZES[size_class] else NO_CLASS
         reference = BlockRef(
-            memory.context.attachment.cluster, memory.number, home, region.number, address, nbytes, usable,
-            size_class, is_direct,
+            memory.context.attachment.cluster, memory.number, pool_node, region.number, address, nbytes,
+            usable, size_class, is_direct,
         )  # fmt: skip
         return self._adopt(reference)
 
@@ -422,11 +422,12 @@ class Heap:
         memory = self._memory
         if isinstance(block, PoolBlock) and nbytes != before:
             if nbytes < before:
-                memory.release_before_free(block._home)
+                memory.release_before_free(block._pool_node)
             elif nbytes > block._usable() and self.options.consistency == "release":
                 return False  # the last writes to the memory after the block may not be visible here
             grown = memory.call(
-                heaps.HeapGrow(memory.number, block._home, block._address, nbytes, before), heaps.HeapGrown
+                heaps.HeapGrow(memory.number, block._pool_node, block._address, nbytes, before),
+                heaps.HeapGrown,
             )
             if not grown.grown:
                 return False
@@ -458,7 +459,7 @@ class Heap:
             if self._live.get(address) is block:
                 with contextlib.suppress(PageLostError):  # freeing a lost block has no effect
                     block._usable()  # checks a block that was opened by address
-            memory.release_before_free(block._home)
+            memory.release_before_free(block._pool_node)
         if not address or self._live.get(address) is not block or self._live.pop(address, None) is not block:
             memory.check_open()  # closing the heap forgets its blocks
             raise UsageError(
@@ -479,10 +480,10 @@ class Heap:
             return
         block._address = 0
         assert isinstance(block, PoolBlock)
-        if block._home == memory.node or block._class == NO_CLASS:
-            memory.free(block._home, address, block._nbytes)
+        if block._pool_node == memory.node or block._class == NO_CLASS:
+            memory.free(block._pool_node, address, block._nbytes)
         else:
-            memory.return_home(block._home, address, block._nbytes)
+            memory.return_to_pool(block._pool_node, address, block._nbytes)
 
     def _free_array(self, array: np.ndarray[Any, Any]) -> None:
         address = array.__array_interface__["data"][0]

@@ -32,7 +32,7 @@ from dsm.worker.runtime.session import Descriptors
 from dsm.worker.runtime.threads import RequestLock, finishes_elsewhere
 
 #: Freed blocks that belong to other nodes are returned in batches of this size.
-HOME_BATCH = 32
+RETURN_BATCH = 32
 
 
 class HeapContext(msgspec.Struct, eq=False):
@@ -250,7 +250,7 @@ class HeapMemory:
             "and nbytes of a block that has not been freed"
         )
 
-    def return_home(self, node: int, address: int, nbytes: int) -> None:
+    def return_to_pool(self, node: int, address: int, nbytes: int) -> None:
         """Free a small block from another node's pool.  The block is returned later, as part of a batch."""
         with self.context.lock:
             if not self.cache.return_home(node, address, nbytes):
@@ -259,7 +259,7 @@ class HeapMemory:
                     raise InternalError(
                         f"the manager is not collecting the {self.cache.returning} blocks in the return ring"
                     )
-            if self.cache.returning >= HOME_BATCH:
+            if self.cache.returning >= RETURN_BATCH:
                 self._send_returns()
 
     def _send_returns(self) -> None:

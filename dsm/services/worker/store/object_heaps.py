@@ -72,12 +72,12 @@ class MappedObject(ObjectMemory):
             return 0
         if attachment.attached.tls:  # workers have no key, so the pages take the encrypted links
             return 0
-        home, _ = attachment.session.call(control.LocateNode(int(region.options.home)), control.NodeAddress)
-        if not home.address:
+        peer, _ = attachment.session.call(control.LocateNode(int(region.options.home)), control.NodeAddress)
+        if not peer.address:
             return 0
         with (
             contextlib.suppress(OSError, PeerError),  # fetching the remaining pages reports any real failure
-            socket.create_connection(parse_address(home.address), OBJECT_STREAM_TIMEOUT_S) as sock,
+            socket.create_connection(parse_address(peer.address), OBJECT_STREAM_TIMEOUT_S) as sock,
         ):
             tune(sock)
             authenticate(sock, StreamHandshake(attachment.attached.store_key, os.urandom(NONCE_BYTES)))
