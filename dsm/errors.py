@@ -16,8 +16,6 @@ a bug in dsm           `InternalError`
 An error message has three parts: what failed, why, and what to do.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 

@@ -5,8 +5,6 @@ that answers describes its whole cluster, so one answer per cluster is enough.  
 answer, so this module checks the state of its process in ``/proc`` first and does not wait for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -3,8 +3,6 @@
 Each function converts the argument to the right type, or raises a `UsageError` that shows its name and value.
 """
 
-from __future__ import annotations
-
 import operator
 from typing import Any, SupportsIndex
 

@@ -5,8 +5,6 @@ dictionary form, which preserves offsets, padding, titles and alignment.  For ex
 bfloat16, it is the module and name of the scalar type.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Limits on memory, time and counts.  The assertions at the end check that the limits are consistent."""
 
-from __future__ import annotations
-
 import os
 
 #: Smallest page size that a program can ask for, in bytes.

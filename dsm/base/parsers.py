@@ -3,8 +3,6 @@
 A parser takes a value and what to call it in messages.  It returns the typed value or raises `UsageError`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

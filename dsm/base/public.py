@@ -4,8 +4,6 @@ A pickle names the module of each class and function in it.  `public` makes that
 `MovedModules` finds the other functions that the pickles of release 0.3.0 name.
 """
 
-from __future__ import annotations
-
 import importlib
 from importlib.machinery import ModuleSpec
 from types import ModuleType

@@ -7,8 +7,6 @@ Reading an attribute, such as ``settings.page_timeout``, parses the variable's c
 variable therefore raises `UsageError` only in the processes that use it.  Hot paths should keep the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Formats durations, lists and tables for commands and reports, as text or JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Parses and formats sizes and durations, such as ``64K`` and ``1.5m``."""
 
-from __future__ import annotations
-
 import math
 import operator
 import re

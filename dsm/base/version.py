@@ -1,7 +1,5 @@
 """The version of dsm, and the rule for which hosts can work together."""
 
-from __future__ import annotations
-
 import sys
 
 RELEASE = "0.3.0"

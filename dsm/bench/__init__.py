@@ -3,8 +3,6 @@
 Absolute times mean little on shared machines, so every row has a baseline that is measured in the same run.
 """
 
-from __future__ import annotations
-
 import os
 
 KERNEL_ROWS = [

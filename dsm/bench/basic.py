@@ -3,8 +3,6 @@
 Each benchmark starts a cluster of two nodes.  The functions that run in the workers are at the end.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import time

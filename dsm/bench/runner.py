@@ -1,7 +1,5 @@
 """Measures the chosen rows one after another, and prints their table."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import signal

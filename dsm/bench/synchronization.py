@@ -1,7 +1,5 @@
 """Benchmarks of locks, barriers and atomics: between two nodes, and within one."""
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import os

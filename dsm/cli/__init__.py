@@ -5,8 +5,6 @@ provides either ``main(arguments)``, which returns the exit status, or ``add_arg
 ``run(options)``.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import importlib

@@ -1,7 +1,5 @@
 """Parses the arguments that several commands take, in all the forms of docs/configuration.md."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """The ``dsm bench`` command.  This module parses its options; `dsm.bench.runner` measures the rows."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """The ``dsm dashboard`` command."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import hashlib

@@ -1,7 +1,5 @@
 """Builds the flags of `dsm run` and `dsm node` from the table of settings."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from functools import partial

@@ -14,8 +14,6 @@ status   meaning
 =======  ==================================================================
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

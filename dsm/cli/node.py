@@ -1,7 +1,5 @@
 """The ``dsm node`` command.  This module parses its options; `dsm.launch.node` runs the node."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Sequence

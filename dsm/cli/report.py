@@ -4,8 +4,6 @@ The report contains no secrets.  `scrub` replaces the names of the user and the 
 the addresses of other hosts.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import getpass

@@ -1,7 +1,5 @@
 """The ``dsm run`` command.  This module parses its options; `dsm.launch.job` runs the program."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

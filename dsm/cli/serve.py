@@ -1,7 +1,5 @@
 """``dsm serve`` runs a lease server in the foreground until Ctrl-C or SIGTERM."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

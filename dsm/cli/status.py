@@ -4,8 +4,6 @@
 from `dsm.diagnosis.chains`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

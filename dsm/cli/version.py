@@ -1,7 +1,5 @@
 """``dsm version``: the versions of dsm, its libraries, Python and the kernel."""
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterator, Sequence
 from importlib import metadata

@@ -5,8 +5,6 @@ their requests can be in flight at the same time.  If a task is cancelled, the r
 discarded on arrival.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

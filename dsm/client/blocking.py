@@ -3,8 +3,6 @@
 The lease commands use this module directly, because they start faster without pages and data objects.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

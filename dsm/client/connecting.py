@@ -1,7 +1,5 @@
 """`connect` and `LeaseClient`: the blocking client for leases, versioned pages and data objects."""
 
-from __future__ import annotations
-
 from dsm.base.public import public
 from dsm.base.units import Duration
 from dsm.client.blocking import LeaseCalls

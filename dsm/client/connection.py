@@ -5,8 +5,6 @@ system calls.  After sending a request, the client briefly polls the socket befo
 arrives in that time, it skips polling for the next few requests.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -5,8 +5,6 @@ a lease, so the caller checks with the server before running a callback.  It ski
 released the lease.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from typing import NamedTuple

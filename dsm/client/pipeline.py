@@ -3,8 +3,6 @@
 This module collects the requests, divides them into batches, and distributes the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@
 `dsm.client.connection` with a blocking socket, `dsm.client.asynchronous` with an asyncio transport.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -4,8 +4,6 @@ Other users can read the command line of the browser that dsm opens.  So the bro
 instead of the token: an address that leads to the token once, and only for a process of this user.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import socket

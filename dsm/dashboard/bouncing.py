@@ -4,8 +4,6 @@ Sampled faults nominate pages and provide their source lines.  Later questions f
 counts of these pages from all nodes.  A page bounces while its count keeps growing on at least two nodes.
 """
 
-from __future__ import annotations
-
 import linecache
 import os
 from collections import Counter, deque

@@ -5,8 +5,6 @@ connections, the one that has waited longest for its client makes room.  asyncio
 connections until no descriptor is left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

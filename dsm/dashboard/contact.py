@@ -4,8 +4,6 @@ If that manager dies or stops, the next request goes to another one.  Every requ
 any thread can send one.
 """
 
-from __future__ import annotations
-
 import os
 
 import msgspec

@@ -1,7 +1,5 @@
 """Finds out how a job has ended.  Its nodes cannot be asked afterwards, so a request waits at each one."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

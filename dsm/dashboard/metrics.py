@@ -1,7 +1,5 @@
 """Converts an overview of the cluster into Prometheus metrics.  prometheus_client escapes the labels."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import accumulate

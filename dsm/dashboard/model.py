@@ -1,7 +1,5 @@
 """The dashboard's JSON documents.  Their docstrings appear in the OpenAPI description."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

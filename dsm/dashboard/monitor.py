@@ -3,8 +3,6 @@
 All clients share one observation per interval.  Without clients, the cluster is not asked at all.
 """
 
-from __future__ import annotations
-
 import linecache
 import threading
 import time

@@ -1,7 +1,5 @@
 """The names in the HTTP interface, and its OpenAPI description, which is derived from the types."""
 
-from __future__ import annotations
-
 from typing import Any, get_type_hints
 
 import msgspec

@@ -1,7 +1,5 @@
 """Combines the answers of all nodes into the lists of `dsm.dashboard.model`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import numpy as np

@@ -7,8 +7,6 @@ requests for an unknown host name, which such a site could point at this machine
 the cluster's secret: each administrative request brings it, and a manager checks it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Turns the nodes' cumulative recordings into recordings of the last few seconds."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 

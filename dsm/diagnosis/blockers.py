@@ -5,8 +5,6 @@ workers, objects and pages in the status and formats their names.  `dsm.diagnosi
 chains of blockers to their ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

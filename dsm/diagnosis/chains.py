@@ -5,8 +5,6 @@ stopped process, a worker that is busy outside dsm, a manager that does not answ
 worker.  A chain that forms a cycle is a deadlock.  `diagnose` turns culprits and deadlocks into sentences.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping, Sequence
 
 from dsm.base.text import join_numbers, join_words, seconds

@@ -1,7 +1,5 @@
 """Receives the messages of `dsm.system.processes.launcher_socket` from the ranks on this host."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -5,8 +5,6 @@ the screen belongs to the process that gets the next line.  A process loses the 
 runs, even for one step, because that step may wait for another rank that is at a breakpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

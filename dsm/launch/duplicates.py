@@ -6,8 +6,6 @@ fails meanwhile, and the rest of its standard error equals the other rank's, a n
 All other output is passed on in its original order.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import deque

@@ -29,8 +29,6 @@ The same rules apply to processes on other hosts (`dsm.launch.hosts.remote`).  A
 dead manager.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

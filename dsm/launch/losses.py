@@ -1,7 +1,5 @@
 """Keeps track of the nodes that a job with replicas has lost, and explains the losses when the job ends."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 

@@ -3,8 +3,6 @@
 `dsm.system.processes.manager_process` describes how a launcher and a manager communicate.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

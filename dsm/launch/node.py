@@ -3,8 +3,6 @@
 The node's manager is a child process.  It always exits with this process, even if this process is killed.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

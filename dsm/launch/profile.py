@@ -1,7 +1,5 @@
 """Ends the profile of a job whose workers have exited."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Gets the result of ``dsm run --check-races`` from a manager, after the workers have exited."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

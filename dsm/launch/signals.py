@@ -1,7 +1,5 @@
 """Handles signals in callbacks of the event loop, so that they never interrupt other code."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterable

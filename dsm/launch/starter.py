@@ -4,8 +4,6 @@ They share a socket.  Once the first node is ready, the launcher sends one line 
 starter sends a byte when it has ended the job in order.  If the socket closes without one, it has died.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -9,8 +9,6 @@ A sink's descriptor stays in blocking mode, because the shell uses the same open
 block: when poll reports that the descriptor is writable, Linux accepts at least PIPE_BUF bytes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

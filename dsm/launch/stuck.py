@@ -5,8 +5,6 @@ same waits for `QUIET_S`, nothing that could end them is still in flight.  Only 
 ask a manager for the status (`dsm.launch.verdict`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -6,8 +6,6 @@ its traceback and left its barriers.  A worker whose traceback ends with a `dsm.
 considered the cause only if no other worker fails with a different error.
 """
 
-from __future__ import annotations
-
 import re
 
 from dsm import errors

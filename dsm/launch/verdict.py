@@ -1,7 +1,5 @@
 """Gets the verdict of `dsm status` on a job that seems stuck, without blocking the launcher."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -4,8 +4,6 @@ The process exits on SIGTERM or when its launcher dies (`Guard`).  With ``--priv
 last worker has left and its ``--owner`` has attached or exited.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The services on which every feature of a manager is installed."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

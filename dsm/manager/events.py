@@ -1,7 +1,5 @@
 """Lets a part of the manager notify the parts above it without knowing them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

@@ -5,8 +5,6 @@ Each feature registers its handlers and subscribes to the events that concern it
 regions.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from functools import partial

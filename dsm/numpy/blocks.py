@@ -3,8 +3,6 @@
 Small blocks keep a function's temporary arrays in the cache, and let a rank react to Ctrl-C.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

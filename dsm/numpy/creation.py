@@ -1,7 +1,5 @@
 """New arrays.  Each pattern declines before it starts a job if its result is small."""
 
-from __future__ import annotations
-
 import math
 import os
 from typing import Any

@@ -1,7 +1,5 @@
 """`map_blocks`: the program's own function on the blocks of an array."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Gather and scatter: masks, arrays of indices, and ``ufunc.at``."""
 
-from __future__ import annotations
-
 import itertools
 import operator
 from typing import Any

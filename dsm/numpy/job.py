@@ -5,8 +5,6 @@ call would cost more, and would keep temporary arrays alive.  Warnings come back
 issued once, at the program's line.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -1,7 +1,5 @@
 """The form in which `dsm.numpy` exports its own version of one of numpy's functions."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Records the large calls that have run on rank 0 alone, and lists them at the end of a profiled job."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import sys

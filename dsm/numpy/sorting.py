@@ -4,8 +4,6 @@ Each rank sorts its part.  Regular samples of the sorted parts then give the val
 ranges, or that enclose a wanted quantile.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -4,8 +4,6 @@ A pattern gets the function, and the arguments that differ from its defaults, by
 if it cannot divide the call, if only because it lacks a parameter.  numpy then runs the call on rank 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

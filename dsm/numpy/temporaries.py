@@ -5,8 +5,6 @@ A reference count alone proves nothing: variables and C code lend their referenc
 the interpreter must be running this very operation, and its stack must own the only reference.
 """
 
-from __future__ import annotations
-
 import ctypes
 import dis
 import functools

@@ -6,8 +6,6 @@ the ranks' points.  In a grid of blocks, no axis separates all ranks: one axis c
 others cut each band further.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import defaultdict

@@ -5,8 +5,6 @@ wait is the *latency* of the barrier.  If it was blocked for longer than another
 difference is *induced* by the site that blocked it.  The rest is due to a late rank.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterator

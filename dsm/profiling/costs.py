@@ -1,7 +1,5 @@
 """Combines the recordings of all nodes by site and by array."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Sequence

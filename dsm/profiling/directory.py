@@ -1,7 +1,5 @@
 """Checks the directory of a profile before the job starts."""
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -1,7 +1,5 @@
 """Encodes JSON of a bounded size, however many names a job has and however long they are."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from typing import Any

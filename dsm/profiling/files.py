@@ -1,7 +1,5 @@
 """Writes the three files of a profile."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Gives every wait a cause, and adds the waits up by line and cause."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Chooses the frame of a stack that the program's author wants to see."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -1,7 +1,5 @@
 """The contents of summary.json, which the dashboard also shows.  Shares are fractions of all ranks' time."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 import msgspec

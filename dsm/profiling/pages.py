@@ -5,8 +5,6 @@ needs evidence that it applies, and a program in tests/helpers/slow_programs.py 
 evidence, a diagnosis states only the facts.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections import Counter, defaultdict

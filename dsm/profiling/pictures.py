@@ -1,7 +1,5 @@
 """Combines the nodes' bitmaps of an array into the parts that the report draws."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping
 

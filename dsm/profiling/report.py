@@ -4,8 +4,6 @@ The scripts turn strings only into text nodes.  The page's security policy forbi
 all requests.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Formats a `Summary` for one screen of a terminal."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """Builds the `Summary` of a job from the recordings of its nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from dsm.base import text

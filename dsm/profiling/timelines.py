@@ -1,7 +1,5 @@
 """Puts the timelines of all ranks on one axis.  Each node has its own start and its own length of a bin."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each rank is a process, because counters belong to processes.  Its longest waits
 of a track must nest, so waits that overlap go to additional tracks.  Times are in microseconds.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections import defaultdict

@@ -4,8 +4,6 @@ One fault maps many pages, so a node's run of written cells can reach into its n
 part from its first to its last fault is certain.  Sets of cells are the bits of integers.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections import defaultdict

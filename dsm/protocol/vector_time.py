@@ -4,8 +4,6 @@ This module compares and joins vector times, and keeps the times of synchronizat
 counts the intervals, for the race check.  Synchronization only passes the times on.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import operator

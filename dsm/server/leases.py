@@ -5,8 +5,6 @@ again: the caller zeroes the memory that `next_to_clean` returns, then reports i
 reply is being sent from the memory (`hold`), cleaning waits for the last `let_go`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Lets other threads run functions in the thread of the server's loop, and defines the clock for leases."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -3,8 +3,6 @@
 This module only counts bytes.  It does not allocate buffers or know about connections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 

@@ -4,8 +4,6 @@ The ranks come from one of three places.  A launcher may have started the whole 
 Otherwise, `dsm run` starts them (`launcher`), or Dask or Ray does (`engines`).
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import copy

@@ -3,8 +3,6 @@
 A rank needs its own main thread, for signals, and must not keep the engine's worker from answering.
 """
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 import socket

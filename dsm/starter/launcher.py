@@ -1,7 +1,5 @@
 """Has `dsm run` start the nodes and the other ranks.  `dsm.launch.starter` is the other end of the socket."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

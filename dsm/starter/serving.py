@@ -1,7 +1,5 @@
 """The program of every rank but the first.  Under Dask or Ray, its input tells it how to join the job."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal

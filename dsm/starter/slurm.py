@@ -4,8 +4,6 @@ They are those of the current step or, outside a step, those of the allocation. 
 whose threads use the task's processors.  If there is only one task, each processor gets a rank.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -4,8 +4,6 @@ Functions travel as bytecode, which crashes any other version.  The ranks compar
 have attached, so the check is the same however they were started.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 

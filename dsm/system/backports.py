@@ -4,8 +4,6 @@ Python exposes a system call only if it was available at build time.  Portable b
 target old systems, so they may lack memfds and pidfds even though the running kernel supports both.
 """
 
-from __future__ import annotations
-
 import operator
 import os
 import sys

@@ -5,8 +5,6 @@ does not keep the interpreter from exiting.  `Callbacks` takes no lock, because 
 `Callbacks.call` and call it again.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import deque

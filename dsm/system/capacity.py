@@ -4,8 +4,6 @@ Both versions of cgroups are supported.  The limit of any ancestor applies too, 
 With ``vm.overcommit_memory=2``, the kernel refuses new frames at its commit limit, even if memory is free.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

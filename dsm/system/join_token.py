@@ -5,8 +5,6 @@ call `start_joining`.  A join token contains the cluster's secret, so its text m
 appear in a command line, a log or a file that other users can read.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -8,8 +8,6 @@ path, the log goes to standard error.  If the variable is not set, only warnings
 line is appended with one system call, so several managers can share a file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

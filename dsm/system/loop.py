@@ -8,8 +8,6 @@ In each round, the loop handles posted work first, then descriptors in the order
 and then timers that are due.  Finally it calls `on_round`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import os

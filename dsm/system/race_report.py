@@ -1,7 +1,5 @@
 """Formats the result of the race check, for `dsm run` and for the ranks of other launchers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dsm.base.text import printable

@@ -1,7 +1,5 @@
 """Reads and checks shared secrets: ``DSM_SECRET``, ``DSM_SECRET_FILE`` and ``--secret-file``."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import stat

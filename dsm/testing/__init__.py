@@ -1,7 +1,5 @@
 """Tools for testing programs that use dsm: real clusters of managers and workers on this machine."""
 
-from __future__ import annotations
-
 from dsm.testing.cluster import Cluster, Worker, WorkerFailed
 from dsm.testing.network import Network
 from dsm.testing.starting import ForkServer

@@ -1,7 +1,5 @@
 """Creates memory cgroups (v1 or v2) below this process's own, for tests and benchmarks."""
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from pathlib import Path

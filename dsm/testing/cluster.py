@@ -17,8 +17,6 @@ functions in a module, not in the main script::
         assert cluster.workers[1].call(steps.total) == 20.0
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

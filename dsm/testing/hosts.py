@@ -4,8 +4,6 @@ The hosts have no route out.  They share this machine's files and process ids.  
 where killed MPI jobs leave files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -7,8 +7,6 @@ The name of a namespace contains the id of the process that created it.  If that
 run can identify and remove the leftover namespaces.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

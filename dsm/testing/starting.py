@@ -8,8 +8,6 @@ process group and parent as it would in a new interpreter.  Two things differ: /
 command line, and variables that Python reads at startup, such as PYTHONHASHSEED, have no effect.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

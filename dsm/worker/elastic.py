@@ -9,8 +9,6 @@ One process can play several *roles*, such as client, scheduler and worker.  It 
 last role has left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

@@ -10,8 +10,6 @@ waiting for it.  To avoid this, the worker *retires* first: it releases its rank
 memory.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

@@ -4,8 +4,6 @@ Ranks that all run one program need names to find the same array, so creating a 
 program sends its objects to the ranks instead.  It needs no names, and expects each creation to be new.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import warnings

@@ -1,7 +1,5 @@
 """`Statistics`, the counters that `Node.statistics` returns."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 

@@ -5,8 +5,6 @@ array with a private one.  Python has no hook for either.  So a process keeps a 
 it has opened, in which a shared array is only an address, and compares it when it synchronizes and exits.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

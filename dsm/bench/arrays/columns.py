@@ -3,8 +3,6 @@
 This is the loop of ``examples/columns.py``.  Both nodes change every page in every pass.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Scattered rows: fetching them with a fancy index, and storing to pages between absent ones."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from functools import partial

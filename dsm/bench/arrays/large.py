@@ -4,8 +4,6 @@ The result is saved in DSM_SPILL, or else in /var/tmp.  Memory is measured for t
 includes managers, launchers and page tables.  Nothing else should run meanwhile.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The cost of a memory limit: the same work on a node with a limit and on a node without one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 Both kinds of saving end with fsync.  Both kinds of loading read a cached file, and include summing all items.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

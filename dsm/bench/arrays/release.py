@@ -3,8 +3,6 @@
 `dsm.bench.kernels` also measures release consistency, using whole programs.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -4,8 +4,6 @@ The files are in DSM_SPILL, or else in /var/tmp.  Both arrays are used in a cgro
 than the limit, because `numpy.memmap` would otherwise keep everything in memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import time

@@ -3,8 +3,6 @@
 Each worker has its own columns, so the result is exact.  The two nodes must take turns, or relay the array.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

@@ -4,8 +4,6 @@ The baseline is the same simulation without a reader.  The result is the mean st
 would hide the cost of the few steps that overlap with a read.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

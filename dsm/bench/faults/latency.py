@@ -1,7 +1,5 @@
 """Benchmarks of cold page faults: on a quiet machine, and while all processors compute."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -5,8 +5,6 @@ leaves a system call.  The time from one record to the next counts for the activ
 one, so the steps add up to the whole fault.
 """
 
-from __future__ import annotations
-
 import enum
 import mmap
 import os

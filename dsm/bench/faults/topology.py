@@ -3,8 +3,6 @@
 The baselines are those of the rows `fault`, `lock` and `barrier`, so the ratios are comparable.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compares TLS with the same work over plain TCP."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from functools import partial

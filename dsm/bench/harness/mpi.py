@@ -3,8 +3,6 @@
 Each rank has its own node.  Ranks are bound to processors, unless there are too few for all of them.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Detects other work on the machine, which distorts the results."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Starts the other programs that benchmarks need: jobs, the C compiler, ``dsm serve`` and Redis."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import importlib.util

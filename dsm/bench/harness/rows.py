@@ -5,8 +5,6 @@ right after the other.  The value and the baseline of a row are medians over the
 median of the rounds' ratios, so it stays meaningful even if the machine's speed varies between rounds.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

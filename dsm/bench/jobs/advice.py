@@ -1,7 +1,5 @@
 """The rules of docs/fast-programs.md: each program on four nodes, with and without its rule."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A client sends the requests of an open page.  The first row compares the job's s
 Noise can hide an effect this small, so the second row measures the processor time that watching takes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -3,8 +3,6 @@
 Whole jobs vary by much more than the goal.  So one cluster alternates between short runs of both kinds.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ An example runs under `dsm.bench.harness.tally`, which reports its time and the 
 the first array to the last barrier.  The baseline is the same program on plain numpy arrays in one process.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The cost of one backup: the same programs on a cluster with replicas and on a cluster without."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Iterator

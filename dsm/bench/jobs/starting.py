@@ -7,8 +7,6 @@ Open MPI starts the job on two simulated hosts.  Its baseline is the same comman
 imports numpy.  Both times include the end of the job.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

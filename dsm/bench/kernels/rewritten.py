@@ -3,8 +3,6 @@
 They compute with the same functions as the plain versions, and none is longer than its MPI version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A kernel, and the parameters, clock and shared objects of one run."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

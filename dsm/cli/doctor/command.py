@@ -4,8 +4,6 @@ This module checks the user's settings, and `dsm.cli.doctor.machine` checks the 
 *trial*, starts a private node and triggers a page fault.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import json

@@ -3,8 +3,6 @@
 Workers and nodes make the same checks, and fall back to a slower or stricter behaviour if one fails.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 

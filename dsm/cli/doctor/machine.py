@@ -3,8 +3,6 @@
 Each check yields one or more findings and changes nothing.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import itertools

@@ -4,8 +4,6 @@
 them.  The table ``pages`` can have millions of rows, so page tables are fetched only if a query reads it.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Iterable, Sequence

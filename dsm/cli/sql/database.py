@@ -9,8 +9,6 @@ page's row only refers to these two records.  This makes filling the table three
 ``pages`` joins the parts.
 """
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import textwrap

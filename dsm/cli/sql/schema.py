@@ -5,8 +5,6 @@ prefixed with the name of the outer field.  A list of numbers is joined with com
 column contains the length, and the items get their own table.
 """
 
-from __future__ import annotations
-
 import types
 import typing
 from collections.abc import Iterator

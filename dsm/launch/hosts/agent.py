@@ -22,8 +22,6 @@ If the connection ends or falls silent, the agent kills all its descendants.  If
 they end as they do when a local launcher is killed.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

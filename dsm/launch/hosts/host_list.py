@@ -1,7 +1,5 @@
 """Parses lists of hosts as people, MPI, PBS and Slurm write them, for ``--hosts`` and ``--hostfile``."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

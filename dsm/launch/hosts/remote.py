@@ -5,8 +5,6 @@
 lists the messages.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -4,8 +4,6 @@ Only the path of Python and its search path pass through the remote shell.  The 
 settings and the secret go through ssh's standard input.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

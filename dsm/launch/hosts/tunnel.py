@@ -8,8 +8,6 @@ The background jobs of a login script can write to the same connection.  The rec
 packets, and a checksum detects it inside a packet.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

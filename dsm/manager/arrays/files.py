@@ -6,8 +6,6 @@ during the copy, the node reports failure and the worker writes the range itself
 which are smaller than a file block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Installs the workers' requests about regions, files, rows and ranges of pages."""
 
-from __future__ import annotations
-
 from dsm.manager.arrays.files import FileRequests
 from dsm.manager.arrays.pins import RangeCalls
 from dsm.manager.arrays.regions import RegionRequests

@@ -3,8 +3,6 @@
 This module records the pins that each worker holds, so that they can be removed when the worker exits.
 """
 
-from __future__ import annotations
-
 import time
 
 from dsm.errors import Status

@@ -4,8 +4,6 @@ This node forwards each request to the coordinator.  When a worker opens a regio
 descriptors of the region's memory to the worker.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ Two kinds of process have views without being workers.  A forked child that has 
 reports.  A process that has closed its node remains a viewer until it exits or attaches again.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Connects `RowService` to the workers' control blocks, the frames, the memory limit and the links."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

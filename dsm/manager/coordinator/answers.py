@@ -4,8 +4,6 @@ If a question changes the metadata, its answer is stored with the change.  The a
 it has received the answer, which is then deleted.  Other questions are simply executed again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 None of this is stored: nodes repeat their unanswered questions to a new coordinator.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ while further nodes are waiting to join, one message covers many new members.  D
 no other metadata message overtakes the announcement of a member.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ With etcd, another node can succeed it.  The successor finishes the drops that w
 unfinished creations; the nodes then repeat their unanswered questions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Connects this node's `Election` to the links, the clock and etcd.  Only clusters with etcd load this."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S

@@ -1,7 +1,5 @@
 """Keeps the group configuration, and plans it again after each change of members or backups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

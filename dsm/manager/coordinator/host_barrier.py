@@ -3,8 +3,6 @@
 It stores nothing: the nodes repeat their unanswered reports if the coordinator changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from dsm.manager.coordinator.interface import Answer, WorkerId

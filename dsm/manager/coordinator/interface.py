@@ -1,7 +1,5 @@
 """The types with which the coordinator's parts, and the services, answer questions and use regions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

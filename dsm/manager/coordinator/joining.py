@@ -10,8 +10,6 @@ it cannot reach the node.  With etcd, it first makes sure that it is not the one
 `dsm.manager.metadata.election`.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@ another, so ranks start from 0 again once no worker is left.  There, only worker
 and a new job begins when one of them attaches while no rank is held.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dsm.base.limits import MAX_REPLICATED_NODES

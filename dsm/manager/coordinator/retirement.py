@@ -4,8 +4,6 @@ First every node drops the region, after which no worker can access it.  Then ev
 takes until no process has a view of it.  Both steps can be repeated, so a new coordinator starts over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -10,8 +10,6 @@ objects, and passes the result to a home before a worker can open a transient ob
 This module does no I/O, so the simulator runs it too.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial

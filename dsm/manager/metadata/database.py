@@ -1,7 +1,5 @@
 """The tables of a metadata store, in an SQLite database in memory."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -13,8 +13,6 @@ alone keeps two coordinators from acting.  The rest of this module makes the lar
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Protocol
 

@@ -7,8 +7,6 @@ Every method is atomic: it either succeeds completely, or raises an error and ch
 nodes, regions and heaps are never reused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, MutableMapping
 
 import msgspec

@@ -4,8 +4,6 @@ Every row and every record is one key.  The store answers from memory, and its j
 in the background.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, MutableMapping
 from functools import partial
 from typing import Any

@@ -10,8 +10,6 @@ limits for one transaction is first staged under other keys, and then moved into
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

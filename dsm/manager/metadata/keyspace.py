@@ -4,8 +4,6 @@ The keys start with ``/dsm/CLUSTER/`` and belong to one etcd lease, which every 
 them after the last node has died.  etcd sees their values only in encrypted form.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

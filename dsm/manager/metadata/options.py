@@ -1,7 +1,5 @@
 """Checks the options with which regions, heaps and synchronization objects are created."""
 
-from __future__ import annotations
-
 import msgspec
 
 from dsm.base.limits import (

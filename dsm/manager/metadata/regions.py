@@ -1,7 +1,5 @@
 """The names, numbers and addresses of a cluster's regions, and the heaps to which they belong."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 AES-SIV gives equal values of one key the same bytes, so a transaction can still compare the head.
 """
 
-from __future__ import annotations
-
 import hmac
 
 from cryptography.exceptions import InvalidTag

@@ -1,7 +1,5 @@
 """The names, numbers and homes of a cluster's synchronization objects."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ An acceptor hangs up on handshakes that are too slow or too many, so both try ag
 They also dial again if the acceptor asks for TLS, as it does behind a forwarded port of this host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -10,8 +10,6 @@ Silence is counted in ticks, not in seconds.  If this node was stopped too, as a
 counts as one tick.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

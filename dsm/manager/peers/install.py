@@ -1,7 +1,5 @@
 """Installs replication and failure detection on this node's links."""
 
-from __future__ import annotations
-
 import ctypes
 
 from dsm.base.limits import CHAIN_WINDOW_BYTES, PEER_SILENCE_S

@@ -8,8 +8,6 @@ write to the same page.
 The coordinator is the live node with the lowest number.  Without etcd, the cluster ends with node 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dsm.base.limits import MESH_NODES

@@ -4,8 +4,6 @@ In a large cluster, `links` lacks the members that this node has not talked to. 
 members, and `reach` to send to one.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

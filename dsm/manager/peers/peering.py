@@ -8,8 +8,6 @@ dial at the same time still agree on one connection.
 Links, connections and timers arrive as arguments, so the simulator runs this code unchanged.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from functools import partial

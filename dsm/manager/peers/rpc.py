@@ -8,8 +8,6 @@
 None of them waits for a node that is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ may need the GIL.  The higher node dials, authenticates, and sends its number an
 are not encrypted.  They contain no data, and forged ones could only delay a takeover for a limited time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

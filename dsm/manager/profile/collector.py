@@ -5,8 +5,6 @@ that caused the end gets the summary to print.  If an earlier process ends the j
 under mpirun, it gets the summary so far instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Container

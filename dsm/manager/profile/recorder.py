@@ -1,7 +1,5 @@
 """Empties the wait logs of a node's workers into one `Recording`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Adds up the sites of wait logs by source line and rank, in bounded memory."""
 
-from __future__ import annotations
-
 import linecache
 import os
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Finds the program's line in a worker's stack."""
 
-from __future__ import annotations
-
 import functools
 
 from dsm._native import stack_lines

@@ -1,7 +1,5 @@
 """Names the regions and objects that workers wait for, even if they were destroyed meanwhile."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from dsm.base.fast_paths import by_cost

@@ -1,7 +1,5 @@
 """Keeps the timelines and the longest waits of a node's ranks in constant memory."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import numpy as np

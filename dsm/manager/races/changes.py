@@ -1,7 +1,5 @@
 """Finds every change that this node's workers make to `release` pages, and passes it to the recorder."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Connects a node's recorder and checker to its pages and links, and keeps what the checker finds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

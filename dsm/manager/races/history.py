@@ -1,7 +1,5 @@
 """The memory in which a checker keeps the last write to each byte (``races/history.c``)."""
 
-from __future__ import annotations
-
 import weakref
 
 import numpy as np

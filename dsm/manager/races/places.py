@@ -3,8 +3,6 @@
 The workers log this in their control blocks (``dsm/_native/worker/signal_safe/races/write_log.c``).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

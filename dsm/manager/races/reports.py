@@ -7,8 +7,6 @@ All steps of a request share one deadline.  After it, each waits only briefly, s
 hide the races that the others have found.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence

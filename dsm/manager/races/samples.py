@@ -1,7 +1,5 @@
 """Brings the ranks' sampled accesses to the coordinator's node, and has them checked there."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The node that receives a request checks its key, and passes it to the coordinato
 concerns.  Requests from other nodes need no key, because those nodes have proven that they know the secret.
 """
 
-from __future__ import annotations
-
 import hmac
 import time
 from collections.abc import Callable

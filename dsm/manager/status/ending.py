@@ -1,7 +1,5 @@
 """Tells waiting observers how this node's ranks have ended, just before the manager exits."""
 
-from __future__ import annotations
-
 import time
 
 from dsm.manager.workers.session import Sessions, WorkerSession

@@ -1,7 +1,5 @@
 """Installs the requests with which users inspect and administer a node."""
 
-from __future__ import annotations
-
 from dsm.manager.eviction.memory_limit import MemoryWatch
 from dsm.manager.status.administration import AdminRequests
 from dsm.manager.status.ending import EndRequests

@@ -3,8 +3,6 @@
 The manager only copies numbers.  The dashboard's own process combines them, computes rates and serves HTTP.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Workers request a long table in parts of at most `MAX_ROWS` rows, so that no step of the loop takes long.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

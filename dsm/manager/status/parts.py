@@ -1,7 +1,5 @@
 """The parts of a manager that its reports describe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ and once to use it again.  If the sampled pages fault more often than that, or t
 a hint to the coordinator.  The coordinator logs only the first of the nodes' hints.
 """
 
-from __future__ import annotations
-
 import operator
 import time
 from collections import Counter

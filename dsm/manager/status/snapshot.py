@@ -4,8 +4,6 @@ The status comes from state that the manager already keeps, so it adds no work t
 each waiting thread's slot shows what the thread is waiting for, and when the wait began.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable

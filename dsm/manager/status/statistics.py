@@ -1,7 +1,5 @@
 """Answers `node.statistics()` with counters of pages, messages, and the faults of this node's workers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import zip_longest
 

@@ -5,8 +5,6 @@ when they fault on it.  To revoke access, it lowers the level and waits until ev
 mapped the page has acknowledged the command or exited.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

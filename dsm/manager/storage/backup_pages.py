@@ -4,8 +4,6 @@ All of them are in one sparse file.  Each pair of a company and a region gets a 
 that is as large as the region.  Workers never map the file.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -7,8 +7,6 @@ With ``--spill``, slabs can move to a second file on a disk.  While any is there
 goes through the `SpillFile` first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

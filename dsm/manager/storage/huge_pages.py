@@ -1,7 +1,5 @@
 """Finds out whether memory files get huge pages, by themselves or on request (``huge.c``)."""
 
-from __future__ import annotations
-
 import functools
 import glob
 import re

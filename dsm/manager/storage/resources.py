@@ -1,7 +1,5 @@
 """Checks whether a region fits within the system's limits, and explains which resource is exhausted."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -7,8 +7,6 @@ writes, its modification time.  A lease rules them out only on a local file syst
 writers on other hosts do not break.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

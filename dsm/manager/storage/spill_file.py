@@ -5,8 +5,6 @@ first has to page something out.  The manager's map then shows the spill file, e
 in memory.  Each run of these costs two memory maps, so their number is limited.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -8,8 +8,6 @@ cannot see that memory, so they cannot access the slab until then.
 A slab that is neither reserved nor overflowing has never been written, or was freed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

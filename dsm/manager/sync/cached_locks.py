@@ -6,8 +6,6 @@ while the lock was in transit.  `dsm.protocol.sync.cached_lock` keeps the holder
 cached lock.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial

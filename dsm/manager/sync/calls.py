@@ -5,8 +5,6 @@ stopped waiting before the home replied.  If the home still grants a withdrawn c
 grant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import Enum
 

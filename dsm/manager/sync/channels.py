@@ -5,8 +5,6 @@ That manager keeps its end until a worker claims it with the token, or the first
 need no port, secret or certificate.  Without TLS, the managers have no further part in the channel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

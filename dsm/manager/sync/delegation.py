@@ -11,8 +11,6 @@ that are in a simple state.  Deaths, cancellations, timeouts, errors, waits for 
 ordering thus stay in Python.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping
 from typing import Any

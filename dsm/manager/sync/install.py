@@ -1,7 +1,5 @@
 """Installs locks, barriers and the other synchronization objects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

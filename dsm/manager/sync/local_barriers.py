@@ -1,7 +1,5 @@
 """The manager's side of tree barriers in C: ``local_barrier.h`` and ``tree_barrier.c``."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 from typing import NamedTuple
 

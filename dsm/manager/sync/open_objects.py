@@ -9,8 +9,6 @@ A node closes a transient object in three steps, each after a round trip to the 
 A worker that opens the object meanwhile stops this.  This module does no I/O, so the simulator runs it too.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial

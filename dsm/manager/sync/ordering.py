@@ -8,8 +8,6 @@ Only the race check needs vector times.  A call then carries the time of the cal
 carries the time of the object.  Such a payload consists of a u16 count, and that many u32 or u64 values.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 `dsm.manager.sync.delegation` decides when the home of an object does so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

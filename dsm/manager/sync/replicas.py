@@ -8,8 +8,6 @@ When a host fails, its workers may die a moment before their manager.  So barrie
 departed worker only if its node is still alive after a grace period.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Divides a part of the node control block among the barriers that carry values (``values.h``)."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from dsm._native import ffi, lib

@@ -14,8 +14,6 @@ otherwise with one message and one reply.  Other modules do the rest:
 * `dsm.manager.sync.replicas` carries all calls and replies once the cluster has replicas.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping

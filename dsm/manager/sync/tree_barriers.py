@@ -10,8 +10,6 @@ The home is the root of the tree, so it knows which round was the last to comple
 effect without waiting for other nodes, which may be stopped.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass

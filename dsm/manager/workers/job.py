@@ -1,7 +1,5 @@
 """Answers the requests with which a worker attaches, learns about its job, and retires."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ The node reports each stage to the coordinator (`RollCall`), which answers when 
 * *exited*: no task is left on this host.  The node serves its pages until the answer, and then stops.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -9,8 +9,6 @@ which ranks it has, and the coordinator counts all others as missing.  If a proc
 report waits until that process has attached or exited.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from functools import partial

@@ -7,8 +7,6 @@ The manager stops reading from a process that has `MAX_UNANSWERED` open requests
 answers.  This limits the manager's memory use per process without dropping any answers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@ A region gets the lowest hole that fits, which keeps the top of the range free f
 freed addresses wait in a quarantine, so that a dangling raw pointer usually traps too.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 

@@ -5,8 +5,6 @@ number and one bin, but the coherence protocol sees only its arena.  An arena is
 consistent, so no stale copy or late diff of a bin's earlier contents can exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dsm.base.limits import MAX_ARENA_BYTES, MAX_PACKED_BYTES, MIN_ARENA_BYTES

@@ -9,8 +9,6 @@ The budget has no clock and does no I/O.  Its driver calls `step` after every ch
 while `needs_ticks` is true.  docs/internals/eviction.md explains the design.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field

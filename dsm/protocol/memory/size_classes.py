@@ -7,8 +7,6 @@ Up to 128 bytes, sizes are 16 bytes apart.  Above that, each power of two has ei
 at most 12.5 % larger than requested.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dsm.errors import UsageError

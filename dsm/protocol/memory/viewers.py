@@ -5,8 +5,6 @@ stays a viewer until it exits or reports that its last view is gone.  All viewer
 of its packed regions, so a live packed region needs no entry here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

@@ -3,8 +3,6 @@
 The coordinator's node does this for the whole job.  Samples that share only a page make it a suspect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

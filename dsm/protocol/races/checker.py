@@ -7,8 +7,6 @@ So if any two writes to a byte are concurrent, two consecutive ones are, and the
 No node waits for the result, so the checker collects batches in a backlog, and checks many together.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Turns conflicts into a short list of races, in the program's terms: arrays, elements and source lines."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Any

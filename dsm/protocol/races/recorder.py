@@ -8,8 +8,6 @@ before an acquire, when another node's diff overwrites it, and after a remote st
 Recording a change twice does no harm.
 """
 
-from __future__ import annotations
-
 import itertools
 from bisect import bisect_left
 from collections import Counter, deque

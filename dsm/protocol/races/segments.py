@@ -11,8 +11,6 @@ Segments are concurrent if both directions are ruled out.  So the check need not
 used, and every doubt counts as order.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A page is suspicious if concurrent segments have used it, and one of them has wr
 slow, so such pages are queued.  Pages with the same cause (an array and two source lines) share one queue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field

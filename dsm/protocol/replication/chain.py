@@ -5,8 +5,6 @@ each member has every entry that a later member has, and the first backup can ta
 others.  A member keeps an entry until the last member has it, and sends it again when the term changes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

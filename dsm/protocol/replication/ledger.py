@@ -3,8 +3,6 @@
 Backups only store the records.  The service rebuilds its own structures from them when it takes over.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 

@@ -4,8 +4,6 @@ A company's members should be on different hosts, and all nodes should back up a
 Filling a backup is expensive, so a backup is replaced only if that improves one of the two.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Set
 

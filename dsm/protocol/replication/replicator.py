@@ -5,8 +5,6 @@ the change until `Replicator.when_safe` calls back (ordering rule 20).  On a bac
 changes to the same service.  The replicator does not interpret them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -13,8 +13,6 @@ A stream is used in one of two ways:
   because a waiting call is not replicated.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any

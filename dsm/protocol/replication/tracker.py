@@ -4,8 +4,6 @@ The service describes each kind of record once, and marks a key whenever it chan
 values are read only when the records are sent, so they are always current.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple

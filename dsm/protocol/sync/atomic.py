@@ -3,8 +3,6 @@
 They are linearizable because their home executes one operation at a time.  No operation ever waits.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from dsm.base.types import SyncObject

@@ -32,8 +32,6 @@ All parties of a round get the same list of absent ranks.  A departed worker bre
 its node has outlived it, because the whole host may be failing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """A node's *branch* of a tree barrier: which threads it expects, and its parent and children."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Annotated

@@ -34,8 +34,6 @@ waiting, the node reports the death to the home when it returns the lock.  If th
 releases are lost, so the home treats this as the death of the owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import msgspec

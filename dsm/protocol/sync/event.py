@@ -4,8 +4,6 @@ Setting the flag releases every thread that is waiting at that moment, even if t
 afterwards.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from dsm.base.types import SyncObject

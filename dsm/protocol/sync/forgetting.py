@@ -5,8 +5,6 @@ transient ones that still have state.  FORGET travels in order with its sender's
 without objects proves that the home has executed all earlier calls, and that their replies have arrived.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import NamedTuple

@@ -5,8 +5,6 @@ worker can take a rank's place.  Once one has departed, even normally, the barri
 With replicas, it continues without the ranks of dead nodes, like the job's barrier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

@@ -8,8 +8,6 @@ waiting.  A thread is identified by its node and `owner`: the number of its work
 within that worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from dsm.base.types import GROUP_PREFIX, SyncObject

@@ -23,8 +23,6 @@ loan saves much less.  There, a lock that has moved between nodes is lent only a
 row, or to a thread that takes it again immediately after releasing it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import ClassVar, NamedTuple
 

@@ -6,8 +6,6 @@ has not acknowledged.  A new leader can therefore continue each node's stream
 (`dsm.protocol.replication.stream`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

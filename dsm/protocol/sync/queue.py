@@ -11,8 +11,6 @@ the line of that node moves to the end, and the first line is served.  In a clus
 thread of a line is overtaken by at most ``(n - 1) * (LOCAL_HANDOVERS + 1)`` other threads.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 

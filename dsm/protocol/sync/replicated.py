@@ -7,8 +7,6 @@ saves the whole machine and sends it in pieces.  A new backup skips the inputs b
 queues the later ones until it has the last.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial

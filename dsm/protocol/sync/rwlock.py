@@ -12,8 +12,6 @@ holds the lock exclusively dies or leaves, the next thread in turn gets OWNER_DI
 threads get OK, unless that thread also dies or releases the lock as *inconsistent*.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from dsm.base.types import SyncObject

@@ -7,8 +7,6 @@ their neighbours.  In a job on one node, all ranks count as roots.
 A schedule depends only on which ranks share a node, so reductions are reproducible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ had used them.
 worker can return it.  The units of a worker that dies or leaves become free.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, NamedTuple
 
 import msgspec

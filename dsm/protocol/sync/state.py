@@ -10,8 +10,6 @@ the wait.  Callers are on other nodes, so invalid requests are answered with an 
 an exception.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cache
 from itertools import chain

@@ -1,7 +1,5 @@
 """Parses addresses such as ``host:7412``, ``:7412`` and ``[::1]:7412``, without resolving host names."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dsm.errors import UsageError

@@ -74,8 +74,6 @@ ticket, count = worker, page = a, value = b.  The payload is a vector time
 home's reply.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum, IntFlag
 
 from dsm.base.limits import MAX_ROUND_BYTES

@@ -21,8 +21,6 @@ CHALLENGE are followed by the sender's identity.  A lease server without a secre
 The handshake authenticates the two ends.  Only TLS (`dsm.system.tls`) protects the messages that follow.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from collections.abc import Callable

@@ -12,8 +12,6 @@ All integers are little-endian::
 These functions run several times for every page fault that Python handles, so `check` is a single expression.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Buffer
 from enum import IntEnum

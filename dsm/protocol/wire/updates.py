@@ -4,8 +4,6 @@ S is a subscriber, D the directory node, O the owner and W a writer of the pages
 which lie in one chunk of the directory.  `value` is the sender's Lamport time.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

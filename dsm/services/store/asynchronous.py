@@ -3,8 +3,6 @@
 The session's thread still handles the notices, so a busy event loop does not delay other clients' writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any

@@ -7,8 +7,6 @@ store's notices, such as invalidations, even while the program is busy.
 If the session breaks, the calls in progress fail, and the next call begins a new session.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

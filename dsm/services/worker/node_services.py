@@ -1,7 +1,5 @@
 """The state of a `Node` for leases, heaps, versioned pages and data objects, which load on first use."""
 
-from __future__ import annotations
-
 import functools
 import os
 import uuid

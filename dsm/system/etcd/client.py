@@ -1,7 +1,5 @@
 """A blocking client for the JSON gateway of etcd 3.4 and later."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -5,8 +5,6 @@ hold a shared lock on that directory.  A keeper process, which runs this module,
 then kills etcd and deletes the directory.  So etcd lives as long as its last user, however that user ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

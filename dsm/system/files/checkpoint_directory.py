@@ -4,8 +4,6 @@ A checkpoint is a subdirectory.  It has a temporary name while it is being writt
 final name is always complete.  Cleaning up removes only files with dsm's own names, and follows no links.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Identifies file systems, and reads a file's status past their caches."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 

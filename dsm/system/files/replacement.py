@@ -1,7 +1,5 @@
 """Replaces a file atomically: a temporary file takes the target's name once it is complete and on disk."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Reads single lines of a program, for profiles and race reports."""
 
-from __future__ import annotations
-
 import linecache
 import os
 

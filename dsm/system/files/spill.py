@@ -3,8 +3,6 @@
 A spill file never has a name, so the kernel deletes it when its last user exits, even after a crash.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

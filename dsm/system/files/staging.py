@@ -1,7 +1,5 @@
 """Builds the next version of a file or folder beside it, for libraries that need a path to write to."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -5,8 +5,6 @@ single system call and keeps no state, so threads, signal handlers and finalizer
 lock.
 """
 
-from __future__ import annotations
-
 import array
 import os
 import socket

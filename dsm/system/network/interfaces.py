@@ -5,8 +5,6 @@ best one that answers, and listens on its own end of that connection (`find_rout
 both steps.  No host name is resolved, because many hosts map their own name to a loopback address.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

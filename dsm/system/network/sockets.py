@@ -1,7 +1,5 @@
 """Socket helpers that nodes, the lease service and the store use."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

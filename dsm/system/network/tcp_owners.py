@@ -4,8 +4,6 @@ The kernel's ``sock_diag`` interface looks up one connection.  Where it is missi
 list of all connections in ``/proc``, which is slower.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

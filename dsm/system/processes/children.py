@@ -4,8 +4,6 @@ After a child exits, it stays a zombie until its job is over, so its process id 
 identifies the child's process group, so a signal to the group can never reach an unrelated process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -4,8 +4,6 @@ The kernel wakes the receiver of a loopback message on the sender's processor.  
 one processor, where they compete with one worker while the others wait for them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence

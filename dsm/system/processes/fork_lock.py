@@ -4,8 +4,6 @@ Before it forks, a worker takes a shared `flock` on the node's control block, th
 child inherits the lock, and the kernel releases it even if the child dies or runs another program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

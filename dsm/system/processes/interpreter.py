@@ -5,8 +5,6 @@ copy of ``dsm``, such as a clone that has not been built, or a module with the s
 standard library.  The option ``-P`` keeps the directory off the path.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

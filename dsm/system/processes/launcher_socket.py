@@ -15,8 +15,6 @@ message                      meaning
 ===========================  ===========================================================================
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

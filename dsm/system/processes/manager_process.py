@@ -21,8 +21,6 @@ Managers are started by launchers, by workers without a node (`start_private`) a
 Most workers find a running node, so the functions that start one import their own standard modules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

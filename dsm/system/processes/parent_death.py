@@ -10,8 +10,6 @@ process keeps running.  A forked child does not inherit the setting; `exec` pres
 program changes its user.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -4,8 +4,6 @@ Linux has pidfds since 5.3, and the seccomp filters of older containers refuse t
 socket (``dsm/_native/common/process.c``), so callers may only poll, pass on and close the descriptor.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

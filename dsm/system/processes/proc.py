@@ -1,7 +1,5 @@
 """Reads information about processes, their descriptors, local sockets and memory from ``/proc``."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

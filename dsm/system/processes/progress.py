@@ -1,7 +1,5 @@
 """Waiting for a process that is starting, for as long as it makes progress."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -5,8 +5,6 @@ direction reads only after it has written everything that it read before, so a s
 its writer.  When one side ends, the bridge delivers that side's last bytes and then closes the other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """Makes the certificate of a server that has none from its site.  See `identity` for why it is trusted."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from cryptography import x509

@@ -1,7 +1,5 @@
 """A TLS socket on which the code for plain sockets can perform dsm's own handshakes."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

@@ -6,8 +6,6 @@ own certificate, and a client accepts any.  With a site's files, both ends must 
 the site's authority.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Performs the server's side of TLS handshakes in an event loop, for nodes and lease servers."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import weakref

@@ -4,8 +4,6 @@ The `ssl` module does not reveal OpenSSL's session of a socket.  But OpenSSL rep
 callback, so this module takes the newest one directly after each call that creates one.
 """
 
-from __future__ import annotations
-
 import _ssl
 import functools
 import os

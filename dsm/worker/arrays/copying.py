@@ -1,7 +1,5 @@
 """Touches shared memory in scans, so that the shim reads ahead, and fills new memory with huge pages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

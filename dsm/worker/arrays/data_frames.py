@@ -6,8 +6,6 @@ one, because ``df.to_numpy()`` is then a view of the shared memory.  All of this
 it also applies to frames in older checkpoints.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterable

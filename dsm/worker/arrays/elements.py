@@ -5,8 +5,6 @@ of one element through a narrower view, and must not overwrite each other.  Each
 narrowest element of all writable views that a worker of the node has had of it.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from types import FrameType

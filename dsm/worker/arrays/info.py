@@ -1,7 +1,5 @@
 """`ArrayInfo`, the description of an array that `Node.arrays` returns."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

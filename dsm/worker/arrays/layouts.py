@@ -4,8 +4,6 @@ A fill value is sent as the bytes of one item, or as an empty string if all byte
 therefore be compared by their bytes, which works even for ``nan``.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, SupportsIndex
 

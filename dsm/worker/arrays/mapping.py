@@ -1,7 +1,5 @@
 """Maps a region into this process, and explains why that can fail."""
 
-from __future__ import annotations
-
 import errno
 import os
 

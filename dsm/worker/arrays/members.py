@@ -1,7 +1,5 @@
 """Finds the arrays in a shared object, and names each as the program would, for the race check."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections import deque

@@ -4,8 +4,6 @@ Long tables are requested in parts.  Callers pass the function that sends a requ
 uses its session, and `dsm status` uses a separate socket.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from typing import Any, Final

@@ -4,8 +4,6 @@ Pins can overlap, but the shim has only one pin bit for each page.  `PinTable` t
 this process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import threading

@@ -6,8 +6,6 @@ numpy and PyTorch keep strided arrays, dates, masked arrays and tensors in the p
 Checkpoints contain these pickles, so the ids are part of their format.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import pickle

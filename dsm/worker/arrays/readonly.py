@@ -5,8 +5,6 @@ class only improves the error: numpy's own message cannot name the array.  Views
 and results are plain arrays.  Where numpy passes the class on to a copy anyway, the copy is writable.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -5,8 +5,6 @@ references (see `dsm.worker.compat.picklers`).  Plain `pickle` does not use the 
 which is the right choice for files.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import sys

@@ -9,8 +9,6 @@ objects that use them, and closes regions that might be opened again.  Any threa
 been destroyed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

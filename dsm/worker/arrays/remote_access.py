@@ -4,8 +4,6 @@ The owners of the pages load or store most rows, and the thread does the others 
 This module accepts only simple, valid subscripts, whose result it can reproduce exactly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -6,8 +6,6 @@ short row, unless the node keeps using the page.  A wrong guess costs only time,
 A node is *full* if each page that it fetches would evict another one.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -4,8 +4,6 @@
 depends on the index, never on the size of the array.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import operator

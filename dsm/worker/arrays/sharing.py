@@ -5,8 +5,6 @@ each array, and the object itself.  The last 8 bytes are the offset of that page
 checkpoints, all of this is raw memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import pickle

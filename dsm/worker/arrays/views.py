@@ -7,8 +7,6 @@ The thread that receives the manager's answers does the work instead, and only i
 Views outlive their node, so the tables belong to the process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections import deque

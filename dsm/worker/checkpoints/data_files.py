@@ -6,8 +6,6 @@ shifts the pieces against the file blocks.  If a block spans two shares, the hig
 Empty pieces are skipped, except for the first and last of a share, and a formula gives their checksums.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Recognizes a job in which some ranks assign `Node.step` while the others wait for them elsewhere."""
 
-from __future__ import annotations
-
 from dsm.base.types import JOB_BARRIER
 from dsm.errors import DSMError, UsageError
 from dsm.inspection import SilentManager, ask_status

@@ -4,8 +4,6 @@ The highest rank draws it, because only that rank has a share of every region, a
 position in its own share stands for that of all ranks, so the bar needs no messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dsm.system.files.checkpoint_manifest import SavedRegion

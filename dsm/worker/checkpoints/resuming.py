@@ -5,8 +5,6 @@ creates the regions, and each rank fills its share.  Heaps return to their old a
 store the addresses of blocks.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The lowest rank lists the cluster's contents and creates the files.  All ranks w
 read back the borders between them.  Finally, the lowest rank commits the checkpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

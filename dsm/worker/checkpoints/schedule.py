@@ -4,8 +4,6 @@ The assignment is the only moment at which the program states that its memory ma
 barriers can be in the middle of a step, so they take no part in checkpoints.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -4,8 +4,6 @@ The outcomes travel through the collective operations.  The team adds one rule: 
 died since the previous one, because that rank's share of the work may be missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """This rank's connections to other ranks of its group.  `dsm.manager.sync.channels` opens them."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import select

@@ -1,7 +1,5 @@
 """Turns objects into the values of contributions, and back."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import pickle

@@ -1,7 +1,5 @@
 """Creates the groups of a process, beginning with the job, and closes them again."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import numbers

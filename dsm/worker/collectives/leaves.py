@@ -6,8 +6,6 @@ leaf.  From the outlines, every rank makes the same decisions, so all transfer t
 same error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import dataclasses

@@ -4,8 +4,6 @@ The code for small values uses plain loops and few builtins.  It runs right afte
 part of the interpreter that it touches costs a microsecond or more.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Divides a range or an array's axis among the ranks (`Node.part`)."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Sized

@@ -1,7 +1,5 @@
 """The `op` of `Node.allreduce`, and its arithmetic on numbers, arrays and other objects."""
 
-from __future__ import annotations
-
 import functools
 import math
 import operator

@@ -5,8 +5,6 @@ another round, so it succeeds on all ranks or on none.  A rank that fails closes
 neighbours to that round too.  The barrier therefore handles all timeouts and deaths.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import operator

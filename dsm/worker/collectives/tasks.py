@@ -5,8 +5,6 @@ highest value that any rank has read.  A rank that leaves the loop early stores 
 which the others read from time to time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -3,8 +3,6 @@
 Bytes go from the sender's arrays to a socket, and from there to the arrays that the receiver returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ the last statement in ``with lock:``, that function would be ``__exit__``, which
 such methods begin in C (``capsule.c``), which takes the exception first.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import inspect

@@ -7,8 +7,6 @@ standard input is /dev/null, the launcher also provides the lines until the proc
 ``import dsm`` installs the wrapper.  PYTHONBREAKPOINT names this module, so `breakpoint` works before that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -1,7 +1,5 @@
 """Runs a callback when the program imports a given module, so that dsm need not import the module itself."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 import threading

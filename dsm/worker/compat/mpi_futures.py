@@ -6,8 +6,6 @@ contain a shared array.  The task carries the wrapper of its result with it, bec
 when it receives the task, and its loop can no longer be patched by then.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import operator

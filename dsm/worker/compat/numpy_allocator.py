@@ -1,7 +1,5 @@
 """Connects the hook in ``dsm/_native/worker/numpy.c`` to the binary interface of numpy 2."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -4,8 +4,6 @@ The functions are replaced inside their method tables, so their Python objects k
 layout is checked against real objects first.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ the column, and then assigns the column to its own place in the block.  That rea
 so undoes the concurrent stores of other workers.  This module skips an assignment of a column to itself.
 """
 
-from __future__ import annotations
-
 import functools
 import warnings
 from typing import Any

@@ -9,8 +9,6 @@ only.
 To support another library, add a row to `_ADAPTERS` and a test to ``tests/libraries``.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import os

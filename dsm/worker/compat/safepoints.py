@@ -7,8 +7,6 @@ return, and to the calls that lack one.  This module gives it the parts of the i
 If the self-check of these parts fails, a function's exception may be raised in its caller.
 """
 
-from __future__ import annotations
-
 import ctypes
 import opcode
 import sys

@@ -4,8 +4,6 @@ CPython has no function for this that a signal handler may call, so the shim rea
 Their layout is checked against a real frame first.  With an unknown layout, samples have no source lines.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from types import CodeType

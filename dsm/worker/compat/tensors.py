@@ -1,7 +1,5 @@
 """Converts PyTorch's tensors to numpy arrays, without importing PyTorch."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

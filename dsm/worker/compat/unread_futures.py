@@ -7,8 +7,6 @@ Futures have no hook for this, so the first failed access adds a descriptor for 
 outcome.  If Python renames that attribute, the descriptor has no effect.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable

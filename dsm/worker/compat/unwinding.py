@@ -6,8 +6,6 @@ So a loop counts as left on purpose only if one of its own frames frees the iter
 instructions that do so after a normal end.
 """
 
-from __future__ import annotations
-
 import ctypes
 import dis
 import functools

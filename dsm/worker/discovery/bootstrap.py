@@ -5,8 +5,6 @@ client as an MPI process, which must finalize exactly once.  ``docs/internals/la
 consequences.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

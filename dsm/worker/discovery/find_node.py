@@ -16,8 +16,6 @@ A process that attaches only to open a reference never starts a node.  If the ru
 process connects to an address derived from the cluster id in the reference.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -5,8 +5,6 @@ A launcher describes its job in environment variables.  On each host, a single p
 job of the nearest daemon in the process tree.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

@@ -8,8 +8,6 @@ Once a rank has connected, Open MPI fails the job if another rank on its host ex
 The program therefore first connects and disconnects on behalf of each RANK.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """Counts the ranks of a job whose launcher does not put their number in a variable."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -4,8 +4,6 @@ The first node deletes the file once all hosts have joined.  If both the node an
 killed before that, a later job deletes the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -6,8 +6,6 @@ rank reads rows only while it holds their lock and their flag is clear.  The cre
 then all that are still unread, so it replaces a helper that is late, has failed or was killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

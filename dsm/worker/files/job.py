@@ -1,7 +1,5 @@
 """What loading and saving need of a node to divide a file among the ranks of its job."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any, Protocol

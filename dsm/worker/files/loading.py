@@ -4,8 +4,6 @@ If every node can open the file, it becomes the region's source, and managers re
 touched.  Otherwise the worker that creates the region copies the whole file into it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import closing

@@ -6,8 +6,6 @@ The format cannot describe extension dtypes such as bfloat16, so dsm adds its ow
 `numpy.load` ignores the comment.  It finds the dtype by name or, failing that, returns opaque items.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import os

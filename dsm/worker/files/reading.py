@@ -4,8 +4,6 @@ In the serial part, each rank reads its own rows.  Rank 0 reads for the ranks th
 and sends them their tiles.  Elsewhere, the ranks that make the same call read their rows; see `helping`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -7,8 +7,6 @@ file blocks, so the caller also writes the blocks at their borders.  Managers se
 memory access would have to wait for pinned pages.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import warnings

@@ -5,8 +5,6 @@ writes it or, if the format allows only one writer, compresses it for rank 0.  R
 other tiles in messages, because reading the pages would leave a copy of the array on its node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import itertools

@@ -12,8 +12,6 @@ A death breaks both groups.  The other ranks therefore hold a unit of a bounded 
 that rank 0 can still wait until each has left the function or died.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -7,8 +7,6 @@ A rank that has returned from the function of a long call stores the number in t
 and its own.  A rank that waits at a barrier reads them, to learn whether its wait can still end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import queue

@@ -5,8 +5,6 @@ batch when it draws one of its items, so only those pages reach its node.  An ob
 gets an entry in the catalog instead.
 """
 
-from __future__ import annotations
-
 import bisect
 import collections
 import contextlib

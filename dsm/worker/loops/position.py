@@ -3,8 +3,6 @@
 The other ranks only know that they are idle.  These samples give the lines that they wait for.
 """
 
-from __future__ import annotations
-
 import contextlib
 import linecache
 import random

@@ -1,7 +1,5 @@
 """The other ranks' side of a parallel call: keeps a copy of the catalog, and notes what a call changes."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import pickle

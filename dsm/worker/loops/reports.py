@@ -1,7 +1,5 @@
 """What a rank sends back after a parallel call: its result or exception, its output and its notes."""
 
-from __future__ import annotations
-
 import contextlib
 import traceback
 from typing import Any, NamedTuple

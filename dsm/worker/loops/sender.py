@@ -4,8 +4,6 @@ Finding what a call reaches takes as long as several barriers.  So the sender ke
 and uses it again for the same function and arguments as long as its variables and copies are unchanged.
 """
 
-from __future__ import annotations
-
 import functools
 import pickle
 import time

@@ -5,8 +5,6 @@ waiting threads do the work, so a process that is not waiting pays nothing.  A t
 is known to be blocked.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -14,8 +14,6 @@ Python can raise KeyboardInterrupt between any two bytecodes in the main thread.
 `extend` stores the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -6,8 +6,6 @@ in which a lower layer of the worker reaches up, which is why the node has no ty
 what it needs as arguments.
 """
 
-from __future__ import annotations
-
 import importlib
 from contextvars import ContextVar
 from typing import Any

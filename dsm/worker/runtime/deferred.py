@@ -12,8 +12,6 @@ A deferred import must not take a lock that the waiting caller may hold, or regi
 one.  The modules that use the lock of `logging` are therefore imported here.
 """
 
-from __future__ import annotations
-
 import _thread
 import atexit
 import concurrent.futures  # noqa: F401

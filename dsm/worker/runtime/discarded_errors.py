@@ -15,8 +15,6 @@ A signal handler can run inside any finalizer, where Python would discard its ex
 The same trace function raises such an interrupt.  The rest of the interrupted finalizer does not run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dis
 import functools

@@ -26,8 +26,6 @@ The queue outlives the node, because old arrays raise `ClosedError` after ``node
 therefore has a single `Raiser`.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -4,8 +4,6 @@ The error code does not say which limit was reached, so these functions compare 
 its limit.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import resource

@@ -6,8 +6,6 @@ addition, each attached process publishes its `Place` as the name of an empty me
 descendants read from ``/proc``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

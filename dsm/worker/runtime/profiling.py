@@ -1,7 +1,5 @@
 """A worker's part in a profile.  The shim times its waits, and this module samples the lines that compute."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """A progress bar for long work, shown only on a terminal or in a notebook."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

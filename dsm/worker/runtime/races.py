@@ -1,7 +1,5 @@
 """A worker's part in the race check.  Without `dsm run`, the ranks print the report and set the status."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 

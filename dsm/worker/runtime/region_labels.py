@@ -4,8 +4,6 @@ When an access to a closed region fails, the error contains only the region's nu
 remembers regions for as long as they have views.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from dsm import _native, errors

@@ -3,8 +3,6 @@
 A thread empties the shim's log regularly, adds source lines, and passes the checker's suspects back.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

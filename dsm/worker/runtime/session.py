@@ -13,8 +13,6 @@ This module uses no lock, because a signal handler can interrupt any step and ma
 threads compete for a step, a single dict operation (`popitem` or `setdefault`) decides which one gets it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools

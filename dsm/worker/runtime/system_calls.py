@@ -4,8 +4,6 @@ The shim intercepts the calls (``bounce.c``).  If it cannot fetch a page, the pr
 sees only "Bad address".  The exception hooks in this module add a note with the likely reason.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -23,8 +23,6 @@ After the `atexit` functions, Python stops all other threads wherever they are, 
 finalizers.  While `sys.is_finalizing` is true, dsm must therefore neither start a thread nor wait for one.
 """
 
-from __future__ import annotations
-
 import _thread
 import functools
 import os

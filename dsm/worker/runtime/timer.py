@@ -1,7 +1,5 @@
 """Times the waits that the shim cannot see, for profiles and the dashboard."""
 
-from __future__ import annotations
-
 from dsm._native import lib
 from dsm.protocol.wire.monitoring.profile import WAIT_KINDS, WaitKind
 

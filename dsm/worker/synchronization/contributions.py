@@ -1,7 +1,5 @@
 """The values that ranks bring to their barrier in collective operations (dsm/_native/common/values.h)."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum

@@ -12,8 +12,6 @@ for calls (`calls.MAX_LONG_CALLS`), so most tasks wait inside the loop instead:
 Other modules import this one on first use, so that programs without coroutines do not load asyncio.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ This module also contains the messages for failed calls.  The home of an object 
 and when (`dsm.protocol.sync`).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import astuple

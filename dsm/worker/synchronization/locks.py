@@ -5,8 +5,6 @@ the next owner gets the lock together with `OwnerDiedError`.  The new owner shou
 call `consistent`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

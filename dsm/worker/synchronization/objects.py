@@ -1,7 +1,5 @@
 """Synchronization objects without an owner: semaphores, events and atomics."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -4,8 +4,6 @@ Many tasks share one thread, and so do many calls that asyncio sends to its thre
 provide mutual exclusion between them, each needs its own token.  A token is never reused in a process.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import contextvars

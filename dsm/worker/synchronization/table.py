@@ -8,8 +8,6 @@ Threads and signal handlers share the table without a lock.  At worst, they open
 manager counts both references.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections import OrderedDict, defaultdict

@@ -4,8 +4,6 @@ A pool's records list its allocated blocks.  Its extents need no records, becaus
 all regions.  The replies to other nodes are replicated too, so that a repeated request frees nothing twice.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections import defaultdict
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Both processes map the cache file.  A worker may overwrite the file by mistake, 
 be read counts as empty.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 

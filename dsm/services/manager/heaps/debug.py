@@ -6,8 +6,6 @@ checks whether the program wrote to the block after freeing it, and then allows 
 again.  The manager cannot check the block itself, because its pages may be on another node.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ The system may take seconds to allocate and lock 1 GiB.  So each round of the lo
 and a page fault waits for at most one such step.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import time

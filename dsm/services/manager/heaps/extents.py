@@ -3,8 +3,6 @@
 The pool gets a new extent when it is exhausted, and destroys extents that are empty.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, KeysView
 from functools import partial

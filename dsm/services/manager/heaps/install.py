@@ -1,7 +1,5 @@
 """Installs this node's pools of the shared heaps."""
 
-from __future__ import annotations
-
 from dsm.manager.arrays.regions import RegionRequests
 from dsm.manager.core import Core
 from dsm.manager.eviction.residency import ResidencyDriver

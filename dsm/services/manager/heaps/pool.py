@@ -5,8 +5,6 @@
 guards and a history (`heap_debug`).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -12,8 +12,6 @@ With replicas, this node also serves the pools of dead nodes (`backups`), and ev
 backups have the change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial, reduce
 from typing import Any

@@ -1,7 +1,5 @@
 """Sends requests about pools to the nodes that have them, and repeats the requests after a takeover."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

@@ -11,8 +11,6 @@ A lease server keeps each of its leases in its own table until a worker maps tha
 `dsm.services.manager.leases.servers`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, MutableMapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Installs the mapped leases: this node's requests, and their table if the node becomes the coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dsm.manager.arrays.regions import RegionRequests

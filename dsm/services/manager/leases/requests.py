@@ -5,8 +5,6 @@ This module forwards the requests to the coordinator, which makes all decisions 
 until the worker asks for that list.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, get_args
 

@@ -6,8 +6,6 @@ every server.  The server that has the lease turns it into a mapped one (`Create
 each server replies `MapLeaseDone`.  The search does not wait for servers that have exited or are stopped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass, field

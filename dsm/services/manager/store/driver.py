@@ -10,8 +10,6 @@ Every client talks to node 0 directly, so a request takes one round trip:
 With etcd, `dsm.services.manager.store.replicated` runs on every node instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import secrets

@@ -1,7 +1,5 @@
 """Installs the store, or the route to the node that runs it."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from dsm.base.limits import STORE_TIMEOUT_S

@@ -6,8 +6,6 @@ page that is not valid here, the manager closes the connection, and the worker f
 coherence protocol.
 """
 
-from __future__ import annotations
-
 import socket
 
 import numpy as np

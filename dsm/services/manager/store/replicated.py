@@ -4,8 +4,6 @@ Every manager accepts its own clients, and passes their requests over its link t
 `dsm.services.protocol.store.proxy` and `dsm.services.protocol.store.replicated` contain the protocol.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import OrderedDict, deque

@@ -14,8 +14,6 @@ When a run is cut or merged, its entry in a bin becomes stale and stays there un
 For n blocks, `allocate`, `free` and `grow` take O(log n) amortized steps per alignment in use.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right, insort
 from heapq import heapify, heappop, heappush
 from itertools import pairwise

@@ -12,8 +12,6 @@ back     16 bytes directly after the payload, so that writing one byte too many 
 The mark distinguishes live from freed blocks.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import StrEnum
 from typing import Final

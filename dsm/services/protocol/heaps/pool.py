@@ -13,8 +13,6 @@ because workers keep free objects in caches of their own.
 them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -5,8 +5,6 @@ file named by DSM_CONFIG, and finally the defaults.  An unknown name in the envi
 error, so a misspelt property is never silently ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Mapped leases (`dsm.services.worker.leases.lease`) and server leases (`dsm.clien
 add access to the bytes.
 """
 
-from __future__ import annotations
-
 import operator
 from typing import Any
 

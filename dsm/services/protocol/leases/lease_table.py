@@ -10,8 +10,6 @@ instead of "unknown".  It keeps only SHA-256 digests of the keys, and compares t
 not secret.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import hmac

@@ -4,8 +4,6 @@ A token contains a lease's id and one of its keys as text, ``<id>.<key>``, with 
 It is safe to use in a shell, a URL or a file name.
 """
 
-from __future__ import annotations
-
 import binascii
 
 from dsm.errors import UsageError

@@ -12,8 +12,6 @@ Threads and signal handlers share a cache without a lock.  This is safe because 
   store does not need to send the writer an invalidation for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections import OrderedDict

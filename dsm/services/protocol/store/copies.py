@@ -5,8 +5,6 @@ or its copy has expired, so a stopped or unreachable client delays a write by at
 Meanwhile the page is *frozen*: clients can still read the old version, but must not cache it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ requests.  The driver reports requests, closed connections and the time.  After 
 entries of `Dispatcher.outbox` in order.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import operator

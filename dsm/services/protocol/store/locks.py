@@ -7,8 +7,6 @@ Programs can nest edits in any order; a claim that would complete a cycle of wai
 An expired lock is revoked only when another claim needs the page.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

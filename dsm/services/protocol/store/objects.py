@@ -5,8 +5,6 @@ object is also freed when the session that owns its memory ends.  The contents o
 here.
 """
 
-from __future__ import annotations
-
 import heapq
 import hmac
 import itertools

@@ -1,7 +1,5 @@
 """The pools of data objects.  Each has its own heap, which is destroyed once the pool is closed and empty."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol

@@ -4,8 +4,6 @@ Clients stay connected to their own node, so they do not notice a takeover.  The
 `CallStream`, whose other end is in `dsm.services.protocol.store.replicated`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

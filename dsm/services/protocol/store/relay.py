@@ -4,8 +4,6 @@ The relay tracks a job until its process answers or exits, even if the caller ha
 process may still touch the memory.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

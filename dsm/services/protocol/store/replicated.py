@@ -8,8 +8,6 @@ Deadlines use the store's own clock, which stands still during a takeover.  So n
 early on the new leader (ordering rule 39).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial

@@ -10,8 +10,6 @@ Step 3 is the instant at which the commit takes effect.  No client can read an o
 one before it.  That makes reads linearizable and transactions strictly serializable.
 """
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -31,8 +31,6 @@ STORE                                                     the connection switche
 =======  ===============================================  =================================================
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from typing import Final, NamedTuple

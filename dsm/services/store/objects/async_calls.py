@@ -1,7 +1,5 @@
 """The data object methods that are specific to asyncio clients."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Notices stores to the local copy of a data object that the program has not pushed."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

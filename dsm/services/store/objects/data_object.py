@@ -4,8 +4,6 @@ The sizes of the sections are read from the header on every use, so all processe
 the effect of `resize`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

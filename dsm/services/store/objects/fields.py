@@ -4,8 +4,6 @@ The *schema* is an `ObjectSchema` as JSON.  It can come from a file or a remote 
 unpickles anything or accepts a dtype with Python objects.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import math

@@ -1,7 +1,5 @@
 """The file format of data objects, which docs/internals/store.md specifies."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

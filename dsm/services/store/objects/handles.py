@@ -1,7 +1,5 @@
 """`ObjectHandle`, which names a range of bytes in a data object."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """The bytes of an object in this process: header, metadata, data and spare capacity, in that order."""
 
-from __future__ import annotations
-
 import struct
 import threading
 from typing import Any, Final, Protocol

@@ -1,7 +1,5 @@
 """`ObjectPool`, a named allocator for data objects."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,9 +1,8 @@
 """Turns a generator of requests into a method that blocks, or into a coroutine for an asyncio client."""
 
-from __future__ import annotations
-
 import functools
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, Concatenate, Protocol, overload
@@ -78,7 +77,7 @@ def operation[**P, T](method: Callable[Concatenate[Any, P], Steps[T]]) -> Object
         return getattr(self, "_runner", self)._run_steps(method(self, *args, **kwargs))
 
     public: Any = functools.wraps(method)(run)
-    signature = inspect.signature(method)
+    signature = inspect.signature(method, annotation_format=Format.STRING)
     public.__signature__ = signature.replace(
         return_annotation=signature.return_annotation[len("Steps[") : -1]
     )

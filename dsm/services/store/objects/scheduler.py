@@ -4,8 +4,6 @@ Each object has its own queue, which one thread at a time works on.  This keeps 
 an unreachable object occupies only one thread.  Threads exist only while there is work.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

@@ -5,8 +5,6 @@ records the token.  A background thread or the next operation, whichever runs fi
 to the store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -3,8 +3,6 @@
 `dsm.services.store.objects.scheduler` runs them in the background, in order for each object.
 """
 
-from __future__ import annotations
-
 import struct
 from concurrent.futures import Future
 from typing import Any, SupportsIndex

@@ -1,7 +1,5 @@
 """Versioned pages and transactions for asyncio.  `blocking.py` documents the methods."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Self

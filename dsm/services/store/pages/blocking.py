@@ -1,7 +1,5 @@
 """Versioned pages and transactions, for workers and blocking clients."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from time import monotonic, sleep

@@ -3,8 +3,6 @@
 These classes check arguments and build requests.  Their subclasses run the requests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -3,8 +3,6 @@
 `dsm.services.worker.heaps.heap` allocates and frees blocks.  This module provides access to their memory.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, Protocol, Self

@@ -1,7 +1,5 @@
 """Lists the blocks of a heap for a checkpoint, and allocates them again when the job resumes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from dsm.base.types import HeapOptions, RegionInfo

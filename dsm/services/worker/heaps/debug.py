@@ -6,8 +6,6 @@ filled with a pattern and kept in quarantine for a while.  The pattern is checke
  Every allocation and free sends a request to the manager, so this mode is slow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import NamedTuple

@@ -4,8 +4,6 @@ In an eager heap, a block gets its region when it is allocated; in a lazy heap, 
 region is destroyed when a process frees the block.
 """
 
-from __future__ import annotations
-
 from dsm.base.types import RegionOptions
 from dsm.errors import UnknownNameError, UsageError
 from dsm.protocol.wire import control

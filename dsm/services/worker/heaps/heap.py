@@ -12,8 +12,6 @@ Several threads can use a heap at the same time.  The cache has its own lock, `f
 single dict operation, and another lock lets only one thread at a time send requests to the manager.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from bisect import bisect

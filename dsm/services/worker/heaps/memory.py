@@ -10,8 +10,6 @@ record of a batch is kept until the batch is in the cache.  A batch that leaves 
 the manager acknowledges it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

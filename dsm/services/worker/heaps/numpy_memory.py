@@ -7,8 +7,6 @@ A forked child still uses the arrays that it inherited, so their blocks are free
 Each child holds the write end of a pipe, which closes when the child exits or runs another program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import math

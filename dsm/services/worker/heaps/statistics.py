@@ -4,8 +4,6 @@ It contains totals and ratios for all nodes.  Each node keeps the counters of it
 (`dsm.protocol.wire.memory.heaps.PoolFigures`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

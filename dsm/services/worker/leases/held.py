@@ -5,8 +5,6 @@ lease ends for any reason.  The thread then closes the lease's region and queues
 (`dsm.system.callbacks`).
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -9,8 +9,6 @@ The process that takes a lease generates its id and keys.  At first, the coordin
 the keys; it does not see the actual key until a process uses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

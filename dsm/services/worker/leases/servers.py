@@ -4,8 +4,6 @@ The lease servers themselves are in `dsm.server`.  When a worker wants to map on
 this module receives the request and copies the lease into memory that the cluster can map.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable

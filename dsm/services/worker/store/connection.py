@@ -1,7 +1,5 @@
 """Connects a worker to the store.  `dsm.services.manager.store.driver` describes the routes."""
 
-from __future__ import annotations
-
 import os
 import socket
 

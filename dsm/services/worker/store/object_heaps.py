@@ -1,7 +1,5 @@
 """Allocates and maps the blocks of data objects in a worker.  The coordinator frees them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

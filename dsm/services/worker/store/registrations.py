@@ -5,8 +5,6 @@ region's frames in place (`dsm.manager.eviction.registered_frames`).  The pages 
 a device may use them only inside `Registrations.use`, which pins them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each format's own library parses, decodes and encodes.  An adapter is a module w
 `open_array` presents one array of a file as a `Source`, and `create` provides each new array's `Sink`.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import re

@@ -1,7 +1,5 @@
 """A dataset of an HDF5 file, through h5py."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

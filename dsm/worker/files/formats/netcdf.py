@@ -1,7 +1,5 @@
 """A variable of a netCDF file, through xarray, which decodes packing, missing values and times."""
 
-from __future__ import annotations
-
 import contextlib
 import warnings
 from collections.abc import Iterator

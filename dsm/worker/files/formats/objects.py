@@ -1,7 +1,5 @@
 """An object of the program that gives its values in slices, such as an open zarr array or h5py dataset."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

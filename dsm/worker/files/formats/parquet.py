@@ -4,8 +4,6 @@ A numpy array has no nulls and no text of varying length.  So a column with null
 in pandas, and text gets the width of its longest value.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The .npy files that match a pattern, stacked in the order of their numbers."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import glob

@@ -1,7 +1,5 @@
 """`Source`, the form in which every adapter presents an array, and what the adapters have in common."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib

@@ -1,7 +1,5 @@
 """`Target` and `Sink`, the forms in which an adapter gets an array to save, and takes its tiles."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """An array of a zarr store, in format 2 or 3."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Pickles all that an object has, where the pickle of its library class would lose or distort a part."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

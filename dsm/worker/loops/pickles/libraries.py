@@ -3,8 +3,6 @@
 The tables name a class by its package and name, and apply to its subclasses.  Nothing here imports a library.
 """
 
-from __future__ import annotations
-
 import copyreg
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Sends an array in a mapped file as a reference to that file."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import weakref

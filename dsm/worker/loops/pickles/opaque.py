@@ -4,8 +4,6 @@ A module may open a file, a library or a connection when it is imported.  Each r
 into its copy of the value.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import io

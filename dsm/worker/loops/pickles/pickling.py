@@ -4,8 +4,6 @@ An object that the receiver has already travels as a *reference*: the number of 
 (`catalog.py`), or that number and its position among the entry's members.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copyreg
 import functools

@@ -1,7 +1,5 @@
 """Keeps the order of a set on another rank, where its strings and objects have other hashes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

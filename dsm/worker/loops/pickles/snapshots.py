@@ -4,8 +4,6 @@ A snapshot is a pickle.  If a later pickle is equal, nothing has changed.  If no
 a cache, so the object is compared with a copy from the snapshot, part by part.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import pickle

@@ -4,8 +4,6 @@ Normally they travel in the rank's report.  During a long call, the output goes 
 the rest through a *mailbox*: numbered arrays, and an atomic that counts them.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import logging

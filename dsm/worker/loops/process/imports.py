@@ -1,7 +1,5 @@
 """Imports modules on the other ranks, for the objects that rank 0 sends."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import importlib

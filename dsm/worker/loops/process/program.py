@@ -1,7 +1,5 @@
 """Tells the user's program from its libraries, and finds definitions by name."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import functools

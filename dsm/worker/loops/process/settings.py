@@ -4,8 +4,6 @@ Each row of the table reads a dict of settings from a module.  Only the changed 
 its own values of the others.  A rank applies them once it has imported the module.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

@@ -5,8 +5,6 @@ seed theirs from a hash of its state, their *key*.  A call that draws nothing le
 Any other call changes rank 0's state, so dsm notices if the program sets the same seed again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import hashlib

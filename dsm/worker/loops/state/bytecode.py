@@ -1,7 +1,5 @@
 """Finds the variables that a piece of code uses."""
 
-from __future__ import annotations
-
 import dis
 import functools
 import inspect

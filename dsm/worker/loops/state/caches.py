@@ -5,8 +5,6 @@ reach, are the same whenever any rank adds a result.  Otherwise the call is refu
 the cache.  The results that the serial part has used travel to all ranks.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import itertools

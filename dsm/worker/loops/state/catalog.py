@@ -11,8 +11,6 @@ one entry, and the others refer to it.  So shared objects stay shared, as in a s
 that has not changed does not travel again.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import sys

@@ -1,7 +1,5 @@
 """Decides which changes of a function are refused because they would be lost, and explains why."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -4,8 +4,6 @@ A rank reuses the class from its own import of the module if that has the same b
 Otherwise it creates an empty one, without running the program's hooks, which have done their work on rank 0.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import enum

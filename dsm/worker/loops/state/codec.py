@@ -1,7 +1,5 @@
 """Pickles what ranks send each other during and after a call: results, exceptions and collectives' values."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Callable
 from typing import Any

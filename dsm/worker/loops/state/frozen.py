@@ -3,8 +3,6 @@
 ``import dsm`` installs this hook, so the module imports the rest only when it is needed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -4,8 +4,6 @@ This runs between two barriers, when the function has just flushed the processor
 Python takes several times as long as usual.  A guard that is used again therefore reads all variables in C.
 """
 
-from __future__ import annotations
-
 import operator
 import types
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A function, class, module or cell is a *holder* of variables.  It travels once, 
 variables are then assigned whenever they have changed.  So it keeps its identity on the other ranks.
 """
 
-from __future__ import annotations
-
 import abc
 import builtins
 import contextlib

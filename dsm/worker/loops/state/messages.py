@@ -1,7 +1,5 @@
 """What rank 0 and the other ranks tell each other about the state of a parallel call."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Any, NamedTuple

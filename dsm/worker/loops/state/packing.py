@@ -1,7 +1,5 @@
 """Finds or creates the entry of each value in one call, and pickles those that are new or have changed."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import types

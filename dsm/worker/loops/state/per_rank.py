@@ -1,7 +1,5 @@
 """A variable that a function has set on each rank.  Rank 0 only watches for a change by the serial part."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dsm.worker.loops.pickles import opaque, snapshots

@@ -5,8 +5,6 @@ reaches all of its attributes.  Code that uses a module as a whole, or evaluates
 variable.  Such a variable travels too, but the call is not refused if it cannot.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

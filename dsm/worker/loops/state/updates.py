@@ -1,7 +1,5 @@
 """Describes the entries and variables of a call that the other ranks lack."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

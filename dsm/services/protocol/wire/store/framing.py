@@ -13,8 +13,6 @@ notice     ``[topic, [argument, ...]]``                0
 Answers can arrive out of order, because a request may have to wait.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Annotated, Any, Final, NamedTuple
 

@@ -6,8 +6,6 @@ reference also becomes the object's number.
 A *proof* is the `worker_proof` of the session, or empty for a remote client.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from typing import Annotated, Any, Final, Literal

@@ -1,7 +1,5 @@
 """Requests to the store about versioned pages.  `framing` describes the frames that carry them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec
