@@ -173,9 +173,9 @@ class Node(StoreCalls, ParallelCalls, Group):
         """Whether `dsm.worker.names` applies.  A forked child opens names, like a rank."""
         return self._is_serial and not self._attachment.is_guest
 
-    def _check_new(self, name: str | None, what: str, stacklevel: int = 3) -> None:
+    def _check_new(self, name: str | None, what: str) -> None:
         if self._has_serial_names:
-            self._names.check_region(name, what, self._on_step is not None, stacklevel + 1)
+            self._names.check_region(name, what, self._on_step is not None, stacklevel=4)
 
     def _lock_name(self, name: str | None) -> Any:
         return self._names.invent_for_lock() if name is None and self._has_serial_names else name

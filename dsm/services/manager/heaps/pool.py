@@ -1,8 +1,8 @@
 """The part of a heap whose memory is on this node.
 
 `NodePool` allocates blocks for this node's workers.  Small ones go to a worker's cache in batches
-(`heapcache`).  The pool grows and shrinks by whole regions (`heapextents`).  In debug mode, each block has
-guards and a history (`heap_debug`).
+(`cache.py`).  The pool grows and shrinks by whole regions (`extents.py`).  In debug mode, each block has
+guards and a history (`debug.py`).
 """
 
 import contextlib
