@@ -2,7 +2,7 @@
  *
  * numpy may call the hook without the interpreter's lock, or while an exception is set, so the hook runs no Python
  * code.  Small blocks come from the heap's block cache.  Everything else becomes a job for the allocator thread in
- * dsm/services/worker/heaps/numpy_memory.py.  Only an allocation waits for its job.  The records of the blocks are in private
+ * heaps/numpy_memory.py.  Only an allocation waits for its job.  The records of the blocks are in private
  * memory, so freeing an array never touches a page.
  *
  * Pointers to Python objects must stay private: a forked child would overwrite them, and a lost page would crash the
