@@ -1,4 +1,4 @@
-"""Find the functions in the shim's C files, and the functions that they call.
+"""Find the functions and variables in the shim's C files, and the names that these files use.
 
 This relies on their formatting: a definition begins, and its closing brace is, in the first column.
 """
@@ -17,6 +17,8 @@ HEADERS = sorted(NATIVE.rglob("*.h"))
 
 _DEFINITION = re.compile(r"(?ms)^(\w[^;{}()]*?)\b(\w+)\(([^;{}]*)\) \{([^\n]* \}$|.*?^\})")
 _CALL = re.compile(r"(?<![.>\w])(\w+)\(")
+_VARIABLE = re.compile(r"(?m)^(?!static|extern)\w[\w ]*[ *](?<!struct )(dsm_\w+)(?:\[\w*\])?(?: =|;)")
+_NAME = re.compile(r"(?<!struct )(?<!enum )\bdsm_\w+")
 _KEYWORDS = {"if", "for", "while", "switch", "return", "sizeof"}
 
 
@@ -51,3 +53,13 @@ def functions(path: Path) -> list[Function]:
         )
         for head, name, parameters, body in _DEFINITION.findall(_code(path))
     ]
+
+
+def exports(path: Path) -> set[str]:
+    """Return the functions and variables that a file defines for other files."""
+    return {it.name for it in functions(path) if not it.static} | set(_VARIABLE.findall(_code(path)))
+
+
+def mentions(path: Path) -> set[str]:
+    """Return the shim's names that occur in a file's code, whether or not it calls them."""
+    return set(_NAME.findall(_code(path)))

@@ -1,11 +1,13 @@
-"""The C files have no call circles, and the signal handler calls only async-signal-safe functions."""
+"""The C files form no circles, and the signal handler calls only async-signal-safe functions."""
 
 from __future__ import annotations
 
 import re
 from graphlib import CycleError, TopologicalSorter
 
-from helpers.c_source import FILES, HEADERS, NATIVE, functions
+import pytest
+
+from helpers.c_source import FILES, HEADERS, NATIVE, exports, functions, mentions
 
 FUNCTIONS = [function for path in FILES for function in functions(path)]
 #: Functions by (file, name).  Those that are not static are also listed by name alone.
@@ -40,20 +42,29 @@ def called(function):
         yield name, KNOWN.get((function.file, name)) or KNOWN.get(name)
 
 
-def test_calls_between_files_have_no_circles():
-    graph = {path.name: set() for path in FILES}
-    for function in FUNCTIONS:
-        graph[function.file] |= {other.file for _, other in called(function) if other} - {function.file}
-    assert sum(map(len, graph.values())) > 20, "no calls were found in the files"
+@pytest.fixture(scope="module")
+def uses():
+    """For each file, the other files whose functions or variables it uses."""
+    homes = {name: path.name for path in FILES for name in exports(path)}
+    assert {"dsm_worker", "dsm_python", "dsm_libc_replacements", "dsm_handle_fault"} <= homes.keys()
+    return {path.name: {homes[it] for it in mentions(path) if it in homes} - {path.name} for path in FILES}
+
+
+def test_files_use_each_other_without_circles(uses):
+    assert len(uses) == len(FILES), "two files have the same name"
+    assert sum(map(len, uses.values())) > 20, "no uses were found in the files"
     try:
-        order = list(TopologicalSorter(graph).static_order())
+        TopologicalSorter(uses).prepare()
     except CycleError as error:
-        raise AssertionError(f"these files call each other: {' -> '.join(error.args[1][::-1])}") from None
-    listed = re.findall(r"^ \*   [\w/]*?(\w+\.c) ", (NATIVE / "worker/worker.h").read_text(), re.MULTILINE)
-    assert set(listed) <= set(order)
+        raise AssertionError(f"these files use each other: {' -> '.join(error.args[1][::-1])}") from None
+
+
+def test_worker_h_lists_each_file_after_those_that_it_uses(uses):
+    listed = re.findall(r"^ \*   (\w+\.c) ", (NATIVE / "worker/worker.h").read_text(), re.MULTILINE)
+    assert {path.name for path in FILES if path.is_relative_to(NATIVE / "worker")} <= set(listed)
+    assert set(listed) <= uses.keys()
     for position, name in enumerate(listed):
-        below = set(listed[:position])
-        assert graph[name] <= below, f"{name} calls files that worker.h lists after it"
+        assert uses[name] <= set(listed[:position]), f"{name} uses files that worker.h lists after it"
 
 
 def test_signal_safe_functions_call_only_safe_functions():

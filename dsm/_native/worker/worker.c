@@ -4,12 +4,6 @@
 #include <sys/mman.h>
 #include <sys/stat.h>
 
-struct dsm_worker dsm_worker = {
-    .mutex = PTHREAD_MUTEX_INITIALIZER,
-    .next_expiry = DSM_NEVER,
-};
-struct dsm_python dsm_python;
-
 #define LEAST_MAP_LIMIT 32  /* an instruction may need several pages at the same time */
 #define LEAVE_NS 300000000u /* how long a stop waits for threads to leave the control blocks */
 

@@ -1,9 +1,10 @@
 /* The worker's side: its state, its regions, and the functions that its files share.
  *
- * Each file calls only files above it in this list (tests/native/test_layers.py checks this):
+ * Each file uses only the functions and variables of files above it (tests/native/test_layers.py checks this):
  *
  *   os.c            the operating system
  *   huge.c          huge pages for frames
+ *   globals.c       the state of the worker, and the functions of CPython
  *   registry.c      the regions of this process, by address and by number
  *   expiry.c        when the service thread must look for expired pages
  *   guards.c        making pages inaccessible without splitting memory maps
@@ -36,7 +37,12 @@
  *   calls.c         the calls that Python makes through slots
  *   lock.c          acquiring and releasing a lock
  *   subscripts.c    wrappers that let fancy indices announce their pages
+ *   elements.c      the widths of the elements on each page
+ *   cache.c         the free blocks of a heap that this worker keeps
+ *   numpy.c         an allocator that puts numpy's arrays into heaps
+ *   capsule.c       exceptions for Python code that could not catch them
  *   handler.c       a page fault, from the signal to the mapped page
+ *   probe.c         the minimum costs of a fault and of a request
  *   bounce.c        system calls whose buffers are in a region
  *   seccomp.c       trapping these calls with seccomp
  *   libc.c          replacements for functions of libc
@@ -48,6 +54,7 @@
  *   rows.c          node.take, node.add_at and remote access
  *   priority.c      shorter time slices
  *   service.c       the thread that revokes access
+ *   linger.c        delaying the exit of a rank
  *   worker.c        start, stop and fork
  *
  * Only the files under signal_safe/ have code that runs in a signal handler.  It is marked SIGNAL_SAFE; their other
@@ -200,11 +207,13 @@ static inline bool dsm_worker_runs(void) {
   return load_ordered(&dsm_worker.started) && !load_ordered(&dsm_worker.ended);
 }
 
-/* ---- registry.c ---- */
+/* ---- globals.c ---- */
 
 /* The lock for start, stop, map and close.  It also blocks every signal. */
 void dsm_lock(sigset_t *old);
 void dsm_unlock(const sigset_t *old);
+
+/* ---- registry.c ---- */
 
 SIGNAL_SAFE struct dsm_region *dsm_registry_find(uint64_t address);
 SIGNAL_SAFE struct dsm_region *dsm_registry_next(uint64_t address); /* the first that ends after `address` */

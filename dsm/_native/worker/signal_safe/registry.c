@@ -19,16 +19,6 @@ static _Atomic(struct table *) current;
 static _Atomic uint32_t sequence; /* odd while the table is changing */
 static struct dsm_region *buckets[BUCKETS];
 
-void dsm_lock(sigset_t *old) {
-  dsm_block_signals(old);
-  pthread_mutex_lock(&dsm_worker.mutex);
-}
-
-void dsm_unlock(const sigset_t *old) {
-  pthread_mutex_unlock(&dsm_worker.mutex);
-  dsm_restore_signals(old);
-}
-
 struct dsm_region *dsm_region_record(uint32_t number, uint64_t address, uint64_t end, uint32_t page_shift) {
   struct dsm_region *region = dsm_worker.spare;
   if (region) {
