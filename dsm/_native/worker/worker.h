@@ -25,7 +25,6 @@
  *   poison.c        pages that could not be served, and the errors that Python raises for them
  *   signal_chain.c  the program's own handlers for SIGSEGV and SIGSYS
  *   unblock.c       unblocking these signals in existing threads
- *   commands.c      revoking access at the manager's command
  *   values.c        the values that travel with a barrier
  *   local_barrier.c arrivals at tree barriers
  *   totals.c        samples of pages and rounds
@@ -427,14 +426,6 @@ SIGNAL_SAFE void dsm_chain_call(int signal, siginfo_t *info, void *context);
 
 SIGNAL_SAFE void dsm_allow_our_signals(sigset_t *mask); /* remove SIGSEGV and SIGSYS from it */
 void dsm_unblock_threads(void);
-
-/* ---- commands.c: call these with all signals blocked ---- */
-
-/* Reduce pages of a region that was entered to their wanted level.  Pages that expire up to `now` lose all access. */
-void dsm_reduce_access(struct dsm_region *region, uint64_t page, uint64_t count, uint64_t now);
-bool dsm_has_commands(void);
-/* Run all commands and acknowledge them.  The caller then rings. */
-void dsm_run_commands(void);
 
 /* ---- interrupt.c ---- */
 
