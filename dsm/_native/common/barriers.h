@@ -58,6 +58,8 @@ int dsm_local_barrier_arrive(struct dsm_local_barriers *all, uint16_t waiter, ui
                              uint64_t kind, uint64_t now, _Bool has_value);
 /* The result of a thread whose local round is complete; otherwise -EAGAIN. */
 int64_t dsm_seat_result(struct dsm_local_barriers *all, uint16_t waiter);
+/* Sleep like dsm_futex_wait until the thread's local round ends; -ENOENT without one. */
+int dsm_seat_sleep(struct dsm_local_barriers *all, uint16_t waiter, uint64_t timeout_ns);
 
 /* What a party does with the values of a round (values.h).  One that brings a value also reads them. */
 enum dsm_value_use { DSM_NO_VALUES, DSM_BRINGS_VALUE, DSM_READS_VALUES };
@@ -82,6 +84,8 @@ int dsm_party_take(struct dsm_party *party);
 
 void dsm_local_barrier_open(struct dsm_local_barriers *all, uint32_t object, uint32_t quota, const uint8_t *kinds,
                             int is_local, uint32_t buffer_offset, uint32_t buffer_room);
+/* Start the next round of a local barrier that is full. */
+void dsm_local_barrier_restart(struct dsm_local_barriers *all, uint32_t object);
 uint32_t dsm_local_barrier_list(struct dsm_local_barriers *all, uint32_t object, struct dsm_seated *out, uint32_t room);
 uint32_t dsm_local_barrier_close(struct dsm_local_barriers *all, uint32_t object, struct dsm_seated *out,
                                  uint32_t room);

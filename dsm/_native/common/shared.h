@@ -229,7 +229,7 @@ struct dsm_page_run {
   uint64_t page, end;
 };
 
-/* ---- local barriers: arrivals at tree barriers (local_barrier.h) ---- */
+/* ---- local barriers: arrivals at tree barriers (local_barrier.c) ---- */
 
 #define DSM_LOCAL_BARRIERS 256 /* indexed by the tree barrier's number modulo this */
 

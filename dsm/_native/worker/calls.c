@@ -4,7 +4,6 @@
  * may belong to another thread.  A call from before the restart then ends with the status `closed` and does not free
  * the slot.
  */
-#include "common/signal_safe/local_barrier.h"
 #include "worker/signal_safe/profile/timer.h"
 #include "worker/signal_safe/races/sampler.h"
 #include "worker/worker.h"

@@ -25,8 +25,7 @@
  *   poison.c        pages that could not be served, and the errors that Python raises for them
  *   signal_chain.c  the program's own handlers for SIGSEGV and SIGSYS
  *   unblock.c       unblocking these signals in existing threads
- *   values.c        the values that travel with a barrier
- *   local_barrier.c arrivals at tree barriers
+ *   local_barrier.c arrivals at tree barriers, and the values that they bring
  *   totals.c        samples of pages and rounds
  *   log.c           adding up waits by source line
  *   timer.c         timing a thread's waits

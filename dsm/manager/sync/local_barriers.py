@@ -1,4 +1,4 @@
-"""The manager's side of tree barriers in C: ``local_barrier.h`` and ``tree_barrier.c``."""
+"""The manager's side of tree barriers in C: ``local_barrier.c`` and ``tree_barrier.c``."""
 
 from itertools import accumulate
 from typing import NamedTuple

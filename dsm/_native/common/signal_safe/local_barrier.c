@@ -1,6 +1,16 @@
-/* Arriving at local barriers, and opening and closing them.  local_barrier.h explains how they work. */
-#include "common/signal_safe/local_barrier.h"
-#include "shim.h"
+/* Local barriers: where the threads of one node arrive at a tree barrier.  They are part of the node control block.
+ *
+ * A thread fills in the seat that belongs to its slot, then adds the seat to the local barrier with one
+ * compare-and-swap.  So a worker that dies or stops has either arrived or not, and holds no lock.  The manager does not
+ * collect the slot.
+ *
+ * If all parties are on this node (`is_local`), the last thread starts the next round and wakes the others.  Otherwise
+ * it posts DSM_OP_GATHERED, and the manager answers in the slots once all nodes have arrived (tree_barrier.c).
+ *
+ * The manager can close a local barrier at any time.  It then treats the seated threads as if it had collected their
+ * slots.
+ */
+#include "common/shared.h"
 
 /* The parts of a local barrier's state.  The round keeps counting when it is reused for another tree barrier. */
 #define OPEN (UINT64_C(1) << 63)
@@ -24,6 +34,27 @@ SIGNAL_SAFE static _Atomic uint32_t *futex_of(struct dsm_local_barrier *local_ba
 
 static void wake_sleepers(struct dsm_local_barrier *local_barrier) {
   if (load_ordered(&local_barrier->sleepers)) dsm_futex_wake(futex_of(local_barrier));
+}
+
+/* ---- values (values.h) ---- */
+
+struct dsm_value *dsm_value_of(struct dsm_local_barriers *all, uint32_t worker) { return &all->values[worker]; }
+
+struct dsm_round_buffer *dsm_round_buffer_at(struct dsm_local_barriers *all, uint32_t offset) {
+  return (void *)(all->round_buffers + offset);
+}
+
+uint32_t dsm_value_append(struct dsm_local_barriers *all, uint32_t worker, uint8_t *to, uint32_t used, uint32_t room) {
+  uint32_t length = *(volatile uint32_t *)&all->values[worker].length; /* another process can change it */
+  if (length > DSM_VALUE_BYTES || length > room - used) return used;
+  memcpy(to + used, all->values[worker].bytes, length);
+  return used + length;
+}
+
+void dsm_round_buffer_write(struct dsm_round_buffer *buffer, uint32_t room, const void *values, uint32_t length) {
+  if (length > room) length = 0;
+  memcpy(buffer->bytes, values, length);
+  buffer->length = length;
 }
 
 /* ---- workers ---- */

@@ -11,10 +11,9 @@
  * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them unless the rounds need vector
  * times.  Python calls them on the same state, so there is nothing to log.  A cluster with replicas has no trees.
  */
-#include "common/signal_safe/local_barrier.h"
+#include "common/shared.h"
 #include "manager/paths.h"
 #include "manager/updates/nodes.h"
-#include "shim.h"
 
 #include <stdlib.h>
 #include <sys/mman.h>

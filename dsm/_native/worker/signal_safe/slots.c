@@ -3,7 +3,6 @@
  *
  * The signal handler asks for pages in this way (handler.c), and Python code for everything else (calls.c).
  */
-#include "common/signal_safe/local_barrier.h"
 #include "worker/signal_safe/profile/timer.h"
 #include "worker/worker.h"
 
@@ -88,7 +87,7 @@ SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, co
   dsm_ring();
 }
 
-/* ---- calls that wait in a local barrier (local_barrier.h) ---- */
+/* ---- calls that wait in a local barrier (local_barrier.c) ---- */
 
 /* Returns false if the slot's call cannot have a seat. */
 SIGNAL_SAFE static bool find_seat(const struct dsm_slot *slot, uint16_t *waiter) {
