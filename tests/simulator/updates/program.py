@@ -272,7 +272,7 @@ class _Generator:
             self._signal(self._runner, thread)
             self._access(thread, 1, 5, True)
             self._runner = thread
-        elif kind == "rewrite":  # in all the places that displacement.c looks at
+        elif kind == "rewrite":  # in all the places that unused.c looks at
             self._signal(self._runner, thread)
             for eighth in range(8):
                 self._access(

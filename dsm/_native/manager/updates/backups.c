@@ -16,7 +16,7 @@ uint32_t dsm_take_unsaved(updates_t *updates, uint32_t *number, int64_t *pages, 
   struct list *runs = &updates->release.unsaved;
   const region_t *region = NULL;
   uint32_t count = 0;
-  while (runs->count && count < (region ? least(room, region->chunk_pages) : room)) {
+  while (runs->count && count < (region ? dsm_min(room, region->chunk_pages) : room)) {
     struct run *run = ITEM(*runs, struct run, runs->count - 1);
     if (region && run->region != region) break;
     uint64_t page = --run->end;

@@ -2,6 +2,7 @@
 #include "manager/updates/state.h"
 
 #include <stdlib.h>
+#include <sys/mman.h>
 
 /* ---- access ---- */
 
@@ -53,6 +54,62 @@ void dsm_grant(updates_t *updates, struct run run) {
   updates->status.has_news = true;
 }
 
+/* ---- memory for the twins of regions that have many ---- */
+
+/* A page fault for each twin would cost as much as ten comparisons, so they share slabs, which can be huge pages.
+ * `open` lists the slabs that have room.  A slab is returned to the system when its last twin ends, unless no other one
+ * has room.  `bytes` counts whole slabs, because their free blocks take memory too. */
+
+/* The first block of a slab. */
+struct twin_slab {
+  void *free; /* a list of the blocks whose twins have ended */
+  uint32_t used, next_new;
+};
+#define SLAB_BLOCKS (DSM_SLAB_BYTES / DSM_BLOCK)
+
+static bool is_full(const struct twin_slab *slab) { return slab->used == SLAB_BLOCKS - 1; }
+
+static struct twin_slab *map_slab(void) {
+  uint8_t *room = mmap(NULL, 2 * DSM_SLAB_BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  if (room == MAP_FAILED) return NULL;
+  size_t before = -(uintptr_t)room % DSM_SLAB_BYTES;
+  if (before) munmap(room, before);
+  munmap(room + before + DSM_SLAB_BYTES, DSM_SLAB_BYTES - before);
+  madvise(room + before, DSM_SLAB_BYTES, MADV_HUGEPAGE);
+  struct twin_slab *slab = (void *)(room + before);
+  slab->next_new = 1;
+  return slab;
+}
+
+/* Returns DSM_BLOCK bytes, or NULL. */
+static uint8_t *take_block(struct list *open, bool may_grow, uint64_t *bytes) {
+  if (!open->count) {
+    struct twin_slab *added = may_grow ? map_slab() : NULL;
+    if (!added) return NULL;
+    *bytes += DSM_SLAB_BYTES;
+    *ADD(*open, struct twin_slab *) = added;
+  }
+  struct twin_slab *slab = *ITEM(*open, struct twin_slab *, open->count - 1);
+  uint8_t *block = slab->free ? slab->free : (uint8_t *)slab + (size_t)slab->next_new++ * DSM_BLOCK;
+  if (slab->free) memcpy(&slab->free, block, sizeof slab->free);
+  slab->used++;
+  open->count -= is_full(slab);
+  return block;
+}
+
+static void return_block(struct list *open, uint8_t *block, uint64_t *bytes) {
+  struct twin_slab *slab = (void *)(block - (uintptr_t)block % DSM_SLAB_BYTES);
+  if (is_full(slab)) *ADD(*open, struct twin_slab *) = slab;
+  memcpy(block, &slab->free, sizeof slab->free);
+  slab->free = block;
+  if (--slab->used || open->count == 1) return;
+  struct twin_slab **at = ITEM(*open, struct twin_slab *, open->count - 1);
+  while (*at != slab) at--;
+  REMOVE_ITEM(*open, at);
+  munmap(slab, DSM_SLAB_BYTES);
+  *bytes -= DSM_SLAB_BYTES;
+}
+
 /* ---- twins ---- */
 
 #define POOLED_TWINS 128        /* a region with fewer would waste most of a slab */
@@ -66,7 +123,7 @@ void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
   bool may_grow =
       !region->is_gated || (region->twin_count >= POOLED_GATED_TWINS && !(region->paths_off & DSM_PATH_HUGE_PAGES));
   uint64_t *total = &updates->status.counts.twin_bytes;
-  uint8_t *pooled = may_pool ? dsm_pool_take(&updates->release.pool, may_grow, total) : NULL;
+  uint8_t *pooled = may_pool ? take_block(&updates->release.pool, may_grow, total) : NULL;
   *twin = (struct dsm_twin){region, page, pooled ? pooled : dsm_allocate(page_bytes(region)), .idle = 1,
                             .is_pooled = pooled};
   updates->host.load(region, page << region->page_shift, twin->bytes, page_bytes(region));
@@ -79,7 +136,7 @@ void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
 void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
   struct dsm_twin *twin = region->copies[page].twin;
   if (twin->is_pooled) {
-    dsm_pool_return(&updates->release.pool, twin->bytes, &updates->status.counts.twin_bytes);
+    return_block(&updates->release.pool, twin->bytes, &updates->status.counts.twin_bytes);
   } else {
     free(twin->bytes);
     updates->status.counts.twin_bytes -= page_bytes(region);
@@ -87,6 +144,16 @@ void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
   *twin = (struct dsm_twin){0};
   region->copies[page].twin = NULL;
   region->twin_count--;
+}
+
+void dsm_free_twins(updates_t *updates) {
+  EACH(struct dsm_twin *, twin, updates->release.twins) {
+    if ((*twin)->is_pooled) return_block(&updates->release.pool, (*twin)->bytes, &updates->status.counts.twin_bytes);
+    if (!(*twin)->is_pooled) free((*twin)->bytes);
+    free(*twin);
+  }
+  EACH(struct twin_slab *, slab, updates->release.pool) munmap(*slab, DSM_SLAB_BYTES);
+  free(updates->release.pool.items);
 }
 
 bool dsm_differs(const struct dsm_twin *twin) {

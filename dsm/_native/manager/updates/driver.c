@@ -120,11 +120,11 @@ static struct dsm_view_bytes view_of(struct dsm_update_driver *driver, const str
     uint64_t stride = load_relaxed(&view->stride), width = load_relaxed(&view->width);
     if (!width || high - low < DSM_BLOCK || (bytes && (stride || high - low > bytes + bytes / 8))) break;
     if (stride) return (struct dsm_view_bytes){offset - (address - low), offset + (high - address), stride, width};
-    start = least(start, low);
+    start = dsm_min(start, low);
     end = dsm_max(end, high);
     if (fault->op == DSM_OP_FAULT_WRITE) break;
   }
-  return (struct dsm_view_bytes){offset - least(offset, address - start), offset + (end - address), 0, 0};
+  return (struct dsm_view_bytes){offset - dsm_min(offset, address - start), offset + (end - address), 0, 0};
 }
 
 static bool awaits_page(struct dsm_update_driver *driver, region_t *region, const struct dsm_event *fault,

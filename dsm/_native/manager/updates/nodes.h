@@ -50,8 +50,8 @@ static inline bool same_sets(const struct dsm_page_sets *sets, uint64_t page, ui
   return true;
 }
 
-/* `pages` is the length of the table.  If memory runs out, dsm_sets_create returns false, and dsm_sets_assign ends the
- * process. */
+/* These are in state.c.  `pages` is the length of the table.  If memory runs out, dsm_sets_create returns false, and
+ * dsm_sets_assign ends the process. */
 bool dsm_sets_create(struct dsm_page_sets *sets, uint64_t pages);
 void dsm_sets_assign(struct dsm_page_sets *sets, uint64_t pages, uint64_t page, uint64_t end, const nodes_t *set);
 void dsm_sets_free(struct dsm_page_sets *sets, uint64_t pages);

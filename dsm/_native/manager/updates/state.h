@@ -8,8 +8,8 @@
  *   writer.c       compares twins, and releases       UPDATE to the other subscribers
  *   receiver.c     stores other nodes' changes        ACK, unless the barrier's round replaces it (rounds.c)
  *
- * unused.c decides when to unsubscribe, and displacement.c asks others to.  recovery.c adds the steps after a death,
- * backups.c those for replicas, and checked.c those for the race check.
+ * unused.c decides when to unsubscribe, and when to ask others to.  recovery.c adds the steps after a death, backups.c
+ * those for replicas, and checked.c those for the race check.
  *
  * A copy passes through these states.  Only DORMANT hides a valid copy from workers, mainly to find out if they use it.
  *
@@ -128,7 +128,7 @@ struct join {
   uint8_t flags;
 };
 
-/* A message of displacement.c to `node` that has no answer yet, or an answer that is not due yet. */
+/* A message of a displacement to `node` that has no answer yet, or an answer that is not due yet. */
 struct exchange {
   struct run run;
   enum kind kind;
@@ -209,7 +209,7 @@ struct dsm_updates {
 
   struct {
     struct list twins;           /* pointers */
-    struct list pool;            /* twin_pool.c */
+    struct list pool;            /* the slabs of twins that have room (copies.c) */
     struct list unsaved;         /* with replicas: the runs that the started release has changed */
     bool has_new_twins;          /* since the latest release began; `twins` is then unsorted */
     uint64_t requested, started; /* tickets */
@@ -218,7 +218,7 @@ struct dsm_updates {
     uint64_t wasted;           /* comparisons of idle blocks, since a release last ended their twins */
     bool ends_twins;           /* of the started release */
     uint32_t round;            /* in which it started */
-    uint32_t sampled;          /* the position of displacement.c in `twins` */
+    uint32_t sampled;          /* the position of dsm_advance_displacement in `twins` */
     uint64_t confirmed;        /* no change of this release or an earlier one is in flight */
     uint32_t next, end, block; /* positions in `twins`, and within the current one */
     uint64_t settled_at;       /* a time after which all its unconfirmed changes were made */
@@ -288,12 +288,10 @@ static inline uint32_t directory_of(const region_t *region, uint64_t page) {
   return region->members[member_of(region, page)];
 }
 
-static inline uint64_t least(uint64_t a, uint64_t b) { return a < b ? a : b; }
-
 /* Placement.request_end, but at most `end`. */
 static inline uint64_t chunk_end(const region_t *region, uint64_t page, uint64_t end) {
-  end = least(end, (page / region->run_pages + 1) * region->run_pages);
-  return least(end, (page / region->chunk_pages + 1) * region->chunk_pages);
+  end = dsm_min(end, (page / region->run_pages + 1) * region->run_pages);
+  return dsm_min(end, (page / region->chunk_pages + 1) * region->chunk_pages);
 }
 
 /* Revoking access to such a run costs less than its twins or diffs.  Shorter ones are mostly borders between parts. */
@@ -355,14 +353,6 @@ void dsm_forget_requests(updates_t *updates, region_t *region);
 /* True if the next dsm_updates_advance will handle a message. */
 bool dsm_has_mail(const updates_t *updates);
 
-/* ---- twin_pool.c ---- */
-
-/* Returns DSM_BLOCK bytes, or NULL. */
-uint8_t *dsm_pool_take(struct list *open, bool may_grow, uint64_t *bytes);
-void dsm_pool_return(struct list *open, uint8_t *block, uint64_t *bytes);
-/* All blocks must have been returned. */
-void dsm_pool_free(struct list *open);
-
 /* ---- copies.c ---- */
 
 /* Give workers the access that the states of these pages allow. */
@@ -376,6 +366,7 @@ bool dsm_differs(const struct dsm_twin *twin);
 /* Copy some bytes of a region without this node's unreleased changes. */
 void dsm_load_settled(updates_t *updates, region_t *region, uint64_t offset, uint64_t end, uint8_t *to);
 void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page);
+void dsm_free_twins(updates_t *updates); /* for dsm_updates_free */
 /* Revoke access to a page, and unsubscribe from it as soon as possible. */
 void dsm_begin_leaving(updates_t *updates, region_t *region, uint64_t page);
 
@@ -386,14 +377,9 @@ void dsm_note_use(copy_t *copy);
 /* A release has found a change of this node. */
 void dsm_note_change(copy_t *copy);
 /* A page without a copy is needed. */
+void dsm_note_return(updates_t *updates, copy_t *copy);
 /* An entry of `bytes` in this UPDATE has changed the page. */
 void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint64_t bytes, struct input update);
-/* A new writer has rewritten the page. */
-void dsm_yield_page(updates_t *updates, region_t *region, uint64_t page);
-void dsm_note_return(updates_t *updates, copy_t *copy);
-
-/* ---- displacement.c ---- */
-
 handler_t dsm_on_displace, dsm_on_yield, dsm_on_yielded, dsm_on_displaced;
 /* Look for rewritten pages among the twins of the started release. */
 enum dsm_progress dsm_advance_displacement(updates_t *updates);
@@ -422,8 +408,6 @@ void dsm_store_checked(updates_t *updates, region_t *region, const uint8_t *entr
 /* ---- subscriber.c ---- */
 
 handler_t dsm_on_members, dsm_on_decline, dsm_on_retry, dsm_on_lost, dsm_on_data;
-/* Request the missing access, with these flags of JOIN.  New copies start with at least these `uses`. */
-void dsm_request(updates_t *updates, struct run run, uint8_t flags, enum uses uses);
 enum dsm_progress dsm_advance_leaving(updates_t *updates);
 void dsm_drop_copy(updates_t *updates, region_t *region, uint64_t page);
 void dsm_lose(updates_t *updates, region_t *region, uint64_t page, uint32_t node);

@@ -27,7 +27,7 @@
 /* ---- times ---- */
 
 static uint64_t handover_ns(const struct unlocks *unlocks) {
-  return least(HANDOVER_TRIPS * unlocks->trip_ns, LONGEST_HANDOVER_NS);
+  return dsm_min(HANDOVER_TRIPS * unlocks->trip_ns, LONGEST_HANDOVER_NS);
 }
 
 /* A low estimate, because a release may also wait for a busy receiver. */
@@ -35,7 +35,7 @@ static void measure_trip(struct unlocks *unlocks, uint64_t now) {
   bool waits = !is_empty(&unlocks->updates->status.awaited);
   if (waits == (unlocks->sent_at != 0)) return;
   uint64_t most = unlocks->trip_ns ? unlocks->trip_ns + unlocks->trip_ns / 8 : UINT64_MAX;
-  if (!waits) unlocks->trip_ns = least(now - unlocks->sent_at, most);
+  if (!waits) unlocks->trip_ns = dsm_min(now - unlocks->sent_at, most);
   unlocks->sent_at = waits ? now : 0;
 }
 

@@ -21,12 +21,7 @@ updates_t *dsm_updates_new(uint32_t node, const struct dsm_update_host *host, ui
 }
 
 void dsm_updates_free(updates_t *updates) {
-  EACH(struct dsm_twin *, twin, updates->release.twins) {
-    if ((*twin)->is_pooled) dsm_pool_return(&updates->release.pool, (*twin)->bytes, &updates->status.counts.twin_bytes);
-    if (!(*twin)->is_pooled) free((*twin)->bytes);
-    free(*twin);
-  }
-  dsm_pool_free(&updates->release.pool);
+  dsm_free_twins(updates);
   EACH(struct early_change, it, updates->early_changes) free(it->entry);
   free_messages(&updates->inbox);
   free_messages(&updates->postponed);

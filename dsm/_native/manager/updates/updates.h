@@ -162,7 +162,7 @@ enum dsm_progress { DSM_IDLE, DSM_AWAITS_WORKERS, DSM_HAS_MORE };
 /* Do a bounded amount of pending work.  Call this after any other function, and after workers have run commands. */
 enum dsm_progress dsm_updates_advance(struct dsm_updates *updates);
 
-/* ---- pages (subscriber.c, copies.c, faults.c) ---- */
+/* ---- pages (subscriber.c, copies.c) ---- */
 
 /* Request any missing access to these pages.  Returns the first page that still lacks it, or `end`. */
 uint64_t dsm_obtain(struct dsm_updates *updates, struct dsm_update_region *region, uint64_t page, uint64_t end,
