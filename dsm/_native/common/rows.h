@@ -78,10 +78,10 @@ int dsm_pieces_fit(const struct dsm_piece *pieces, uint64_t count, uint64_t regi
 void dsm_pieces_pack(const struct dsm_piece *pieces, uint64_t count, uint64_t value_bytes, const char *data,
                      char *packed);
 void dsm_pieces_unpack(const struct dsm_piece *pieces, uint64_t count, char *data, const char *packed);
-/* `frames` is the address of the region's first byte. */
 /* Add the alignment of each piece to the element widths of its page (shared.h), before storing it. */
 void dsm_pieces_note_widths(const struct dsm_piece *pieces, uint64_t count, uint64_t item_bytes, uint8_t *widths,
                             uint32_t page_shift);
+/* `frames` is the address of the region's first byte. */
 void dsm_pieces_copy(const struct dsm_piece *pieces, uint64_t count, uint64_t frames, char *data, int is_store);
 /* Returns false, and adds nothing, if there is no loop for these types. */
 int dsm_pieces_add(const struct dsm_piece *pieces, uint64_t count, uint64_t frames, const char *data,

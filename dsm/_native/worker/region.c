@@ -16,10 +16,6 @@
 #include <sys/mman.h>
 #include <sys/stat.h>
 
-#ifndef MAP_FIXED_NOREPLACE
-#define MAP_FIXED_NOREPLACE 0x100000
-#endif
-
 #define BRIDGE_BYTES (UINT64_C(4) << 20) /* the widest gap between two regions that were created in succession */
 
 #define TAILED_BYTES (UINT64_C(1) << 20) /* smaller regions can be too many to spend another map on each */
@@ -58,15 +54,11 @@ static void break_bridges(uint64_t low, uint64_t high) {
  * millions of those at the end of an array, and then takes half as long again.  So a spare page follows the region. */
 static void map_tail(struct dsm_region *region) {
   if (region->end - region->address < TAILED_BYTES) return;
-  uint8_t *tail = mmap((void *)region->end, dsm_worker.os_page, PROT_READ | PROT_WRITE,
-                       MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE | MAP_FIXED_NOREPLACE, -1, 0);
-  region->has_tail = (uint64_t)tail == region->end;
-  if (region->has_tail) {
-    dsm_exclude(tail, dsm_worker.os_page);
-    atomic_fetch_add(&dsm_worker.maps, 1);
-  } else if (tail != MAP_FAILED) {
-    munmap(tail, dsm_worker.os_page);
-  }
+  int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE;
+  if (dsm_map_at(region->end, dsm_worker.os_page, PROT_READ | PROT_WRITE, flags, -1) < 0) return;
+  dsm_exclude((void *)region->end, dsm_worker.os_page);
+  atomic_fetch_add(&dsm_worker.maps, 1);
+  region->has_tail = true;
 }
 
 static void unmap_tail(struct dsm_region *region) {
@@ -110,15 +102,9 @@ static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, 
 
 static int map_frames(const struct dsm_region *region, int frames_fd) {
   uint64_t bytes = region->end - region->address;
-  void *map =
-      mmap((void *)region->address, bytes, PROT_NONE, MAP_SHARED | MAP_NORESERVE | MAP_FIXED_NOREPLACE, frames_fd, 0);
-  if (map == MAP_FAILED) return -errno;
-  if ((uint64_t)map != region->address) { /* before Linux 4.17 the flag is only a hint */
-    munmap(map, bytes);
-    return -EEXIST;
-  }
-  dsm_exclude(map, bytes);
-  return 0;
+  int result = dsm_map_at(region->address, bytes, PROT_NONE, MAP_SHARED | MAP_NORESERVE, frames_fd);
+  if (result == 0) dsm_exclude((void *)region->address, bytes);
+  return result;
 }
 
 /* Closed regions whose addresses a new region takes over. */
@@ -373,17 +359,21 @@ int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int
   return 0;
 }
 
-int dsm_region_apply(uint32_t number, uint64_t page, uint64_t count, int pin) {
-  sigset_t old;
-  dsm_block_signals(&old);
+/* Like dsm_block_and_enter; NULL if no such region is open. */
+static struct dsm_region *block_and_enter_number(uint32_t number, sigset_t *mask) {
+  dsm_block_signals(mask);
   struct dsm_region *region = dsm_enter_number(number);
-  int result = -ENOENT;
-  if (region) {
-    bool inside = page < region->pages && count <= region->pages - page;
-    result = inside ? dsm_apply_wanted(region, page, page + count, pin) : -EINVAL;
-    dsm_region_leave(region);
-  }
-  dsm_restore_signals(&old);
+  if (!region) dsm_restore_signals(mask);
+  return region;
+}
+
+int dsm_region_apply(uint32_t number, uint64_t page, uint64_t count, int pin) {
+  sigset_t mask;
+  struct dsm_region *region = block_and_enter_number(number, &mask);
+  if (!region) return -ENOENT;
+  bool inside = page < region->pages && count <= region->pages - page;
+  int result = inside ? dsm_apply_wanted(region, page, page + count, pin) : -EINVAL;
+  dsm_leave_and_unblock(region, &mask);
   return result;
 }
 
@@ -409,15 +399,11 @@ static int unmap_pages(struct dsm_region *region) {
 /* Levels keep following the node's wanted table, so the manager treats this worker like any other.  Only the kernel's
  * protection differs (pages.c). */
 int dsm_region_refuse_stores(uint32_t number, uint32_t status, int accessed) {
-  sigset_t old;
-  dsm_block_signals(&old);
-  struct dsm_region *region = dsm_enter_number(number);
-  int result = -ENOENT;
-  if (region) {
-    store_ordered(&region->refusal, status);
-    result = accessed ? unmap_pages(region) : 0;
-    dsm_region_leave(region);
-  }
-  dsm_restore_signals(&old);
+  sigset_t mask;
+  struct dsm_region *region = block_and_enter_number(number, &mask);
+  if (!region) return -ENOENT;
+  store_ordered(&region->refusal, status);
+  int result = accessed ? unmap_pages(region) : 0;
+  dsm_leave_and_unblock(region, &mask);
   return result;
 }

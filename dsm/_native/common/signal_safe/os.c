@@ -130,13 +130,17 @@ SIGNAL_SAFE void dsm_die(const char *message) {
   syscall(SYS_tgkill, getpid(), syscall(SYS_gettid), SIGBUS);
 }
 
-SIGNAL_SAFE int dsm_reserve(uint64_t address, uint64_t bytes, bool replace) {
-  int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE | (replace ? MAP_FIXED : MAP_FIXED_NOREPLACE);
-  void *map = mmap((void *)address, bytes, PROT_NONE, flags, -1, 0);
+SIGNAL_SAFE int dsm_map_at(uint64_t address, uint64_t bytes, int protection, int flags, int fd) {
+  void *map = mmap((void *)address, bytes, protection, flags & MAP_FIXED ? flags : flags | MAP_FIXED_NOREPLACE, fd, 0);
   if (map == MAP_FAILED) return -errno;
   if ((uint64_t)map == address) return 0;
   munmap(map, bytes); /* before Linux 4.17, MAP_FIXED_NOREPLACE is only a hint */
   return -EEXIST;
+}
+
+SIGNAL_SAFE int dsm_reserve(uint64_t address, uint64_t bytes, bool replace) {
+  int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE | (replace ? MAP_FIXED : 0);
+  return dsm_map_at(address, bytes, PROT_NONE, flags, -1);
 }
 
 SIGNAL_SAFE void dsm_exclude(void *map, uint64_t bytes) {

@@ -72,6 +72,8 @@ SIGNAL_SAFE void dsm_print(const char *message); /* to standard error */
 /* Print the message and end the process with SIGBUS, because it would continue with wrong data. */
 SIGNAL_SAFE void dsm_die(const char *message);
 
+/* mmap at exactly this address.  -EEXIST if other memory is mapped there, unless `flags` has MAP_FIXED. */
+SIGNAL_SAFE int dsm_map_at(uint64_t address, uint64_t bytes, int protection, int flags, int fd);
 /* Map inaccessible memory at these addresses, so that nothing else is mapped there.  `replace` removes what is mapped
  * there now; otherwise the result is -EEXIST. */
 SIGNAL_SAFE int dsm_reserve(uint64_t address, uint64_t bytes, bool replace);
