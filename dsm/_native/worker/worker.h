@@ -428,9 +428,9 @@ void dsm_unblock_threads(void);
 
 /* ---- interrupt.c ---- */
 
-/* Wait for the answer to a fault.  `mask` has the signals that the program had blocked; NULL: never cancel. */
-SIGNAL_SAFE void dsm_fault_wait(uint32_t slot, uint32_t generation, const sigset_t *mask, uint32_t *status,
-                                uint64_t *result);
+/* Keep waiting for the answer to a fault.  `mask` has the signals that the program had blocked; NULL: never cancel. */
+SIGNAL_SAFE void dsm_wait_interruptibly(uint32_t slot, uint32_t generation, const sigset_t *mask, uint32_t *status,
+                                        uint64_t *result);
 
 /* ---- slots.c ---- */
 

@@ -186,6 +186,8 @@ SIGNAL_SAFE static void finish(const struct fault *fault, enum outcome outcome) 
 
 /* ---- asking for the page ---- */
 
+#define BRIEF_NS 10000000 /* shorter faults pay nothing for Ctrl-C (interrupt.c) */
+
 SIGNAL_SAFE static void count_fault(uint32_t need, uint64_t ns) {
   struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   uint32_t bucket = 63u - (uint32_t)__builtin_clzll(ns | 1);
@@ -216,7 +218,8 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
     dsm_sample_fault(fault->region->number, fault->page, fault->need == DSM_WRITE, start);
   }
   dsm_timer_asked();
-  dsm_fault_wait((uint32_t)slot, generation, fault->mask, &status, &result);
+  if (!dsm_slot_wait((uint32_t)slot, generation, BRIEF_NS, false, &status, &result))
+    dsm_wait_interruptibly((uint32_t)slot, generation, fault->mask, &status, &result);
   enum outcome outcome = MAPPED;
   if (status == 0) outcome = map_page(fault->region, fault->page, fault->need);
   /* The manager has revoked the page again since it answered.  DSM_NONE maps whatever is wanted now, and the

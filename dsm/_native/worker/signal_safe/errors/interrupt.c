@@ -11,7 +11,6 @@
 
 #include <sys/syscall.h>
 
-#define BRIEF_NS 10000000 /* shorter faults pay nothing for this file */
 #define SLICE_NS 100000000
 #define STUCK_NS 1000000000u
 
@@ -67,9 +66,8 @@ SIGNAL_SAFE static void cancel_fault(uint32_t slot, uint32_t generation) {
   if (load_ordered(&dsm_worker.generation) == generation) dsm_slot_free((uint32_t)own);
 }
 
-SIGNAL_SAFE void dsm_fault_wait(uint32_t slot, uint32_t generation, const sigset_t *mask, uint32_t *status,
-                                uint64_t *result) {
-  if (dsm_slot_wait(slot, generation, BRIEF_NS, false, status, result)) return;
+SIGNAL_SAFE void dsm_wait_interruptibly(uint32_t slot, uint32_t generation, const sigset_t *mask, uint32_t *status,
+                                        uint64_t *result) {
   if (!is_interruptible(mask)) {
     dsm_slot_wait(slot, generation, -1, false, status, result);
     return;
