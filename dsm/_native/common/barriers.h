@@ -53,6 +53,14 @@ struct dsm_tree {
   uint32_t delivery_count, delivery_room;
 };
 
+/* An ARRIVE or a PROCEED.  Its payload has a word for each of `count` parties, then values, then deliveries. */
+struct dsm_tree_message {
+  _Bool is_arrival;
+  uint32_t peer; /* the sender, or the receiver */
+  uint64_t round;
+  uint32_t count, value_bytes, delivery_bytes;
+};
+
 /* Returns 1 if the thread must post DSM_OP_GATHERED, and -ENOENT if it must make an ordinary call instead. */
 int dsm_local_barrier_arrive(struct dsm_local_barriers *all, uint16_t waiter, uint32_t object, uint64_t token,
                              uint64_t kind, uint64_t now, _Bool has_value);
@@ -91,17 +99,13 @@ uint32_t dsm_local_barrier_close(struct dsm_local_barriers *all, uint32_t object
                                  uint32_t room);
 int dsm_tree_gather(struct dsm_tree *tree);
 void dsm_tree_released(struct dsm_tree *tree);
-/* In this and dsm_tree_proceed, `value_bytes` bytes of values follow the `count` words. */
-int dsm_tree_arrive(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *ages,
-                    uint32_t value_bytes, uint64_t now);
 int dsm_tree_combine(struct dsm_tree *tree, uint64_t now);
-int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices,
-                     uint32_t value_bytes);
+/* After dsm_tree_combine or a PROCEED: describe the message for a route, and return its payload. */
+const uint8_t *dsm_tree_compose(struct dsm_tree *tree, uint32_t route, struct dsm_tree_message *out);
+/* -EPROTO if the tree does not expect this message. */
+int dsm_tree_receive(struct dsm_tree *tree, const struct dsm_tree_message *message, const uint8_t *payload,
+                     uint64_t now);
 void dsm_tree_restart(struct dsm_tree *tree);
-/* Record the deliveries at the end of a message.  Call this before dsm_tree_arrive or dsm_tree_proceed. */
-int dsm_tree_add_deliveries(struct dsm_tree *tree, const void *deliveries, uint32_t bytes);
-/* Copy the deliveries for a route to `out`, and return their size in bytes. */
-uint32_t dsm_tree_deliveries(const struct dsm_tree *tree, uint32_t route, void *out);
 /* Make each round begin with a release of the update protocol. */
 void dsm_barriers_set_updates(struct dsm_barriers *barriers, struct dsm_updates *updates);
 struct dsm_barriers *dsm_barriers_new(int node_fd); /* NULL with errno on failure */

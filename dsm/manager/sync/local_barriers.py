@@ -8,7 +8,7 @@ from dsm.base.limits import MAX_NODES, MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
 from dsm.manager.sync.round_buffers import BufferPlace, RoundBuffers, values_in
 from dsm.protocol.coherence.updates.node import Updates, node_set
-from dsm.protocol.sync.barrier_tree import Branch, Route
+from dsm.protocol.sync.barrier_tree import Branch
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.calls import HAS_VALUES
 
@@ -16,7 +16,7 @@ from dsm.protocol.wire.calls import HAS_VALUES
 #: block (shared.h).
 OP_GATHERED, LOCAL_BARRIERS = 4, 256
 #: Bytes for each party in ARRIVE and PROCEED.
-PARTY_BYTES = 8
+_PARTY_BYTES = 8
 _DELIVERY_BYTES = ffi.sizeof("struct dsm_delivery")
 
 _new_untouched = ffi.new_allocator(should_clear_after_alloc=False)
@@ -30,6 +30,22 @@ class SeatedThread(NamedTuple):
     token: int
     since: int
     value: bytes
+
+
+class TreeMessage(NamedTuple):
+    """An ARRIVE or a PROCEED, as in ``struct dsm_tree_message``."""
+
+    is_arrival: bool
+    peer: int
+    round: int
+    count: int  # type: ignore[assignment]
+    value_bytes: int
+    delivery_bytes: int
+
+    @property
+    def values_end(self) -> int:
+        """Where the deliveries or the vector time begin in the payload."""
+        return self.count * _PARTY_BYTES + self.value_bytes
 
 
 class LocalBarriers:
@@ -63,7 +79,6 @@ class LocalBarrier:
         #: The joined vector times of the nodes in the subtree that have arrived.
         self.time: Time = ()
         self._local_barriers = local_barriers
-        self._first = list(accumulate((branch.quota, *branch.children.values())))
         tree = self._tree = ffi.new("struct dsm_tree *")
         tree.local_barriers, tree.object, tree.parties, tree.loan = (
             local_barriers.shared,
@@ -71,7 +86,8 @@ class LocalBarrier:
             info.value,
             loan,
         )
-        tree.node, tree.parent, tree.first = node, branch.parent, self._first
+        tree.node, tree.parent = node, branch.parent
+        tree.first = list(accumulate((branch.quota, *branch.children.values())))
         tree.children, tree.child = len(branch.children), list(branch.children)
         tree.seated = self._seated = ffi.new("struct dsm_seated[]", branch.quota)
         tree.times = self._times = ffi.new("uint64_t[]", branch.total)
@@ -79,9 +95,9 @@ class LocalBarrier:
         place = self._use_round_buffer(local_barriers.round_buffers)
         if branch.routes and local_barriers.updates:
             self._count_rounds(local_barriers.updates)
-        room = branch.total * PARTY_BYTES + tree.values_room + tree.delivery_room * _DELIVERY_BYTES
+        room = branch.total * _PARTY_BYTES + tree.values_room + tree.delivery_room * _DELIVERY_BYTES
         self._payload = _new_untouched("uint8_t[]", room)
-        tree.values = self._payload + branch.total * PARTY_BYTES
+        tree.values = self._payload + branch.total * _PARTY_BYTES
         tree.stage = lib.DSM_GATHERING if branch.quota else lib.DSM_RELEASED
         kinds = bytes(branch.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
         shared = local_barriers.shared
@@ -106,19 +122,6 @@ class LocalBarrier:
         tree.party_nodes = self._party_nodes = node_set(parties)
         tree.delivery_room = len(parties) * lib.DSM_MOST_COUNTED
         tree.deliveries = self._deliveries = _new_untouched("struct dsm_delivery[]", tree.delivery_room)
-
-    def add_deliveries(self, deliveries: bytes) -> bool:
-        """Record the end of an ARRIVE or a PROCEED; return False if it is invalid."""
-        return not lib.dsm_tree_add_deliveries(self._tree, deliveries, len(deliveries))
-
-    def deliveries_for(self, node: int) -> bytes:
-        """Return the end of the message to the parent or a child."""
-        if not self._tree.delivery_count:
-            return b""
-        children = list(self.branch.children)
-        route = Route.CHILD + children.index(node) if node in children else Route.PARENT
-        found = _new_untouched("char[]", self._tree.delivery_count * _DELIVERY_BYTES)
-        return bytes(ffi.buffer(found, lib.dsm_tree_deliveries(self._tree, route, found)))
 
     def _serve(self, is_in_c: bool) -> None:
         """Let the fast path run the rounds, or leave them to Python."""
@@ -150,40 +153,29 @@ class LocalBarrier:
         """Record that the memory release after `gather` is complete."""
         lib.dsm_tree_released(self._tree)
 
-    def arrive(self, child: int, round: int, ages: bytes, values: bytes, now: int) -> bool:
-        """Record an ARRIVE; return False if it is invalid."""
-        count = len(ages) // PARTY_BYTES
-        return not lib.dsm_tree_arrive(self._tree, child, round, count, ages + values, len(values), now)
+    def receive(self, message: TreeMessage, payload: bytes, now: int) -> bool:
+        """Record an ARRIVE or a PROCEED; return False if it is invalid."""
+        return not lib.dsm_tree_receive(self._tree, [message], payload, now)
 
     def combine(self, now: int) -> bool:
         """Return True if the subtree has arrived, once in each round.  At the root, this completes it."""
         return bool(lib.dsm_tree_combine(self._tree, now))
 
-    def ages(self) -> bytes:
-        """Return the contents of ARRIVE, after `combine`."""
-        return bytes(ffi.buffer(self._times))
-
-    def gathered_values(self) -> bytes:
-        """Return the values for ARRIVE."""
-        return bytes(ffi.buffer(self._tree.values, self._tree.gathered_bytes))
+    def compose(self, route: int) -> tuple[TreeMessage, bytes]:
+        """Return the ARRIVE for the parent or the PROCEED for a child, and its payload."""
+        out = ffi.new("struct dsm_tree_message *")
+        payload = lib.dsm_tree_compose(self._tree, route, out)
+        message = TreeMessage(*(getattr(out, name) for name in TreeMessage._fields))
+        return message, bytes(ffi.buffer(payload, message.values_end + message.delivery_bytes))
 
     def completed_values(self) -> bytes:
         """Return the values of the last completed round."""
         tree = self._tree
         return values_in(tree.round_buffer, tree.values_room) if tree.completed_bytes else b""
 
-    def proceed(self, parent: int, round: int, indices: bytes, values: bytes) -> bool:
-        """Record a PROCEED; return False if it is invalid."""
-        count = len(indices) // PARTY_BYTES
-        return not lib.dsm_tree_proceed(self._tree, parent, round, count, indices + values, len(values))
-
     def indices(self) -> list[int]:
         """Return the arrival indices of the subtree's parties in the last completed round."""
         return list(self._indices)
-
-    def indices_for(self, position: int) -> bytes:
-        """Return the contents of PROCEED for the child at this position."""
-        return bytes(ffi.buffer(self._indices[self._first[position] : self._first[position + 1]]))
 
     def restart(self) -> list[tuple[int, int, int]]:
         """Start the next round; return the worker, slot and result of each thread to wake."""

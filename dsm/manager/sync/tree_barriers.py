@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,10 +24,10 @@ from dsm.base.types import SyncObject
 from dsm.errors import WireError
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.sync.calls import SlotCall
-from dsm.manager.sync.local_barriers import LOCAL_BARRIERS, PARTY_BYTES, LocalBarrier, LocalBarriers
+from dsm.manager.sync.local_barriers import LOCAL_BARRIERS, LocalBarrier, LocalBarriers, TreeMessage
 from dsm.manager.sync.ordering import Ordering, decode_time, encode_time
 from dsm.protocol.sync.barrier import BarrierState
-from dsm.protocol.sync.barrier_tree import Branch, add_routes, make_branches
+from dsm.protocol.sync.barrier_tree import Branch, Route, add_routes, make_branches
 from dsm.protocol.sync.queue import NO_NODE, Party
 from dsm.protocol.sync.state import Description
 from dsm.protocol.vector_time import Time, join
@@ -45,17 +46,13 @@ _ARRIVE, _PROCEED = int(SyncKind.ARRIVE), int(SyncKind.PROCEED)
 _decode_branch = msgspec.msgpack.Decoder(Branch).decode
 
 
-class _TreeMessage(msgspec.Struct, gc=False):
-    """An ARRIVE or a PROCEED."""
+class _Received(NamedTuple):
+    """An ARRIVE or a PROCEED from another node."""
 
-    sender: int
-    kind: int
     loan: int
-    round: int
-    parties: bytes
-    values: bytes
+    message: TreeMessage
+    payload: bytes
     time: Time
-    deliveries: bytes
 
 
 @dataclass(eq=False, repr=False)
@@ -97,7 +94,7 @@ class TreeBarriers:
         self._open: dict[int, LocalBarrier] = {}
         #: The number of each barrier's latest known loan, and the messages that overtook the next branch.
         self._loans: dict[int, int] = {}
-        self._early: dict[int, list[_TreeMessage]] = {}
+        self._early: dict[int, list[_Received]] = {}
         #: At the home: the branches of each tree barrier, and the nodes that have yet to confirm a recall.
         self._lent: dict[int, dict[int, Branch]] = {}
         self._unconfirmed: dict[int, set[int]] = {}
@@ -258,8 +255,8 @@ class TreeBarriers:
         # If this node declines the branch, its next call ends the loan.
         if self.local_barriers and branch.is_fenced == self._needs_fence and not self._is_taken(number):
             self._open[number] = LocalBarrier(self.local_barriers, self._node, info, loan, branch)
-        for message in self._early.pop(number, ()):
-            if not self._take(number, message):  # an error here would blame the home
+        for received in self._early.pop(number, ()):
+            if not self._take(number, received):  # an error here would blame the home
                 self.close(number)
 
     def _is_taken(self, number: int) -> bool:
@@ -337,41 +334,33 @@ class TreeBarriers:
             self._advance(local_barrier, self._ordering.time)
 
     def _receive_round(self, node: int, fields: Fields, payload: memoryview) -> None:
-        kind, flags, number = fields.kind, fields.flags, fields.region
-        count, value_bytes, loan, round = fields.count, fields.request, fields.page, fields.value
-        middle = count * PARTY_BYTES
-        end = middle + value_bytes
-        if end > len(payload):
+        kind, number, count, round = fields.kind, fields.region, fields.count, fields.value
+        message = TreeMessage(kind == _ARRIVE, node, round, count, fields.request, 0)
+        if message.values_end > len(payload):
             raise WireError(f"malformed message for barrier {number}: {count} parties, {len(payload)} bytes")
-        time_there = () if flags & _HAS_DELIVERIES else decode_time(payload[end:])
-        parties, values = bytes(payload[:middle]), bytes(payload[middle:end])
-        deliveries = bytes(payload[end:]) if flags & _HAS_DELIVERIES else b""
-        message = _TreeMessage(node, kind, loan, round, parties, values, time_there, deliveries)
-        if not self._take(number, message):
+        rest = payload[message.values_end :]
+        if fields.flags & _HAS_DELIVERIES:
+            message, rest = message._replace(delivery_bytes=len(rest)), rest[:0]
+        if not self._take(number, _Received(fields.page, message, bytes(payload), decode_time(rest))):
             raise WireError(f"unexpected {SyncKind(kind).name} for round {round} of barrier {number}")
 
-    def _take(self, number: int, message: _TreeMessage) -> bool:
+    def _take(self, number: int, received: _Received) -> bool:
         """Apply a message, keep it until its branch arrives, or drop it if it is stale; False if invalid."""
-        if message.loan > self._loans.get(number, 0) and self._is_known(number):
+        if received.loan > self._loans.get(number, 0) and self._is_known(number):
             # After a node has opened a barrier again, stale messages also look early.
-            early = [*self._early.get(number, ()), message]
+            early = [*self._early.get(number, ()), received]
             latest = max(it.loan for it in early)
             early = self._early[number] = [it for it in early if it.loan == latest]
             return len(early) <= BARRIER_FANOUT
         local_barrier = self._open.get(number)
-        if local_barrier is None or local_barrier.loan != message.loan:
+        if local_barrier is None or local_barrier.loan != received.loan:
             return True
-        if not local_barrier.add_deliveries(message.deliveries):
+        if not local_barrier.receive(received.message, received.payload, time.monotonic_ns()):
             return False
-        contents = message.sender, message.round, message.parties, message.values
-        if message.kind == _ARRIVE:
-            if not local_barrier.arrive(*contents, time.monotonic_ns()):
-                return False
-            self._advance(local_barrier, message.time)
+        if received.message.is_arrival:
+            self._advance(local_barrier, received.time)
         else:
-            if not local_barrier.proceed(*contents):
-                return False
-            self._proceed(local_barrier, message.time)
+            self._proceed(local_barrier, received.time)
         return True
 
     def _advance(self, local_barrier: LocalBarrier, arrived: Time) -> None:
@@ -382,13 +371,11 @@ class TreeBarriers:
             self._ordering.times.join(local_barrier.info.object, local_barrier.time)
             self._proceed(local_barrier, self._ordering.times.of(local_barrier.info.object))
         else:
-            self._pass_on(
-                local_barrier, local_barrier.branch.parent, _ARRIVE, local_barrier.ages(), local_barrier.time
-            )
+            self._pass_on(local_barrier, Route.PARENT, local_barrier.time)
 
     def _proceed(self, local_barrier: LocalBarrier, target: Time) -> None:
-        for position, child in enumerate(local_barrier.branch.children):
-            self._pass_on(local_barrier, child, _PROCEED, local_barrier.indices_for(position), target)
+        for position in range(len(local_barrier.branch.children)):
+            self._pass_on(local_barrier, Route.CHILD + position, target)
         if target and local_barrier.branch.is_fenced and local_barrier.branch.quota:
             self._ordering.acquire(target, partial(self._acquired, local_barrier))
         else:
@@ -399,14 +386,13 @@ class TreeBarriers:
             for worker, slot, index in local_barrier.restart():
                 self._wake(worker << SLOT_BITS | slot, 0, index)
 
-    def _pass_on(self, local_barrier: LocalBarrier, node: int, kind: int, parties: bytes, upto: Time) -> None:
-        values = local_barrier.completed_values() if kind == _PROCEED else local_barrier.gathered_values()
-        stamp = encode_time(upto) if local_barrier.branch.is_fenced else b""
-        count, round = len(parties) // PARTY_BYTES, local_barrier.rounds - (kind == _PROCEED)
-        deliveries = local_barrier.deliveries_for(node)
-        number, payload = local_barrier.info.object, parties + values + stamp + deliveries
-        flags = _HAS_DELIVERIES if deliveries else 0
-        self._send(node, kind, number, count, len(values), local_barrier.loan, round, payload, flags)
+    def _pass_on(self, local_barrier: LocalBarrier, route: int, upto: Time) -> None:
+        it, payload = local_barrier.compose(route)
+        if local_barrier.branch.is_fenced:
+            payload += encode_time(upto)
+        kind, flags = _ARRIVE if it.is_arrival else _PROCEED, _HAS_DELIVERIES if it.delivery_bytes else 0
+        number, loan = local_barrier.info.object, local_barrier.loan
+        self._send(it.peer, kind, number, it.count, it.value_bytes, loan, it.round, payload, flags)
 
     # -- status --------------------------------------------------------------------------------------------
 

@@ -31,7 +31,7 @@ struct dsm_barriers {
 
 /* ---- deliveries ---- */
 
-int dsm_tree_add_deliveries(struct dsm_tree *tree, const void *deliveries, uint32_t bytes) {
+static int add_deliveries(struct dsm_tree *tree, const void *deliveries, uint32_t bytes) {
   uint32_t count = bytes / sizeof(struct dsm_delivery);
   if (bytes % sizeof(struct dsm_delivery) || count > tree->delivery_room - tree->delivery_count) return -EPROTO;
   if (!count) return 0;
@@ -43,7 +43,8 @@ int dsm_tree_add_deliveries(struct dsm_tree *tree, const void *deliveries, uint3
   return 0;
 }
 
-uint32_t dsm_tree_deliveries(const struct dsm_tree *tree, uint32_t route, void *out) {
+/* Returns their size in bytes. */
+static uint32_t copy_deliveries(const struct dsm_tree *tree, uint32_t route, void *out) {
   uint32_t bytes = 0;
   for (const struct dsm_delivery *it = tree->deliveries; it != tree->deliveries + tree->delivery_count; it++) {
     if (tree->routes[it->receiver] != route) continue;
@@ -57,7 +58,7 @@ void dsm_tree_released(struct dsm_tree *tree) {
   tree->stage = DSM_RELEASED;
   if (!tree->updates) return;
   EACH_NODE(node, dsm_round_receivers(tree->updates)) {
-    dsm_tree_add_deliveries(tree, &(struct dsm_delivery){tree->node, (uint16_t)node}, sizeof(struct dsm_delivery));
+    add_deliveries(tree, &(struct dsm_delivery){tree->node, (uint16_t)node}, sizeof(struct dsm_delivery));
   }
 }
 
@@ -85,22 +86,6 @@ int dsm_tree_gather(struct dsm_tree *tree) {
   tree->stage = DSM_RELEASING;
   if (tree->updates) dsm_round_begin(tree->updates, tree->party_nodes);
   return 1;
-}
-
-int dsm_tree_arrive(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *ages,
-                    uint32_t value_bytes, uint64_t now) {
-  uint32_t child = 0;
-  while (child < tree->children && tree->child[child] != sender) child++;
-  if (child == tree->children || round != tree->round || tree->arrived >> child & 1) return -EPROTO;
-  if (count != tree->first[child + 1] - tree->first[child]) return -EPROTO;
-  if (value_bytes > tree->values_room - tree->gathered_bytes) return -EPROTO;
-  memcpy(tree->values + tree->gathered_bytes, (const uint8_t *)ages + count * sizeof(uint64_t), value_bytes);
-  tree->gathered_bytes += value_bytes;
-  uint64_t *times = tree->times + tree->first[child];
-  memcpy(times, ages, count * sizeof *times);
-  for (uint32_t i = 0; i < count; i++) times[i] = times[i] < now ? now - times[i] : 0;
-  tree->arrived |= 1u << child;
-  return 0;
 }
 
 static int by_time(const void *left, const void *right, void *context) {
@@ -138,52 +123,86 @@ int dsm_tree_combine(struct dsm_tree *tree, uint64_t now) {
   return 1;
 }
 
-int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices,
-                     uint32_t value_bytes) {
-  if (tree->stage != DSM_REPORTED || sender != (uint32_t)tree->parent || round != tree->round) return -EPROTO;
-  if (count != tree->first[tree->children] || value_bytes > tree->values_room) return -EPROTO;
-  memcpy(tree->indices, indices, count * sizeof *tree->indices);
-  for (uint32_t i = 0; i < count; i++) {
-    if (tree->indices[i] >= tree->parties) return -EPROTO;
-  }
-  memcpy(tree->values, (const uint8_t *)indices + count * sizeof(uint64_t), value_bytes);
-  complete_round(tree, value_bytes);
-  return 0;
-}
-
 void dsm_tree_restart(struct dsm_tree *tree) {
   tree->stage = tree->first[0] ? DSM_GATHERING : DSM_RELEASED;
   tree->delivery_count = 0;
   dsm_local_barrier_restart(tree->local_barriers, tree->object);
 }
 
+/* ---- messages ---- */
+
+const uint8_t *dsm_tree_compose(struct dsm_tree *tree, uint32_t route, struct dsm_tree_message *out) {
+  const uint64_t *words = tree->times;
+  if (route == DSM_TO_PARENT) {
+    *out = (struct dsm_tree_message){
+        true, (uint32_t)tree->parent, tree->round, tree->first[tree->children], tree->gathered_bytes, 0};
+  } else {
+    uint32_t child = route - DSM_TO_CHILD, count = tree->first[child + 1] - tree->first[child];
+    *out = (struct dsm_tree_message){false, tree->child[child], tree->round - 1, count, tree->completed_bytes, 0};
+    words = tree->indices + tree->first[child];
+  }
+  out->delivery_bytes = copy_deliveries(tree, route, tree->values + out->value_bytes);
+  return memcpy(tree->values - out->count * sizeof *words, words, out->count * sizeof *words);
+}
+
+static int arrive(struct dsm_tree *tree, const struct dsm_tree_message *message, const uint8_t *ages, uint64_t now) {
+  uint32_t child = 0, count = message->count;
+  while (child < tree->children && tree->child[child] != message->peer) child++;
+  if (child == tree->children || tree->arrived >> child & 1) return -EPROTO;
+  if (count != tree->first[child + 1] - tree->first[child]) return -EPROTO;
+  if (message->value_bytes > tree->values_room - tree->gathered_bytes) return -EPROTO;
+  memcpy(tree->values + tree->gathered_bytes, ages + count * sizeof(uint64_t), message->value_bytes);
+  tree->gathered_bytes += message->value_bytes;
+  uint64_t *times = tree->times + tree->first[child];
+  memcpy(times, ages, count * sizeof *times);
+  for (uint32_t i = 0; i < count; i++) times[i] = times[i] < now ? now - times[i] : 0;
+  tree->arrived |= 1u << child;
+  return 0;
+}
+
+static int proceed(struct dsm_tree *tree, const struct dsm_tree_message *message, const uint8_t *indices) {
+  uint32_t count = message->count;
+  if (tree->stage != DSM_REPORTED || message->peer != (uint32_t)tree->parent) return -EPROTO;
+  if (count != tree->first[tree->children] || message->value_bytes > tree->values_room) return -EPROTO;
+  memcpy(tree->indices, indices, count * sizeof *tree->indices);
+  for (uint32_t i = 0; i < count; i++) {
+    if (tree->indices[i] >= tree->parties) return -EPROTO;
+  }
+  memcpy(tree->values, indices + count * sizeof(uint64_t), message->value_bytes);
+  complete_round(tree, message->value_bytes);
+  return 0;
+}
+
+int dsm_tree_receive(struct dsm_tree *tree, const struct dsm_tree_message *message, const uint8_t *payload,
+                     uint64_t now) {
+  uint32_t before = tree->delivery_count;
+  const uint8_t *deliveries = payload + message->count * sizeof(uint64_t) + message->value_bytes;
+  if (message->round != tree->round || add_deliveries(tree, deliveries, message->delivery_bytes) < 0) return -EPROTO;
+  int result = message->is_arrival ? arrive(tree, message, payload, now) : proceed(tree, message, payload);
+  if (result < 0) tree->delivery_count = before;
+  return result;
+}
+
 /* ---- the fast path ---- */
 
-static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint32_t route, const uint64_t *words,
-                       uint32_t count) {
-  uint8_t kind = route == DSM_TO_PARENT ? ARRIVE : PROCEED;
-  uint32_t node = route == DSM_TO_PARENT ? (uint32_t)tree->parent : tree->child[route - DSM_TO_CHILD];
-  uint32_t value_bytes = kind == PROCEED ? tree->completed_bytes : tree->gathered_bytes;
-  uint8_t *payload = memcpy(tree->values - count * sizeof *words, words, count * sizeof *words);
-  uint32_t delivery_bytes = dsm_tree_deliveries(tree, route, tree->values + value_bytes);
+static void send_message(struct dsm_path *path, struct dsm_tree *tree, uint32_t route) {
+  struct dsm_tree_message it;
+  const uint8_t *payload = dsm_tree_compose(tree, route, &it);
   const struct dsm_header header = {.family = DSM_FAMILY_SYNC,
-                                    .kind = kind,
-                                    .flags = delivery_bytes ? HAS_DELIVERIES : 0,
+                                    .kind = it.is_arrival ? ARRIVE : PROCEED,
+                                    .flags = it.delivery_bytes ? HAS_DELIVERIES : 0,
                                     .node = tree->node,
-                                    .length = count * sizeof *words + value_bytes + delivery_bytes,
+                                    .length = it.count * sizeof(uint64_t) + it.value_bytes + it.delivery_bytes,
                                     .region = tree->object,
-                                    .count = count,
-                                    .request = value_bytes,
+                                    .count = it.count,
+                                    .request = it.value_bytes,
                                     .page = tree->loan,
-                                    .value = tree->round - (kind == PROCEED)};
-  dsm_path_send(path, node, &header, payload);
+                                    .value = it.round};
+  dsm_path_send(path, it.peer, &header, payload);
 }
 
 static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {
-  for (uint32_t i = 0; i < tree->children; i++) {
-    uint32_t first = tree->first[i];
-    send_words(path, tree, DSM_TO_CHILD + i, tree->indices + first, tree->first[i + 1] - first);
-  }
+  for (uint32_t i = 0; i < tree->children; i++) send_message(path, tree, DSM_TO_CHILD + i);
   dsm_tree_restart(tree);
   uint32_t flags = tree->completed_bytes ? DSM_HAS_VALUES : 0;
   /* The update protocol withholds these answers until the round's updates have arrived (rounds.c). */
@@ -198,7 +217,7 @@ static void advance(struct dsm_path *path, struct dsm_tree *tree) {
   if (tree->parent < 0) {
     let_proceed(path, tree);
   } else {
-    send_words(path, tree, DSM_TO_PARENT, tree->times, tree->first[tree->children]);
+    send_message(path, tree, DSM_TO_PARENT);
   }
 }
 
@@ -254,18 +273,12 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
   if (header->family != DSM_FAMILY_SYNC || (header->kind != ARRIVE && header->kind != PROCEED)) return false;
   struct dsm_tree *tree = find_tree(path, header->region);
   if (!tree || header->page != tree->loan) return false;
-  uint32_t value_bytes = header->request;
-  uint64_t end = header->count * sizeof(uint64_t) + value_bytes;
+  uint64_t end = header->count * sizeof(uint64_t) + header->request;
   if (header->length < end || (header->length > end && header->flags != HAS_DELIVERIES)) return false;
-  uint32_t deliveries = tree->delivery_count;
-  if (dsm_tree_add_deliveries(tree, payload + end, header->length - (uint32_t)end) < 0) return false;
-  bool is_arrival = header->kind == ARRIVE;
-  if ((is_arrival ? dsm_tree_arrive(tree, sender, header->value, header->count, payload, value_bytes, dsm_now())
-                  : dsm_tree_proceed(tree, sender, header->value, header->count, payload, value_bytes)) < 0) {
-    tree->delivery_count = deliveries; /* Python gets the message, and adds them again */
-    return false;
-  }
-  if (is_arrival) {
+  const struct dsm_tree_message message = {header->kind == ARRIVE, sender,          header->value,
+                                           header->count,          header->request, header->length - (uint32_t)end};
+  if (dsm_tree_receive(tree, &message, payload, message.is_arrival ? dsm_now() : 0) < 0) return false;
+  if (message.is_arrival) {
     advance(path, tree);
   } else {
     let_proceed(path, tree);
