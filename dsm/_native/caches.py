@@ -127,7 +127,7 @@ class BlockCache:
         UsageError
             The worker overwrote its cache.
         """
-        entries = ffi.new("uint64_t[]", 3 * lib.dsm_cache_return_slots())
+        entries = ffi.new("uint64_t[]", 3 * lib.DSM_RETURN_SLOTS)
         count = lib.dsm_cache_take_returns(self.handle, entries)
         _check(count, "the return ring")
         returns: dict[int, list[tuple[int, int]]] = {}

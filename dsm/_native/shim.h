@@ -283,7 +283,7 @@ void dsm_cache_sent(struct dsm_cache *cache, uint64_t number);
 int dsm_cache_return(struct dsm_cache *cache, uint32_t node, uint64_t address, uint64_t nbytes);
 /* The number of blocks in the return ring, and its capacity. */
 uint64_t dsm_cache_returning(struct dsm_cache *cache);
-uint32_t dsm_cache_return_slots(void);
+enum { DSM_RETURN_SLOTS = 256 };
 /* For the manager: empty the ring.  Returns the number of triples (node, address, bytes) in `out`, or -EBADMSG. */
 int dsm_cache_take_returns(struct dsm_cache *cache, uint64_t *out);
 
@@ -445,7 +445,7 @@ enum dsm_cell_state {
   DSM_CELL_HELD
 };
 enum dsm_record_kind { DSM_RECORD_LOCK = 1, DSM_RECORD_SEMAPHORE, DSM_RECORD_ATOMIC, DSM_RECORD_EVENT };
-enum { DSM_CALLERS = 64 };
+enum { DSM_CELLS = 4096, DSM_CALLERS = 64 };
 
 /* A call with its operands.  For locks and semaphores, `a` is the thread's token. */
 struct dsm_caller {
@@ -466,7 +466,7 @@ struct dsm_record {
   /* At the home of a lock (PlainLock in dsm/protocol/sync/lock.py): */
   uint32_t is_held;
   int32_t last_node;
-  uint64_t streak, loan_streak, handovers;
+  uint64_t streak, loan_streak, handovers, most_handovers;
   struct dsm_caller owner;
   uint32_t has_conditions, has_sleepers; /* it is never lent; threads are waiting for a notification */
   uint32_t convoy;                       /* only C counts this (fast_sync.c) */
@@ -481,7 +481,6 @@ struct dsm_record {
 /* The manager's side, which is a fast path.  NULL with errno on failure. */
 struct dsm_records *dsm_records_new(int node_fd, uint32_t node);
 void dsm_records_free(struct dsm_records *records);
-uint32_t dsm_records_capacity(void);
 /* Let the fast path use a record, until this is called with NULL. */
 void dsm_records_set(struct dsm_records *records, uint32_t number, struct dsm_record *record);
 /* Replace a cell's state and owner.  Returns the old state, and stores the old owner. */

@@ -16,7 +16,7 @@ from dsm.protocol.memory.size_classes import BATCHES, CAPACITIES, CLASSES, MAX_S
 from helpers.block_cache import open_cache
 
 CLS = class_of(64)
-RETURN_SLOTS = lib.dsm_cache_return_slots()
+RETURN_SLOTS = lib.DSM_RETURN_SLOTS
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ struct dsm_updates;
 struct dsm_nodes;
 struct dsm_round_buffer;
 
+enum { DSM_LOCAL_BARRIERS = 256 }; /* indexed by the tree barrier's number modulo this */
+
 struct dsm_seated {
   uint64_t token, since;
   uint16_t waiter; /* worker * DSM_SLOTS + slot */

@@ -31,9 +31,8 @@
 #include "common/signal_safe/os.h"
 #include "shim.h"
 
-#define STEP_SHIFT 4     /* size classes are multiples of 16 bytes */
-#define RETURN_SLOTS 256 /* of the return ring */
-#define NODE_SHIFT 48    /* in the ring, the upper bits of a block's address hold its node */
+#define STEP_SHIFT 4  /* size classes are multiples of 16 bytes */
+#define NODE_SHIFT 48 /* in the ring, the upper bits of a block's address hold its node */
 
 /* The memory file.  The manager writes `returns_taken`, the worker everything else. */
 struct file {
@@ -44,7 +43,7 @@ struct file {
   _Atomic uint64_t returns_taken, returns_put;   /* how many entries were ever taken from and put into the ring */
   struct {
     _Atomic uint64_t place, nbytes;
-  } returns[RETURN_SLOTS];
+  } returns[DSM_RETURN_SLOTS];
   _Atomic uint64_t words[]; /* the number of blocks on each class's stack; the outbox; the stacks */
 };
 
@@ -203,9 +202,9 @@ void dsm_cache_sent(struct dsm_cache *cache, uint64_t number) {
 int dsm_cache_return(struct dsm_cache *cache, uint32_t node, uint64_t address, uint64_t nbytes) {
   struct file *file = cache->file;
   uint64_t put = load_relaxed(&file->returns_put);
-  if (put - load_acquire(&file->returns_taken) >= RETURN_SLOTS) return 0;
-  store_relaxed(&file->returns[put % RETURN_SLOTS].place, (uint64_t)node << NODE_SHIFT | address);
-  store_relaxed(&file->returns[put % RETURN_SLOTS].nbytes, nbytes);
+  if (put - load_acquire(&file->returns_taken) >= DSM_RETURN_SLOTS) return 0;
+  store_relaxed(&file->returns[put % DSM_RETURN_SLOTS].place, (uint64_t)node << NODE_SHIFT | address);
+  store_relaxed(&file->returns[put % DSM_RETURN_SLOTS].nbytes, nbytes);
   store_release(&file->returns_put, put + 1);
   return 1;
 }
@@ -214,17 +213,15 @@ uint64_t dsm_cache_returning(struct dsm_cache *cache) {
   return load_relaxed(&cache->file->returns_put) - load_acquire(&cache->file->returns_taken);
 }
 
-uint32_t dsm_cache_return_slots(void) { return RETURN_SLOTS; }
-
 int dsm_cache_take_returns(struct dsm_cache *cache, uint64_t *out) {
   struct file *file = cache->file;
   uint64_t taken = load_relaxed(&file->returns_taken), put = load_acquire(&file->returns_put);
-  if (put - taken > RETURN_SLOTS) return -EBADMSG;
+  if (put - taken > DSM_RETURN_SLOTS) return -EBADMSG;
   for (uint64_t i = taken; i != put; i++) {
-    uint64_t place = load_relaxed(&file->returns[i % RETURN_SLOTS].place);
+    uint64_t place = load_relaxed(&file->returns[i % DSM_RETURN_SLOTS].place);
     *out++ = place >> NODE_SHIFT;
     *out++ = place & ((UINT64_C(1) << NODE_SHIFT) - 1);
-    *out++ = load_relaxed(&file->returns[i % RETURN_SLOTS].nbytes);
+    *out++ = load_relaxed(&file->returns[i % DSM_RETURN_SLOTS].nbytes);
   }
   store_release(&file->returns_taken, put);
   return (int)(put - taken);

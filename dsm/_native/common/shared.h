@@ -231,8 +231,6 @@ struct dsm_page_run {
 
 /* ---- local barriers: arrivals at tree barriers (local_barrier.c) ---- */
 
-#define DSM_LOCAL_BARRIERS 256 /* indexed by the tree barrier's number modulo this */
-
 struct dsm_local_barrier {
   _Alignas(64) _Atomic uint64_t state; /* whether it is open, how many have arrived, the latest waiter, the round */
   _Atomic uint32_t sleepers;
@@ -277,8 +275,6 @@ struct dsm_write_log {
 };
 
 /* ---- cells: cached locks (cell.h) ---- */
-
-#define DSM_CELLS 4096
 
 struct dsm_cell {
   _Alignas(64) _Atomic uint64_t word;

@@ -26,7 +26,7 @@ from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.wire.calls import WAITING
 
 #: Objects whose numbers are equal modulo this compete for one table entry.
-PLACES: int = lib.dsm_records_capacity()
+PLACES: int = lib.DSM_CELLS
 _MAX_CELL_TOKEN = 0xFFFF_FFFF
 
 

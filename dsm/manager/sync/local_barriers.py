@@ -12,9 +12,9 @@ from dsm.protocol.sync.barrier_tree import Branch
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.calls import HAS_VALUES
 
-#: What a thread posts when it has filled a local barrier, and the number of local barriers on a node control
-#: block (shared.h).
-OP_GATHERED, LOCAL_BARRIERS = 4, 256
+#: What a thread posts when it has filled a local barrier (shared.h).
+OP_GATHERED = 4
+LOCAL_BARRIERS: int = lib.DSM_LOCAL_BARRIERS
 #: Bytes for each party in ARRIVE and PROCEED.
 _PARTY_BYTES = 8
 _DELIVERY_BYTES = ffi.sizeof("struct dsm_delivery")

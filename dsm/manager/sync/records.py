@@ -12,7 +12,7 @@ from dsm.protocol.sync import lock as locks
 from dsm.protocol.sync.atomic import AtomicState
 from dsm.protocol.sync.event import EventState
 from dsm.protocol.sync.lock import LockState, PlainLock
-from dsm.protocol.sync.queue import Waiter
+from dsm.protocol.sync.queue import LOCAL_HANDOVERS, Waiter
 from dsm.protocol.sync.semaphore import PlainSemaphore, SemaphoreState, Share, UnitsWaiter
 
 #: The kinds of objects that can have a record.
@@ -41,7 +41,8 @@ def _write_lock(record: Any, lock: LockState) -> bool:
         return False
     if plain.owner is not None:
         record.is_held, record.owner = True, _caller(plain.owner)
-    record.last_node, record.handovers = plain.last_node, plain.handovers
+    record.last_node = plain.last_node
+    record.handovers, record.most_handovers = plain.handovers, LOCAL_HANDOVERS
     record.streak, record.loan_streak = plain.streak, locks.LOAN_STREAK
     record.has_conditions = bool(lock.conditions)
     record.has_sleepers = any(it.waiting for it in lock.conditions.values())

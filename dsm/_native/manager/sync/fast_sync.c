@@ -13,7 +13,6 @@
 /* dsm/protocol/wire/calls.py */
 #define REPLY 1u
 
-#define LOCAL_HANDOVERS 16u      /* dsm/protocol/sync/queue.py */
 #define FIRST_TICKET 0x80000000u /* Python's tickets are lower */
 #define TICKETS 0x40000000u
 #define CONVOY_MOVES 17u /* between tight loops on different nodes; odd, so that two nodes back off in turn */
@@ -131,7 +130,7 @@ static bool release_lock(struct dsm_records *records, struct dsm_record *lock, c
   uint32_t start = line_start(queue, caller->node), neighbours = line_end(queue, caller->node) - start;
   if (neighbours == queue->count) {
     if (earns_loan(lock, caller->node)) return false;
-  } else if (neighbours && lock->handovers >= LOCAL_HANDOVERS) {
+  } else if (neighbours && lock->handovers >= lock->most_handovers) {
     return false; /* Python ends this node's turn */
   }
   uint32_t next = neighbours ? start : 0;
@@ -360,8 +359,6 @@ void dsm_records_free(struct dsm_records *records) {
   munmap(records->control_block, sizeof *records->control_block);
   free(records);
 }
-
-uint32_t dsm_records_capacity(void) { return DSM_CELLS; }
 
 void dsm_records_set(struct dsm_records *records, uint32_t number, struct dsm_record *record) {
   records->table[number % DSM_CELLS] = record;
