@@ -470,7 +470,7 @@ struct dsm_record {
   struct dsm_caller owner;
   uint32_t has_conditions, has_sleepers; /* it is never lent; threads are waiting for a notification */
   uint32_t convoy;                       /* only C counts this (fast_sync.c) */
-  /* At the home of an atomic, an event or a semaphore (PlainSemaphore in dsm/protocol/sync/semaphore.py): */
+  /* At the home of an atomic, an event or a semaphore (dsm/manager/sync/records.py): */
   uint64_t value; /* the atomic's word, the event's flag, or the free units */
   uint64_t max_units;
   uint32_t is_bounded;

@@ -13,7 +13,7 @@ from dsm.protocol.sync.atomic import AtomicState
 from dsm.protocol.sync.event import EventState
 from dsm.protocol.sync.lock import LockState, PlainLock
 from dsm.protocol.sync.queue import LOCAL_HANDOVERS, Waiter
-from dsm.protocol.sync.semaphore import PlainSemaphore, SemaphoreState, Share, UnitsWaiter
+from dsm.protocol.sync.semaphore import SemaphoreState, Share, UnitsWaiter
 
 #: The kinds of objects that can have a record.
 KINDS: dict[str, int] = {
@@ -69,7 +69,7 @@ def _write_semaphore(record: Any, semaphore: SemaphoreState) -> bool:
 def _read_semaphore(record: Any, semaphore: SemaphoreState) -> None:
     shares = {(it.node, it.worker): Share(it.b, it.since) for it in items(record.shares)}
     waiting = [UnitsWaiter(*_waiter(it), it.b) for it in items(record.waiting)]
-    semaphore.resume(PlainSemaphore(record.value, shares, waiting))
+    semaphore.resume(record.value, shares, waiting)
 
 
 def _write_event(record: Any, event: EventState) -> bool:

@@ -44,9 +44,6 @@ from dsm.protocol.sync.queue import Departure, Owner, Waiter, WaitQueue
 from dsm.protocol.sync.state import Description, Reply, SyncState
 from dsm.protocol.wire.calls import ABSENCES_SHIFT, HAS_VALUES, Cause, Op, Parties, arrival_of, cause_word
 
-_BROKEN = int(Status.BROKEN)
-_THREADS, _RANKS = int(Parties.THREADS), int(Parties.RANKS)
-
 
 class ValueWaiter(Waiter, frozen=True):
     """A party that has brought a value."""
@@ -148,26 +145,26 @@ class BarrierState(SyncState):
         """
         b, waited, round, position = arrival_of(b)
         if b > max(Parties):
-            return [self.reply(caller, int(Status.USAGE))]
+            return [self.reply(caller, Status.USAGE)]
         if (index := self._lent_index(caller.node, round, position)) is not None:
             return _with_values([self.reply(caller, 0, index)], self._lent_values)
         if self._lost is None:
             self._kinds[caller.node, caller.owner[0]] = b
             caller = replace(caller, since=caller.since - waited)
             if waited and (cause := self._reset_after(caller.since)) is not None:
-                return [self.reply(caller, _BROKEN, cause)]
+                return [self.reply(caller, Status.BROKEN, cause)]
         self._members.add((caller.node, caller.owner[0]))
         replies: list[Reply] = []
-        self._has_other_parties |= b == _THREADS
-        if b == _RANKS and not self._is_of_ranks:
+        self._has_other_parties |= b == Parties.THREADS
+        if b == Parties.RANKS and not self._is_of_ranks:
             self._is_of_ranks = True
             replies = self._end_if_rank_missing()
         if self._is_broken:
             cause = self._current_cause()
             self._inform(caller)
-            return [*replies, self.reply(caller, _BROKEN, cause)]
+            return [*replies, self.reply(caller, Status.BROKEN, cause)]
         if self._is_of_ranks and self._missing:
-            return [*replies, self.reply(caller, _BROKEN, self._current_cause())]
+            return [*replies, self.reply(caller, Status.BROKEN, self._current_cause())]
         self._waiting.add(caller)
         return self._complete_round()
 
@@ -194,7 +191,7 @@ class BarrierState(SyncState):
     def _absent(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Reply with one bit for each of the ranks `b` to ``b + 63`` that is on list `a`."""
         if a >= len(self._absences):
-            return [self.reply(caller, int(Status.USAGE))]
+            return [self.reply(caller, Status.USAGE)]
         return [self.reply(caller, 0, sum(1 << rank - b for rank in self._absences[a] if 0 <= rank - b < 64))]
 
     def _reset(self, caller: Waiter, a: int, b: int) -> list[Reply]:
@@ -291,7 +288,7 @@ class BarrierState(SyncState):
         """End all waiting calls with BROKEN if one of the parties is a rank without a process."""
         if not (self._is_of_ranks and self._missing):
             return []
-        return [self.reply(waiter, _BROKEN, self._current_cause()) for waiter in self._waiting.clear()]
+        return [self.reply(waiter, Status.BROKEN, self._current_cause()) for waiter in self._waiting.clear()]
 
     def _current_cause(self) -> int:
         """Return the cause to report with BROKEN.  A missing rank takes precedence."""
@@ -306,7 +303,7 @@ class BarrierState(SyncState):
         self._is_broken = True
         self._cause = cause
         self._informed.update((waiter.node, waiter.owner) for waiter in waiting)
-        return [self.reply(waiter, _BROKEN, cause) for waiter in waiting]
+        return [self.reply(waiter, Status.BROKEN, cause) for waiter in waiting]
 
     def _inform(self, thread: Waiter) -> None:
         """Record that a thread knows about the break.  Restore the barrier once all parties know."""

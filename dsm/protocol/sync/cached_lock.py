@@ -43,10 +43,6 @@ from dsm.protocol.sync.queue import Departure, Owner, Waiter, WaitQueue
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.wire.calls import Returned, returned_word
 
-_OWNER_DIED = int(Status.OWNER_DIED)
-_NOT_OWNER = int(Status.NOT_OWNER)
-_USAGE = int(Status.USAGE)
-
 
 class ReturnedLock(msgspec.Struct, frozen=True, gc=False):
     """A lock on its way back to its home."""
@@ -122,7 +118,7 @@ class CachedLocks:
         """Handle LOCK_ACQUIRE as the home would."""
         lock = self._locks[number]
         if lock.owner == owner:
-            return [self._reply(number, ticket, _USAGE)]
+            return [self._reply(number, ticket, Status.USAGE)]
         lock.waiting.add(Waiter(self._node, ticket, owner, now))
         return [] if lock.owner is not None else self._pass_on(number, lock, now)
 
@@ -130,7 +126,7 @@ class CachedLocks:
         """Handle LOCK_RELEASE as the home would, and defer the memory release."""
         lock = self._locks[number]
         if lock.owner != owner:
-            return [self._reply(number, ticket, _NOT_OWNER)]
+            return [self._reply(number, ticket, Status.NOT_OWNER)]
         lock.died = inconsistent
         lock.needs_release = True
         return [*self._pass_on(number, lock, now), self._reply(number, ticket)]
@@ -205,7 +201,7 @@ class CachedLocks:
         lock.owner, lock.since = waiter.owner, now
         if lock.died:
             lock.died = False
-            return [self._reply(number, waiter.ticket, _OWNER_DIED, lock.cause)]
+            return [self._reply(number, waiter.ticket, Status.OWNER_DIED, lock.cause)]
         return [self._reply(number, waiter.ticket)]
 
     def _reply(self, number: int, ticket: int, status: int = 0, result: int = 0) -> Reply:

@@ -56,7 +56,6 @@ class EventState(SyncState):
     def resume(self, is_set: bool, waiting: list[Waiter]) -> None:
         """Continue from the state that the fast path has reached."""
         self._is_set = is_set
-        self._waiting.clear()
         self._waiting.restore(0, waiting)
 
     def describe(self) -> Description:

@@ -39,7 +39,7 @@ class GroupBarrierState(BarrierState):
 
     def _join(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         if a >= self._parties:
-            return [self.reply(caller, int(Status.USAGE))]
+            return [self.reply(caller, Status.USAGE)]
         self._joined[caller.node, caller.owner[0]] = a, b
         return [self.reply(caller)]
 

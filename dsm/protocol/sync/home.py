@@ -23,12 +23,6 @@ from dsm.protocol.sync.semaphore import SemaphoreState
 from dsm.protocol.sync.state import Description, Reply, SyncState
 from dsm.protocol.wire.calls import NO_RANK, Cause, Op, cause_word
 
-_CANCEL = int(Op.CANCEL)
-_OK = int(Status.OK)
-_CLOSED = int(Status.CLOSED)
-_TOO_LATE = int(Status.TOO_LATE)
-_USAGE = int(Status.USAGE)
-
 #: The objects in the order of their creation, the missing ranks and the lost ranks.
 SavedHome = tuple[list[tuple[SyncObject, bytes]], dict[int, int], tuple[int, ...]]
 
@@ -153,16 +147,16 @@ class SyncHome:
         """
         state = self._states.get(object)
         if state is None:
-            return [Reply(node, ticket, _CLOSED, object=object)]
+            return [Reply(node, ticket, Status.CLOSED, object=object)]
         handler = state.operations.get(op)
         if handler is not None:
             if value and op == Op.BARRIER_WAIT:
                 return handler(ValueWaiter(node, ticket, owner, now, value), a, b)
             return handler(Waiter(node, ticket, owner, now), a, b)
-        if op != _CANCEL:
-            return [Reply(node, ticket, _USAGE, object=object)]
+        if op != Op.CANCEL:
+            return [Reply(node, ticket, Status.USAGE, object=object)]
         replies = state.cancel(node, a, now)
-        replies.append(Reply(node, ticket, _OK if replies else _TOO_LATE, object=object))
+        replies.append(Reply(node, ticket, Status.OK if replies else Status.TOO_LATE, object=object))
         return replies
 
     def remove_worker(

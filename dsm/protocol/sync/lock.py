@@ -32,11 +32,6 @@ from dsm.protocol.sync.queue import NO_NODE, Departure, Owner, Party, Waiter, Wa
 from dsm.protocol.sync.state import Description, Reply, SyncState
 from dsm.protocol.wire.calls import CONDITION_BITS, NOTIFY_ALL, Op, Returned, SyncKind, returned_of
 
-_OWNER_DIED = int(Status.OWNER_DIED)
-_NOT_OWNER = int(Status.NOT_OWNER)
-_CANCELLED = int(Status.CANCELLED)
-_USAGE = int(Status.USAGE)
-
 #: A loan and its recall in Python take about as long as this many acquires on the fast path.
 LOAN_STREAK = 32
 
@@ -134,14 +129,14 @@ class LockState(SyncState):
                 self._streak = LOAN_STREAK
             return [self._grant(caller, caller.since)]
         if self._is_owner(caller):
-            return [self.reply(caller, _USAGE)]
+            return [self.reply(caller, Status.USAGE)]
         self._waiting.add(caller)
         return []
 
     def _release(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Release the lock.  If `b` is 1, the data is still inconsistent."""
         if not self._is_owner(caller):
-            return [self.reply(caller, _NOT_OWNER)]
+            return [self.reply(caller, Status.NOT_OWNER)]
         self._died = b == 1
         # Reply to the next owner first, because that thread has been waiting.
         return [*self._pass_on(caller.node, caller.since), self.reply(caller)]
@@ -150,7 +145,7 @@ class LockState(SyncState):
         """Release the lock and wait for a notification on condition `b`."""
         condition = self._condition(b)
         if condition is None or not self._is_owner(caller):
-            return [self.reply(caller, _USAGE if condition is None else _NOT_OWNER)]
+            return [self.reply(caller, Status.USAGE if condition is None else Status.NOT_OWNER)]
         condition.add(caller)
         return self._pass_on(caller.node, caller.since)
 
@@ -158,7 +153,7 @@ class LockState(SyncState):
         """Notify a condition's waiters, and reply with how many were notified; `b` is a `notify_word`."""
         condition = self._condition(b)
         if condition is None or not self._is_owner(caller):
-            return [self.reply(caller, _USAGE if condition is None else _NOT_OWNER)]
+            return [self.reply(caller, Status.USAGE if condition is None else Status.NOT_OWNER)]
         notified = condition.notify(b >> CONDITION_BITS, caller.since)
         for waiter in notified:
             self._add_notified(waiter)
@@ -181,7 +176,7 @@ class LockState(SyncState):
         if self._died:
             self._died = False
             self._set_owner(node, waiter.owner, now)
-            return self.reply(waiter, _OWNER_DIED, self._cause)
+            return self.reply(waiter, Status.OWNER_DIED, self._cause)
         is_earned = again and (self._streak >= LOAN_STREAK or not self._has_fast_path())
         if (
             not is_earned
@@ -216,7 +211,7 @@ class LockState(SyncState):
             for condition in self.conditions.values():
                 waiter = condition.waiting.remove(node, ticket)
                 if waiter is not None:
-                    return [self.reply(waiter, _CANCELLED)]
+                    return [self.reply(waiter, Status.CANCELLED)]
         return replies
 
     def _after_cancel(self, waiter: Waiter, now: int) -> list[Reply]:
@@ -302,7 +297,6 @@ class LockState(SyncState):
         if plain.owner is not None:
             self._set_owner(plain.owner.node, plain.owner.owner, plain.owner.since)
         self._last_node, self._streak = plain.last_node, plain.streak
-        self._waiting.clear()
         self._waiting.restore(plain.handovers, plain.waiting)
 
     def describe(self) -> Description:

@@ -161,8 +161,8 @@ class WaitQueue[W: Waiter]:
         return self._handovers, list(self) if self._lines else []
 
     def restore(self, handovers: int, waiters: list[W]) -> None:
-        """Make an empty queue equal to a saved one."""
-        self._handovers = handovers
+        """Make the queue equal to a saved one."""
+        self._handovers, self._lines = handovers, {}
         for waiter in waiters:
             self.add(waiter)
 

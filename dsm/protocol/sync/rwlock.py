@@ -20,10 +20,6 @@ from dsm.protocol.sync.queue import NO_NODE, Departure, Owner, Party, Waiter, Wa
 from dsm.protocol.sync.state import Description, Reply, SyncState
 from dsm.protocol.wire.calls import Op
 
-_OWNER_DIED = int(Status.OWNER_DIED)
-_NOT_OWNER = int(Status.NOT_OWNER)
-_USAGE = int(Status.USAGE)
-
 
 class RWLockState(SyncState):
     """One readers-writer lock."""
@@ -71,7 +67,7 @@ class RWLockState(SyncState):
     def _acquire(self, caller: Waiter, queue: WaitQueue[Waiter]) -> list[Reply]:
         """Reply OK, OWNER_DIED (with exclusive access), or USAGE if the thread is already a holder."""
         if self._is_writer(caller) or (caller.node, caller.owner) in self._readers:
-            return [self.reply(caller, _USAGE)]
+            return [self.reply(caller, Status.USAGE)]
         queue.add(caller)
         return self._serve(caller.since)
 
@@ -80,7 +76,7 @@ class RWLockState(SyncState):
         if self._is_writer(caller):
             self._writer, self._died = None, b == 1
         elif self._readers.pop((caller.node, caller.owner), None) is None:
-            return [self.reply(caller, _NOT_OWNER)]
+            return [self.reply(caller, Status.NOT_OWNER)]
         return [*self._serve(caller.since), self.reply(caller)]
 
     def _is_writer(self, caller: Waiter) -> bool:
@@ -137,5 +133,5 @@ class RWLockState(SyncState):
         self._writer = Waiter(waiter.node, waiter.ticket, waiter.owner, now)
         if self._died:
             self._died = False
-            return self.reply(waiter, _OWNER_DIED, self._cause)
+            return self.reply(waiter, Status.OWNER_DIED, self._cause)
         return self.reply(waiter)

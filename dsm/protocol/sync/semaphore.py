@@ -10,7 +10,7 @@ had used them.
 worker can return it.  The units of a worker that dies or leaves become free.
 """
 
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 import msgspec
 
@@ -19,9 +19,6 @@ from dsm.errors import Status
 from dsm.protocol.sync.queue import Departure, Party, Waiter, WaitQueue
 from dsm.protocol.sync.state import Description, Reply, SyncState
 from dsm.protocol.wire.calls import Op
-
-_NOT_OWNER = int(Status.NOT_OWNER)
-_USAGE = int(Status.USAGE)
 
 
 class UnitsWaiter(Waiter, frozen=True, gc=False):
@@ -35,14 +32,6 @@ class Share(msgspec.Struct, gc=False):
 
     units: int
     since: int
-
-
-class PlainSemaphore(NamedTuple):
-    """The whole state of a semaphore."""
-
-    free: int
-    shares: dict[tuple[int, int], Share]
-    waiting: list[UnitsWaiter]
 
 
 class SemaphoreState(SyncState):
@@ -68,20 +57,20 @@ class SemaphoreState(SyncState):
     def _acquire(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Take `b` units, or reply USAGE if there can never be that many."""
         if not 1 <= b <= self.max_units:
-            return [self.reply(caller, _USAGE)]
+            return [self.reply(caller, Status.USAGE)]
         self._waiting.add(UnitsWaiter(caller.node, caller.ticket, caller.owner, caller.since, b))
         return self._serve(caller.since)
 
     def _release(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Release `b` units.  If the worker holds fewer, reply NOT_OWNER with the number that it holds."""
         if b < 1 or (not self._bounded and self._free + b > MAX_UNITS):
-            return [self.reply(caller, _USAGE)]
+            return [self.reply(caller, Status.USAGE)]
         if self._bounded:
             key = caller.node, caller.owner[0]
             share = self._shares.get(key)
             held = share.units if share is not None else 0
             if share is None or held < b:
-                return [self.reply(caller, _NOT_OWNER, held)]
+                return [self.reply(caller, Status.NOT_OWNER, held)]
             share.units -= b
             if not share.units:
                 del self._shares[key]
@@ -98,15 +87,14 @@ class SemaphoreState(SyncState):
             self._free += self._shares.pop(key).units
         return self._serve(departure.now)
 
-    def plain(self) -> PlainSemaphore:
-        """Return the state for the fast path."""
-        return PlainSemaphore(self._free, self._shares, list(self._waiting))
+    def plain(self) -> tuple[int, dict[tuple[int, int], Share], list[UnitsWaiter]]:
+        """Return the free units, the shares and the waiters, for the fast path."""
+        return self._free, self._shares, list(self._waiting)
 
-    def resume(self, plain: PlainSemaphore) -> None:
+    def resume(self, free: int, shares: dict[tuple[int, int], Share], waiting: list[UnitsWaiter]) -> None:
         """Continue from the state that the fast path has reached."""
-        self._free, self._shares = plain.free, plain.shares
-        self._waiting.clear()
-        self._waiting.restore(0, plain.waiting)
+        self._free, self._shares = free, shares
+        self._waiting.restore(0, waiting)
 
     def describe(self) -> Description:
         """Describe the semaphore; its value is the number of free units."""

@@ -23,9 +23,6 @@ from dsm.base.types import SyncObject
 from dsm.errors import Status
 from dsm.protocol.sync.queue import Departure, Party, Waiter, WaitQueue, parties
 
-_CANCELLED = int(Status.CANCELLED)
-_CLOSED = int(Status.CLOSED)
-
 
 class Reply(msgspec.Struct, frozen=True, gc=False):
     """The reply to call `ticket` from `node`, with a `dsm.errors.Status` and a 64-bit result."""
@@ -120,7 +117,7 @@ class SyncState:
         for queue in self._queues:
             waiter = queue.remove(node, ticket)
             if waiter is not None:
-                return [self.reply(waiter, _CANCELLED), *self._after_cancel(waiter, now)]
+                return [self.reply(waiter, Status.CANCELLED), *self._after_cancel(waiter, now)]
         return []
 
     def _after_cancel(self, waiter: Waiter, now: int) -> list[Reply]:
@@ -155,7 +152,7 @@ class SyncState:
     def close(self) -> list[Reply]:
         """End every waiting call with CLOSED."""
         self.operations = {}  # its bound methods would keep this object alive until a full collection
-        return [self.reply(waiter, _CLOSED) for queue in self._queues for waiter in queue.clear()]
+        return [self.reply(waiter, Status.CLOSED) for queue in self._queues for waiter in queue.clear()]
 
     def describe(self) -> Description:
         """Describe the object for `dsm status`."""
