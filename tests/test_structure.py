@@ -20,16 +20,16 @@ def test_there_are_no_import_cycles(imports):
 
 
 def test_the_simulator_drives_only_the_protocols(imports):
-    """The exceptions run the manager's coordinator, fast path, plans, history of writes and updates."""
+    """The exceptions run the manager's coordinator, history of writes and updates."""
     layers = {
         imported.replace(".services", "").split(".")[1]
         for module in imports
         if module.startswith("simulator.") and ".test_" not in module
-        if not {"metadata", "fast_path", "plans", "races", "release", "updates"} & set(module.split("."))
+        if not {"metadata", "races", "release", "updates"} & set(module.split("."))
         for imported in imports[module]
         if imported.startswith("dsm.")
     }
-    assert layers == {"base", "errors", "protocol"}
+    assert layers == {"_native", "base", "errors", "protocol"}
 
 
 def test_only_commands_and_plugins_import_extras(imports):

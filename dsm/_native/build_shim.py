@@ -27,10 +27,11 @@ HEADERS = (
     "worker/elements.h",
     "worker/c_api.h",
     "manager/diffs/diff.h",
-    "manager/fast_path/fast.h",
+    "manager/node_sets.h",
+    "manager/sequential/sequential.h",
     "manager/predictor/read_ahead.h",
     "manager/predictor/predictor.h",
-    "manager/fast_path/fast_io.h",
+    "manager/sequential/page_driver.h",
     "manager/allowance.h",
     "manager/tls.h",
     "manager/watchdog.h",
@@ -45,6 +46,7 @@ HEADERS = (
 #: Python functions that C calls.
 _CALLBACKS = (
     'extern "Python" _Bool dsm_prepare_frames(struct dsm_update_region *, uint64_t, uint64_t, _Bool);'
+    'extern "Python" _Bool dsm_perform_in_python(struct dsm_sequential *, const struct dsm_effect *);'
 )
 
 

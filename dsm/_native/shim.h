@@ -211,6 +211,7 @@ _Bool dsm_fill_slabs(struct dsm_tables *tables, uint64_t frames, uint32_t page_s
 /* dsm.base.fast_paths.FastPath, as far as C must know. */
 enum dsm_fast_path {
   DSM_PATH_LONG_WINDOWS = 1,
+  DSM_PATH_PLANS = 2,
   DSM_PATH_ANNOUNCEMENTS = 4,
   DSM_PATH_READ_AHEAD = 8,
   DSM_PATH_HUGE_PAGES = 16,

@@ -21,7 +21,7 @@ class FastPath(IntFlag):
 
     #: A scan's window may cross the end of a chunk.
     LONG_WINDOWS = 1
-    #: C moves runs of pages, and prefetches those that a step needs.  Only for reports.
+    #: C moves runs of pages, and prefetches those that a step needs.
     PLANS = 2
     #: A fancy index fetches its pages together.
     ANNOUNCEMENTS = 4
@@ -34,7 +34,7 @@ class FastPath(IntFlag):
     CLOSED_SECTIONS = 64
     #: C serves the node's locks, semaphores and atomics.  Only for reports; `Ordering.is_unused` decides.
     SYNCHRONIZATION = 128
-    #: C serves faults and requests for pages.
+    #: C serves faults and requests for pages.  Only for reports.
     FAULTS = 256
 
 
@@ -51,10 +51,9 @@ _NAMES = {
 }
 _PREFETCHING = FastPath.PLANS | FastPath.ANNOUNCEMENTS
 _READ_AHEAD = FastPath.READ_AHEAD | FastPath.LONG_WINDOWS
-_ALL_C = FastPath.FAULTS | _PREFETCHING
 
 type Obstacle = Literal[
-    "disabled", "replicas", "bounded", "release replicas", "checked", "node number", "evicting", "spilled",
+    "disabled", "replicas", "bounded", "release replicas", "checked", "evicting", "spilled",
     "shed", "large fill", "oversized", "small limit", "loaded", "registered",
 ]  # fmt: skip
 
@@ -66,15 +65,14 @@ class _Effect(NamedTuple):
 
 #: The costliest obstacles come first.
 _EFFECTS: dict[Obstacle, _Effect] = {
-    "disabled": _Effect(_ALL_C | FastPath.SYNCHRONIZATION, "DSM_FAST_PATH is off"),
+    "disabled": _Effect(FastPath.FAULTS | _PREFETCHING | FastPath.SYNCHRONIZATION, "DSM_FAST_PATH is off"),
     "replicas": _Effect(
-        _ALL_C | FastPath.REMOTE_ACCESS | FastPath.SYNCHRONIZATION,
+        _PREFETCHING | FastPath.REMOTE_ACCESS | FastPath.SYNCHRONIZATION,
         "it has replicas",
     ),
-    "bounded": _Effect(_ALL_C | FastPath.REMOTE_ACCESS, "its copies expire"),
+    "bounded": _Effect(_PREFETCHING | FastPath.REMOTE_ACCESS, "its copies expire"),
     "release replicas": _Effect(FastPath.REMOTE_ACCESS | FastPath.SYNCHRONIZATION, "it has replicas"),
     "checked": _Effect(FastPath.SYNCHRONIZATION, "it is checked for races"),
-    "node number": _Effect(_ALL_C, "the node's number is above 62"),
     "evicting": _Effect(
         FastPath.ANNOUNCEMENTS | _READ_AHEAD | FastPath.HUGE_PAGES,
         "the node is evicting its pages",

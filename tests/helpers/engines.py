@@ -42,7 +42,7 @@ class ConnectedEngines:
                     self.evicted.append((node, effect.ticket))
                 elif isinstance(effect, Wake):
                     self.wakes.append((node, effect.waiter, effect.status, effect.peer))
-                    engine.hold.applied(effect.waiter, 0)
+                    engine.steps.mapped(effect.waiter, 0)
 
     def fault(self, node, page, write=False, waiter=1, ip=1):
         self.engines[node].fault(1, page, write, waiter, 0, ip, 10**12)
@@ -54,11 +54,7 @@ class ConnectedEngines:
         while self.links[a, b] and (count is None or len(kinds) < count):
             message = self.links[a, b].popleft()
             kinds.append(Kind(message.kind))
-            engine = self.engines[b]
-            if message.kind == Kind.DATA:
-                engine.received(message, 10**12)
-            else:
-                engine.message(message, 10**12)
+            self.engines[b].message(message, 10**12)
             self.collect(b)
         return kinds
 

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from random import Random
 
 from dsm._native import lib
+from dsm.base.limits import MIN_STALENESS_NS
 from dsm.errors import WireError
 from dsm.protocol.wire.header import HEADER_BYTES, Family, check, unpack
 from sanitizers.cluster import Cluster
@@ -22,7 +23,7 @@ _SYNC = ("lock", "semaphore", "atomic", "event", "notify")
 #: The regions and actions of the workers, the families whose messages are damaged, and the nodes' settings.
 STYLES = (
     ("abc", _PAGES, {Family.COHERENCE}, {}),
-    ("ac", ("read", "write"), {Family.COHERENCE}, {}),
+    ("acg", ("read", "write"), {Family.COHERENCE}, {}),
     ("def", (*_PAGES, "lock"), {Family.UPDATES}, {}),
     ("d", ("write", "write", "read", "move"), {Family.UPDATES}, {"DSM_CHECK_RACES": "on"}),
     ("f", ("rewrite", "read", "lock"), {Family.UPDATES}, {}),
@@ -40,6 +41,8 @@ STYLES = (
 _BURST, _MOST_DAMAGED = 12, 600
 #: Nodes that have believed a damaged message may refer each other to the other forever.
 _MOST_MESSAGES = 1000
+#: One in this many messages takes longer than a `bounded` copy lasts.
+_LATE_EVERY = 7
 #: The pauses in nanoseconds after which the workers stop waiting.
 _PATIENCE = (100_000, 5_000_000, 100_000_000)
 
@@ -110,6 +113,8 @@ class Episode:
         message = route.messages.popleft()
         kind = family, _ = unpack(message)[2:4]
         self._seen[kind] += 1
+        if "g" in self._regions and self._seen.total() % _LATE_EVERY == 0:
+            lib.test_time += MIN_STALENESS_NS
         is_due = family in self._families and self._seen.total() > self._unharmed
         if is_due and self._damaged.total() < _MOST_DAMAGED and self._random.random() < self._chance(kind):
             self._damaged[kind] += _BURST

@@ -29,12 +29,12 @@ NO_PEER_BYTES = {
         common/signal_safe/totals.[ch]:* manager/drain.c:* *:dsm_worker_waits *:found_use *:end_probe
         *:dsm_end_probe *:dsm_take_moved
     """,
-    "it guesses from this node's faults, and gets only pages that fast.c has checked": """
+    "it guesses from this node's faults, and gets only pages that checks.c has accepted": """
         manager/predictor/*:* *:dsm_path_ask_advice *:wake_dormant
     """,
     "it orders the calls of this node's threads": """
         manager/updates/unlocks.c:* *:dsm_path_parked *:dsm_path_drop_parked *:dsm_path_wait_number
-        *:dsm_path_report_call *:dsm_digest_changes *:digest_twin
+        *:dsm_path_report_call *:dsm_digest_changes *:digest_twin *:dsm_worker_left
     """,
     "it reports or configures this node's own state": """
         *:dsm_subscribers_of *:dsm_count_subscribers *:dsm_blocker_of *:dsm_set_refusal *:dsm_slab_flags_at
@@ -42,8 +42,9 @@ NO_PEER_BYTES = {
         manager/links.c:fail
     """,
     "it frees memory at the end": """
-        *:dsm_control_block_remove *:dsm_allowance_free *:dsm_fast_io_free *:dsm_records_free
+        *:dsm_control_block_remove *:dsm_allowance_free *:dsm_page_driver_free *:dsm_records_free
         *:dsm_barriers_free *:dsm_update_driver_free *:dsm_updates_free *:free_messages *:dsm_free_twins
+        *:dsm_sequential_free
     """,
 }
 #: Parsers that must run, but have lines that need a death or a race at one moment.  The simulator has those.

@@ -27,7 +27,6 @@ from dsm.protocol.coherence.messages import (
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.runs import pages_of
-from dsm.protocol.replication.pages.bounded import NEVER
 from dsm.protocol.replication.pages.service import BackupBatchService
 from simulator.bounded import (
     BOUNDED_PARTS,
@@ -46,6 +45,9 @@ from simulator.thread import Thread
 from simulator.truth import WORDS, Truth
 from simulator.worker import WorkerRegion
 from simulator.world import Violation
+
+#: The expiry of an owner's page (``requester.c``).
+_NEVER = 1 << 62
 
 _PAGE = struct.Struct(f"<{WORDS}q")
 
@@ -271,7 +273,7 @@ class BatchingBoundedNode(BatchingNode, BoundedNode):
 
     def has_newest(self, number: int, page: int) -> bool:
         """Whether this node owns a page."""
-        return self.regions[number].expiries[page] == NEVER
+        return self.regions[number].expiries[page] == _NEVER
 
 
 class BackupBatchShape(Shape):
@@ -372,9 +374,7 @@ class BackupBatchCluster(SimulatedCluster):
         number = region.region
         regions = {node.number: node.engine.regions[number] for node in self.membership.survivors()}
         for page, entry in enumerate(self._entries(region)):
-            holders = sum(
-                1 << n for n, each in regions.items() if each.table.state[page] in each.holder.surviving
-            )
+            holders = sum(1 << n for n, each in regions.items() if each.table.state[page] in each.surviving)
             if entry is not None and (entry[1] != holders or (holders and not holders >> entry[0] & 1)):
                 states = {node: State(each.table.state[page]).name for node, each in regions.items()}
                 raise Violation(f"r{number} p{page}: the directory has {entry}, but the nodes have {states}")

@@ -351,7 +351,7 @@ class BoundedCluster(SimulatedCluster):
 
     def _map(self, region: RegionInfo, node: SimulatedNode) -> None:
         super()._map(region, node)
-        node.engine.regions[region.region].requester.retry_ns = self._retry_ns
+        node.engine.steps.native.retry_ns = self._retry_ns
 
     def draw_region(self, random: Random, number: int) -> RegionInfo:
         """Draw one more region."""

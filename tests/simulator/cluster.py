@@ -7,7 +7,7 @@ nothing may be in progress, and the directories must agree with the nodes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from random import Random
 
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dsm.base.limits import ADDRESS_LOW, MAX_NODES
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.protocol.coherence.engine import AnyRegion, Engine
-from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.page_table.states import EVENTS, State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.wire.companies import GroupConfig
 from simulator.eviction import RandomEvictions
@@ -110,18 +110,22 @@ def with_replicas(region: RegionInfo, replicas: int = 1) -> RegionInfo:
 
 def unfinished(region: AnyRegion) -> str:
     """Describe what is still in progress in a region; empty if nothing is."""
-    requester, holder = region.requester, region.holder
     return name_filled(
         {
-            "requests": requester.requests,
-            "waiting": requester.waiting,
-            "prefetch and pin": region.requester.bulks.active,
-            "transactions": region.directory.busy,
-            "revocations": holder.pending,
-            "Lower": holder.lowering,
+            "requests": region.requests(),
+            "waits": region.waits.all(),
+            "transactions": region.busy_runs(),
+            "revocations": region.revocations(),
+            "messages": region.steps.inbox(),
             "pins": region.pins,
         }
     )
+
+
+def rows_taken(engines: Iterable[Engine]) -> Coverage:
+    """Return how many engines have taken each row of the transition table."""
+    masks = (it for engine in engines for it in zip(EVENTS, engine.steps.native.taken, strict=True))
+    return Counter((event, int(state)) for event, mask in masks for state in State if mask >> state & 1)
 
 
 def name_filled(found: Mapping[str, Sized]) -> str:
@@ -150,7 +154,6 @@ class SimulatedCluster:
         self.threads: list[Thread] = []
         self.truths: dict[int, Truth] = {}
         self.dropped: set[int] = set()
-        self.coverage: Counter[tuple[str, int]] = Counter()
         for number in range(self.shape.nodes):
             self._add_node(number)
         for region in self.shape.regions:
@@ -211,7 +214,11 @@ class SimulatedCluster:
             options = replace(region.options, home=numbers[home] if isinstance(home, int) else home)
             region = replace(region, options=options, members=tuple(numbers[n] for n in region.members))
         node.add_region(region, self.truths[region.region], fill)
-        node.engine.regions[region.region].table.taken = self.coverage
+
+    @property
+    def coverage(self) -> Coverage:
+        """The rows of the transition table that the nodes have taken."""
+        return rows_taken(node.engine for node in self.nodes)
 
     # -- rounds ------------------------------------------------------------------------------------------
 

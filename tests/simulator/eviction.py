@@ -41,6 +41,7 @@ class NodeEvictions:
         self._lowered, node.lowered = node.lowered, self._check_lowered
         self._message, node._message = node._message, self._watch_message
         node.receivers[OfferedRun] = self.take_over
+        self._wake_thread = node.actions[Wake]
         node.actions |= {Evicted: self._evicted, Wake: self._wake}
 
     def evict(self, _: Any) -> None:
@@ -97,7 +98,7 @@ class NodeEvictions:
             if other.number not in node.closed and not gone >> other.number & 1
         ]
         for page in (page for first, count in runs for page in range(first, first + count)):
-            if not any(r is None or r.table.present_end(page, page + 1, False) > page for r in others):
+            if not any(r is None or r.present_end(page, page + 1, False) > page for r in others):
                 raise Violation(f"node {node.number} evicts the last copy of r{region.number} p{page}")
 
     def _evicted(self, effect: Evicted) -> None:
@@ -120,7 +121,7 @@ class NodeEvictions:
 
     def _wake(self, effect: Wake) -> None:
         if effect.waiter >= 0:
-            self.node.do_wake(effect)
+            self._wake_thread(effect)
         elif effect.status == Status.OK:
             self.node.losses.tally["hand-overs"] += 1
 

@@ -9,7 +9,6 @@ had a readable copy.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
@@ -18,7 +17,6 @@ import numpy as np
 from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.messages import TURN_KINDS, Effect, Kind, Message, Send, SendPages, Wake
 from dsm.protocol.coherence.page_table.table import LOST
-from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction
 from dsm.protocol.replication.planning import plan
 from dsm.protocol.wire.companies import NO_LEADER, GroupConfig
 from simulator.network import SimulatedNetwork
@@ -284,8 +282,6 @@ class Losses:
         self.truths: dict[int, Truth] = {}
         #: What was hit by a failure -> how often.
         self.tally: Counter[str] = Counter()
-        #: Returns the requests that nodes are serving outside their engines.
-        self.other_requests: Callable[[], Iterable[Message]] = tuple
         #: Region -> pages with which a dead node was involved, as owner or requester.
         self._involved: dict[int, set[int]] = {}
         #: (region, page) -> the dead owner of a page that has other copies.
@@ -314,18 +310,14 @@ class Losses:
             if number == node or not self.is_gone(number):
                 for name, region in engine.sequential.items():
                     self._involve(region, name, node)
-        for message in self.other_requests():
-            if message.node == node:
-                self._involved[message.region].update(_pages(message))
 
     def _involve(self, region: AnyRegion, number: int, node: int) -> None:
         involved = self._involved[number]
         involved.update(np.flatnonzero(region.table.owners == node + 1).tolist())
-        for page, transaction in region.directory.busy.items():
-            if any(asked.node == node for asked, _, _ in transaction.queue) or (
-                isinstance(transaction, DirectoryTransaction) and transaction.message.node == node
-            ):
-                involved.add(page)
+        for asked in (*region.steps.inbox(), *(it.asked for it in region.transactions())):
+            if (asked.region, asked.node) == (number, node):
+                involved.update(_pages(asked))
+        involved.update(page for page, it in region.removals.busy.items() if it.probe.node == node)
 
     def sends(self, sender: int, effect: Send | SendPages) -> None:
         """Note a message that is sent while some node is dead."""
@@ -353,20 +345,18 @@ class Losses:
         if self.is_gone(engine.node):
             return
         tally = self.tally
-        bit = 1 << node
         for number, region in engine.sequential.items():
-            if any(r for r in region.requester.requests.values() if _directory(region, r.page) == node):
+            if any(_directory(region, it.page) == node for it in region.requests()):
                 tally["requests to a dead directory"] += 1
-            if any(_directory(region, d.page) == node for d in region.holder.pending):
+            if any(_directory(region, it.page) == node for _, it in region.revocations()):
                 tally["revocations by a dead directory"] += 1
-            for t in set(region.directory.busy.values()):
-                if not isinstance(t, DirectoryTransaction):
-                    tally["searches for copies"] += 1
-                elif t.message.node == node:
+            tally["searches for copies"] += bool(region.recovery.searches)
+            for it in region.transactions():
+                if it.asked.node == node:
                     tally["transactions with a dead requester"] += 1
-                elif t.awaiting & bit:
+                elif node in it.awaiting:
                     tally["transactions that await a dead holder"] += 1
-                elif t.source == node:
+                elif it.source == node:
                     tally["transactions with a dead source"] += 1
             for page in np.flatnonzero(region.table.owners == node + 1).tolist():
                 if region.table.copysets.of(page) & ~self.gone:

@@ -293,10 +293,10 @@ class SimulatedNode:
     def poll(self) -> None:
         """Tell the engine which woken threads have mapped their pages by now."""
         engine = self.engine
-        for waiter in list(engine.hold.unapplied):
+        for waiter in sorted(engine.steps.unmapped()):
             if waiter not in self.slots:
                 self.world.note(What.APPLIED, self.number, waiter)
-                engine.hold.applied(waiter, self.world.now)
+                engine.steps.mapped(waiter, self.world.now)
 
     # -- effects -----------------------------------------------------------------------------------------
 
@@ -477,8 +477,8 @@ class SimulatedNode:
         thread = self.slots.get(waiter)
         if thread is not None and thread.worker.dead:
             return
-        known = self.engine.cancel(waiter, self.world.now)
-        if known and (thread is None or not thread.waiting):
+        is_waiting = thread is not None and thread.waiting
+        if self.engine.cancel(waiter, self.world.now) and not is_waiting:
             raise Violation(f"node {self.number}: cancel found waiter {waiter}, which does not wait")
 
     def worker_died(self, worker: SimulatedWorker) -> None:
@@ -545,6 +545,7 @@ class SimulatedNode:
             self.receivers[type(message)](sender, message)
             return
         self.world.note(What.MESSAGE, self.number, sender, message.kind, message.page, message)
+        self.check(sender, message)
         if message.kind == _FETCH or message.kind == _INVALIDATE:
             self.poll()
         if self.losses.gone:
@@ -553,11 +554,18 @@ class SimulatedNode:
         if self.losses.gone:
             self.losses.answers(message, self.engine.effects)
 
+    def check(self, sender: int, message: Message) -> None:
+        """Check that a manager would accept a message."""
+        region = self.engine.regions.get(message.region)
+        if region and (reason := region.check(message, sender)):
+            raise Violation(f"node {self.number} refuses {message_text(message)} from {sender}: {reason}")
+
     def header(self, transfer: Transfer) -> None:
         """Decide whether a payload goes into the frames or into scratch memory.  Its first half is here."""
         if transfer.sender.number in self.closed:
             return
         message = transfer.message
+        self.check(transfer.sender.number, message)
         transfer.accepted = self.engine.accepts(message)
         self.world.note(What.HEADER, self.number, transfer.sender.number, transfer.accepted, 0, message)
         if transfer.accepted:
@@ -571,7 +579,7 @@ class SimulatedNode:
         what = What.RECEIVED if transfer.accepted else What.DRAINED
         self.world.note(what, self.number, transfer.sender.number, message.page, message.count, message)
         self.store(transfer, transfer.region.words)
-        self.engine.received(message, self.world.now)
+        self.engine.message(message, self.world.now)
 
     def store(self, transfer: Transfer, words: int) -> None:
         """Store the first `words` words of each page that is still wanted."""

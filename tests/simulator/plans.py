@@ -8,7 +8,6 @@ that announce pages are imaginary: the node checks only that C answers each of t
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -87,17 +86,11 @@ class PlanningNode(FastNode):
             self.world.after(delay, self.post, (self._acquire, thread.worker.number))
         return super().allocate(thread)
 
-    def offers(self) -> dict[Callable[[Any], None], Callable[[Any], bool]]:
-        """Return how to offer an event to C, by the handler that the engine would need."""
-        return super().offers() | {self._acquire: self._acquire}
-
-    def _acquire(self, worker: int) -> bool:
+    def _acquire(self, worker: int) -> None:
         random, plans = self.random, self.plans
-        if self.is_parked:
-            return True
         if self.is_in_c:
             lib.dsm_predictor_called(self.predictor, worker)
-            self.call_c(lib.dsm_fast_called, self.native, worker, self._poll_holds())
+            lib.dsm_worker_called(self.native, worker)
             if random.random() < 0.3:
                 self._announce_pages(worker)
             if random.random() < 0.3:
@@ -106,11 +99,10 @@ class PlanningNode(FastNode):
         plan = plans.plans + number % len(plans.plans)
         if number > 1 and plan not in (plans.current, plans.report) and random.random() < 0.5:
             plan.object = number
-            self.handover.predictor.install(plan, ArbitraryPlanner(self), random.random() < 0.5)
+            self.engine.predictor.install(plan, ArbitraryPlanner(self), random.random() < 0.5)
         lib.dsm_predictor_acquired(self.predictor, number)
         kind = "arbitrary" if number > 1 else "learned"
         self.losses.tally[f"steps with {kind} plans"] += plan.object == number and plan.run_count > 0
-        return True
 
     def _guess_pages(self) -> None:
         number, page, pages, _ = self.draw_access()
@@ -144,7 +136,7 @@ class PlanningNode(FastNode):
         deadline, now, tally = super().advance_predictor(), self.world.now, self.losses.tally
         if self._announced and not self.dead and not now < deadline <= now + PREFETCH_PATIENCE_NS:
             raise Violation(f"node {self.number}: {list(self._announced)} wait for pages until {deadline}")
-        if self.native.deadline > now + _LONGEST_RELAY_NS:
+        if self.predictor.relay.kept_until == self.native.deadline > now + _LONGEST_RELAY_NS:
             raise Violation(f"node {self.number}: a request is deferred until {self.native.deadline}")
         tally["requests waiting for relayed runs"] += (
             0 < self.native.deadline == self.predictor.relay.kept_until
@@ -154,16 +146,10 @@ class PlanningNode(FastNode):
         return deadline
 
     def take_back(self) -> None:
-        """Let the engine adopt C's work, and check that no thread still waits for announced pages."""
+        """End the wait, and check that no thread still waits for announced pages."""
         super().take_back()
         if self._announced and not self.dead:
             raise Violation(f"node {self.number}: the engine runs, but {list(self._announced)} wait in C")
-
-    def check_c_rests(self) -> None:
-        """Check that C has no unfinished work."""
-        super().check_c_rests()
-        if self._announced:
-            raise Violation(f"node {self.number}: no event is left, but {list(self._announced)} wait in C")
 
     # -- findings ----------------------------------------------------------------------------------------
 

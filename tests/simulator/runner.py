@@ -28,7 +28,7 @@ from simulator.bounded import BOUNDED_PARTS, BoundedCluster
 from simulator.cluster import Coverage, Parts, SimulatedCluster
 from simulator.companies import CompaniesCluster
 from simulator.failures import AlwaysFaults, Faults, NoFaults
-from simulator.fast_path import FAST_PARTS, FastCluster
+from simulator.fast_path import FAST_PARTS
 from simulator.metadata.cluster import MetadataCluster
 from simulator.mutants import (
     Mutants,
@@ -104,8 +104,8 @@ MODELS = {
         4_000,
         frozenset(TRANSITIONS),
     ),
-    "fast_path": Model(FastCluster, FAST_PARTS, fast_path.mutant, 3_000, frozenset(TRANSITIONS)),
-    "plans": Model(FastCluster, PLANS_PARTS, fast_path.plans_mutant, 3_000, frozenset(TRANSITIONS)),
+    "fast_path": Model(SimulatedCluster, FAST_PARTS, fast_path.mutant, 3_000, frozenset(TRANSITIONS)),
+    "plans": Model(SimulatedCluster, PLANS_PARTS, fast_path.plans_mutant, 3_000, frozenset(TRANSITIONS)),
     "turns": Model(TurnsCluster, TURNS_PARTS, turns.mutant, 3_000, frozenset(TRANSITIONS)),
     "updates": Model(UpdateCluster, Parts(), updates.mutant, 1_500, frozenset(TRANSITIONS)),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),

@@ -27,10 +27,10 @@ payload between ``header`` and ``end``, a `Lower` until ``lowered``, and the clo
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
-from types import SimpleNamespace
 
+from dsm._native import lib
 from dsm.base.limits import ADDRESS_LOW, HOLD_NS
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.errors import DSMError
@@ -44,7 +44,7 @@ from dsm.protocol.coherence.messages import (
 )
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
-from dsm.protocol.coherence.prefetch.read_ahead import Guess
+from simulator.cluster import Coverage, rows_taken
 from simulator.trace import effect_text, message_text
 
 REGION = 1
@@ -80,7 +80,6 @@ class Script:
         self.closed: set[tuple[int, int]] = set()
         self.now = 0
         #: Rows of the transition table that any node has used.
-        self.coverage: Counter[tuple[str, int]] = Counter()
         self.output: list[str] = []
 
     def run(self, line: str) -> str:
@@ -152,10 +151,13 @@ class Script:
             engine = Engine(node, int(options["timeout_ticks"]))
             engine.nodes = region.members
             engine.add_region(region)
-            engine.regions[REGION].table.taken = self.coverage
-            engine.regions[REGION].read_ahead = SimpleNamespace(guess=lambda page, write: [])
+            engine.predictor.read_ahead = lambda: None
             self.engines.append(engine)
             self.lowering[node] = deque()
+
+    @property
+    def coverage(self) -> Coverage:
+        return rows_taken(self.engines)
 
     def do_fault(self, words: list[str]) -> None:
         node, page, access, waiter = words[:4]
@@ -167,8 +169,10 @@ class Script:
         )
 
     def do_ahead(self, words: list[str]) -> None:
-        engine, guess = self.engines[number_of(words[0], "n")], Guess(*range_of(words[1]))
-        engine.run(lambda: engine.regions[REGION].requester.ask_ahead(guess, write=False), self.now)
+        engine, (page, count) = self.engines[number_of(words[0], "n")], range_of(words[1])
+        engine.run(
+            lambda: engine.regions[REGION].ask(page, page + count, False, lib.FOR_READ_AHEAD), self.now
+        )
 
     def do_prefetch(self, words: list[str]) -> None:
         node, pages, access, waiter = words
@@ -189,7 +193,7 @@ class Script:
         self.output.append("found" if found else "not waiting")
 
     def do_applied(self, words: list[str]) -> None:
-        self.engines[number_of(words[0], "n")].hold.applied(number_of(words[1], "w"), self.now)
+        self.engines[number_of(words[0], "n")].steps.mapped(number_of(words[1], "w"), self.now)
 
     def do_deliver(self, words: list[str]) -> None:
         ends = number_of(words[0], "n"), number_of(words[1], "n")
@@ -223,7 +227,7 @@ class Script:
         engine = self.engines[ends[1]]
         runs = " ".join(f"p{page}+{count}" for page, count in engine.wanted_runs(message))
         self.output.append(f"n{ends[1]} has all of {message_text(message)}; wanted: {runs or 'none'}")
-        engine.received(message, self.now)
+        engine.message(message, self.now)
 
     def do_lowered(self, words: list[str]) -> None:
         node = number_of(words[0], "n")
@@ -278,7 +282,7 @@ class Script:
             entry = self.engines[directory].sequential[REGION]
             owner, copyset = entry.table.owner[page], entry.table.copysets.of(page)
             holders = ",".join(f"n{n}" for n in range(64) if copyset >> n & 1)
-            busy = ", in a transaction" if page in entry.directory.busy else ""
+            busy = ", in a transaction" if entry.is_busy(page) else ""
             kept = f"owner n{owner - 1}, copies {holders}" if owner else "unclaimed"
             if owner >= LOST:
                 kept = f"went away with n{owner - LOST}"

@@ -1,4 +1,4 @@
-"""Memory stays correct while the fast path in C takes turns with the engine, with and without plans."""
+"""Memory stays correct when the manager's wait performs effects, with and without plans."""
 
 from collections import Counter
 
@@ -8,13 +8,7 @@ from helpers.matrix import repeats
 from simulator import report, run_seed
 from simulator.eviction import FIRST_EVICTING_SEED
 
-_WORK = {
-    *(
-        f"C took {event}"
-        for event in ("fault", "GET", "AHEAD", "FETCH", "INVALIDATE", "INVALIDATED", "GRANT", "CONFIRM")
-    ),
-    *(f"adopted: {work}" for work in ("request", "wait", "inbox", "transaction", "revocation", "payload")),
-}
+_WORK = {"revocations that wait", "revocations that end at once"}
 _PLANS = {
     "pages planned",
     "announced runs requested",

@@ -7,7 +7,6 @@ import pytest
 from dsm.errors import InternalError
 from helpers.matrix import repeats
 from simulator.cluster import Parts
-from simulator.fast_path import FastCluster
 from simulator.litmus import (
     LITMUS,
     NEVER_RELAXED,
@@ -70,7 +69,7 @@ def test_sequential_consistency_never_shows_a_forbidden_outcome(name):
 @pytest.mark.parametrize("variant", FAST_VARIANTS)
 @pytest.mark.parametrize("name", LITMUS)
 def test_the_fast_path_never_shows_a_forbidden_outcome(name, variant):
-    options = dict(parts=replace(FAST_VARIANTS[variant], truth=UncheckedTruth), cluster_class=FastCluster)
+    options = dict(parts=replace(FAST_VARIANTS[variant], truth=UncheckedTruth))
     threads = len(LITMUS[name].threads)
     chosen = list(placements(threads))[:: -6 if threads > 3 else -1] * repeats(6 if threads < 3 else 1)
     seen = set()

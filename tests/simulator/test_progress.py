@@ -6,7 +6,6 @@ from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions
 from helpers.matrix import repeats
 from simulator import Shape, SimulatedCluster
-from simulator.fast_path import FastCluster
 from simulator.plans import FAST_VARIANTS
 from simulator.program import UNIQUE, Touch
 
@@ -17,7 +16,7 @@ MILLISECOND = 1_000_000
 def make_cluster(request):
     if request.param == "engine":
         return SimulatedCluster
-    return lambda seed, shape: FastCluster(seed, shape, FAST_VARIANTS[request.param])
+    return lambda seed, shape: SimulatedCluster(seed, shape, FAST_VARIANTS[request.param])
 
 
 def compete(make_cluster, nodes, pages_each, rounds, seed, workers=1):

@@ -9,7 +9,9 @@ from random import Random
 
 import pytest
 
-from dsm.protocol.coherence.prefetch.read_ahead import Guess, ReadAhead
+from dsm._native import lib
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import Flag
 from simulator.program import Style
 from simulator.runner import MODELS, report, run_seed
 
@@ -43,15 +45,19 @@ def test_strided_and_dense_programs(model):
 def test_arbitrary_guesses(model, monkeypatch):
     random = Random()
 
-    def guess(ahead, page, write):
-        starts = [page + random.randint(-8, 8) for _ in range(random.choice((0, 0, 0, 1, 3)))]
-        is_untouched = ahead._may_skip_owned and random.random() < 0.3
-        end = ahead.native.pages
-        return [
-            Guess(it, min(random.randint(1, 6), end - it), is_untouched) for it in starts if 0 <= it < end
-        ]
+    fault = Engine.fault
 
-    monkeypatch.setattr(ReadAhead, "guess", guess)
+    def fault_and_guess(engine, number, page, write, *arguments):
+        predictor, region = engine.predictor.native, engine.regions[number]
+        starts = [page + random.randint(-8, 8) for _ in range(random.choice((0, 0, 0, 1, 3)))]
+        flags = Flag.FRESH if not region.native.savers and random.random() < 0.3 else write
+        for start in (it for it in starts if 0 <= it < region.table.pages):
+            end = min(start + random.randint(1, 6), region.table.pages)
+            predictor.queued[predictor.queued_count] = number, flags, lib.FOR_READ_AHEAD, start, end
+            predictor.queued_count += 1
+        fault(engine, number, page, write, *arguments)
+
+    monkeypatch.setattr(Engine, "fault", fault_and_guess)
     for seed in SEEDS:
         random.seed(seed)
         outcome = run_seed(seed, model=model)

@@ -9,7 +9,7 @@ import pytest
 
 from dsm._native import lib
 from dsm.base.limits import BARRIER_FANOUT
-from dsm.protocol.coherence.updates.node import node_set
+from dsm.protocol.coherence.page_table.copysets import node_set
 from dsm.protocol.wire.header import Family, pack
 from dsm.protocol.wire.updates import UpdateKind
 from helpers.matrix import repeats

@@ -1,4 +1,4 @@
-"""Nodes that take turns at the slightest sign of thrashing, with the fast path in front of their engines.
+"""Nodes that take turns at the slightest sign of thrashing, also in the manager's wait.
 
 Besides the usual checks, no two nodes may run at the same time unless a node has died, no node may wait for
 its turn beyond the deadline, and no arbiter may have a queue once all programs have ended.
@@ -12,8 +12,8 @@ from typing import Any
 
 from dsm.base.limits import TURN_WAIT_MAX_NS
 from dsm.protocol.coherence.sequential.turns import TurnPhase
-from simulator.cluster import Parts
-from simulator.fast_path import CalmShape, FastCluster, FastNode
+from simulator.cluster import Parts, SimulatedCluster
+from simulator.fast_path import CalmShape, FastNode
 from simulator.node import SimulatedNode
 from simulator.world import Violation
 
@@ -47,7 +47,7 @@ class TurnsNode(FastNode):
         super().collect()
 
 
-class TurnsCluster(FastCluster):
+class TurnsCluster(SimulatedCluster):
     """A cluster of `TurnsNode`."""
 
     def unfinished(self, node: SimulatedNode) -> Iterator[tuple[int, str]]:

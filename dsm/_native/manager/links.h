@@ -55,6 +55,7 @@ struct dsm_paths {
   struct dsm_links *links;
   struct dsm_path *added[DSM_PATHS];
   uint32_t count;
+  bool is_in_wait;
   bool to_python; /* the wait must return, and must call no more hooks */
   bool has_records, wants_advice;
   bool needs_pass; /* the wait must not sleep before another pass */

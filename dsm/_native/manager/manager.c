@@ -402,7 +402,9 @@ static int serve_until_end(struct dsm_control_block *control_block, struct dsm_w
 
 int dsm_control_block_continue(struct dsm_control_block *control_block, struct dsm_wait *wait) {
   wait->wants_advice = control_block->paths.wants_advice = false;
+  control_block->paths.is_in_wait = true;
   int result = serve_until_end(control_block, wait);
+  control_block->paths.is_in_wait = false;
   dsm_links_flush(&control_block->links);
   wait->has_records = control_block->paths.has_records;
   control_block->paths.has_records &= wait->wants_advice;

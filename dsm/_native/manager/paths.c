@@ -69,6 +69,10 @@ void dsm_path_drop_parked(struct dsm_path *path, struct dsm_event *event) {
 
 uint64_t dsm_path_wait_number(const struct dsm_path *path) { return path->paths->waits; }
 
+bool dsm_path_is_in_wait(const struct dsm_path *path) { return path->paths->is_in_wait; }
+
+bool dsm_path_is_alerted(const struct dsm_path *path) { return path->paths->to_python; }
+
 void dsm_path_ask_pass(struct dsm_path *path) { path->paths->needs_pass = true; }
 
 void dsm_path_ask_advice(struct dsm_path *path) { path->paths->wants_advice = true; }

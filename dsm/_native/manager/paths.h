@@ -6,7 +6,7 @@
  * returns to Python.  So a hook never overtakes an item that was left for Python.  Only two hooks run while Python
  * does.  Python must be able to handle every item, because any item may come after one that was left.
  *
- * The path for pages may have unfinished work when the wait returns.  Python adopts it before it does anything else
+ * The path for pages may have unfinished I/O when the wait returns.  Python takes it over before it does anything else
  * (fast_path.py).  The exception is *advice*: Python then only predicts accesses, and continues the same wait.
  */
 #ifndef DSM_PATHS_H
@@ -104,11 +104,15 @@ void dsm_path_drop_parked(struct dsm_path *path, struct dsm_event *event);
 void dsm_path_report_call(struct dsm_path *path, const struct dsm_event *call);
 /* A number that changes whenever Python may have handled events or messages. */
 uint64_t dsm_path_wait_number(const struct dsm_path *path);
+/* False while Python runs. */
+bool dsm_path_is_in_wait(const struct dsm_path *path);
+/* True if the wait is about to return. */
+bool dsm_path_is_alerted(const struct dsm_path *path);
 /* Keep the wait from sleeping before another pass. */
 void dsm_path_ask_pass(struct dsm_path *path);
 /* Let Python give advice after this pass. */
 void dsm_path_ask_advice(struct dsm_path *path);
-/* Make Python take the pages back when the wait returns. */
+/* Make Python take over the unfinished I/O when the wait returns. */
 void dsm_path_needs_take_back(struct dsm_path *path);
 /* Offer nothing more and return to Python, because it must act now. */
 void dsm_path_alert(struct dsm_path *path);

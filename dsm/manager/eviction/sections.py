@@ -90,7 +90,7 @@ class RegionSections:
 
     def awaited(self) -> list[tuple[int, int]]:
         """Return the ranges for which a fault, prefetch, pin or rehoming is waiting."""
-        return self.region.requester.awaited_runs()
+        return self.region.waits.awaited_runs()
 
     def twin_bytes(self, page: int, count: int) -> int:
         """Estimate how much memory the twins need if these pages become writable."""

@@ -34,7 +34,7 @@ class Blockers:
         if engine.timeout_ticks is None:
             return
         for region in engine.awaited_regions():
-            for page in region.requester.overdue_pages(engine.ages - engine.timeout_ticks // 2):
+            for page in region.waits.overdue_pages(engine.ages - engine.timeout_ticks // 2):
                 if (node := region.placement.directory(page)) != engine.node:
                     question = PageTableQuestion(region.number, page, 1)
                     self._fanout.ask([node], question, partial(self._answered, question))

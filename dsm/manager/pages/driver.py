@@ -1,14 +1,8 @@
 """Drives the coherence engine of this node: reports events to it, and carries out the effects that it
 returns.
 
-A page fault passes through this file twice.  `PageDriver.posted` gets the fault from the control block and
-reports it to the engine.  The engine returns a `Send` effect, and the driver sends the request to the page's
-directory node.  When the answer arrives, `incoming` writes the page into its frame and reports this to the
-engine.  The engine then returns `Raise`, which grants access, and `Wake`, which ends the fault.
-
-`perform` carries out the effects strictly in the engine's order.
-
-Simple faults never get here, because the fast path serves them in C (`fast_path`).
+`perform` carries out the effects strictly in the engine's order.  Most faults never get here, because
+the manager's wait serves them in C (`fast_path`).
 """
 
 from __future__ import annotations
@@ -219,13 +213,10 @@ class PageDriver:
         """Tell C which paths of a region are off, whether it is gated, and where its frames are."""
         region, frames = self.engine.regions[number], self.frames[number]
         self.access.tables[number].set_paths_off(region.paths_off)
-        if isinstance(region, UpdateRegion):
-            native = region.native
-        elif number in self.fast.regions:
-            native = self.fast.regions[number].native
-            native.send_fd = frames.send_fd
-        else:
-            return
+        native = region.native
+        if not isinstance(region, UpdateRegion):
+            native.tables = self.access.tables[number].native
+            native.frames, native.send_fd = frames.address, frames.send_fd
         native.paths_off, native.is_gated = region.paths_off, self.engine.is_gated(number)
         native.frames_fd = frames.direct_fd
 
@@ -246,7 +237,6 @@ class PageDriver:
                 try:
                     self.access.add_region(frames)
                     self.engine.add_region(region)
-                    self.fast.add_frames(frames)
                 except BaseException:
                     self.engine.drop_region(region.region)
                     self.access.drop_region(region.region)
@@ -276,7 +266,6 @@ class PageDriver:
         self.events.on_dropping(number)
         self.payloads.drop_region(number)
         self._past_invalidations += self.engine.regions[number].dropped_copies
-        self.fast.drop_region(number)
         self.engine.drop_region(number)
         self.perform()
         self.events.on_dropped(number)
@@ -387,7 +376,7 @@ class PageDriver:
             engine.tick(now)
             self.perform()
             deadline = engine.deadline
-            if deadline is not None and engine.hold.unapplied:
+            if deadline is not None and engine.steps.unmapped():
                 deadline = max(deadline, time.monotonic_ns() + _MAPPING_PAUSE_NS)
         has_shelves = self.backups is not None and self.backups.free_part()
         if self._reclaimer.has_work or has_shelves:
@@ -400,12 +389,10 @@ class PageDriver:
 
     def poll_applied(self) -> None:
         """Tell the engine which woken threads have mapped their page, so that its hold time can start."""
-        unapplied = self.engine.hold.unapplied
-        if unapplied:
-            now = time.monotonic_ns()
-            for waiter in list(unapplied):
-                if not self._control_block.unapplied(waiter >> SLOT_BITS, waiter & SLOT_MASK):
-                    self.engine.hold.applied(waiter, now)
+        steps = self.engine.steps
+        for waiter in steps.unmapped():
+            if not self._control_block.unapplied(waiter >> SLOT_BITS, waiter & SLOT_MASK):
+                steps.mapped(waiter, time.monotonic_ns())
 
     # -- effects -----------------------------------------------------------------------------------------
 
@@ -515,8 +502,7 @@ class PageDriver:
     @property
     def invalidations(self) -> int:
         """How many pages this node has invalidated because another node was writing to them."""
-        past = self._past_invalidations + int(self.fast.native.invalidations)
-        return past + sum(r.dropped_copies for r in self.engine.regions.values())
+        return self._past_invalidations + sum(r.dropped_copies for r in self.engine.regions.values())
 
     @property
     def backup_bytes(self) -> int:

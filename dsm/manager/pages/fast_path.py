@@ -1,4 +1,4 @@
-"""Runs the fast path for pages in a manager: connects `Handover` to the loop, frames and access tables."""
+"""Lets C serve the pages of regions with one writer while the loop waits (``sequential/page_driver.c``)."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import Any
 
 from dsm._native import ffi, lib
 from dsm._native.paths import FastPaths
-from dsm.manager.pages.handover import Handover
 from dsm.manager.peers.link import Link
 from dsm.manager.storage.access import WorkerAccess
-from dsm.manager.storage.frames import RECLAIM_BYTES, Frames
+from dsm.manager.storage.frames import RECLAIM_BYTES
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Discard
+from dsm.protocol.coherence.steps import elements
 from dsm.system.loop import Loop
 
 
-class FastPages(Handover):
+class FastPages:
     """The fast path for the pages of one node.
 
     Parameters
@@ -38,49 +38,49 @@ class FastPages(Handover):
         perform: Callable[[], None],
         paths: FastPaths,
     ) -> None:
-        super().__init__(engine)
+        self._engine = engine
         self._access = access
         self._links = links
         self._perform = perform
-        self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
-        self._hooks: Any = None
         self._paths = paths
+        self._driver: Any = None
+        #: The `struct dsm_page_records`.
+        self.records = ffi.new("struct dsm_page_records *", {"reclaim_bytes": RECLAIM_BYTES})
         #: False if fast paths are turned off.
         self.is_on = paths.enabled
+        #: How often Python has given advice.
+        self.advice_count = 0
 
     def start(self, loop: Loop) -> None:
         """Let C serve pages while the loop waits, unless fast paths are turned off."""
-        paths = self._paths
         if self.is_on:
-            hooks = lib.dsm_fast_io_new(self.predictor.native, self._discards)
-            if not hooks:
+            driver = lib.dsm_page_driver_new(self._engine.predictor.native, self.records)
+            if not driver:
                 raise MemoryError("cannot allocate the fast path for pages")
-            self._hooks = ffi.gc(hooks, lib.dsm_fast_io_free)
-            paths.add(self._hooks)
-            paths.control_block.register_handover(
-                self._take_pages_back, lambda: self.advise(time.monotonic_ns())
-            )
+            self._driver = ffi.gc(driver, lib.dsm_page_driver_free)
+            self._paths.add(self._driver)
+            self._paths.control_block.register_handover(self._take_back, self._advise)
             loop.before_wait.append(self._before_wait)
 
-    def add_frames(self, frames: Frames) -> None:
-        """Let C serve a new region if it can."""
-        if added := self.add_region(frames.region):
-            added.native.tables = self._access.tables[frames.region.region].native
-            added.native.frames = frames.address
-
     def _before_wait(self) -> None:
-        self.native.engine_lowers = self._access.is_revoking
-        if self.has_news:
-            self.hand_over(time.monotonic_ns())
+        self.records.python_lowers = self._access.is_revoking
 
-    def _take_pages_back(self) -> None:
-        has_payloads = lib.dsm_fast_io_stop(self._hooks)
-        discards = self._discards
-        self.engine.effects += [Discard(*entry) for entry in discards.entries[0 : discards.count]]
-        discards.count = 0
-        self.take_back(time.monotonic_ns(), self._adopt_payloads if has_payloads else None)
-        self._perform()
+    def _advise(self) -> bool:
+        """Let the predictor read what C has collected; return True if the wait may continue."""
+        self.advice_count += 1
+        engine, phase = self._engine, self._engine.turns.phase
+        engine.read_logs()
+        return engine.turns.phase is phase  # a new phase has a deadline
 
-    def _adopt_payloads(self) -> None:
-        for link in self._links.values():
+    def _take_back(self) -> None:
+        """Continue the I/O that C has begun (ordering rule 40), and make the decisions that it has left."""
+        records = self.records
+        lib.dsm_page_driver_stop(self._driver)
+        for it in elements(records.commands):
+            self._access.await_command(it.token, it.worker, it.sequence)
+        for link in self._links.values() if records.payloads else ():
             link.adopt_payload()
+        self._engine.effects += [Discard(*entry) for entry in records.discards[0 : records.discard_count]]
+        records.commands.count = records.payloads = records.discard_count = 0
+        self._engine.run(self._engine.predictor.stop, time.monotonic_ns())
+        self._perform()

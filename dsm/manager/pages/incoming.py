@@ -69,6 +69,10 @@ class IncomingPages:
         self._frames_of(message, fields.length)
         self._driver.payloads.begin(link, message, fields.length)
 
+    def adopt(self, link: Link, fields: Fields) -> None:
+        """Take over a long page message that C has begun to store in the frames."""
+        self._driver.payloads.adopt(link, unpack_coherence(fields))
+
     def received(self, link: Link, fields: Fields) -> None:
         """Handle a long page message whose payload is complete."""
         self.python_events += 1
@@ -80,7 +84,7 @@ class IncomingPages:
         self.pages_in += message.count
         self.bytes_in += message.count * frames.page_size
         self._driver.access.count_moved(message.region, message.count * frames.page_size)
-        self._driver.engine.received(message, time.monotonic_ns())
+        self._driver.engine.message(message, time.monotonic_ns())
         self._driver.perform()
 
     def _checked(self, link: Link, fields: Fields) -> Message:
@@ -92,7 +96,7 @@ class IncomingPages:
         elif region is None:
             return message
         else:
-            wrong = region.check(message) or validation.page_message(region, message, link.node)
+            wrong = region.check(message, link.node)
         if wrong is not None:
             raise WireError(f"invalid coherence message of kind {message.kind}: {wrong}")
         return message

@@ -42,7 +42,7 @@ def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, Incom
     inbox.families[Family.COHERENCE] = incoming.message
     inbox.families[Family.BACKUP_BATCHES] = lambda link, _, it: pages.backup_batches.receive(link.node, it)
     inbox.families[Family.UPDATES] = incoming.update_message
-    inbox.on_long_pages(incoming.pages, incoming.received)
+    inbox.pages, inbox.adopt, inbox.received = incoming.pages, incoming.adopt, incoming.received
     members.on_announcement(MetaKind.REGION_ADD, add_region)
     members.on_announcement(MetaKind.REGION_DROP, drop_region)
     members.on_epoch.subscribe(pages.set_epoch)

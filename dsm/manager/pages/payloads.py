@@ -25,7 +25,7 @@ _ZERO_BLOCK_BYTES = 128
 
 
 def trimmed(page: bytes | memoryview) -> bytes | memoryview:
-    """Omit the blocks of zeros at the end of a small page, like `trimmed_length` in fast_io.c."""
+    """Omit the blocks of zeros at the end of a small page, like `trimmed_length` in sequential/page_driver.c."""
     if len(page) > _MAX_TRIMMED_BYTES or page[-1]:
         return page
     ends = range(_ZERO_BLOCK_BYTES, len(page) + 1, _ZERO_BLOCK_BYTES)
@@ -76,14 +76,17 @@ class Payloads:
         elif not frames.live and self._engine.accepts(message):
             payload.in_frames = True
             target = frames.view(message.page, message.count)
-            last = message.page + message.count - 1  # a fast path may have stored the first pages
-            fd = frames.direct_fd if frames.is_unallocated(last) else -1
+            fd = frames.direct_fd if frames.is_unallocated(message.page + message.count - 1) else -1
             link.sink(target, fd, message.page * frames.page_size)
         elif self._engine.wanted_runs(message):
             payload.scratch = bytearray(length)
             link.sink(memoryview(payload.scratch))
         else:
             link.sink(None)
+
+    def adopt(self, link: Link, message: Message) -> None:
+        """Note a payload that is already going into the frames.  Call `divert` before the link reads more."""
+        self.arriving[link] = _Payload(message, in_frames=True)
 
     def finish(self, link: Link) -> Message:
         """Copy the pages that are still wanted from scratch memory to their frames; return the message."""

@@ -79,7 +79,7 @@ class Inbox:
     The parts of the manager register them before the loop runs.
     """
 
-    __slots__ = ("families", "links", "lost", "pages", "received")
+    __slots__ = ("adopt", "families", "links", "lost", "pages", "received")
 
     def __init__(self) -> None:
         #: Family -> handler, called as ``handler(link, fields, payload)`` with each complete message.
@@ -87,6 +87,8 @@ class Inbox:
         #: Called as ``pages(link, fields)`` with the header of a page message whose payload is still
         #: arriving.  It must call ``link.sink`` with the memory where the payload belongs.
         self.pages: Callable[[Link, Fields], None]
+        #: Called instead, if C has begun to receive that payload.
+        self.adopt: Callable[[Link, Fields], None]
         #: Called as ``received(link, fields)`` when that payload is complete.
         self.received: Callable[[Link, Fields], None]
         #: Called once as ``lost(link, reason)`` when a connection has closed.
@@ -100,12 +102,6 @@ class Inbox:
         _native.check(lib.dsm_links_configure(links, VERSION, MAX_NODES, MAX_UNREAD_BYTES), "prepare links")
         for key, limit in LENGTH_LIMITS.items():
             _native.check(lib.dsm_links_allow(links, key >> 8, key & 0xFF, limit), "prepare links")
-
-    def on_long_pages(
-        self, pages: Callable[[Link, Fields], None], received: Callable[[Link, Fields], None]
-    ) -> None:
-        """Register the handlers for the start and end of a long page message."""
-        self.pages, self.received = pages, received
 
     def route_pending_messages(self, reach: Callable[[int], object]) -> None:
         """Open links for the messages that fast paths have sent without one, or drop these messages."""
@@ -306,7 +302,7 @@ class Link:
         if self._c.receiver:
             self._c.receiver = ffi.NULL
             self._arriving = unpack(ffi.buffer(self._c.arriving))
-            self._inbox.pages(self, self._arriving)
+            self._inbox.adopt(self, self._arriving)
 
     def _finish_payload(self) -> None:
         fields, memory, self._sink = self._arriving, self._sink, ffi.NULL

@@ -3,8 +3,7 @@
 A peer has proven that it knows the secret, but it may have a bug or run a different build.  A message that a
 correct node would never send raises `WireError`, which closes the link to that peer.  Without these checks,
 the message would put the coherence engine into an impossible state (`InternalError`), which shuts down this
-node.  The checks are cheap: whether this sender may send the message, whether the pages are valid, and
-whether the message answers a request from this node.
+node.  Each region checks the messages about its own pages (`RegionBase.check`).
 """
 
 from __future__ import annotations
@@ -16,35 +15,8 @@ from dsm.base.limits import ADDRESS_ALIGNMENT, MAX_NODES, MAX_RANK, MAX_WORKERS_
 from dsm.base.types import RegionInfo
 from dsm.errors import UsageError, WireError
 from dsm.manager.metadata.options import check_options
-from dsm.protocol.coherence.engine import AnyRegion
-from dsm.protocol.coherence.messages import NO_REGION, Flag, Kind, Message
-from dsm.protocol.coherence.sequential.region import SequentialRegion
-from dsm.protocol.coherence.sequential.transactions import CopyRemoval, CopySearch
-from dsm.protocol.coherence.updates.region import UpdateRegion
-from dsm.protocol.replication.pages.region import BackedUpRegion
+from dsm.protocol.coherence.messages import NO_REGION, Message
 from dsm.protocol.wire import membership as meta
-
-# Plain integers: comparing members of an IntEnum costs up to a microsecond.
-_CONFIRM, _DATA, _INVALIDATED, _ABSENT, _LOST = (
-    int(k) for k in (Kind.CONFIRM, Kind.DATA, Kind.INVALIDATED, Kind.ABSENT, Kind.LOST)
-)
-_EVICT, _KEEPER = int(Kind.EVICT), int(Kind.KEEPER)
-_ABOUT_EVICTION = frozenset((_EVICT, int(Kind.PROBE), _KEEPER))
-#: Requests to a directory node.
-_REQUESTS = frozenset(int(k) for k in (Kind.GET, Kind.AHEAD))
-#: Answers from holders and requesters to a directory node.
-_TO_DIRECTORY = frozenset(int(k) for k in (Kind.INVALIDATED, Kind.CONFIRM, Kind.PRESENT, Kind.ABSENT))
-#: Answers to a requester.
-_TO_REQUESTER = frozenset(int(k) for k in (Kind.DATA, Kind.GRANT, Kind.DECLINE, Kind.VOID, Kind.LOST))
-
-
-def page_message(region: AnyRegion, message: Message, sender: int) -> str | None:
-    """Return the reason why a coherence message from `sender` is invalid, or None if it is valid."""
-    if isinstance(region, UpdateRegion):
-        return (
-            None if message.node == sender else f"node {sender} has named node {message.node} as its sender"
-        )
-    return _sequential(region, message, sender)
 
 
 def turn_message(message: Message, sender: int) -> str | None:
@@ -52,85 +24,6 @@ def turn_message(message: Message, sender: int) -> str | None:
     if message.region != NO_REGION:
         return f"it names region {message.region}"
     return None if message.node == sender else f"node {sender} sent it on behalf of node {message.node}"
-
-
-def _mask(message: Message) -> str | None:
-    mask = message.value
-    if mask and not (mask & 1 and mask.bit_length() == message.count):
-        return f"mask {mask:#x} does not match pages {message.page}+{message.count}"
-    return None
-
-
-def _sequential(region: SequentialRegion, message: Message, sender: int) -> str | None:
-    page, count, node, kind = message.page, message.count, message.node, message.kind
-    placement = region.placement
-    if count > 1 and placement.request_end(page) < page + count:
-        return f"pages {page}+{count} span more than one directory node or block"
-    if kind in _ABOUT_EVICTION and (wrong := _eviction(region, message)):
-        return wrong
-    if kind in _REQUESTS or kind in _TO_DIRECTORY or kind == _EVICT:
-        if node != sender:
-            return f"node {sender} sent it on behalf of node {node}"
-        if placement.directory(page) != region.node:
-            return f"the directory node of page {page} is node {placement.directory(page)}"
-        return _answer_to_directory(region, message) if kind in _TO_DIRECTORY else None
-    if kind in _TO_REQUESTER:
-        if node != region.node and kind != _LOST:  # LOST names the node that died
-            return f"it answers a request from node {node}"
-        if wrong := _answer_to_request(region, message):
-            return wrong
-    elif node == region.node and kind != _KEEPER and not _restores(region, message):
-        return "it revokes pages from this node on behalf of this node"
-    if kind != _DATA and placement.directory(page) != sender:
-        return f"node {sender} is not the directory node of page {page}"
-    return None
-
-
-def _restores(region: SequentialRegion, message: Message) -> bool:
-    return isinstance(region, BackedUpRegion) and bool(message.flags & Flag.FRESH)
-
-
-def _eviction(region: SequentialRegion, message: Message) -> str | None:
-    """Check the mask of an EVICT, PROBE or KEEPER, and that a KEEPER answers a request."""
-    page, count = message.page, message.count
-    if wrong := _mask(message):
-        return wrong
-    if message.node >= MAX_NODES:
-        return f"it names node {message.node}"
-    if message.kind == _KEEPER:
-        request = region.evictor.requests.get(message.request)
-        if request is None or not request.awaits(message):
-            return f"this node did not ask to evict pages {page}+{count}"
-    return None
-
-
-def _answer_to_request(region: SequentialRegion, message: Message) -> str | None:
-    """Check that an answer matches the requested pages.  A late answer to a finished request is allowed."""
-    page, count = message.page, message.count
-    request = region.requester.requests.get(message.request)
-    if request is not None and not request.page <= page <= page + count <= request.page + request.count:
-        return f"it covers pages {page}+{count}, but request {message.request} was for other pages"
-    return None
-
-
-def _answer_to_directory(region: SequentialRegion, message: Message) -> str | None:
-    """Check that this node, as a directory node, is waiting for an answer."""
-    page, count, node, kind = message.page, message.count, message.node, message.kind
-    busy = region.directory.busy.get(page)
-    if isinstance(busy, CopySearch):
-        inside = busy.page <= page <= page + count <= busy.page + busy.count
-        expected = inside and kind not in (_CONFIRM, _INVALIDATED) and busy.unanswered.get(node, 0) >= count
-    elif busy is None or (busy.page, busy.count) != (page, count):
-        expected = False
-    elif isinstance(busy, CopyRemoval):
-        expected = kind not in (_CONFIRM, _INVALIDATED) and bool(busy.awaiting >> node & 1)
-    elif kind == _INVALIDATED:
-        expected = bool(busy.awaiting >> node & 1)
-    else:
-        expected = busy.message.node == node and (
-            kind == _CONFIRM or (kind == _ABSENT and busy.source in region.engine.dead)
-        )
-    return None if expected else f"node {node} sent an answer about pages {page}+{count}, but was not asked"
 
 
 def from_coordinator(body: object, node: int) -> None:

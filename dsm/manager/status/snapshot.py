@@ -25,11 +25,10 @@ from dsm.manager.status.parts import Parts
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.messages import Flag, Kind
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.coherence.page_table.copysets import nodes_in
+from dsm.protocol.coherence.page_table.copysets import nodes_of
 from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE, State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
-from dsm.protocol.coherence.sequential.transactions import CopySearch
-from dsm.protocol.coherence.updates.node import nodes_of
+from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.sync.queue import Party
 from dsm.protocol.sync.state import Description
 from dsm.protocol.wire import control
@@ -238,7 +237,7 @@ class _Lists:
                 name = self._pages.frames[slot.object].region.options.name
                 waiter = worker << SLOT_BITS | slot.slot
                 asked = self._rows.awaited(waiter)
-                asked = asked or tuple(sorted(region.requester.asked_nodes(slot.a, slot.a + count)))
+                asked = asked or tuple(sorted(region.waits.asked_nodes(slot.a, slot.a + count)))
             return WaitStatus(
                 kind, slot.object, name, since_s, slot.thread, page=slot.a, count=count, asked=asked
             )
@@ -265,7 +264,7 @@ class _Lists:
             for (region, page, count, write), since in pins:
                 yield PinStatus(worker, region, page, count, write, self._age_s(since))
         for number, kept in self._engine.regions.items():
-            for bulk in kept.requester.bulks.active:
+            for bulk in kept.waits.active:
                 if bulk.pin and bulk.cursor > bulk.page:
                     worker = bulk.waiter >> SLOT_BITS
                     held = bulk.cursor - bulk.page
@@ -303,28 +302,20 @@ class _Lists:
             )
 
     def transactions(self) -> Iterable[TransactionStatus]:
-        """Yield the transactions and searches that this node is running as a directory node."""
+        """Yield the transactions, evictions and searches that this node is running as a directory node."""
+        requests = [it for it in self._engine.steps.inbox() if it.kind == Kind.GET]
         for number, region in self._engine.sequential.items():
-            for each in dict.fromkeys(region.directory.busy.values()):
-                queue = tuple(message.node for message, _, _ in each.queue)
-                if isinstance(each, CopySearch):
-                    missing = tuple(each.unanswered)
-                    yield TransactionStatus(number, each.page, each.count, False, each.dead, missing, queue)
-                    continue
-                asked = each.message
-                missing = tuple(nodes_in(each.awaiting))
-                if not missing:
-                    missing = (asked.node,) if each.source < 0 else (each.source, asked.node)
-                write = bool(asked.flags & Flag.WRITE)
-                yield TransactionStatus(number, each.page, each.count, write, asked.node, missing, queue)
+            for page, count, write, node, missing in region.busy_runs():
+                here = (it for it in requests if it.region == number)
+                queue = tuple(it.node for it in here if it.page < page + count and page < it.page + it.count)
+                yield TransactionStatus(number, page, count, write, node, tuple(missing), queue)
 
     def demands(self) -> Iterable[RevocationStatus]:
         """Yield the pages that this node has yet to send or invalidate for other nodes."""
         for number, region in self._engine.sequential.items():
-            holder = region.holder
-            started = [(asked, self._revoking.get(token, ())) for token, asked in holder.lowering.items()]
-            for asked, workers in started + [(asked, ()) for asked in holder.postponed]:
+            for token, asked in region.revocations():
                 write = asked.kind == Kind.INVALIDATE or bool(asked.flags & Flag.WRITE)
+                workers = self._revoking.get(token, ()) if token else ()
                 yield RevocationStatus(number, asked.page, asked.count, write, asked.node, workers)
 
     def fencing(self) -> Fencing | None:

@@ -34,8 +34,8 @@ class StatisticsRequests:
     def counters(self) -> Counters:
         """Return this node's counters."""
         parts = self._parts
-        pages, fast, evictor = parts.pages, parts.pages.fast.native, parts.residency.evictor
-        updates, predictor = pages.updates.status.counts, pages.fast.predictor.native
+        pages, fast, evictor = parts.pages, parts.pages.fast.records, parts.residency.evictor
+        updates, predictor = pages.updates.status.counts, pages.engine.predictor.native
         traffic = parts.core.members.traffic()
         values = {
             "pages_in": parts.incoming.pages_in + fast.pages_in + updates.pages_in,
@@ -53,7 +53,8 @@ class StatisticsRequests:
             "pages_announced": predictor.pages_announced + updates.pages_announced,
             "rows_remote": parts.rows.requester.pieces_served,
             "turns": pages.engine.turns.count,
-            "python_events": sum(it.python_events for it in (pages, pages.fast, parts.incoming, parts.sync)),
+            "python_events": pages.fast.advice_count
+            + sum(it.python_events for it in (pages, parts.incoming, parts.sync)),
             "bytes_evicted": evictor.evicted_bytes,
             "bytes_moved": evictor.moved_bytes,
             "bytes_spilled": evictor.spilled_bytes,

@@ -98,10 +98,13 @@ class WorkerAccess:
     def _await(self, commands: list[tuple[int, int]], token: int) -> None:
         if not commands:
             self._lowered(token)
-            return
-        self._missing[token] = len(commands)
         for worker, sequence in commands:
-            self._commanded.setdefault(worker, deque()).append((sequence, token))
+            self.await_command(token, worker, sequence)
+
+    def await_command(self, token: int, worker: int, sequence: int) -> None:
+        """Let a revocation wait for one more command."""
+        self._missing[token] = self._missing.get(token, 0) + 1
+        self._commanded.setdefault(worker, deque()).append((sequence, token))
 
     def acknowledged(self, worker: int, sequence: int) -> None:
         """Record that a worker has carried out the commands up to `sequence`."""

@@ -7,7 +7,8 @@ from dsm._native import SLOTS, check, ffi, lib
 from dsm.base.limits import MAX_NODES, MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
 from dsm.manager.sync.round_buffers import BufferPlace, RoundBuffers, values_in
-from dsm.protocol.coherence.updates.node import Updates, node_set
+from dsm.protocol.coherence.page_table.copysets import node_set
+from dsm.protocol.coherence.updates.node import Updates
 from dsm.protocol.sync.barrier_tree import Branch
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.calls import HAS_VALUES

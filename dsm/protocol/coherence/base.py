@@ -1,6 +1,6 @@
 """The parts of an engine and of a region that all roles of the protocol use.
 
-`EngineBase` contains the clock, the effects, the hold times and the numbering of requests.  `RegionBase`
+`EngineBase` contains the clock, the effects and the numbering of requests.  `RegionBase`
 contains a region's page table, placement, pins and read-ahead.  `Engine` and the regions of the consistency
 models extend these classes, so a role can import this module without creating an import cycle.
 """
@@ -8,7 +8,6 @@ models extend these classes, so a role can import this module without creating a
 from __future__ import annotations
 
 import abc
-from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -19,7 +18,6 @@ from dsm.base.fast_paths import FastPath, Obstacle, obstacles_of, paths_off
 from dsm.base.limits import BULK_WINDOW_BYTES
 from dsm.base.types import RegionInfo
 from dsm.errors import InternalError
-from dsm.protocol.coherence.hold import HoldTimes, key_of
 from dsm.protocol.coherence.messages import Effect, Message, Send
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.placement import Placement
@@ -27,6 +25,7 @@ from dsm.protocol.coherence.page_table.rows import LOST_OWNER, Rows, rows_of
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import PageTable
 from dsm.protocol.coherence.prefetch.read_ahead import ReadAhead
+from dsm.protocol.coherence.steps import Steps
 
 #: Kind of a message -> the method that handles it.
 type Handlers = dict[int, Callable[[Message], None]]
@@ -56,10 +55,7 @@ class EngineBase(abc.ABC):
 
     def __init__(self, node: int, queries: NodeQueries, sync_count: memoryview) -> None:
         self.node = node
-        #: The driver's clock in nanoseconds, as of the last call.
-        self.now = 0
-        #: Number of calls to `Engine.age`.
-        self.ages = 0
+        self.steps = Steps(node)
         #: One number, which increases whenever a worker of this node synchronizes.
         self.sync_count = sync_count
         #: The members of the current epoch, including this node.
@@ -73,47 +69,41 @@ class EngineBase(abc.ABC):
         self.is_gated: Callable[[int], bool] = lambda region: False
         #: Effects that the driver must perform, oldest first.  Regions refer to the same list.
         self.effects: list[Effect] = []
-        #: Messages from one role of this node to another.
-        self.inbox: deque[Message] = deque()
-        self.hold = HoldTimes()
-        #: Numbers of the regions that need `Engine.tick` at their `deadline`.
-        self.held_back: set[int] = set()
-        #: Regions to resume once the current event is complete.
-        self._to_resume: list[RegionBase] = []
-        #: Token of a `Lower` -> its region.
+        #: Token of a `LowerRuns` -> its region.
         self._lowering: dict[int, RegionBase] = {}
-        #: Numbers of the regions whose reservations may have changed since the last hand-over to the fast
-        #: path.
-        self.changed: set[int] = set()
-        #: Numbers of the regions that may have waiting threads or pins.
+        #: Numbers of the regions that may have pins, or waits that Python keeps track of.
         self.awaited: set[int] = set()
         #: (region, page) -> the node that holds up an overdue page, as its directory node has reported.
         self.blockers: dict[tuple[int, int], int] = {}
         #: True if every writable page of a `release` region needs a twin, for the race check.
         self.checks_races = False
-        self.last_token = 0
-        #: The last request number that was assigned.
-        self.last_request = 0
+
+    @property
+    def now(self) -> int:
+        """The driver's clock in nanoseconds, as of the last event."""
+        return int(self.steps.native.now)
+
+    @now.setter
+    def now(self, now: int) -> None:
+        self.steps.native.now = now
+
+    @property
+    def ages(self) -> int:
+        """Number of calls to `Engine.age`."""
+        return int(self.steps.native.ages)
 
     def next_request(self) -> int:
         """Return a request number that is not in use."""
-        self.last_request = number = (self.last_request + 1) & 0xFFFFFFFF
-        return number
+        native = self.steps.native
+        native.last_request = (native.last_request + 1) & 0xFFFFFFFF
+        return int(native.last_request)
 
     def next_token(self, region: RegionBase) -> int:
-        """Return a token for a `Lower` of `region`."""
-        self.last_token += 1
-        self._lowering[self.last_token] = region
-        return self.last_token
-
-    def resume_later(self, region: RegionBase) -> None:
-        """Call the region's `resume` after the current event, not in the middle of it."""
-        if region not in self._to_resume:
-            self._to_resume.append(region)
-
-    @abc.abstractmethod
-    def recheck_soon(self) -> None:
-        """Schedule an early retry of delayed revocations, because a thread has just received its page."""
+        """Return a token for a `LowerRuns` of `region`."""
+        native = self.steps.native
+        native.last_token += 1
+        self._lowering[native.last_token] = region
+        return int(native.last_token)
 
     @abc.abstractmethod
     def history(self, region: int, page: int) -> str:
@@ -135,27 +125,6 @@ class RegionBase(abc.ABC):
         The page table; by default, one from `make_table`.
     """
 
-    __slots__ = (
-        "base",
-        "bulk_pages",
-        "effects",
-        "engine",
-        "handlers",
-        "hold",
-        "inbox",
-        "invalidations",
-        "is_claiming",
-        "node",
-        "number",
-        "obstacles",
-        "page_size",
-        "paths_off",
-        "pins",
-        "placement",
-        "read_ahead",
-        "table",
-    )
-
     placement: Placement
     #: True if even a pin for reading must request pages for writing.
     pins_for_writing = False
@@ -169,15 +138,10 @@ class RegionBase(abc.ABC):
     ) -> None:
         self.engine = engine
         self.effects = engine.effects
-        self.inbox = engine.inbox
-        self.hold = engine.hold
         self.node = engine.node
         self.number = info.region
         self.placement = placement
         self.table = table or self.make_table(info.pages)
-        self.table.error = self.error
-        #: Position of page 0 in the order of all pages (see `hold`).
-        self.base = key_of(info.region, 0)
         size = self.page_size = info.options.page_size
         #: Why fast paths are off on this node, and which ones.
         self.obstacles = obstacles_of(info.options)
@@ -188,11 +152,7 @@ class RegionBase(abc.ABC):
         self.bulk_pages = max(1, BULK_WINDOW_BYTES // size)
         #: Pinned ranges as (page, end, write).
         self.pins: list[tuple[int, int, bool]] = []
-        #: Number of pages that this node has invalidated because another node was writing to them.
-        self.invalidations = 0
         self.handlers: Handlers = {}
-        #: True if `claim_around` must precede requests for pages.
-        self.is_claiming = False
 
     def set_obstacle(self, obstacle: Obstacle, is_present: bool) -> None:
         """Add or remove a reason for which fast paths are off."""
@@ -205,9 +165,9 @@ class RegionBase(abc.ABC):
         return FastPath.READ_AHEAD in self.paths_off
 
     @property
+    @abc.abstractmethod
     def dropped_copies(self) -> int:
         """The copies that this node has lost because other nodes wrote to their pages."""
-        return self.invalidations
 
     @property
     def withholds_requests(self) -> bool:
@@ -225,7 +185,7 @@ class RegionBase(abc.ABC):
     def send(self, node: int, message: Message) -> None:
         """Send a message to a role on another node, or on this one."""
         if node == self.node:
-            self.inbox.append(message)
+            self.engine.steps.post(message)
         else:
             self.effects.append(Send(node, message))
 
@@ -242,9 +202,8 @@ class RegionBase(abc.ABC):
         return np.equal(self.table.states.take(pages), int(State.EXCLUSIVE))
 
     def unpin(self, page: int, count: int, write: bool) -> None:
-        """Release a pin, and resume the revocations that were waiting for it."""
+        """Release a pin."""
         self.pins.remove((page, page + count, write or self.pins_for_writing))
-        self.resume()
 
     @abc.abstractmethod
     def evict(self, page: int, count: int, ticket: int) -> None:
@@ -269,25 +228,15 @@ class RegionBase(abc.ABC):
             rows["owner"][np.isin(homes, list(self.engine.dead)) & (rows["level"] == 0)] = LOST_OWNER
         return rows
 
-    @property
-    def deadline(self) -> int | None:
-        """When to call `resume` next; None if no retry is scheduled."""
-        return None
-
     def lowered(self, token: int) -> None:  # noqa: B027
-        """Continue after every worker has acknowledged a `Lower` of this region."""
-
-    def resume(self) -> None:  # noqa: B027
-        """Retry the operations that were waiting for a pin, a hold time or a timeout."""
-
-    def recheck_soon(self) -> None:  # noqa: B027
-        """Bring `deadline` forward, because a thread has just received its page."""
-
-    def claim_around(self, page: int, count: int) -> None:  # noqa: B027
-        """Claim the untouched blocks that contain some pages, if the region `is_claiming`."""
+        """Continue after every worker has acknowledged a `LowerRuns` of this region."""
 
     @abc.abstractmethod
-    def check(self, message: Message) -> str | None:
+    def close(self) -> None:
+        """Forget the region, which is being destroyed."""
+
+    @abc.abstractmethod
+    def check(self, message: Message, sender: int) -> str | None:
         """Return why a message from another node is invalid; None if it is valid."""
 
     @abc.abstractmethod

@@ -1,4 +1,4 @@
-"""The coherence engine of a node.  It gets each event that the fast path in C leaves to Python.
+"""The coherence engine of a node.  It gets each event that the manager's wait has not served in C.
 
 The driver (the manager or the simulator) reports what happened: a fault, a message, an acknowledgement, or
 the passage of time.  The engine responds with effects, which the driver performs strictly in order.  The
@@ -6,31 +6,30 @@ driver performs `Raise` only after the affected frames are complete, and `SendPa
 the workers have acknowledged the preceding `Lower`.  The engine has no clock, socket, thread or random
 numbers.
 
-A read fault takes this path: `Engine.fault` → `requester` → (`GET` to the directory node) `Engine.message` →
-`serving` → (`DATA` to this node) `Engine.received` → `requester`.
+The engine passes most events on to the same steps in C that the wait uses.  `Engine._drain` then makes the
+decisions that those steps leave to Python.
 
 An impossible state raises `InternalError` with the history of the page.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Container, Iterable
 
+from dsm._native import lib
 from dsm.base.types import RegionInfo
-from dsm.errors import InternalError, Status
-from dsm.protocol.coherence.base import EngineBase, NodeQueries, RegionBase
+from dsm.errors import Status
+from dsm.protocol.coherence.base import EngineBase, NodeQueries
 from dsm.protocol.coherence.bounded import BoundedRegion
 from dsm.protocol.coherence.fence import Fence
 from dsm.protocol.coherence.messages import TURN_KINDS, Effect, Kind, Message
 from dsm.protocol.coherence.page_table.rows import Rows
+from dsm.protocol.coherence.prefetch.predictor import Predictor
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.turns import Turns
+from dsm.protocol.coherence.steps import elements
 from dsm.protocol.coherence.updates.node import Updates
 from dsm.protocol.coherence.updates.region import UpdateRegion
-
-#: Number of messages to keep for the history of a page.  A longer history would not fit in the CPU cache.
-_HISTORY_LENGTH = 64
 
 #: A region of any consistency model; a `BoundedRegion` is a `SequentialRegion`.
 type AnyRegion = SequentialRegion | UpdateRegion
@@ -63,12 +62,12 @@ class Engine(EngineBase):
         self.regions: dict[int, AnyRegion] = {}
         self.fence = Fence(self)
         self.turns = Turns(self, self.regions)
+        self.predictor = Predictor(self.steps.native, self.turns.observe)
         #: The driver must set this before it adds a `release` region.
         self.updates: Updates | None = None
         #: Set by `use_backups`.
         self._add_backed_up: Callable[[RegionInfo], AnyRegion]
         self._drop_backed_up: Callable[[int], None] | None = None
-        self._recent: deque[Message] = deque(maxlen=_HISTORY_LENGTH)
 
     # -- regions -----------------------------------------------------------------------------------------
 
@@ -101,28 +100,30 @@ class Engine(EngineBase):
             self.regions[number] = BoundedRegion(self, info)
         else:
             self.regions[number] = SequentialRegion(self, info)
+        if isinstance(region := self.regions[number], SequentialRegion):
+            lib.dsm_sequential_add(self.steps.native, region.native)
 
     def drop_region(self, number: int) -> None:
         """Forget a destroyed region.  Waits end with `CLOSED`, and late messages are ignored."""
         region = self.regions.pop(number, None)
-        self.held_back.discard(number)
-        self.changed.discard(number)
         self.awaited.discard(number)
         self.fence.checked.discard(number)
         if region is not None:
-            region.requester.end_all(Status.CLOSED)
-            if isinstance(region, UpdateRegion):
-                region.close()
+            region.waits.end_if(lambda wait: True, Status.CLOSED)
+            region.close()
+            self.predictor.forget(number)
             if self._drop_backed_up:
                 self._drop_backed_up(number)
             self._drain()
 
     def awaited_regions(self) -> list[AnyRegion]:
         """Return the regions with pins, or for which a fault, prefetch, pin or rehoming is waiting."""
-        regions = [self.regions[number] for number in sorted(self.awaited)]
-        regions = [region for region in regions if region.pins or region.requester.has_waits]
-        self.awaited = {region.number for region in regions}
-        return regions
+        regions = self.regions
+        self.awaited = {
+            number for number in self.awaited if regions[number].pins or regions[number].waits.active
+        }
+        faulted = {it.region for it in elements(self.steps.native.faults)}
+        return [regions[number] for number in sorted(self.awaited | faulted)]
 
     def set_nodes(self, nodes: Iterable[int]) -> None:
         """Adopt the members of a new epoch."""
@@ -138,12 +139,11 @@ class Engine(EngineBase):
             return
         self.now = now
         self.dead.add(node)
-        self.changed.update(self.regions)
+        self.steps.native.dead.words[node // 64] |= 1 << node % 64
         if self.updates:
             self.updates.node_lost(node)
-        for number in list(self.regions):
-            self.regions[number].node_lost(node)
-            self._drain()
+        for region in list(self.regions.values()):
+            region.node_lost(node)
         self.turns.node_lost(node)
         self._drain()
 
@@ -154,11 +154,11 @@ class Engine(EngineBase):
         does not run while this node itself is stopped.
         """
         self.now = now
-        self.ages += 1
+        self.steps.native.ages += 1
         if self.timeout_ticks:
             self.turns.age()
             for region in self.awaited_regions():
-                region.requester.expire_waits(self.ages - self.timeout_ticks)
+                region.waits.expire(self.ages - self.timeout_ticks)
             self._drain()
 
     # -- this node's workers -----------------------------------------------------------------------------
@@ -166,16 +166,9 @@ class Engine(EngineBase):
     def fault(self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int, now: int) -> None:
         """Fetch a page or make it writable for a faulting thread.  Ends with `Wake`."""
         self.now = now
-        self.changed.add(region)
         self.awaited.add(region)
-        found, turns = self.regions[region], self.turns
-        if found.is_claiming:
-            found.claim_around(page, 1)
-        turns.before_fault(region)
-        last_request = self.last_request
-        found.requester.fault(page, write, waiter, worker, ip)
-        if self.last_request != last_request:  # the fault has requested its page
-            turns.observe(found, page, write, worker, now)
+        self.turns.before_fault(region)
+        self.regions[region].waits.fault(page, write, waiter, worker, ip)
         self._drain()
 
     def prefetch(self, region: int, page: int, count: int, write: bool, waiter: int, now: int) -> None:
@@ -191,17 +184,13 @@ class Engine(EngineBase):
     def _begin_bulk(
         self, region: AnyRegion, page: int, count: int, write: bool, waiter: int, pin: bool
     ) -> None:
-        self.changed.add(region.number)
         self.awaited.add(region.number)
-        if region.is_claiming:
-            region.claim_around(page, count)
-        region.requester.bulks.begin(page, count, write, waiter, pin)
+        region.waits.begin(page, count, write, waiter, pin)
         self._drain()
 
     def unpin(self, region: int, page: int, count: int, write: bool, now: int) -> None:
         """End the pin that was made with the same arguments."""
         self.now = now
-        self.changed.add(region)
         self.regions[region].unpin(page, count, write)
         self._drain()
 
@@ -217,8 +206,7 @@ class Engine(EngineBase):
         if write:
             found.rehome(page, count, waiter)
         else:  # the next owner need only subscribe
-            found.requester.begin(page, count, False, waiter, False)
-        self.changed.add(region)
+            found.waits.begin(page, count, False, waiter, False)
         self.awaited.add(region)
         self._drain()
         return True
@@ -226,7 +214,10 @@ class Engine(EngineBase):
     def cancel(self, waiter: int, now: int) -> bool:
         """End a wait with `CANCELLED`; return False if `waiter` is not waiting."""
         self.now = now
-        found = any(region.requester.cancel(waiter) for region in self.awaited_regions())
+        found = any(
+            it.waits.end_if(lambda wait: wait.waiter == waiter, Status.CANCELLED)
+            for it in self.awaited_regions()
+        )
         self._drain()
         return found
 
@@ -236,10 +227,9 @@ class Engine(EngineBase):
         `owns` returns whether a waiter belongs to that worker.
         """
         self.now = now
-        self.hold.forget(owns, now)
-        for region in self.regions.values():
-            region.requester.worker_left(owns, worker)
-            region.resume()
+        lib.dsm_worker_left(self.steps.native, worker)
+        for region in self.awaited_regions():
+            region.waits.worker_left(owns)
         self._drain()
 
     # -- eviction ----------------------------------------------------------------------------------------
@@ -254,7 +244,6 @@ class Engine(EngineBase):
         Ends with `Evicted`, unless the region is destroyed in the meantime.
         """
         self.now = now
-        self.changed.add(region)
         self.regions[region].evict(page, count, ticket)
         self._drain()
 
@@ -271,9 +260,9 @@ class Engine(EngineBase):
     # -- other nodes -------------------------------------------------------------------------------------
 
     def message(self, message: Message, now: int) -> None:
-        """Handle a message of any kind that has no payload."""
+        """Handle a message.  The frames of the `wanted_runs` of DATA must already contain the payload."""
         self.now = now
-        self.inbox.append(message)
+        self.steps.post(message)
         self._drain()
 
     def accepts(self, message: Message) -> bool:
@@ -283,29 +272,18 @@ class Engine(EngineBase):
     def wanted_runs(self, message: Message) -> list[tuple[int, int]]:
         """Return the runs (page, count) of a DATA message that are still wanted."""
         region = self.regions.get(message.region)
-        return (
-            [] if region is None or isinstance(region, UpdateRegion) else region.requester.live_runs(message)
-        )
-
-    def received(self, message: Message, now: int) -> None:
-        """Install the `wanted_runs` of a DATA message.  Their frames must already contain the payload."""
-        self.now = now
-        region = self.regions.get(message.region)
-        if region is not None and not isinstance(region, UpdateRegion):
-            self.changed.add(region.number)
-            region.requester.install(message)
-            self._drain()
+        return region.open_runs(message) if isinstance(region, SequentialRegion) else []
 
     # -- the driver --------------------------------------------------------------------------------------
 
     def lowered(self, token: int, now: int) -> None:
         """Continue after every worker has acknowledged a `Lower` or `LowerRuns`."""
         self.now = now
-        region = self._lowering.pop(token, None)
-        if region is not None and region.number in self.regions:
-            self.changed.add(region.number)
+        if revocation := lib.dsm_revocation_of(self.steps.native, token):
+            self._sequential_region(revocation.asked.region).revoked(revocation)
+        elif (region := self._lowering.pop(token, None)) and region.number in self.regions:
             region.lowered(token)
-            self._drain()
+        self._drain()
 
     def run(self, action: Callable[[], None], now: int) -> None:
         """Run an action of replication, such as the callback of a `WhenSafe`."""
@@ -313,26 +291,25 @@ class Engine(EngineBase):
         action()
         self._drain()
 
-    def recheck_soon(self) -> None:
-        """Schedule an early retry of delayed revocations, because a thread has just received its page."""
-        for number in self.held_back:
-            self.regions[number].recheck_soon()
-
     def tick(self, now: int) -> None:
-        """Retry the revocations whose delay has passed, and check this node's turn."""
+        """Retry the messages and requests whose delay has passed, and check this node's turn."""
         self.now = now
         self.turns.tick()
-        for number in list(self.held_back):
-            self.regions[number].resume()
         self._drain()
 
     @property
     def deadline(self) -> int | None:
         """When to call `tick` next, by the driver's clock; None if no retry is scheduled."""
-        if not self.held_back:
-            return self.turns.deadline
-        deadlines = [self.turns.deadline, *(self.regions[number].deadline for number in self.held_back)]
-        return min((deadline for deadline in deadlines if deadline is not None), default=None)
+        return min(filter(None, (self.turns.deadline, self.steps.native.deadline)), default=None)
+
+    def read_logs(self) -> None:
+        """Read what C has collected about faults.  This may pause regions for a turn."""
+        native = self.steps.native
+        for it in native.overflows[0 : native.overflow_count]:
+            if it.region in self.regions:
+                self._sequential_region(it.region).counters[it.counter].carry(it.page, it.count)
+        native.overflow_count = 0
+        self.predictor.advise()
 
     def take(self) -> list[Effect]:
         """Remove and return the pending effects."""
@@ -357,44 +334,36 @@ class Engine(EngineBase):
         lines = []
         if region in self.regions:
             lines.append(f"node {self.node}, region {region}: {self.regions[region].describe(page)}")
-        lines += [_shown(m) for m in self._recent if m.region == region and m.page <= page < m.page + m.count]
+        lines += [
+            _shown(m) for m in self.steps.recent() if m.region == region and m.page <= page < m.page + m.count
+        ]
         return "\n".join(lines)
 
     def recent(self) -> list[str]:
         """Return the latest messages to this node, oldest first, for an error report."""
-        return [f"region {m.region}{_shown(m)}" for m in self._recent]
+        return [f"region {m.region}{_shown(m)}" for m in self.steps.recent()]
 
     # -- dispatch ----------------------------------------------------------------------------------------
 
+    def _sequential_region(self, number: int) -> SequentialRegion:
+        region = self.regions[number]
+        assert isinstance(region, SequentialRegion)
+        return region
+
     def _drain(self) -> None:
-        """Handle messages between roles of this node, and resume regions, until nothing is left to do."""
-        inbox = self.inbox
-        regions = self.regions
-        recent = self._recent.append
-        while inbox or self._to_resume:
-            if not inbox:
-                resumed: RegionBase = self._to_resume.pop(0)
-                if resumed.number in regions:
-                    resumed.resume()
-                continue
-            message = inbox.popleft()
-            region = regions.get(message.region)
-            if region is None:
+        """Let C handle the inbox, and make the decisions that it leaves, until nothing is left to do."""
+        self._decide_all()
+        self.predictor.read_ahead()
+        self.read_logs()
+        self._decide_all()
+
+    def _decide_all(self) -> None:
+        while decisions := self.steps.advance():
+            for message in decisions:
                 if message.kind in TURN_KINDS:
                     self.turns.receive(message)
-                continue
-            self.changed.add(region.number)
-            recent(message)
-            handler = region.handlers.get(message.kind)
-            try:
-                if handler is None:
-                    text = f"cannot handle a message of kind {message.kind} without its payload"
-                    raise region.error(message.page, text)
-                handler(message)
-            except InternalError:
-                inbox.clear()
-                self._to_resume.clear()
-                raise
+                elif region := self.regions.get(message.region):
+                    region.handlers[message.kind](message)
 
 
 def _shown(m: Message) -> str:

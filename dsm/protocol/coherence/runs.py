@@ -21,6 +21,17 @@ NONE.flags.writeable = False
 NO_PAGES: Pages = NONE[:, 0]
 #: Up to this many runs, plain Python is faster than numpy.
 _FEW_RUNS = 16
+_REGION_SHIFT = 44
+
+
+def key_of(region: int, page: int) -> int:
+    """Return a key that sorts pages by region, then by page number."""
+    return region << _REGION_SHIFT | page
+
+
+def page_of(key: int) -> tuple[int, int]:
+    """Return the region and page number of a key."""
+    return divmod(key, 1 << _REGION_SHIFT)
 
 
 def pages_of(runs: Runs) -> Pages:

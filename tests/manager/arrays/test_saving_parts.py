@@ -55,7 +55,8 @@ def test_a_write_fails_if_a_page_is_freed_and_returns_meanwhile(tmp_path, monkey
 
     def arrive():
         frames.write(0, memoryview(data))
-        engine.regions[1].table.versions.one(0)
+        versions = engine.regions[1].table.versions.low_bytes
+        versions[0] = min(255, versions[0] + 1)
 
     def write_while_the_page_is_away(*arguments, write=requests._write_stripes):
         frames.reclaim(np.zeros(1, np.uint8))

@@ -3,7 +3,6 @@
 import pytest
 
 from dsm.errors import Status
-from dsm.manager.peers.validation import page_message
 from dsm.protocol.coherence.messages import Kind, Message
 from dsm.protocol.coherence.page_table.states import State
 from helpers.engines import ConnectedEngines
@@ -117,5 +116,5 @@ def test_invalid_messages_are_rejected(sender, receiver, kind, count, node, mask
     cluster = shared([(0, 2)])
     evict(cluster, READER)
     cluster.deliver(READER, DIRECTORY)
-    message = Message(kind, 1, 0, count, cluster.engines[READER].last_request, node, 0, mask)
-    assert reason in page_message(cluster.engines[receiver].regions[1], message, sender)
+    message = Message(kind, 1, 0, count, cluster.engines[READER].steps.native.last_request, node, 0, mask)
+    assert reason in cluster.engines[receiver].regions[1].check(message, sender)

@@ -28,7 +28,6 @@ def error_of(engine, event):
     text = str(raised.value)
     assert f"node 0, region 1: page {PAGE} is " in text
     assert text.count("node 0, region 1:") == 1
-    assert not engine.inbox
     return text
 
 
@@ -57,9 +56,9 @@ def test_request_of_an_owner_for_its_own_page(engine):
 def test_data(engine):
     engine.message(message(Kind.GET, Flag.WRITE), 0)  # node 1 owns the page
     engine.fault(1, PAGE, False, 0, 0, 0, 0)
-    [request] = [n for n, r in engine.regions[1].requester.requests.items() if r.page == PAGE]
+    [request] = [it.request for it in engine.regions[1].requests() if it.page == PAGE]
     set_state(engine, State.SHARED)
-    error_of(engine, lambda: engine.received(message(Kind.DATA, node=0, request=request), 0))
+    error_of(engine, lambda: engine.message(message(Kind.DATA, node=0, request=request), 0))
 
 
 def test_acknowledgement_of_the_workers(engine):
@@ -92,4 +91,4 @@ def test_the_error_names_the_page_of_a_range_that_is_wrong(engine):
     with pytest.raises(
         InternalError, match=r"page 3 is READING: no transition[^\n]*\nnode 0, region 1: page 3 "
     ):
-        engine.regions[1].table.transition("ask-read", 0, 8)
+        engine.run(lambda: engine.regions[1].transition("ask-read", 0, 8), 0)

@@ -2,101 +2,143 @@
 
 from __future__ import annotations
 
-from dsm.base.limits import HOLD_NS, HOLD_WAIT_MAX_NS, UNAPPLIED_MAX_NS
-from dsm.protocol.coherence.hold import HoldTimes, key_of
+from dsm.base.limits import ADDRESS_LOW, HOLD_NS, HOLD_WAIT_MAX_NS, UNAPPLIED_MAX_NS
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import Kind, Lower, Message
+from dsm.protocol.coherence.steps import elements
 
-LOW, HIGH = key_of(1, 5), key_of(2, 0)
+#: Pages as (region, page).
+LOW, HIGH = (1, 5), (2, 0)
+#: Enough faults for an instruction to count as cycling.
+CYCLES = 10
 
 
-def faulted(hold, page, waiter, now):
-    """Let an instruction fault on a page, receive it and map it."""
-    hold.applied(waiter, now)
-    hold.fault(page, waiter, worker=0, instruction=77, now=now)
-    hold.granted(waiter, page, now)
-    hold.applied(waiter, now)
+class Node:
+    """Node 0, which reads the pages of node 1."""
+
+    def __init__(self):
+        self.engine, self.now = Engine(0), 1
+        self.engine.predictor.read_ahead = lambda: None
+        for number in 1, 2:
+            self.engine.add_region(RegionInfo(number, RegionOptions(64 * 4096, home=1), ADDRESS_LOW, (0, 1)))
+
+    def fault(self, page, waiter=1, ip=77):
+        self.engine.fault(*page, False, waiter, 0, ip, self.now)
+
+    def receive(self, page):
+        (asked,) = (it for it in self.engine.regions[page[0]].requests() if it.page == page[1])
+        self.engine.message(Message(Kind.DATA, *page, 1, asked.request, 0), self.now)
+
+    def map(self, waiter=1):
+        self.engine.steps.mapped(waiter, self.now)
+
+    def invalidate(self, page):
+        self.engine.message(Message(Kind.INVALIDATE, *page, 1, 1, 1), self.now)
+
+    def has_revoked(self):
+        self.engine.tick(self.now)
+        tokens = [it.token for it in self.engine.take() if isinstance(it, Lower)]
+        for token in tokens:
+            self.engine.lowered(token, self.now)
+        return bool(tokens)
+
+    def use(self, page, waiter=1, ip=77):
+        """Let an instruction fault on a page, receive it and map it."""
+        self.fault(page, waiter, ip)
+        self.receive(page)
+        self.map(waiter)
+
+    def alternate(self, first, second):
+        """Let an instruction lose two pages again and again, and then get the first one."""
+        for page in (first, second) * CYCLES:
+            self.use(page)
+            self.invalidate(page)
+            self.now += HOLD_NS
+            assert self.has_revoked()
+        self.use(first)
+
+    def until(self, page):
+        """Return for how much longer a page is held."""
+        holds = elements(self.engine.steps.native.holds)
+        return max([0, *(it.until - self.now for it in holds if (it.region, it.page) == page)])
 
 
 def test_a_page_is_held_until_delta_after_it_was_mapped():
-    hold = HoldTimes()
-    hold.fault(LOW, 1, 0, 77, now=0)
-    hold.granted(1, LOW, now=10)
-    assert hold.until(LOW, 1, now=20) == 10 + UNAPPLIED_MAX_NS
-    hold.applied(1, now=30)
-    assert hold.until(LOW, 1, now=40) == 30 + HOLD_NS
-    assert hold.until(LOW, 1, now=30 + HOLD_NS) == 0
+    node = Node()
+    node.fault(LOW)
+    node.receive(LOW)
+    node.invalidate(LOW)
+    assert node.until(LOW) == UNAPPLIED_MAX_NS
+    node.now += 10 * HOLD_NS
+    assert not node.has_revoked()
+    node.map()
+    node.now += HOLD_NS - 1
+    assert not node.has_revoked()
+    node.now += 1
+    assert node.engine.deadline == node.now and node.has_revoked()
 
 
 def test_a_second_fault_of_a_thread_starts_the_hold_time_of_its_first_page():
-    hold = HoldTimes()
-    hold.granted(1, LOW, now=0)
-    hold.applied(1, now=5)  # as the requester does on every fault
-    hold.fault(HIGH, 1, 0, 78, now=5)
-    assert hold.until(LOW, 1, now=6) == 5 + HOLD_NS
-    assert not hold.unapplied
+    node = Node()
+    node.fault(LOW)
+    node.receive(LOW)
+    node.fault(HIGH, ip=78)
+    assert node.until(LOW) == HOLD_NS
+    assert not node.engine.steps.unmapped()
 
 
 def test_pages_that_an_instruction_uses_in_sequence_are_not_kept():
-    hold = HoldTimes()
-    for page in range(10):
-        faulted(hold, key_of(1, page), 1, now=page)
-    assert hold.until(key_of(1, 0), 10, now=9 + HOLD_NS) == 0
+    node = Node()
+    for page in range(3 * CYCLES):
+        node.use((1, page))
+    node.fault(HIGH)
+    assert max(node.until((1, page)) for page in range(3 * CYCLES)) == HOLD_NS
 
 
 def test_an_instruction_that_alternates_between_pages_keeps_the_lower_one_while_it_waits():
-    hold = HoldTimes()
-    faulted(hold, LOW, 1, now=0)
-    faulted(hold, HIGH, 1, now=1)
-    faulted(hold, LOW, 1, now=2)
-    hold.applied(1, now=3)
-    hold.fault(HIGH, 1, 0, 77, now=3)
-    assert hold.until(LOW, 1, now=3 + 10 * HOLD_NS) == 3 + HOLD_WAIT_MAX_NS
-    assert hold.until(HIGH, 1, now=3 + 10 * HOLD_NS) == 0
-    hold.granted(1, HIGH, now=50)
-    hold.applied(1, now=60)
-    assert hold.until(LOW, 1, now=61) == 60 + HOLD_NS
+    node = Node()
+    node.alternate(LOW, HIGH)
+    node.fault(HIGH)
+    assert (node.until(LOW), node.until(HIGH)) == (HOLD_WAIT_MAX_NS, 0)
+    node.now += 10 * HOLD_NS
+    node.receive(HIGH)
+    node.map()
+    assert node.until(LOW) == HOLD_NS
 
 
 def test_the_higher_page_is_not_kept_while_waiting_for_the_lower():
-    hold = HoldTimes()
-    for now, page in enumerate((HIGH, LOW, HIGH, LOW)):
-        faulted(hold, page, 1, now)
-    assert hold.until(HIGH, 1, now=3 + HOLD_NS) == 0
+    node = Node()
+    node.alternate(HIGH, LOW)
+    node.fault(LOW)
+    assert node.until(HIGH) == HOLD_NS
 
 
-def test_the_kept_page_is_released_when_the_wait_ends():
-    hold = HoldTimes()
-    for now, page in enumerate((LOW, HIGH, LOW)):
-        faulted(hold, page, 1, now)
-    hold.fault(HIGH, 1, 0, 77, now=3)
-    hold.ended(1, now=4)
-    assert hold.until(LOW, 1, now=5) == 0
-
-
-def test_a_page_kept_by_two_threads_is_held_until_both_are_served():
-    hold = HoldTimes()
-    for waiter, ip in ((1, 77), (2, 78)):
-        for page in (LOW, HIGH, LOW):
-            hold.fault(page, waiter, 0, ip, now=0)
-        hold.fault(HIGH, waiter, 0, ip, now=0)
-    hold.ended(1, now=1)
-    assert hold.until(LOW, 1, now=2) == HOLD_WAIT_MAX_NS
-    hold.ended(2, now=3)
-    assert hold.until(LOW, 1, now=4) == 0
+def test_the_kept_page_is_released_when_its_own_wait_ends():
+    node = Node()
+    node.alternate(LOW, HIGH)
+    node.fault(HIGH, waiter=1)
+    node.fault((2, 1), waiter=2, ip=78)
+    node.engine.cancel(2, node.now)
+    assert node.until(LOW) == HOLD_WAIT_MAX_NS
+    node.engine.cancel(1, node.now)
+    assert node.until(LOW) == HOLD_NS
 
 
 def test_a_dead_worker_holds_nothing():
-    hold = HoldTimes()
-    hold.granted(1, LOW, now=0)
-    hold.forget(lambda waiter: waiter == 1, now=1)
-    assert hold.until(LOW, 1, now=2) == 0
-    assert not hold.unapplied
+    node = Node()
+    node.fault(LOW)
+    node.receive(LOW)
+    node.engine.worker_gone(lambda waiter: waiter == 1, 0, node.now)
+    assert node.until(LOW) == 0
 
 
 def test_a_page_stays_held_until_all_woken_threads_have_mapped_it():
-    hold = HoldTimes()
+    node = Node()
     for waiter in 1, 2:
-        hold.granted(waiter, LOW, 0)
-    hold.applied(1, 10)
-    assert hold.until(LOW, 1, 10) == UNAPPLIED_MAX_NS
-    hold.applied(2, 20)
-    assert hold.until(LOW, 1, 20) == 20 + HOLD_NS
+        node.fault(LOW, waiter)
+    node.receive(LOW)
+    node.map(1)
+    assert node.until(LOW) == UNAPPLIED_MAX_NS
+    node.map(2)
+    assert node.until(LOW) == HOLD_NS

@@ -91,7 +91,7 @@ def test_pages_in_flight_from_a_dead_node_are_requested_again():
     assert (2, 5, OK, -1) in cluster.wakes, "from the surviving copy"
     assert (2, 1, PAGE_LOST, 1) in cluster.wakes
     assert cluster.access(2, 5) == (PAGE_LOST, 1)
-    assert not cluster.engines[2].regions[1].requester.requests
+    assert not cluster.engines[2].regions[1].requests()
 
 
 def source_dies(write, reader=None):
@@ -212,7 +212,7 @@ def test_a_revocation_of_a_dead_directory_node_is_dropped():
     cluster.collect(0)
     cluster.fault(1, 0, write=True, waiter=5)
     cluster.deliver(1, 2), cluster.deliver(2, 0)
-    assert cluster.engines[0].regions[1].holder.pending
+    assert cluster.engines[0].regions[1].revocations()
     for node in (0, 1):
         cluster.declare_dead(node, 2)
     cluster.engines[0].unpin(1, 0, 1, True, 0)
@@ -340,10 +340,10 @@ def test_a_revocation_resumes_only_after_a_failed_prefetch_is_complete():
     cluster.access(2, 3, write=True)
     cluster.access(0, 3)
     region = cluster.engines[0].regions[1]
-    cluster.engines[0].hold.granted(99, region.base + 3, 10**12)  # woken, but has not mapped the page yet
+    cluster.engines[0].steps.native.holds.at[0].until = 10**12 + 1  # the thread has only just mapped the page
     cluster.fault(2, 3, write=True, waiter=5)
     cluster.deliver(2, 0)
-    assert region.holder.pending, "a hold time keeps the revocation back"
+    assert region.revocations(), "a hold time keeps the revocation back"
     cluster.declare_dead(0, 1), cluster.declare_dead(2, 1)
     cluster.engines[0].prefetch(1, 1, 3, True, 9, 10**13)
     cluster.collect(0)

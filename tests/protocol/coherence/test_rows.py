@@ -40,10 +40,8 @@ def test_rows_agree_with_the_page_table():
     table.owners[:] = rng.integers(0, 4, PAGES)
     table.owners[::7] = LOST + 2
     table.copysets.words[:] = rng.integers(0, 1 << 63, PAGES, np.uint64)
-    for page in range(0, PAGES, 3):
-        table.faults_read.one(page)
-    table.faults_write.run(10, 100)
-    table.versions.run(50, 1000)
+    for counts, pages in zip(region.counters, (np.s_[::3], np.s_[10:110], np.s_[50:1050]), strict=True):
+        np.asarray(counts.low_bytes)[pages] = 1
     rows = region.rows(20, 2900)
     for index, row in enumerate(rows):
         page = 20 + index
@@ -57,7 +55,7 @@ def test_rows_agree_with_the_page_table():
         assert row["dirty"] == (state.name in ("EXCLUSIVE", "DOWNGRADING"))
         assert row["home"] == home
         assert row["owner"] == (UNKNOWN if home else LOST_OWNER if owner >= LOST else owner - 1)
-        assert row["copyset"] == (UNKNOWN if home else table.copysets.word[page].bit_count())
+        assert row["copyset"] == (UNKNOWN if home else table.copysets.of(page).bit_count())
         assert row["faults_read"] == (page % 3 == 0)
         assert row["faults_write"] == (10 <= page < 110)
         assert row["version"] == (50 <= page < 1050)

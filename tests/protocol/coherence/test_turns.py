@@ -29,7 +29,7 @@ def observe(engine, pages):
     """Report write faults, and return whether the node is thrashing."""
     for page in pages:
         engine.now += FAULT_NS
-        engine.turns.observe(engine.regions[1], page, True, 0, engine.now)
+        engine.turns.observe(1, page, True, 0)
     return engine.turns.phase is TurnPhase.PAUSED
 
 
@@ -54,7 +54,7 @@ def test_a_read_that_is_reported_after_its_upgrade_is_not_a_repeat():
     region = engine.regions[1]
     for page in range(200):
         for write in (False, True):
-            region.requester.ask(page, 1, write)
+            region.ask(page, page + 1, write)
             (asked,) = sent(engine)
             flags = Flag.WRITE if write else Flag.FRESH
             engine.message(Message(Kind.GRANT, 1, page, 1, asked.request, 1, flags), engine.now)
@@ -86,7 +86,7 @@ def test_a_pause_without_faults_ends_so_that_the_node_can_find_other_thrashing()
     engine = make_engine()
     assert observe(engine, [*range(200)] * 2)
     engine.tick(engine.now + TURN_MAX_NS)
-    assert engine.turns.phase is TurnPhase.OFF and not engine.regions[1].requester.is_paused
+    assert engine.turns.phase is TurnPhase.OFF and not engine.regions[1].native.is_paused
     assert observe(engine, [*range(1000, 1200)] * 2)
 
 

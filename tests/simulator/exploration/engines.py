@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, NamedTuple
 
+from dsm._native import lib
 from dsm.base.limits import ADDRESS_LOW, HOLD_WAIT_MAX_NS
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.errors import Status
@@ -18,9 +19,9 @@ from dsm.protocol.coherence.base import RegionBase
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Effect, Kind, Message, Wake
 from dsm.protocol.coherence.page_table.states import State
-from dsm.protocol.coherence.prefetch.read_ahead import Guess
-from dsm.protocol.coherence.sequential.requester import Requester
-from dsm.protocol.coherence.sequential.serving import Directory, Holder
+from dsm.protocol.coherence.sequential.recovery import Recovery
+from dsm.protocol.coherence.steps import elements, message_of
+from dsm.protocol.coherence.waits import Waits
 from simulator.world import Violation
 
 REGION, PAGE, DIRECTORY = 1, 0, 0
@@ -28,9 +29,6 @@ REGION, PAGE, DIRECTORY = 1, 0, 0
 READER, WRITER = 1, 2
 #: The name of one of `_Driver`'s methods, and its arguments.
 Input = tuple[Any, ...]
-
-#: Attributes that contain the time.  `_Driver.key` keeps only whether a timer is running.
-_TIMES = frozenset({"deadline", "first_sent", "last_sent", "since"})
 
 
 class Outcome(NamedTuple):
@@ -60,7 +58,7 @@ class _Driver:
         effects = self.engine.take()
         for effect in effects:
             if isinstance(effect, Wake) and effect.status == Status.OK:
-                self.engine.hold.applied(effect.waiter, self._now)
+                self.engine.steps.mapped(effect.waiter, self._now)
         if not self._has_holds:
             self._now += 2 * HOLD_WAIT_MAX_NS
         return stores_payload, effects
@@ -69,19 +67,17 @@ class _Driver:
         self.engine.fault(REGION, PAGE, waiter == WRITER, waiter, 0, waiter, self._now)
 
     def read_ahead(self) -> None:
-        self.engine.run(lambda: self.region.requester.ask_ahead(Guess(PAGE, 1), False), self._now)
+        self.engine.run(lambda: self.region.ask(PAGE, PAGE + 1, False, lib.FOR_READ_AHEAD), self._now)
 
     def evict(self) -> None:
         self.engine.evict(REGION, PAGE, 1, 1, self._now)
 
-    def receive(self, message: Message) -> bool:
-        if reason := self.region.check(message):
+    def receive(self, packet: tuple[int, Message]) -> bool:
+        sender, message = packet
+        if reason := self.region.check(message, sender):
             raise Violation(f"node {self.engine.node} refuses a message: {reason}")
-        if message.kind != Kind.DATA:
-            self.engine.message(message, self._now)
-            return False
-        is_wanted = bool(self.engine.wanted_runs(message))
-        self.engine.received(message, self._now)
+        is_wanted = message.kind == Kind.DATA and bool(self.engine.wanted_runs(message))
+        self.engine.message(message, self._now)
         return is_wanted
 
     def acknowledge(self, token: int) -> None:
@@ -95,7 +91,7 @@ class _Driver:
         self.engine.node_lost(node, self._now)
 
     def is_held(self) -> bool:
-        return bool(self.engine.hold.until(self.region.base + PAGE, 1, self._now))
+        return any(it.until > self._now for it in elements(self.engine.steps.native.holds))
 
     def key(self) -> Hashable:
         """Return all that determines the engine's future.
@@ -103,27 +99,30 @@ class _Driver:
         Read-ahead and the detector of thrashing are left out: they never act on so few faults of one page.
         """
         engine, region, table = self.engine, self.region, self.region.table
-        roles = region.requester, region.directory, region.holder, region.evictor, region.removals
+        native = engine.steps.native
         return (
-            (table.state[PAGE], table.owner[PAGE], table.copysets.of(PAGE)),
-            (engine.node, engine.last_request, engine.last_token, frozenset(engine.dead)),
+            (table.state[PAGE], table.owner[PAGE], table.copysets.of(PAGE), region.is_busy(PAGE)),
+            (engine.node, native.last_request, native.last_token, frozenset(engine.dead)),
             (self.is_held(), engine.deadline is None),
-            *map(_attributes, roles),
+            tuple((message_of(it.asked), it.purpose) for it in elements(native.requests)),
+            tuple(it.waiter for it in elements(native.faults)),
+            _frozen((region.transactions(), region.revocations(), engine.steps.inbox())),
+            *map(_attributes, (region.recovery, region.evictor, region.removals)),
         )
 
 
 def _attributes(owner: Any) -> Hashable:
-    """Return all attributes except times, so that a new attribute cannot be forgotten."""
+    """Return all attributes, so that a new attribute cannot be forgotten."""
     names = [name for cls in type(owner).__mro__ for name in vars(cls).get("__slots__", ())]
     names += getattr(owner, "__dict__", ())
-    return type(owner), *(_frozen(getattr(owner, name)) for name in names if name not in _TIMES)
+    return type(owner), *(_frozen(getattr(owner, name)) for name in names)
 
 
 def _frozen(value: Any) -> Hashable:
     match value:
-        case None | int() | str() | Message():
+        case None | int() | str() | range() | Message():
             return value
-        case RegionBase() | Requester() | Directory() | Holder():  # a reference to another part of the key
+        case RegionBase() | Waits() | Recovery():  # a reference to another part of the key
             return None
         case dict():
             return _frozen(list(value.items()))
@@ -149,7 +148,9 @@ class EngineState:
         self.has_deadline = driver.engine.deadline is not None
         self.is_held = driver.is_held()
         #: True while a request, transaction, revocation or eviction is open.
-        self.is_busy = bool(region.requester.requests or region.busy_ranges() or region.evictor.steps)
+        self.is_busy = bool(
+            region.requests() or region.is_busy(PAGE) or region.revocations() or region.evictor.steps
+        )
 
     def after(self, given: Input) -> Outcome:
         """Return the engine's response to an input."""

@@ -188,7 +188,7 @@ class SequentialWorld:
             self.packets = [each for each in self.packets if _link_of(each) != (argument, number)]
         elif name == "receive":
             self.packets.remove(packet)
-            argument = packet.message
+            argument = packet.sender, packet.message
         outcome = node.engine.after((name,) if argument is None else (name, argument))
         is_current = packet.is_current if outcome.stores_payload else node.is_current
         self.nodes[number] = replace(node, engine=outcome.state, is_current=is_current)

@@ -3,7 +3,6 @@
 import pytest
 
 from dsm.errors import InternalError
-from dsm.protocol.coherence.sequential.requester import Requester
 from helpers.matrix import EVERYTHING
 from simulator.exploration import engines
 from simulator.exploration.search import Counterexample, explore, replay
@@ -30,12 +29,10 @@ if EVERYTHING:
     LARGER_CASES += [Case(2, 8, evictions=True), Case(3, 4, evictions=True, mortal=2, holds=True), Case(4, 3)]
 
 planted = Mutants()
-
-
-@planted(1, breaks=Requester.void_ahead)
-def read_ahead_not_voided(void_ahead, requester, page, count):
-    """An invalidation does not void the read-ahead that it overtakes."""
-
+planted.in_c(
+    "read-ahead-not-voided", "An invalidation does not void the read-ahead that it overtakes", (1,),
+    "if (in_flight) dsm_void_read_ahead(protocol, asked);", "",
+)  # fmt: skip
 
 #: `eviction` adds its mutants to those of the sequential model.
 MUTANTS = eviction.mutant | planted

@@ -1,12 +1,13 @@
 """Mutants: deliberate bugs that the simulator must detect.
 
-A mutant replaces a method while a simulation runs.  It stands in the module of its consistency model, names
+A mutant replaces a method while a simulation runs, or text in the C code (`Mutants.in_c`).
+It stands in the module of its consistency model, names
 the method that it breaks, and gives the numbers of the ordering rules (docs/internals/ordering.md) that no
 longer hold with it::
 
-    @mutant(5, breaks=Directory.confirm)
-    def forgotten_owner(confirm, directory, message):
-        \"""After a write, the directory still names the old owner.\"""
+    @mutant(53, breaks=CopyEvictor._is_irreplaceable)
+    def dead_keeper_trusted(is_irreplaceable, evictor, keeper):
+        \"""A node drops its copies after it has learned of their keeper's death.\"""
         ...
 
 The function takes the original method, then the arguments of that method.  `also` replaces another method of
@@ -21,6 +22,8 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+
+from simulator.mutants.sources import changed_sources
 
 
 class Mutant:
@@ -37,7 +40,7 @@ class Mutant:
         self._changes: list[tuple[type, str, Any]] = []
 
     def also(self, breaks: Any) -> Callable[[Callable[..., Any]], None]:
-        """Replace another method: ``@name.also(Directory.sent)``."""
+        """Replace another method: ``@name.also(SimulatedNode.end)``."""
 
         def add(function: Callable[..., Any]) -> None:
             owner, attribute = _place(breaks)
@@ -58,6 +61,19 @@ class Mutant:
                 setattr(*change)
 
 
+class SourceMutant(Mutant):
+    """A deliberate bug in C; see `changed_sources`."""
+
+    folder: str
+    changes: tuple[str, ...]
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Put the bug in for the duration of a ``with`` block."""
+        with changed_sources(self.folder, self.changes), super().active():
+            yield
+
+
 class Mutants(dict[str, Mutant]):
     """The mutants of one consistency model, by name; also the decorator that adds them."""
 
@@ -72,6 +88,20 @@ class Mutants(dict[str, Mutant]):
             return mutant
 
         return add
+
+    def in_c(
+        self,
+        name: str,
+        about: str,
+        rules: tuple[int, ...],
+        *changes: str,
+        folder: str = "sequential",
+        **conditions: Any,
+    ) -> Mutant:
+        """Add a mutant that replaces text in C."""
+        mutant = self[name] = SourceMutant(name, about, rules, conditions)
+        mutant.folder, mutant.changes = folder, changes
+        return mutant
 
 
 def _place(breaks: Any) -> tuple[type, str]:

@@ -1,13 +1,11 @@
 """Deliberate bugs in backup batches and in the recovery from them."""
 
-from dsm.protocol.coherence.bounded import BoundedHolder
+from dsm.protocol.coherence.bounded import BoundedRegion
 from dsm.protocol.coherence.fence import Fence
-from dsm.protocol.coherence.sequential.serving import Holder
+from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.replication.pages.backup_store import BackupStores
 from dsm.protocol.replication.pages.batches import Batcher
-from dsm.protocol.replication.pages.bounded import BackedUpBoundedHolder
-from dsm.protocol.replication.pages.region import BackedUpRegion
-from dsm.protocol.replication.pages.roles import BackedUpHolder, BackedUpRequester
+from dsm.protocol.replication.pages.region import BackedUpBoundedRegion, BackedUpRegion
 from dsm.protocol.replication.pages.service import BackupBatchService
 from dsm.protocol.wire.page_backups import EndBackupBatch
 from simulator.backup_batches import CrashesInBackupBatches, FaultsAndReleases, OnlyNodeZeroSurvives
@@ -17,16 +15,17 @@ mutant = Mutants()
 bounded_mutant = Mutants()
 
 
-@mutant(27, breaks=BackedUpHolder.lowered, faults=FaultsAndReleases)
-def sent_before_saved(lowered, holder, token):
+@mutant(27, breaks=BackedUpRegion.revoked, faults=FaultsAndReleases)
+def sent_before_saved(revoked, region, revocation):
     """A dirty page leaves its owner without a backup batch."""
-    Holder.lowered(holder, token)
+    SequentialRegion.revoked(region, revocation)
+    region._on_lowered()
 
 
-@bounded_mutant(27, breaks=BackedUpBoundedHolder._send_copy, faults=OnlyNodeZeroSurvives)
-def copied_before_saved(send_copy, holder, data):
+@bounded_mutant(27, breaks=BackedUpBoundedRegion._send_copy, faults=OnlyNodeZeroSurvives)
+def copied_before_saved(send_copy, region, data, node):
     """A reader gets a copy of a dirty page without a backup batch."""
-    BoundedHolder._send_copy(holder, data)
+    BoundedRegion._send_copy(region, data, node)
 
 
 @mutant(27, breaks=Fence.release, faults=FaultsAndReleases)
@@ -49,9 +48,11 @@ def pinned_page_counts_as_clean(protect, batcher, region, pages):
     batcher.dirty.pop(region, None)
 
 
-@mutant(29, breaks=BackedUpRequester._advance_clock, faults=FaultsAndReleases)
-def clock_stays_behind(advance_clock, requester, message):
-    """A node ignores the timestamps of the pages that it receives."""
+mutant.in_c(
+    "clock-stays-behind", "A node ignores the timestamps of the pages that it receives", (29,),
+    "protocol->clock = dsm_max(protocol->clock, pages->value);", ";",
+    faults=FaultsAndReleases,
+)  # fmt: skip
 
 
 @mutant(29, breaks=BackedUpRegion._lose, faults=OnlyNodeZeroSurvives)

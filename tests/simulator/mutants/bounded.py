@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-from msgspec import structs
-
 from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions
-from dsm.protocol.coherence.bounded import (
-    BoundedDirectory,
-    BoundedHolder,
-    BoundedRegion,
-    BoundedRequester,
-    ExpiryTable,
-)
-from dsm.protocol.coherence.messages import Discard, Flag, Kind, SendPages, SetExpiry
-from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.bounded import BoundedRegion
+from dsm.protocol.coherence.messages import SetExpiry
 from simulator.bounded import BoundedNode, BoundedShape, BoundedTiming, BoundedTransfer, BoundedWorker
 from simulator.cluster import Shape
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
-from simulator.mutants.sequential import answer_early, answer_once
+from simulator.mutants.sequential import answers_early
 from simulator.program import Style
 
 mutant = Mutants()
-
-_WRITE = int(Flag.WRITE)
 
 
 class StopsOften(AlwaysFaults):
@@ -83,57 +72,46 @@ class Pinning(Watching):
 # -- rules 5 and 7: one transaction per page; protect, send, then discard -------------------------------
 
 
-@mutant(5, breaks=BoundedDirectory.serve)
-def second_token(serve, directory, message, page, count):
-    """The directory gives a page to two writers at the same time."""
-    if message.flags & _WRITE:
-        for each in range(page, page + count):
-            directory.busy.pop(each, None)
-    serve(directory, message, page, count)
+mutant.in_c(
+    "second-token", "The directory gives a page to two writers at the same time", (5,),
+    "if (!(region->marks[request->page] & DSM_IS_BUSY))",
+    "if (request->flags & WRITE || !(region->marks[request->page] & DSM_IS_BUSY))",
+)  # fmt: skip
 
 
-@mutant(7, breaks=BoundedHolder.lower)
-def token_sent_before_protected(lower, holder, message):
-    """A page moves to its next writer before every worker has lost write access."""
-    lower(holder, message)
-    answer_early(holder, message)
-
-
-token_sent_before_protected.also(BoundedHolder._answer)(answer_once)
+mutant.in_c(
+    "token-sent-before-protected",
+    "A page moves to its next writer before every worker has lost write access", (7,),
+    *answers_early("FETCH"),
+)  # fmt: skip
 
 
 # -- rule 11: count the lifetime of a copy from its request -------------------------------------------------
 
 
-@mutant(11, breaks=BoundedRequester.install)
-def expiry_from_arrival(install, requester, message):
-    """The lifetime of a copy is counted from its arrival."""
-    request = requester.requests.get(message.request)
-    if request is not None and not message.flags & _WRITE:
-        now = requester.region.engine.now
-        request.first_sent = request.last_sent = now
-        message = structs.replace(message, value=now)
-    install(requester, message)
+mutant.in_c(
+    "expiry-from-arrival", "The lifetime of a copy is counted from its arrival", (11,),
+    "0 : sent_at(request, pages) +", "0 : protocol->now +",
+    "return is_copy &&", "return false &&",
+)  # fmt: skip
 
 
-@mutant(11, breaks=BoundedRequester.install, timing=Slow, shape=Hot, style=Watching)
-def expiry_from_last_attempt(install, requester, message):
-    """The lifetime is counted from the last attempt although an earlier one was answered."""
-    request = requester.requests.get(message.request)
-    if request is not None:
-        message = structs.replace(message, value=request.last_sent)
-    install(requester, message)
+mutant.in_c(
+    "expiry-from-last-attempt",
+    "The lifetime is counted from the last attempt although an earlier one was answered", (11,),
+    "answer->value ? answer->value : request->first_sent", "request->last_sent",
+    timing=Slow, shape=Hot, style=Watching,
+)  # fmt: skip
 
 
-@mutant(11, breaks=ExpiryTable.expire, faults=StopsOften)
-def expired_discarded(expire, table, page, end):
-    """The frame of an expired copy is discarded although a worker may still read it."""
-    region = table.error.__self__
-    for each in range(page, end):
-        before = table.state[each]
-        expire(table, each, each + 1)
-        if before == State.SHARED and table.state[each] == State.INVALID:
-            region.effects.append(Discard(region.number, each, 1))
+mutant.in_c(
+    "expired-discarded",
+    "The frame of an expired copy is discarded although a worker may still read it", (11,),
+    "protocol->taken[event] |= taken;",
+    r"\g<0> if (event == DSM_EXPIRE && !*states) perform(protocol, DSM_DO_DISCARD, 0, region, ONE_PAGE);",
+    "bool dsm_transition(", r"\n#define ONE_PAGE &(message_t){.page = page, .count = 1}\n\g<0>",
+    faults=StopsOften,
+)  # fmt: skip
 
 
 @mutant(11, breaks=BoundedWorker.look, faults=StopsOften, shape=Hot, style=Watching)
@@ -142,9 +120,10 @@ def ended_by_the_manager(look, worker, due):
     worker.node.post((lambda _: look(worker, due), due))
 
 
-@mutant(breaks=ExpiryTable.expire)
-def never_expired(expire, table, page, end):
-    """The manager treats an expired copy as present."""
+mutant.in_c(
+    "never-expired", "The manager treats an expired copy as present", (),
+    "const uint8_t *next = protocol->transitions[event];", r"\g<0> if (event == DSM_EXPIRE) return true;",
+)  # fmt: skip
 
 
 @mutant(breaks=BoundedNode.do_set_expiry)
@@ -182,56 +161,47 @@ def pinned_copy(pins_for_writing):
 # -- one writer, which serves the readers -------------------------------------------------------------------
 
 
-@mutant(breaks=BoundedRequester._repeat, faults=AlwaysFaults)
-def never_asked_again(repeat, requester, number, request, page, count):
-    """A request that was lost with a node is not repeated."""
-    request.last_sent = requester.region.engine.now
+mutant.in_c(
+    "never-asked-again", "A request that was lost with a node is not repeated", (),
+    "tell(protocol, region, directory_of(region, again.page), again);", "",
+    faults=AlwaysFaults,
+)  # fmt: skip
 
 
-@mutant(breaks=BoundedHolder._start)
-def token_kept(start, holder, revocation):
-    """The previous writer keeps writing."""
-    holder._answer(revocation)
+mutant.in_c(
+    "token-kept", "The previous writer keeps writing", (),
+    "(needs_lowering ? begin_revocation : answer)", "answer",
+)  # fmt: skip
 
 
-def serve_without_token(revoke, holder, message):
-    """Answer readers from a frame that this node does not own."""
-    if message.flags & _WRITE:
-        revoke(holder, message)
-    elif message.node != holder.region.node:
-        data = structs.replace(message, kind=int(Kind.DATA))
-        holder.region.effects.append(SendPages(message.node, data, live=True))
+#: A holder answers readers from a frame that it does not own.
+_SERVES_WITHOUT_TOKEN = (
+    'fail(protocol, asked, "node {node} requested copies of pages {page}+{count}, '
+    'which this node cannot send");',
+    "if (asked->node != protocol->node) perform(protocol, DSM_DO_SEND_COPY, asked->node, region, &data);",
+)
 
 
-@mutant(breaks=BoundedDirectory._record)
-def served_without_token(record, directory, node, page, count, exclusive):
-    """The directory sends readers to a previous owner, which serves them."""
-    if not directory.region.table.owner[page]:
-        record(directory, node, page, count, exclusive)
+mutant.in_c(
+    "served-without-token", "The directory sends readers to a previous owner, which serves them", (),
+    "region->owners[page] = (uint16_t)(asked->node + 1);", r"if (!region->owners[page]) \g<0>",
+    *_SERVES_WITHOUT_TOKEN,
+)  # fmt: skip
 
 
-served_without_token.also(BoundedHolder.revoke)(serve_without_token)
+mutant.in_c(
+    "served-while-it-leaves",
+    "The directory sends readers to an owner that is sending the page to the next one", (),
+    "if (!(region->marks[request->page] & DSM_IS_BUSY))",
+    "if (!(request->flags & WRITE) || !(region->marks[request->page] & DSM_IS_BUSY))",
+    *_SERVES_WITHOUT_TOKEN,
+)  # fmt: skip
 
 
-@mutant(breaks=BoundedDirectory.serve)
-def served_while_it_leaves(serve, directory, message, page, count):
-    """The directory sends readers to an owner that is sending the page to the next one."""
-    if message.flags & _WRITE or page not in directory.busy:
-        serve(directory, message, page, count)
-    else:
-        directory._start(message, page, count)
-
-
-served_while_it_leaves.also(BoundedHolder.revoke)(serve_without_token)
-
-
-@mutant(breaks=BoundedDirectory._start)
-def token_without_contents(start, directory, message, page, count):
-    """A reader becomes the writer without getting the current contents."""
-    if message.flags & _WRITE:
-        directory.region.table.copysets.add(slice(page, page + count), 1 << message.node)
-        message = structs.replace(message, flags=message.flags | int(Flag.HAVE))
-    start(directory, message, page, count)
+mutant.in_c(
+    "token-without-contents", "A reader becomes the writer without getting the current contents", (),
+    "get->flags & HAVE && has_node(copyset, get->node)", "get->flags & WRITE",
+)  # fmt: skip
 
 
 @mutant(breaks=BoundedNode.end)
@@ -240,7 +210,7 @@ def raised_before_stored(end, node, transfer):
     if transfer.sender.number in node.closed:
         return
     runs = node.engine.wanted_runs(transfer.message)
-    node.engine.received(transfer.message, node.world.now)
+    node.engine.message(transfer.message, node.world.now)
 
     def store(_):
         frames = node.regions[transfer.message.region].frames

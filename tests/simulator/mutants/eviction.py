@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from dsm.protocol.coherence.bounded import BoundedEvictor
 from dsm.protocol.coherence.messages import Discard, Kind
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor, CopyRemovals
-from dsm.protocol.replication.pages.roles import BackedUpEvictor
 from simulator.eviction import AlwaysEvictions, CrashesOfKeepers
 from simulator.mutants import backup_batches, bounded
 from simulator.mutants.sequential import mutant
@@ -26,16 +25,16 @@ def dead_keeper_trusted(is_irreplaceable, evictor, keeper):
     return False
 
 
-@backup_batches.mutant(53, breaks=BackedUpEvictor._has_directory, evictions=CrashesOfKeepers)
+@backup_batches.mutant(53, breaks=CopyEvictor._has_directory, evictions=CrashesOfKeepers)
 def evicted_during_recovery(has_directory, evictor, page):
     """An eviction continues while the directory is being rebuilt."""
-    return CopyEvictor._has_directory(evictor, page)
+    return evictor.region.placement.directory(page) not in evictor.region.engine.dead
 
 
 @mutant(54, breaks=CopyRemovals.answered, evictions=AlwaysEvictions)
 def copyset_trusted(answered, removals, message):
     """A copy that is still in flight counts as present."""
-    if message.node != removals.directory.busy[message.page].message.node:
+    if message.page in removals.busy and message.node != removals.busy[message.page].probe.node:
         message = replace(message, kind=int(Kind.PRESENT))
     answered(removals, message)
 

@@ -7,7 +7,6 @@ from dsm.protocol.sync.lock import LockState
 from dsm.protocol.wire.calls import Op
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
-from simulator.mutants.updates import SourceMutant
 from simulator.release.cluster import BackedShape, SmallPages
 from simulator.release.eviction import CrampedNode
 from simulator.release.lending import LendingNode
@@ -174,7 +173,7 @@ def time_of_the_dead_ignored(note_report, backups, node, time):
 
 
 def _add(rule, name, about, *change, **conditions):
-    mutant[name] = SourceMutant(name, about, (rule,), conditions, change)
+    mutant.in_c(name, about, (rule,), *change, folder="updates", **conditions)
 
 
 # fmt: off

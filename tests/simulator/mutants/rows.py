@@ -6,12 +6,12 @@ from unittest import mock
 
 from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions
-from dsm.protocol.coherence.bounded import BoundedRegion, BoundedRequester
+from dsm.protocol.coherence.bounded import BoundedRegion
 from dsm.protocol.coherence.rows.base import LOAD
 from dsm.protocol.coherence.rows.requester import RowRequester
 from dsm.protocol.coherence.rows.service import RowService
 from dsm.protocol.coherence.rows.serving import RowServer
-from dsm.protocol.coherence.sequential.bulk import BulkRequests
+from dsm.protocol.coherence.sequential.waits import SequentialWaits
 from simulator.bounded import BoundedShape
 from simulator.bounded import bounded as bounded_region
 from simulator.failures import AlwaysFaults
@@ -46,13 +46,12 @@ def unanswered_addition_repeated(node_lost, requester, node):
     node_lost(requester, node)
 
 
-@bounded(52, breaks=BulkRequests.skip, shape=HotPages)
-def expired_copy_counts_as_writable(skip, bulks, page, count):
+@bounded(52, breaks=SequentialWaits._skip, shape=HotPages)
+def expired_copy_counts_as_writable(skip, waits, pages):
     """A prefetch for writing ends when an expired copy of its page arrives."""
-    for bulk in list(bulks.active):
-        if not bulk.pin and page <= bulk.cursor < page + count:
-            bulk.cursor = min(page + count, bulk.end)
-            bulks._advance(bulk)
+    for wait in waits.active:
+        if not wait.pin and pages.page <= wait.cursor < pages.page + pages.count:
+            wait.cursor = min(pages.page + pages.count, wait.end)
 
 
 @release(74, breaks=RowServer._release)
@@ -66,8 +65,8 @@ def copy_outlives_call(expire_now, region, pages, then):
     then()
 
 
-@bounded(74, breaks=BoundedRequester.reads_of, shape=HotPages)
-def copy_in_flight_ignored(reads_of, requester, pages):
+@bounded(74, breaks=BoundedRegion.reads_of, shape=HotPages)
+def copy_in_flight_ignored(reads_of, region, pages):
     """A copy from before a call arrives after it."""
     return set()
 

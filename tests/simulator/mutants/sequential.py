@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions
-from dsm.protocol.coherence.hold import HoldTimes
-from dsm.protocol.coherence.messages import Discard, Flag, Kind, Level, Lower, Message
-from dsm.protocol.coherence.page_table.states import PENDING, State
+from dsm.protocol.coherence.messages import Kind, Level, Lower, Message
 from dsm.protocol.coherence.page_table.table import LOST
-from dsm.protocol.coherence.sequential.requester import Requester
-from dsm.protocol.coherence.sequential.serving import Directory, Holder
-from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction
+from dsm.protocol.coherence.sequential.recovery import Recovery
+from dsm.protocol.coherence.waits import Waits
 from simulator.cluster import Shape
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
@@ -26,7 +25,7 @@ mutant = Mutants()
 #: How often a mutant that loses messages does so.
 RARELY = 0.05
 #: The original methods, for mutants that call one in place of another.
-answer, acknowledge = Holder._answer, SimulatedWorker.acknowledge
+acknowledge = SimulatedWorker.acknowledge
 begin_lower, finish_lower = SimulatedNode.begin_lower, SimulatedNode.finish_lower
 
 
@@ -91,20 +90,11 @@ def store_payload(node, transfer):
 # -- rule 1: an invalidation voids the data in flight ------------------------------------------------------
 
 
-@mutant(1, breaks=Requester.install)
-def voided_installed(install, requester, message):
-    """A fetch that an invalidation voided is installed."""
-    request = requester.requests.get(message.request)
-    if request is not None:
-        for page in range(message.page, message.page + message.count):
-            if not request.awaits(page):
-                requester.region.table.state[page] = State.AHEAD
-    install(requester, message)
-
-
-@voided_installed.also(Requester.live_runs)
-def _(live_runs, requester, message):
-    return [(message.page, message.count)] if message.request in requester.requests else []
+mutant.in_c(
+    "voided-installed", "A fetch that an invalidation voided is installed", (1,),
+    "if (in_flight) dsm_void_read_ahead(protocol, asked);",
+    "if (in_flight == asked->count) memset(region->states + asked->page, READING_AHEAD, in_flight);",
+)  # fmt: skip
 
 
 @mutant(1, breaks=SimulatedNode.end, timing=SlowPages, style=Windows, shape=OneBlock)
@@ -142,137 +132,76 @@ def _(handle, node, what):
 # -- rule 5: one transaction per page ---------------------------------------------------------------------
 
 
-@mutant(5, breaks=Directory._start)
-def transaction_closed_early(start, directory, message, page, count):
-    """The directory takes the next request before the requester has installed the page."""
-    start(directory, message, page, count)
-    transaction = directory.busy.get(page)
-    if isinstance(transaction, DirectoryTransaction) and not transaction.awaiting:
-        directory._complete(transaction)
+mutant.in_c(
+    "transaction-closed-early",
+    "The directory takes the next request before the requester has installed the page", (5,),
+    "tell(protocol, region, owner, derived(&transaction->asked, FETCH, flags));",
+    r"\g<0> complete(protocol, region, transaction);",
+    "data.flags |= MUST_CONFIRM;", ";",
+    "dsm_take_confirm(protocol, region, asked);", ";",
+)  # fmt: skip
 
 
-@transaction_closed_early.also(Directory.invalidated)
-def _(invalidated, directory, message):
-    transaction = directory._find(message.page, message.count, "INVALIDATED")
-    invalidated(directory, message)
-    if not transaction.awaiting:
-        directory._complete(transaction)
+mutant.in_c(
+    "second-transaction", "The directory starts a second transaction for a page", (5,),
+    "if (!(region->marks[request->page] & DSM_IS_BUSY))",
+    "if (request->kind == GET || !(region->marks[request->page] & DSM_IS_BUSY))",
+)  # fmt: skip
 
 
-@transaction_closed_early.also(Directory.sent)
-def _(sent, directory, page, count):
-    pass
+mutant.in_c(
+    "stale-upgrade", "A node that has lost its copy gets a write grant without the data", (5,),
+    "get->flags & HAVE && has_node(copyset, get->node)", "get->flags & HAVE",
+)  # fmt: skip
 
 
-@transaction_closed_early.also(Directory.confirm)
-def _(confirm, directory, message):
-    pass
+def answers_early(kind):
+    """Return the changes with which a holder answers before its workers have lost access."""
+    return (
+        "uint64_t token = ++protocol->last_token;",
+        rf"\g<0> if (asked->kind == {kind}) answer(protocol, region, asked);",
+        "answer(protocol, region, asked); if (takes_all(asked))", rf"if (asked->kind != {kind}) \g<0>",
+    )  # fmt: skip
 
 
-@mutant(5, breaks=Directory.serve)
-def second_transaction(serve, directory, message, page, count):
-    """The directory starts a second transaction for a page."""
-    for run, pages in directory.region.table.directory_runs(page, count):
-        directory._start(message, run, pages)
+mutant.in_c(
+    "invalidated-too-early",
+    "A node acknowledges an invalidation before its workers have acknowledged theirs", (5,),
+    *answers_early("INVALIDATE"),
+)  # fmt: skip
 
 
-@second_transaction.also(Directory.confirm)
-def _(confirm, directory, message):
-    if all(page in directory.busy for page in range(message.page, message.page + message.count)):
-        confirm(directory, message)
+mutant.in_c(
+    "forgotten-reader", "The directory does not add a reader to the copyset", (),
+    "(asked->flags & WRITE ? enter_writer : enter_reader)", "if (asked->flags & WRITE) enter_writer",
+)  # fmt: skip
 
 
-@mutant(5, breaks=Directory._start)
-def stale_upgrade(start, directory, message, page, count):
-    """A node that has lost its copy gets a write grant without the data."""
-    if message.flags & Flag.HAVE:
-        for each in range(page, page + count):
-            directory.region.table.copysets.add(slice(each, each + 1), 1 << message.node)
-    start(directory, message, page, count)
+mutant.in_c(
+    "forgotten-read-ahead", "The directory does not add a node that reads ahead to the copyset", (),
+    "if (!is_bounded(region)) enter_reader(region, run);", "",
+)  # fmt: skip
 
 
-#: The revocations that `answer_early` has answered, and whose workers are still losing access.
-_answered_early: set[tuple[Holder, Message]] = set()
+mutant.in_c(
+    "read-ahead-of-busy", "The directory serves a read-ahead of a page that is in a transaction", (),
+    "decline_busy(protocol, region, request);", "serve_idle(protocol, region, request);",
+)  # fmt: skip
 
 
-def answer_early(holder, message):
-    answer(holder, message)
-    _answered_early.add((holder, message))
-
-
-def answer_once(answer, holder, message):
-    if (holder, message) in _answered_early:
-        _answered_early.remove((holder, message))
-    else:
-        answer(holder, message)
-
-
-@mutant(5, breaks=Holder.lower)
-def invalidated_too_early(lower, holder, message):
-    """A node acknowledges an invalidation before its workers have acknowledged theirs."""
-    lower(holder, message)
-    if message.kind == Kind.INVALIDATE:
-        answer_early(holder, message)
-
-
-invalidated_too_early.also(Holder._answer)(answer_once)
-
-
-@mutant(breaks=Directory.confirm)
-def forgotten_reader(confirm, directory, message):
-    """The directory does not add a reader to the copyset."""
-    asked = directory._find(message.page, message.count, "CONFIRM").message
-    table = directory.region.table
-    before = table.copysets.word[message.page]
-    confirm(directory, message)
-    if not asked.flags & Flag.WRITE and before:
-        for page in range(message.page, message.page + message.count):
-            table.copysets.word[page] = before
-
-
-@mutant(breaks=Directory.ahead)
-def forgotten_read_ahead(ahead, directory, message):
-    """The directory does not add a node that reads ahead to the copyset."""
-    table = directory.region.table
-    pages = range(message.page, message.page + message.count)
-    before = [table.copysets.word[page] for page in pages]
-    ahead(directory, message)
-    for page, copyset in zip(pages, before, strict=True):
-        if copyset:
-            table.copysets.word[page] = copyset
-
-
-@mutant(breaks=Directory.ahead)
-def read_ahead_of_busy(ahead, directory, message):
-    """The directory serves a read-ahead of a page that is in a transaction."""
-    busy, directory.busy = directory.busy, {}
-    ahead(directory, message)
-    directory.busy = busy
-
-
-@mutant(breaks=Directory.confirm)
-def forgotten_owner(confirm, directory, message):
-    """After a write, the directory still names the old owner."""
-    table = directory.region.table
-    before = table.owner[message.page]
-    confirm(directory, message)
-    if before:
-        for page in range(message.page, message.page + message.count):
-            table.owner[page] = before
+mutant.in_c(
+    "forgotten-owner", "After a write, the directory still names the old owner", (),
+    "region->owners[page] = (uint16_t)(asked->node + 1);", r"if (!region->owners[page]) \g<0>",
+)  # fmt: skip
 
 
 # -- rules 6 and 7: freeze a frame while it is sent; protect, send, then discard ---------------------------
 
 
-@mutant(6, 7, breaks=Holder.lower)
-def sent_before_protected(lower, holder, message):
-    """A frame is sent before every worker has lost write access."""
-    lower(holder, message)
-    if message.kind == Kind.FETCH:
-        answer_early(holder, message)
-
-
-sent_before_protected.also(Holder._answer)(answer_once)
+mutant.in_c(
+    "sent-before-protected", "A frame is sent before every worker has lost write access", (6, 7),
+    *answers_early("FETCH"),
+)  # fmt: skip
 
 
 @mutant(6, breaks=SimulatedNode.do_discard)
@@ -283,28 +212,20 @@ def punched_while_sending(do_discard, node, effect):
         frames.destroy(page)
 
 
-@mutant(7, breaks=Holder.lower)
-def punched_too_early(lower, holder, message):
-    """A frame is discarded before every worker has lost its access."""
-    lower(holder, message)
-    if message.kind == Kind.INVALIDATE:
-        region = holder.region
-        region.effects.append(Discard(region.number, message.page, message.count))
+mutant.in_c(
+    "punched-too-early", "A frame is discarded before every worker has lost its access", (7,),
+    "*APPEND(protocol->revocations) =",
+    r"if (asked->kind == INVALIDATE) perform(protocol, DSM_DO_DISCARD, 0, region, asked); \g<0>",
+)  # fmt: skip
 
 
 # -- rule 9: the first claim of a page is final -------------------------------------------------------------
 
 
-@mutant(9, breaks=Directory._start)
-def claimed_twice(start, directory, message, page, count):
-    """Two nodes get a page as untouched."""
-    table = directory.region.table
-    untouched = table.owner[page] == 0
-    start(directory, message, page, count)
-    if untouched:
-        for each in range(page, page + count):
-            table.owner[each] = 0
-            table.copysets.word[each] = 0
+mutant.in_c(
+    "claimed-twice", "Two nodes get a page as untouched", (9,),
+    "enter_writer(region, run);", "",
+)  # fmt: skip
 
 
 # -- rule 10: write the wanted table, then read the applied tables -------------------------------------------
@@ -402,85 +323,82 @@ def dead_still_heard(close, node, number):
 # -- recovery of the pages of a dead node --------------------------------------------------------------------
 
 
-@mutant(breaks=Directory._abandon, faults=Crashes)
-def dead_requester_kept(abandon, directory, transaction):
+@mutant(43, breaks=Recovery._abandon, faults=Crashes)
+def dead_requester_kept(abandon, recovery, transaction):
     """The directory does not end the transaction of a dead requester."""
 
 
-@mutant(breaks=Directory.node_lost, faults=Crashes)
-def dead_holder_awaited(node_lost, directory, node, withdraw):
+@mutant(43, breaks=Recovery._continue, faults=Crashes)
+def dead_holder_awaited(resume, recovery, transaction, dead):
     """The directory waits for the acknowledgement of a dead holder."""
-    for each in directory.busy.values():
-        if isinstance(each, DirectoryTransaction) and each.awaiting >> node & 1:
-            each.awaiting |= 1 << 63
-    node_lost(directory, node, withdraw)
+    if dead not in transaction.awaiting:
+        resume(recovery, transaction, dead)
 
 
-@mutant(breaks=Directory.node_lost, faults=Crashes)
-def dead_holder_remembered(node_lost, directory, node, withdraw):
+@mutant(breaks=Recovery.node_lost, faults=Crashes)
+def dead_holder_remembered(node_lost, recovery, node):
     """A dead node stays in the copysets."""
-    table = directory.region.table
-    before = [table.copysets.of(page) >> node & 1 for page in range(table.pages)]
-    node_lost(directory, node, withdraw)
-    for page, had_copy in enumerate(before):
-        if had_copy and 0 < table.owner[page] < LOST:
-            table.copysets.add(slice(page, page + 1), 1 << node)
+    table = recovery.region.table
+    before = [table.copysets.of(page) & 1 << node for page in range(table.pages)]
+    node_lost(recovery, node)
+    for page, bit in enumerate(before):
+        if 0 < table.owner[page] < LOST:
+            table.copysets.assign(page, 1, table.copysets.of(page) | bit)
 
 
-@mutant(breaks=Directory._search, faults=Crashes)
-def lost_taken_for_fresh(search, directory, page, count, dead):
+@mutant(44, breaks=Recovery.search, faults=Crashes)
+def lost_taken_for_fresh(search, recovery, page, count, dead):
     """A page that was lost with its owner is granted as untouched."""
-    table = directory.region.table
-    if table.copysets.word[page]:
-        search(directory, page, count, dead)
+    table = recovery.region.table
+    if table.copysets.of(page):
+        search(recovery, page, count, dead)
     else:
         for each in range(page, page + count):
             table.owner[each] = 0
 
 
-@mutant(breaks=Directory._search, faults=Crashes)
-def elected_unasked(search, directory, page, count, dead):
+@mutant(44, breaks=Recovery.search, faults=Crashes)
+def elected_unasked(search, recovery, page, count, dead):
     """A node of the copyset becomes the owner without being asked whether its copy has arrived."""
-    table = directory.region.table
+    table = recovery.region.table
     copyset = table.copysets.of(page)
     if not copyset:
-        search(directory, page, count, dead)
+        search(recovery, page, count, dead)
         return
     for each in range(page, page + count):
         table.owner[each] = (copyset & -copyset).bit_length()
 
 
-@mutant(breaks=Directory._search, faults=Crashes)
-def copy_overlooked(search, directory, page, count, dead):
+@mutant(44, breaks=Recovery.search, faults=Crashes)
+def copy_overlooked(search, recovery, page, count, dead):
     """A page counts as lost although a living node has a copy."""
-    directory.region.table.lose(page, count, dead)
+    recovery.region.table.lose(page, count, dead)
 
 
-@mutant(breaks=Requester.void_request, faults=Crashes)
-def void_ignored(void_request, requester, message):
+@mutant(43, breaks=Recovery.void_request, faults=Crashes)
+def void_ignored(void_request, recovery, message):
     """A requester keeps waiting for data from a dead node."""
 
 
-@mutant(breaks=Requester.void_request, faults=Cuts, timing=SlowPages)
-def installed_denied(void_request, requester, message):
+@mutant(breaks=Recovery.void_request, faults=Cuts, timing=SlowPages)
+def installed_denied(void_request, recovery, message):
     """A requester reports a page as absent although it has installed it."""
-    if message.request in requester.requests:
-        void_request(requester, message)
-        return
-    region = requester.region
-    absent = Message(Kind.ABSENT, region.number, message.page, message.count, message.request, region.node)
-    region.send(region.placement.directory(message.page), absent)
+    region = recovery.region
+    if region.open_runs(message):
+        void_request(recovery, message)
+    else:
+        region.send(region.placement.directory(message.page), replace(message, kind=Kind.ABSENT))
 
 
-@mutant(breaks=Holder._abandon_ahead, faults=Crashes)
-def read_ahead_of_the_dead(abandon_ahead, holder, page, end):
+@mutant(breaks=Recovery._abandon_ahead, faults=Crashes)
+def read_ahead_of_the_dead(abandon_ahead, recovery, pages):
     """A node keeps waiting for a read-ahead from a dead node."""
 
 
-@mutant(breaks=Holder.locate, faults=Crashes)
-def present_unchecked(locate, holder, message):
+@mutant(44, breaks=Recovery.locate, faults=Crashes)
+def present_unchecked(locate, recovery, message):
     """A node reports a page as present although it has not arrived."""
-    region = holder.region
+    region = recovery.region
     present = Message(Kind.PRESENT, message.region, message.page, message.count, message.request, region.node)
     region.send(region.placement.directory(message.page), present)
 
@@ -488,30 +406,26 @@ def present_unchecked(locate, holder, message):
 # -- every wait ends -----------------------------------------------------------------------------------------
 
 
-@mutant(breaks=Requester.expire_waits, faults=Stops)
-def timeout_forgets_request(expire_waits, requester, age):
+@mutant(45, breaks=Waits.expire, faults=Stops)
+def timeout_forgets_request(expire, waits, age):
     """A wait that times out cancels the request, although its answer will come."""
-    late = [page for page, waits in requester.waiting.items() if any(wait.age <= age for wait in waits)]
-    expire_waits(requester, age)
-    table = requester.region.table
-    for number, request in list(requester.requests.items()):
-        if request.page in late and not request.speculative:
-            del requester.requests[number]
-            for page in range(request.page, request.page + request.count):
-                if table.state[page] in PENDING:
-                    table.transition("abandon", page, 1)
+    late = waits.overdue_pages(age)
+    expire(waits, age)
+    for asked in waits._region.requests():
+        if asked.page in late and asked.kind == Kind.GET:
+            waits._region.abandon(asked)
 
 
-@mutant(breaks=Requester.expire_waits, faults=Stops)
-def no_deadline(expire_waits, requester, age):
+@mutant(breaks=Waits.expire, faults=Stops)
+def no_deadline(expire, waits, age):
     """A wait does not time out."""
 
 
-@mutant(breaks=Requester._serve_page)
-def waiter_forgotten(serve_page, requester, page):
-    """Only one of the threads that wait for a page is woken."""
-    requester.waiting[page] = requester.waiting[page][:1]
-    serve_page(requester, page)
+mutant.in_c(
+    "waiter-forgotten", "Only one of the threads that wait for a page is woken", (),
+    "REMOVE(all->at, all->count, &all->at[i]);",
+    "uint64_t page = all->at[i].page; REMOVE_IF(it, *all, it->page == page);",
+)  # fmt: skip
 
 
 @mutant(breaks=SimulatedNode.do_wake)
@@ -535,25 +449,32 @@ def invalidated_lost(do_send, node, effect):
         do_send(node, effect)
 
 
-@mutant(breaks=HoldTimes.until)
-def no_hold(until, hold, page, count, now):
-    """Pages have no hold time, so instructions that need two pages never finish."""
-    return 0
+mutant.in_c(
+    "no-hold", "Pages have no hold time, so instructions that need two pages never finish", (42,),
+    "|| dsm_is_held(protocol, request)", "",
+)  # fmt: skip
 
 
 # -- the order of revocations, grants and messages -----------------------------------------------------------
 
 
-@mutant(64, breaks=Holder._follows_another)
-def demands_out_of_order(follows_another, holder, revocation):
-    """A revocation overtakes an earlier one for the same page."""
-    return False
+mutant.in_c(
+    "demands-out-of-order", "A revocation overtakes an earlier one for the same page", (64,),
+    "if (follows_revocation(protocol, region, request, position)) return false;", "",
+)  # fmt: skip
 
 
-@mutant(breaks=Holder.is_pinned)
-def pins_ignored(is_pinned, holder, page, count, takes_all):
-    """A pinned page is taken away."""
-    return False
+mutant.in_c(
+    "pins-ignored", "A pinned page is taken away", (41,),
+    "is_pinned(region, request) ||", "",
+)  # fmt: skip
+
+
+mutant.in_c(
+    "unfinished-pin-not-told", "A pin counts the pages that its node is losing", (41,),
+    "if (region->is_watched) ask_python(protocol, derived(asked, DSM_PAGES_CHANGED, 0));", "",
+    "if (is_inside &&", "if (!pin->is_unfinished && is_inside &&",
+)  # fmt: skip
 
 
 @mutant(breaks=SimulatedNode.do_send)
@@ -572,7 +493,7 @@ def granted_before_complete(header, node, transfer):
     """A page is granted when only the header of its data has arrived."""
     header(node, transfer)
     if transfer.accepted:
-        node.engine.received(transfer.message, node.world.now)
+        node.engine.message(transfer.message, node.world.now)
 
 
 @granted_before_complete.also(SimulatedNode.end)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dsm.protocol.coherence.sequential.requester import Requester
+from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.turns import TurnArbiter, TurnPhase, Turns
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
@@ -10,10 +10,10 @@ from simulator.mutants import Mutants
 mutant = Mutants()
 
 
-@mutant(67, breaks=Requester.set_paused)
-def paused_faults_forgotten(set_paused, requester, is_paused):
+@mutant(67, breaks=SequentialRegion.set_paused)
+def paused_faults_forgotten(set_paused, region, is_paused):
     """The faults that have waited for the turn never request their pages."""
-    requester.is_paused = is_paused
+    region.native.is_paused = is_paused
 
 
 @mutant(67, breaks=Turns.stop)

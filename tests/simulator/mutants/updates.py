@@ -2,24 +2,8 @@
 
 from __future__ import annotations
 
-import atexit
-import ctypes
-import functools
-import re
-import subprocess
-import tempfile
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
-from types import SimpleNamespace
-from unittest import mock
-
-from dsm import _native
-from dsm._native import ffi, lib
-from dsm.protocol.coherence.updates import node, region, waits
-from dsm.protocol.replication.pages import updates
 from simulator.failures import AlwaysFaults
-from simulator.mutants import Mutant, Mutants
-from simulator.release import frames
+from simulator.mutants import Mutants
 from simulator.updates import barrier
 from simulator.updates.program import (
     CheckedChurn,
@@ -31,67 +15,11 @@ from simulator.updates.program import (
     Rounds,
 )
 
-_NATIVE = Path(_native.__file__).parent
-_STEPS = sorted(_NATIVE.glob("manager/updates/*.c"))
-_FILES = [it for it in _STEPS if it.name not in ("driver.c", "unlocks.c")]
-_FILES += [_NATIVE / "manager/diffs/diff.c", _NATIVE / "common/signal_safe/os.c"]
-_FILES += [_NATIVE / "manager/predictor/read_ahead.c", _NATIVE / "manager/races/changes.c"]
-#: A simulated region has no tables, in which a manager would count its traffic, and no remote stores.
-_STUBS = "void dsm_count_moved(void *tables, unsigned long bytes, _Bool is_requested) {}"
-_STUBS += "void dsm_pieces_copy(void) {}"
-_COMPILER = ["cc", "-std=c11", "-D_GNU_SOURCE", "-DDSM_PLAIN", "-w", "-fPIC", f"-I{_NATIVE}"]
-
-
-@functools.cache
-def _unchanged():
-    """Return a directory with the object files of the real code."""
-    folder = tempfile.TemporaryDirectory(prefix="dsm-mutants-")
-    atexit.register(folder.cleanup)
-    Path(folder.name, "stubs.c").write_text(_STUBS)
-    subprocess.run([*_COMPILER, "-c", *_FILES, "stubs.c"], cwd=folder.name, check=True)
-    return folder
-
-
-@functools.cache
-def _compiled(old, new):
-    """Return an object like `lib`, with the functions of the changed protocol."""
-    pattern = r"\s+".join(map(re.escape, old.split()))
-    files = [it for it in _FILES for _ in re.findall(pattern, it.read_text())]
-    assert len(files) == 1, f"the protocol must contain this once, not {len(files)} times: {old}"
-    source = re.sub(pattern, lambda _: new, files[0].read_text())
-    folder = Path(_unchanged().name)
-    objects = [it for it in folder.glob("*.o") if it.stem != files[0].stem]
-    with tempfile.NamedTemporaryFile(dir=folder, suffix=".so") as library:
-        command = [*_COMPILER, "-shared", "-Wl,-Bsymbolic", "-o", library.name, *objects, "-xc", "-"]
-        subprocess.run(command, input=source, text=True, check=True)
-        loaded = ctypes.CDLL(library.name)
-    functions = {name: getattr(lib, name) for name in dir(lib)}
-    for name in (name for name in functions if hasattr(loaded, name)):
-        address = ctypes.cast(getattr(loaded, name), ctypes.c_void_p).value
-        functions[name] = ffi.cast(ffi.typeof(ffi.addressof(lib, name)), address)
-    return SimpleNamespace(**functions)
-
-
-class SourceMutant(Mutant):
-    """A deliberate bug in C."""
-
-    def __init__(self, name, about, rules, conditions, change):
-        super().__init__(name, about, rules, conditions)
-        self._change = change
-
-    @contextmanager
-    def active(self):
-        with ExitStack() as patches:
-            for module in (node, region, waits, barrier, updates, frames):
-                patches.enter_context(mock.patch.object(module, "lib", _compiled(*self._change)))
-            yield
-
-
 mutant = Mutants()
 
 
 def _add(rule, name, about, *change, **conditions):
-    mutant[name] = SourceMutant(name, about, (rule,), conditions, change)
+    mutant.in_c(name, about, (rule,), *change, folder="updates", **conditions)
 
 
 # fmt: off

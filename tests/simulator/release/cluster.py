@@ -167,7 +167,7 @@ def unfinished(region: UpdateRegion) -> str:
     in_flight = set(region.table.states.tolist()) - _WANTED.keys()
     return name_filled(
         {
-            "waits": region.requester.active,
+            "waits": region.waits.active,
             "evictions": region._evictions,
             "pins": region.pins,
             "states": in_flight,

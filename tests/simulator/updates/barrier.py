@@ -10,7 +10,7 @@ from collections import defaultdict
 from functools import partial
 
 from dsm._native import lib
-from dsm.protocol.coherence.updates.node import node_set, nodes_of
+from dsm.protocol.coherence.page_table.copysets import node_set, nodes_of
 from dsm.protocol.sync.barrier_tree import Route, add_routes, make_branches
 from dsm.protocol.sync.queue import NO_NODE
 

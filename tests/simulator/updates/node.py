@@ -368,7 +368,7 @@ class Node:
             thread.awaits = None
         elif step.kind == "read_ahead":
             runs = np.array([[step.offset, step.count]])
-            self.engine.regions[step.region].requester.ask_runs(runs, bool(step.value))
+            self.engine.regions[step.region].waits.ask_runs(runs, bool(step.value))
             thread.awaits = None
         elif step.kind == "barrier":
             thread.awaits = "barrier", self.barrier.rounds

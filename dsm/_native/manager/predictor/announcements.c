@@ -1,6 +1,6 @@
 /* Fetches the pages that a thread has announced (docs/internals/announcements.md).
  *
- * The thread sleeps until its pages have arrived, until they stop arriving, or until the engine takes the pages back
+ * The thread sleeps until its pages have arrived, until they stop arriving, or until the wait returns to Python
  * (ordering rule 68).  The answer tells it how many of its runs were requested.
  */
 #include "manager/predictor/parts.h"
@@ -11,12 +11,12 @@ typedef struct dsm_announcement announcement_t;
 
 static void answer(predictor_t *predictor, announcement_t *announcement) {
   const message_t runs = {.count = announcement->next_run};
-  perform(predictor->path, DSM_DO_ANSWER, announcement->waiter, NULL, &runs);
+  perform(predictor->protocol, DSM_DO_ANSWER, announcement->waiter, NULL, &runs);
   REMOVE(predictor->announcements, predictor->announcement_count, announcement);
 }
 
 static region_t *region_of(const predictor_t *predictor, const announcement_t *announcement) {
-  region_t *region = open_region(predictor->path, announcement->region);
+  region_t *region = open_region(predictor->protocol, announcement->region);
   return region && !(region->paths_off & DSM_PATH_ANNOUNCEMENTS) ? region : NULL;
 }
 
@@ -34,7 +34,7 @@ bool dsm_predictor_announce(predictor_t *predictor, announcement_t announcement,
 static void request_runs(predictor_t *predictor, announcement_t *announcement) {
   region_t *region = region_of(predictor, announcement);
   if (!region) announcement->next_run = announcement->run_count;
-  while (announcement->next_run < announcement->run_count && may_ask(predictor->path, region)) {
+  while (announcement->next_run < announcement->run_count && may_ask(predictor->protocol, region)) {
     if (announcement->is_logged && predictor->miss_count == LENGTH(predictor->misses)) return;
     /* The worker could be changing the run, so read it once. */
     const volatile uint64_t *edges = announcement->runs + 2 * announcement->next_run;
@@ -59,7 +59,7 @@ uint64_t dsm_announcements_advance(predictor_t *predictor, uint64_t now) {
   uint64_t deadline = 0;
   for (announcement_t *it = predictor->announcements; it < predictor->announcements + predictor->announcement_count;) {
     request_runs(predictor, it);
-    uint64_t waiting = in_flight(predictor->path, FOR_ANNOUNCEMENT + it->waiter).requests;
+    uint64_t waiting = in_flight(predictor->protocol, FOR_ANNOUNCEMENT + it->waiter).requests;
     if (it->requests - waiting != it->answers) it->deadline = now + predictor->patience_ns;
     it->answers = it->requests - waiting;
     if ((!waiting && it->next_run == it->run_count) || now >= it->deadline) {

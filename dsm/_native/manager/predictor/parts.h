@@ -4,13 +4,14 @@
 #ifndef DSM_PARTS_H
 #define DSM_PARTS_H
 
-#include "manager/fast_path/roles.h"
 #include "manager/predictor/predictor.h"
+#include "manager/sequential/roles.h"
 
 typedef struct dsm_predictor predictor_t;
 typedef struct dsm_planned_run run_t;
 
 #define REPORTED_MISSES 64 /* Python reads so many together, because each call evicts the fast path from the caches */
+#define MOST_REQUESTS 192u /* that a directory gets from all nodes; it searches its lists for each message */
 
 static inline uint8_t *notes_of(const region_t *region) { return region->read_ahead->notes; }
 
@@ -18,31 +19,27 @@ static inline void set_note(const region_t *region, const message_t *pages, uint
   dsm_set_bits(notes_of(region) + pages->page, pages->count, bit, on);
 }
 
+static inline bool has_plans(const region_t *region) { return region && !(region->paths_off & DSM_PATH_PLANS); }
+
 /* The region of a run, if the run belongs to this step. */
 static inline region_t *due_region(const predictor_t *predictor, const run_t *run, uint64_t step) {
-  region_t *region = step % run->period == run->phase ? find_region(predictor->path, run->region) : NULL;
-  return region && run->page + run->count <= region->pages ? region : NULL;
+  region_t *region = step % run->period == run->phase ? find_region(predictor->protocol, run->region) : NULL;
+  return has_plans(region) && run->page + run->count <= region->pages ? region : NULL;
 }
 
-/* The region, unless the engine has reserved it or its faults must wait for a turn. */
-static inline region_t *open_region(const struct dsm_fast *path, uint64_t number) {
-  region_t *region = find_region(path, number);
-  return region && !region->closed && !region->is_paused ? region : NULL;
-}
-
-/* False if another request could fill the lists of this node or another, whose engine would then run. */
-static inline bool may_ask(const struct dsm_fast *path, const region_t *region) {
-  uint32_t peers = dsm_max(region->member_count, 2u) - 1, all = LENGTH(path->requests);
-  return !path->is_stuck && has_room(path) && path->request_count < dsm_max(all * 3 / 4 / peers, all / 4);
+/* False if Python has a decision to make first, or if enough requests are in flight. */
+static inline bool may_ask(const protocol_t *protocol, const region_t *region) {
+  uint32_t peers = dsm_max(region->member_count, 2u) - 1;
+  return !protocol->decisions.count && protocol->requests.count < dsm_max(MOST_REQUESTS / peers, MOST_REQUESTS / 3);
 }
 
 /* Request the first run of missing pages in [page, end), and serve it if this node is its directory.  Returns the
  * requested pages, which are none if no page is missing or the node has no memory for the first one. */
 static inline message_t ask_for(predictor_t *predictor, region_t *region, uint64_t page, uint64_t end, uint32_t flags,
                                 uint64_t purpose) {
-  const message_t asked = dsm_ask_ahead(predictor->path, region, page, end, flags, purpose);
+  const message_t asked = dsm_ask_run(predictor->protocol, region, page, end, flags, purpose);
   set_note(region, &asked, DSM_NOTE_PLANNED, purpose == FOR_PLAN);
-  dsm_drain(predictor->path);
+  dsm_sequential_advance(predictor->protocol);
   return asked;
 }
 
@@ -51,9 +48,9 @@ struct flight {
   uint32_t requests, pages;
 };
 
-static inline struct flight in_flight(const struct dsm_fast *path, uint64_t purpose) {
+static inline struct flight in_flight(const protocol_t *protocol, uint64_t purpose) {
   struct flight flight = {0};
-  for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
+  EACH(request, protocol->requests) {
     if (request->purpose != purpose) continue;
     flight.requests++;
     flight.pages += request->asked.count;
@@ -63,7 +60,7 @@ static inline struct flight in_flight(const struct dsm_fast *path, uint64_t purp
 
 static inline void log_miss(predictor_t *predictor, struct dsm_logged_miss miss) {
   if (predictor->miss_count < LENGTH(predictor->misses)) predictor->misses[predictor->miss_count++] = miss;
-  if (predictor->miss_count == REPORTED_MISSES) perform(predictor->path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
+  if (predictor->miss_count == REPORTED_MISSES) perform(predictor->protocol, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
 }
 
 /* ---- relay.c ---- */

@@ -13,7 +13,7 @@
 #include <stdlib.h>
 
 #define WINDOW 32          /* requests in flight */
-#define RELAY_WINDOW 1024  /* pages in flight; if their owners alternate, more would overflow the directory's lists */
+#define RELAY_WINDOW 1024  /* pages in flight; if their owners alternate, more would make the directory's lists long */
 #define PROBE_INTERVAL 64  /* steps between the probes of a run */
 #define SHORT_RUN 16       /* pages; probing such a run costs as much as fetching it */
 #define CHUNK_PROBE_STEP 7 /* pages; a prime, so that rows which are dealt out in turn cannot all miss it */
@@ -86,8 +86,9 @@ static void add_finding(struct dsm_plans *plans, struct dsm_finding found) {
 }
 
 void dsm_predictor_found(predictor_t *predictor, struct dsm_finding found) {
-  const region_t *region = find_region(predictor->path, found.region);
-  if (!region || found.page >= region->pages || !found.count || found.count > region->pages - found.page) return;
+  const region_t *region = find_region(predictor->protocol, found.region);
+  if (!has_plans(region) || found.page >= region->pages || !found.count || found.count > region->pages - found.page)
+    return;
   if (found.kind == DSM_FOUND_USED) {
     if (!is_learning(&predictor->plans) || notes_of(region)[found.page] & DSM_NOTE_PLANNED) return;
     bool is_announced = found.region == predictor->plans.announced_region;
@@ -119,8 +120,8 @@ static uint32_t piece_order(uint64_t pages, uint64_t pieces) {
 /* Wrong guesses for writing take pages from their users, so they are probed even while the planner pauses. */
 void dsm_plans_watch(predictor_t *predictor, region_t *region, const message_t *pages) {
   if (pages->flags & FRESH || !(pages->flags & WRITE || is_learning(&predictor->plans))) return;
-  perform(predictor->path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* before the rings overflow */
-  perform(predictor->path, DSM_DO_PROBE, piece_order(pages->count, 4), region, pages);
+  perform(predictor->protocol, DSM_DO_TAKE_USES, 0, NULL, NULL); /* before the rings overflow */
+  perform(predictor->protocol, DSM_DO_PROBE, piece_order(pages->count, 4), region, pages);
 }
 
 /* The chunk arrives in short runs, so probing all of them would cost a fault for each page.  A few pages show whether
@@ -131,7 +132,7 @@ void dsm_plans_watch_chunk(predictor_t *predictor, region_t *region, const messa
                       (struct dsm_finding){DSM_FOUND_USED, region->number, pages->page, pages->count, write});
   for (uint64_t page = pages->page; write && page < pages->page + pages->count; page++) {
     if (page % CHUNK_PROBE_STEP == 0)
-      perform(predictor->path, DSM_DO_PROBE, 0, region, &(message_t){.page = page, .count = 1});
+      perform(predictor->protocol, DSM_DO_PROBE, 0, region, &(message_t){.page = page, .count = 1});
   }
 }
 
@@ -139,9 +140,9 @@ static bool is_probe_due(const run_t *run, uint64_t step) {
   return step % PROBE_INTERVAL == 0 && (run->count > SHORT_RUN || step / PROBE_INTERVAL % run->period == 0);
 }
 
-static void probe(struct dsm_fast *path, region_t *region, run_t *run, const message_t *asked) {
+static void probe(protocol_t *protocol, region_t *region, run_t *run, const message_t *asked) {
   run->probes |= DSM_PROBE_BEGUN;
-  perform(path, DSM_DO_PROBE, piece_order(run->count, 8), region, asked);
+  perform(protocol, DSM_DO_PROBE, piece_order(run->count, 8), region, asked);
   /* The planner has seen the ends only as precisely as dsm_plans_watch divides a window of read-ahead. */
   uint64_t width = run->probes & (DSM_PROBE_HEAD | DSM_PROBE_TAIL) ? UINT64_C(1) << piece_order(run->count, 2) : 0;
   /* Reading a few pages too many does little harm, but writing them takes them away from their users. */
@@ -151,7 +152,7 @@ static void probe(struct dsm_fast *path, region_t *region, run_t *run, const mes
   bool has_tail = run->probes & DSM_PROBE_TAIL && run->page + run->count < region->pages;
   for (uint64_t page = asked->page; width && page < asked->page + asked->count; page++) {
     bool is_head = has_head && page - run->page < width, is_tail = has_tail && run->page + run->count - page <= width;
-    if (is_head || is_tail) perform(path, DSM_DO_PROBE, order, region, &(message_t){.page = page, .count = 1});
+    if (is_head || is_tail) perform(protocol, DSM_DO_PROBE, order, region, &(message_t){.page = page, .count = 1});
   }
 }
 
@@ -160,7 +161,7 @@ static void end_probes(predictor_t *predictor, struct dsm_plan *plan) {
     if (!(run->probes & DSM_PROBE_BEGUN)) continue;
     region_t *region = due_region(predictor, run, plan->step);
     const message_t pages = {.page = run->page, .count = (uint32_t)run->count, .flags = run->write ? WRITE : 0};
-    if (region) perform(predictor->path, DSM_DO_END_PROBE, 0, region, &pages);
+    if (region) perform(predictor->protocol, DSM_DO_END_PROBE, 0, region, &pages);
     run->probes = 0;
   }
 }
@@ -177,7 +178,7 @@ static bool needs_revision(const struct dsm_plans *plans, const struct dsm_plan 
 static void end_step(predictor_t *predictor) {
   struct dsm_plans *plans = &predictor->plans;
   struct dsm_plan *plan = plans->current;
-  perform(predictor->path, DSM_DO_TAKE_USES, 0, NULL, NULL);
+  perform(predictor->protocol, DSM_DO_TAKE_USES, 0, NULL, NULL);
   if (plans->finding_count > MOST_REPORTED / 32) {
     merge_findings(plans);
     qsort(plans->findings, plans->finding_count, sizeof *plans->findings, compare_lengths);
@@ -187,7 +188,7 @@ static void end_step(predictor_t *predictor) {
   plans->current = NULL;
   if (!needs_revision(plans, plan)) return;
   plans->report = plan;
-  perform(predictor->path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
+  perform(predictor->protocol, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
 }
 
 static void begin_step(predictor_t *predictor, uint64_t now) {
@@ -217,14 +218,14 @@ static void request_runs(predictor_t *predictor) {
   for (run_t *run; (run = run_at(plans, plans->next_run));) {
     region_t *region = run->kind == DSM_RUN_CONTESTED ? NULL : due_region(predictor, run, plans->current->step);
     message_t asked = {0};
-    if (region && open_region(predictor->path, run->region)) {
-      const struct flight flight = in_flight(predictor->path, FOR_PLAN);
-      if (!may_ask(predictor->path, region) || flight.requests >= WINDOW) return;
+    if (region && open_region(predictor->protocol, run->region)) {
+      const struct flight flight = in_flight(predictor->protocol, FOR_PLAN);
+      if (!may_ask(predictor->protocol, region) || flight.requests >= WINDOW) return;
       if (run->kind == DSM_RUN_RELAYED && (flight.pages >= RELAY_WINDOW || !dsm_relay_take_lead(predictor))) return;
       asked = ask_for(predictor, region, run->page + plans->next_page, run->page + run->count, run->write ? WRITE : 0,
                       FOR_PLAN);
     }
-    if (asked.count && run->probes) probe(predictor->path, region, run, &asked);
+    if (asked.count && run->probes) probe(predictor->protocol, region, run, &asked);
     plans->next_page = asked.count ? asked.page + asked.count - run->page : 0;
     plans->next_run += !asked.count;
   }
@@ -239,7 +240,7 @@ void dsm_predictor_acquired(predictor_t *predictor, uint32_t object) {
   plans->acquired = object;
 }
 
-/* When a barrier or lock lets its threads continue, dsm_complete (manager.c) tells fast_io.c, which calls
+/* When a barrier or lock lets its threads continue, dsm_complete (manager.c) tells sequential/page_driver.c, which calls
  * dsm_predictor_acquired.  The threads are woken without waiting for the plan.  The manager's next pass then gets here:
  *
  *   1  The previous step ends.  If its plan was wrong, `report` is set, and the wait returns to Python.

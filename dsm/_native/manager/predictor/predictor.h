@@ -1,11 +1,11 @@
-/* The predictor: the manager's guesses for `sequential` regions (docs/internals/prefetching.md).  The engine and the
- * other protocols use only read_ahead.c.  build_shim.py passes these declarations to cffi, for predictor.py.
+/* The predictor: the manager's guesses for regions with one writer (docs/internals/prefetching.md).  The update
+ * protocol uses only read_ahead.c.  build_shim.py passes these declarations to cffi, for predictor.py.
  *
  *   read_ahead.c      the pages after a fault
  *   plans.c           the pages of the next step, as Python's planner has learned them
  *   relay.c           the order in which nodes get the pages that they all write in one step
  *   announcements.c   the pages that a fancy index lists
- *   predictor.c       connects them to the protocol, through struct dsm_fast_hooks
+ *   predictor.c       connects them to the protocol, through struct dsm_sequential_hooks
  *
  * The predictor only makes ordinary requests, and delays answers for a limited time.  So it cannot change a result.
  * Like the protocol, it does no I/O.
@@ -13,8 +13,8 @@
 #ifndef DSM_PREDICTOR_H
 #define DSM_PREDICTOR_H
 
-#include "manager/fast_path/fast.h"
 #include "manager/predictor/read_ahead.h"
+#include "manager/sequential/sequential.h"
 
 /* ---- plans ---- */
 
@@ -71,7 +71,7 @@ enum { DSM_SPAN_GAP = 64 }; /* relayed runs that are at most this many pages apa
 
 struct dsm_relay {
   uint32_t span_count; /* 0: this step has no relay, or this node is done with it */
-  struct dsm_fast_message spans[8], lead;
+  struct dsm_page_message spans[8], lead;
   uint64_t keep_ns, kept_until; /* how long the node keeps its spans after their latest page has arrived */
   uint32_t attempts;            /* to get them in this step */
 };
@@ -92,9 +92,6 @@ struct dsm_announcement {
 
 /* ---- the predictor ---- */
 
-/* The `purpose` of a request.  An announcement adds its waiter. */
-enum { FOR_FAULT, FOR_READ_AHEAD, FOR_CHUNK, FOR_PLAN, FOR_ANNOUNCEMENT };
-
 /* Pages that read-ahead has guessed, and that have not been requested yet. */
 struct dsm_queued_guess {
   uint32_t region, flags, purpose;
@@ -108,8 +105,8 @@ struct dsm_logged_miss {
 
 /* Starts as zeros, except for `patience_ns`. */
 struct dsm_predictor {
-  struct dsm_fast_hooks hooks;
-  struct dsm_fast *path;
+  struct dsm_sequential_hooks hooks;
+  struct dsm_sequential *protocol;
   uint64_t patience_ns; /* a thread waits this long for the next announced page; relays are scaled by it */
   uint64_t pages_planned, pages_announced;
   uint32_t faults, queued_count;
@@ -123,12 +120,12 @@ struct dsm_predictor {
   struct dsm_plans plans;
 };
 
-/* Set the hooks of a fast path. */
-void dsm_predictor_attach(struct dsm_predictor *predictor, struct dsm_fast *path);
+/* Set the hooks of the protocol. */
+void dsm_predictor_attach(struct dsm_predictor *predictor, struct dsm_sequential *protocol);
 
 /* The driver reports the events that the protocol does not see: */
 
-/* A worker has made a synchronization call.  Call this before dsm_fast_called. */
+/* A worker has made a synchronization call.  Call this before dsm_worker_called. */
 void dsm_predictor_called(struct dsm_predictor *predictor, uint64_t worker);
 /* A thread has acquired a lock, passed a barrier, or ended its wait for another object. */
 void dsm_predictor_acquired(struct dsm_predictor *predictor, uint32_t object);
@@ -136,9 +133,11 @@ void dsm_predictor_acquired(struct dsm_predictor *predictor, uint32_t object);
 bool dsm_predictor_announce(struct dsm_predictor *predictor, struct dsm_announcement announcement, uint64_t now);
 /* The result of DSM_DO_TAKE_USES or DSM_DO_END_PROBE. */
 void dsm_predictor_found(struct dsm_predictor *predictor, struct dsm_finding found);
-/* Make the requests that are due.  Call this after each event, and at the returned time unless that is 0. */
+/* Request the pages that read-ahead has guessed. */
+void dsm_predictor_read_ahead(struct dsm_predictor *predictor);
+/* Make all requests that are due.  Call this after each event, and at the returned time unless that is 0. */
 uint64_t dsm_predictor_advance(struct dsm_predictor *predictor, uint64_t now);
-/* Answer all announcements now, because the engine takes the pages back. */
+/* Answer all announcements now, because the wait has returned. */
 void dsm_predictor_stop(struct dsm_predictor *predictor);
 
 #endif

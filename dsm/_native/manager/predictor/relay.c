@@ -63,7 +63,7 @@ void dsm_relay_begin(predictor_t *predictor, const struct dsm_plan *plan, uint64
     /* The spans' lengths differ between nodes, so a later span wins only if it is more than twice as long. */
     if (span->count <= 2 * lead_count) continue;
     lead_count = span->count;
-    const region_t *region = find_region(predictor->path, span->region);
+    const region_t *region = find_region(predictor->protocol, span->region);
     relay->lead = (message_t){.region = region->number, .page = lead_page_of(region, span)};
   }
   relay->keep_ns = predictor->patience_ns * dsm_min(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
@@ -78,13 +78,13 @@ bool dsm_is_relayed(const struct dsm_relay *relay, const message_t *pages) {
 }
 
 static bool has_lead(const predictor_t *predictor) {
-  const region_t *region = find_region(predictor->path, predictor->relay.lead.region);
+  const region_t *region = find_region(predictor->protocol, predictor->relay.lead.region);
   return region && region->states[predictor->relay.lead.page] == EXCLUSIVE;
 }
 
 bool dsm_relay_take_lead(predictor_t *predictor) {
   struct dsm_relay *relay = &predictor->relay;
-  region_t *region = relay->span_count ? open_region(predictor->path, relay->lead.region) : NULL;
+  region_t *region = relay->span_count ? open_region(predictor->protocol, relay->lead.region) : NULL;
   if (!region) return false;
   if (relay->attempts < MOST_ATTEMPTS)
     relay->attempts += ask_for(predictor, region, relay->lead.page, relay->lead.page + 1, WRITE, FOR_PLAN).count;
@@ -93,7 +93,7 @@ bool dsm_relay_take_lead(predictor_t *predictor) {
 
 void dsm_relay_extend(predictor_t *predictor, const message_t *pages) {
   if (dsm_is_relayed(&predictor->relay, pages))
-    predictor->relay.kept_until = predictor->path->now + predictor->relay.keep_ns;
+    predictor->relay.kept_until = predictor->protocol->now + predictor->relay.keep_ns;
 }
 
 bool dsm_relay_retries(struct dsm_relay *relay) { return relay->attempts++ < MOST_ATTEMPTS; }

@@ -12,8 +12,9 @@
  * times.  Python calls them on the same state, so there is nothing to log.  A cluster with replicas has no trees.
  */
 #include "common/shared.h"
+#include "manager/nodes.h"
 #include "manager/paths.h"
-#include "manager/updates/nodes.h"
+#include "manager/updates/updates.h"
 
 #include <stdlib.h>
 #include <sys/mman.h>

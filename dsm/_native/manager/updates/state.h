@@ -23,8 +23,9 @@
 
 #include "common/shared.h"
 #include "manager/diffs/diff.h"
+#include "manager/nodes.h"
 #include "manager/paths.h"
-#include "manager/updates/nodes.h"
+#include "manager/updates/updates.h"
 #include "shim.h"
 
 /* dsm/protocol/wire/updates.py describes each kind and flag. */

@@ -3,10 +3,12 @@
  *
  * The files in this folder, except driver.c and its unlocks.c, do no I/O and read no clock.  They act through a struct
  * dsm_update_host, so the simulator runs them unchanged.  dsm/protocol/coherence/updates/ decides about waits, pins,
- * evictions and deaths.  It calls the same functions on the same state as the manager's wait, so there is no hand-over.
+ * evictions and deaths.  It calls the same functions on the same state as the manager's wait.
  */
 #ifndef DSM_UPDATES_H
 #define DSM_UPDATES_H
+
+#include "manager/node_sets.h"
 
 #include <stdint.h>
 
@@ -18,11 +20,6 @@ struct dsm_read_ahead;
 struct dsm_tables;
 struct dsm_updates;
 struct dsm_twin;
-
-enum { DSM_NODE_WORDS = 16 }; /* MAX_NODES in dsm/base/limits.py, in bits */
-struct dsm_nodes {
-  uint64_t words[DSM_NODE_WORDS];
-};
 
 enum dsm_copy_flag {
   DSM_IS_WRITER = 1,          /* this node knows the subscribers, and may send them changes */
@@ -56,12 +53,6 @@ struct dsm_copy {
   _Bool is_new_writer;       /* it has asked for write access, and no release has found a change since */
   _Bool is_resetting;        /* in the directory: no node may join yet */
   uint32_t changed_in;       /* the low bits of the ticket of the latest release that has found a change */
-};
-
-/* A set of nodes for each page.  Plane n has the bits of nodes 64 n to 64 n + 63, or is NULL if they are all 0. */
-struct dsm_page_sets {
-  uint64_t *planes[DSM_NODE_WORDS];
-  uint32_t count;
 };
 
 /* Python allocates this, and fills in the fields up to `context`. */

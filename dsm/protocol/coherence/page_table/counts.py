@@ -1,8 +1,8 @@
 """Counters for the pages of a region, such as the number of faults or versions.
 
-Each page has a one-byte counter.  Memory for it is allocated only when it or a nearby counter is first
-incremented.  A dictionary counts the overflows of each byte.  Once the dictionary is full, counters that are
-not in it stop at 255.
+Each page has a one-byte counter, which C increments.  Memory for it is allocated only when it or a nearby
+counter is first used.  A dictionary counts the overflows of each byte.  Once the dictionary is full, counters
+that are not in it stop at 255.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ import numpy.typing as npt
 from dsm.protocol.coherence.page_table import sparse
 
 _FULL: Final = 255
-#: A `bytes.translate` table that adds 1 to each byte.
-_NEXT: Final = bytes((byte + 1) % 256 for byte in range(256))
 #: Number of pages of a region whose counters can go beyond 255.
 MAX_HOT: Final = 1 << 13
 #: Counts are capped at this value so that they fit in 32 bits.
@@ -39,27 +37,6 @@ class PageCounts:
         """The lowest byte of each counter."""
         return self._low
 
-    def one(self, page: int) -> None:
-        """Increment the counter of a page."""
-        low = self._low
-        value = low[page]
-        if value != _FULL:
-            low[page] = value + 1
-        else:
-            self._overflow(page)
-
-    def run(self, page: int, count: int) -> None:
-        """Increment the counter of each page in a range."""
-        if count == 1:
-            self.one(page)
-            return
-        before = bytes(self._low[page : page + count])
-        self._low[page : page + count] = before.translate(_NEXT)
-        full = before.find(_FULL)
-        while full >= 0:
-            self._overflow(page + full)
-            full = before.find(_FULL, full + 1)
-
     def carry(self, page: int, count: int) -> None:
         """Count the overflows of bytes in `low_bytes`, which may have been incremented again since."""
         for each in range(page, page + count):
@@ -67,10 +44,6 @@ class PageCounts:
                 self._high[each] = self._high.get(each, 0) + 1
             else:
                 self._low[each] = _FULL
-
-    def _overflow(self, page: int) -> None:
-        self._low[page] = 0
-        self.carry(page, 1)
 
     def of(self, page: int) -> int:
         """Return the count of one page."""

@@ -8,6 +8,7 @@ one throughout the region's life (fixed distributed manager: Li and Hudak, 1989,
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -19,43 +20,34 @@ from dsm.base.types import RegionInfo
 class Placement:
     """Directory nodes of the pages of one region."""
 
-    __slots__ = ("_members", "_pages", "_rule", "chunk_pages", "run_pages")
+    __slots__ = ("_pages", "chunk_pages", "is_hashed", "members", "run_pages")
 
     def __init__(self, region: RegionInfo) -> None:
+        rule, self._pages = region.options.home, region.pages
         #: Maximum length of a request in pages.  A request also never crosses a multiple of this number.
         self.chunk_pages = max(1, DIRECTORY_BLOCK_BYTES // region.options.page_size)
-        #: Number of consecutive pages with the same directory node.
-        self.run_pages = self.chunk_pages
-        self._rule = region.options.home
-        self._members = region.members
-        self._pages = region.pages
-        if self._rule == "block":
-            self.run_pages = max(1, -(-region.pages // len(region.members)))
+        #: The directory nodes.  Each gets runs of `run_pages` pages: round-robin, or by a hash.
+        self.members = (rule,) if isinstance(rule, int) and len(region.members) > 1 else region.members
+        self.run_pages = (
+            max(1, -(-region.pages // len(self.members))) if rule == "block" else self.chunk_pages
+        )
+        self.is_hashed = rule == "first-touch"
+
+    def _position(self, page: Any) -> Any:
+        run = page // self.run_pages
+        # Fibonacci hashing spreads neighbouring blocks over the nodes without a regular stride.
+        return ((run * 0x9E3779B1) >> 7 if self.is_hashed else run) % len(self.members)
 
     def directory(self, page: int) -> int:
         """Return the node that keeps the entry of `page`."""
-        members = self._members
-        if len(members) == 1:
-            return members[0]
-        rule = self._rule
-        if isinstance(rule, int):
-            return rule
-        run = page // self.run_pages
-        if rule == "first-touch":
-            # Fibonacci hashing spreads neighbouring blocks over the nodes without a regular stride.
-            return members[((run * 0x9E3779B1) >> 7) % len(members)]
-        return members[run % len(members)]
+        return self.members[int(self._position(page))]
 
     def directories(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return the nodes that keep the entries of `pages`."""
-        members = np.array(self._members, np.int64)
-        rule = self._rule
-        if len(members) == 1 or isinstance(rule, int):
-            return np.full(len(pages), Placement.directory(self, 0), np.int64)  # bypass any override
-        run = pages // self.run_pages
-        if rule == "first-touch":
-            run = (run * 0x9E3779B1) >> 7
-        return members[run % len(members)]
+        if len(self.members) == 1:
+            return np.full(len(pages), self.members[0], np.int64)
+        nodes: npt.NDArray[np.int64] = np.array(self.members, np.int64).take(self._position(pages))
+        return nodes
 
     def request_end(self, page: int) -> int:
         """Return the first page after `page` that cannot be part of the same request."""

@@ -1,17 +1,16 @@
 """States of a page on one node, and the table of all transitions between them.
 
 If the table has no entry for an event in a page's current state, the state is left unchanged and
-`InternalError` is raised with the history of the page.  One `bytes.translate` call updates a whole range.
+`InternalError` is raised with the history of the page.  C applies the table (`dsm_transition`).
 """
 
 from __future__ import annotations
 
-import re
 from enum import IntEnum
 from typing import Final
 
-#: In `TABLES`, marks a state for which the event has no entry.
-ILLEGAL: Final = 255
+#: Marks a state for which an event has no entry.
+_ILLEGAL: Final = 255
 
 
 class State(IntEnum):
@@ -38,7 +37,7 @@ class State(IntEnum):
 
 S = State
 
-#: Event -> {state before: state after}.
+#: Event -> {state before: state after}.  ``sequential.h`` lists the events in the same order.
 TRANSITIONS: Final[dict[str, dict[State, State]]] = {
     # Requester
     "ask-read": {S.INVALID: S.READING},
@@ -78,35 +77,16 @@ TRANSITIONS: Final[dict[str, dict[State, State]]] = {
     # `bounded` only: a copy has expired
     "expire": {S.SHARED: S.INVALID, S.UPGRADING: S.WRITING},
 }
+EVENTS: Final = tuple(TRANSITIONS)
 
 
-def _table(event: dict[State, State]) -> bytes:
-    return bytes(event[State(s)] if s in event else ILLEGAL for s in range(256))
-
-
-#: Event -> 256 bytes for `bytes.translate`.
-TABLES: Final[dict[str, bytes]] = {name: _table(event) for name, event in TRANSITIONS.items()}
-
-
-def _states(*states: State) -> bytes:
-    return b"[" + b"".join(b"\\x%02x" % s for s in states) + b"]"
+def next_states(event: str) -> list[int]:
+    """Return one row of the table, indexed by the state before."""
+    return [TRANSITIONS[event].get(state, _ILLEGAL) for state in State]
 
 
 #: States in which a worker of this node may read, or write, without a request.
 READABLE: Final = frozenset({S.SHARED, S.EXCLUSIVE, S.UPGRADING, S.DOWNGRADING})
 WRITABLE: Final = frozenset({S.EXCLUSIVE})
-#: States in which this node has a copy that an invalidation removes.
-HOLDING: Final = frozenset({S.SHARED, S.EXCLUSIVE, S.UPGRADING})
 #: States in which an answer is in flight.
 PENDING: Final = frozenset({S.READING, S.WRITING, S.UPGRADING, S.AHEAD})
-
-#: Runs of pages that are missing for reading (False) or writing (True) and have not been requested.
-MISSING_RUN: Final = {
-    False: re.compile(_states(S.INVALID) + b"+"),
-    True: re.compile(_states(S.INVALID) + b"+|" + _states(S.SHARED) + b"+"),
-}
-#: The longest run of pages, starting at a given position, that may be read (False) or written (True).
-PRESENT_RUN: Final = {
-    False: re.compile(_states(*sorted(READABLE)) + b"*"),
-    True: re.compile(_states(*sorted(WRITABLE)) + b"*"),
-}

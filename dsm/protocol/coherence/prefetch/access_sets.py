@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from dsm._native import lib
-from dsm.protocol.coherence.hold import key_of
+from dsm.protocol.coherence.runs import key_of
 
 #: Reads and relayed runs include gaps of up to this many pages: one long run costs less than two short ones.
 GAP_PAGES = 4

@@ -213,8 +213,8 @@ class RowRequester:
         region = self._server.region_of(batch)
         if isinstance(region, BoundedRegion):
             pages = np.sort(pages_of(region, batch.pieces))
-            reads = region.requester.reads_of(pages)
-            yield lambda: reads.isdisjoint(region.requester.requests)
+            reads = region.reads_of(pages)
+            yield lambda: reads.isdisjoint(region.reads_of(pages))
             self._server.region_of(batch)
             done: list[bool] = []
             self._backend.run(partial(region.expire_now, pages, lambda: done.append(True)))

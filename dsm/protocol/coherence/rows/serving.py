@@ -153,7 +153,7 @@ class RowServer:
             yield from wait_for(backend.admit, batch.region, pages.item(-1), write)
         if is_replaced() or len(self._reroute(batch, portion)) < len(portion):
             return
-        backend.run(partial(region.requester.ask_runs, runs_of(pages[np.diff(pages, prepend=-1) > 0]), write))
+        backend.run(partial(region.waits.ask_runs, runs_of(pages[np.diff(pages, prepend=-1) > 0]), write))
         if not backend.is_settled():
             yield backend.is_settled
         left = self._reroute(batch, self._serve_ready(batch, portion))

@@ -17,16 +17,20 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
-from dsm.protocol.coherence.base import Handlers, RegionBase
+from dsm.protocol.coherence.base import Handlers
 from dsm.protocol.coherence.messages import Discard, Evicted, Kind, Level, LowerRuns, Message, Raise
 from dsm.protocol.coherence.page_table.copysets import nodes_in
 from dsm.protocol.coherence.page_table.states import State
-from dsm.protocol.coherence.sequential.serving import Directory, Holder
-from dsm.protocol.coherence.sequential.transactions import CopyRemoval, RunList
+from dsm.protocol.coherence.sequential.base import SingleWriterRegion
+from dsm.protocol.coherence.sequential.recovery import Recovery
+from dsm.protocol.coherence.sequential.waits import SequentialWaits
+
+#: Runs of pages as (page, count), in ascending order.
+type RunList = list[tuple[int, int]]
 
 _EVICT, _PROBE, _KEEPER = int(Kind.EVICT), int(Kind.PROBE), int(Kind.KEEPER)
 _PRESENT, _ABSENT = int(Kind.PRESENT), int(Kind.ABSENT)
-_SHARED, _EXCLUSIVE = int(State.SHARED), int(State.EXCLUSIVE)
+_SHARED = int(State.SHARED)
 _MASK_BITS = 64
 _ONES, _TRUE_RUN = re.compile("1+"), re.compile(b"\x01+")
 
@@ -80,11 +84,12 @@ class EvictionRequest:
 class CopyEvictor:
     """Drops this node's copies of one region, and confirms them when another node drops its own."""
 
-    __slots__ = ("holder", "lowering", "region", "requests", "steps")
+    #: The states of a page that this node may own.  It stays SHARED after its readers have left.
+    may_own = frozenset({State.SHARED, State.EXCLUSIVE})
 
-    def __init__(self, region: RegionBase, holder: Holder) -> None:
+    def __init__(self, region: SingleWriterRegion, waits: SequentialWaits) -> None:
         self.region = region
-        self.holder = holder
+        self.waits = waits
         self.requests: dict[int, EvictionRequest] = {}
         #: Token of a `LowerRuns` -> its ticket, its runs, and the KEEPER to answer, if any.
         self.lowering: dict[int, tuple[int, RunList, Message | None]] = {}
@@ -99,14 +104,11 @@ class CopyEvictor:
 
     def idle(self, page: int, count: int) -> npt.NDArray[np.bool_]:
         """Return which pages no pin, prefetch, hold time or revocation needs (ordering rule 55)."""
-        region, now = self.region, self.region.engine.now
+        region = self.region
         needed = [pin[:2] for pin in region.pins]
-        needed += [(each.page, each.page + each.count) for each in self.holder.pending]
-        for bulk in self.holder.requester.bulks.active:
-            needed.append((bulk.page, bulk.end) if bulk.pin else (bulk.cursor, bulk.requested))
-        for key in region.hold.held(now):
-            if region.hold.until(key, 1, now):
-                needed.append((key - region.base, key - region.base + 1))
+        needed += [(it.page, it.page + it.count) for _, it in region.revocations()]
+        needed += [(it.page, it.end) if it.pin else (it.cursor, it.requested) for it in self.waits.active]
+        needed += [(held, held + 1) for held in region.held_pages()]
         flags = np.ones(count, np.bool_)
         for low, high in needed:
             flags[max(0, low - page) : max(0, high - page)] = False
@@ -114,12 +116,10 @@ class CopyEvictor:
 
     def sole_runs(self, page: int, count: int) -> RunList:
         """Return the idle runs that this node may own."""
-        flags = self._may_own(self.region.table.states[page : page + count]) & self.idle(page, count)
+        flags = np.isin(self.region.table.states[page : page + count], list(self.may_own)) & self.idle(
+            page, count
+        )
         return [run for runs in self._blocks(page, flags) for run in runs]
-
-    def _may_own(self, states: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:
-        # An owner's page stays SHARED after its readers have dropped their copies.
-        return np.isin(states, (_SHARED, _EXCLUSIVE))
 
     def _blocks(self, page: int, flags: npt.NDArray[np.bool_]) -> Iterator[RunList]:
         """Yield the flagged runs of each block whose directory is available."""
@@ -128,7 +128,9 @@ class CopyEvictor:
                 yield true_runs(first, flags[first - page : first - page + count])
 
     def _has_directory(self, page: int) -> bool:
-        return self.region.placement.directory(page) not in self.region.engine.dead
+        """Return False if the directory has died or, with replicas, is being rebuilt."""
+        region = self.region
+        return not region.withholds_requests and region.placement.directory(page) not in region.engine.dead
 
     # -- an eviction -------------------------------------------------------------------------------------
 
@@ -155,9 +157,13 @@ class CopyEvictor:
 
     def probe(self, message: Message) -> None:
         """Tell the directory whether this node has all of these pages."""
-        present_end = self.region.table.present_end
+        present_end = self.region.present_end
         runs = selected_runs(message)
         self._answer(message, all(present_end(p, p + count, False) == p + count for p, count in runs))
+
+    def awaits(self, keeper: Message) -> bool:
+        """Return whether a KEEPER answers a request."""
+        return keeper.request in self.requests and self.requests[keeper.request].awaits(keeper)
 
     def keeper_named(self, message: Message) -> None:
         """Drop copies that another node keeps, unless this node has needed one of them in the meantime."""
@@ -181,7 +187,7 @@ class CopyEvictor:
     def _lower(self, ticket: int, runs: RunList, keeper: Message | None) -> None:
         region = self.region
         for run in runs:
-            region.table.transition("evict", *run)
+            region.transition("evict", *run)
         token = region.engine.next_token(region)
         self.lowering[token] = (ticket, runs, keeper)
         self.steps[ticket] += 1
@@ -195,8 +201,7 @@ class CopyEvictor:
             (self._retain if retains else self._discard)(*run)
         if keeper is not None:
             self._answer(keeper, retains)
-        for run in runs:
-            self.holder.requester.serve_waiters(*run)
+        self.waits.retry()
         self._finish_step(ticket)
 
     def _is_irreplaceable(self, keeper: Message) -> bool:
@@ -204,11 +209,11 @@ class CopyEvictor:
         return keeper.node in self.region.engine.dead or not self._has_directory(keeper.page)
 
     def _retain(self, page: int, count: int) -> None:
-        self.region.table.transition("retain", page, count)
+        self.region.transition("retain", page, count)
         self.region.effects.append(Raise(self.region.number, page, count, int(Level.READ)))
 
     def _discard(self, page: int, count: int) -> None:
-        self.region.table.transition("invalidated", page, count)
+        self.region.transition("invalidated", page, count)
         self.region.effects.append(Discard(self.region.number, page, count))
 
     def _answer(self, asked: Message, present: bool) -> None:
@@ -231,14 +236,28 @@ class CopyEvictor:
                 self._finish_step(request.ticket)
 
 
+class CopyRemoval:
+    """One node's eviction of pages that have the same owner and copyset.
+
+    It awaits the answers to `probe` first, and then the answer of the evicting node, which is `probe.node`.
+    """
+
+    def __init__(self, probe: Message, witnesses: list[int]) -> None:
+        self.probe = probe
+        self.runs = selected_runs(probe)
+        self.awaiting = set(witnesses)
+        #: The next owner, or the evicting node if it must keep its copies.
+        self.keeper = witnesses[0]
+
+
 class CopyRemovals:
     """The directory's part of eviction: removes nodes from copysets, but never the last one."""
 
-    __slots__ = ("directory", "region")
-
-    def __init__(self, region: RegionBase, directory: Directory) -> None:
+    def __init__(self, region: SingleWriterRegion, recovery: Recovery) -> None:
         self.region = region
-        self.directory = directory
+        self.recovery = recovery
+        #: Page -> the removal that it is part of.
+        self.busy: dict[int, CopyRemoval] = {}
 
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a directory."""
@@ -250,9 +269,9 @@ class CopyRemovals:
         refused: RunList = []
         groups: dict[tuple[int, int], RunList] = defaultdict(list)
         for run in selected_runs(message):
-            for page, count in self.directory.uniform_runs(*run):
+            for page, count in self.region.uniform_runs(*run):
                 copyset = table.copysets.of(page)
-                if page in self.directory.busy or not copyset & bit or copyset == bit:
+                if self.region.is_busy(page) or not copyset & bit or copyset == bit:
                     refused.append((page, count))
                 else:
                     groups[table.owner[page] - 1, copyset].append((page, count))
@@ -270,46 +289,65 @@ class CopyRemovals:
         return [other for other in nodes_in(copyset) if other != node]
 
     def _start(self, probe: Message, witnesses: list[int]) -> None:
-        removal = CopyRemoval(probe, selected_runs(probe), witnesses)
+        removal = CopyRemoval(probe, witnesses)
         for page, count in removal.runs:
-            self.directory.busy.update(dict.fromkeys(range(page, page + count), removal))
+            self.busy.update(dict.fromkeys(range(page, page + count), removal))
+            self.region.set_busy(page, count, True)
         for node in witnesses:
             self.region.send(node, probe)
 
+    def awaits(self, answer: Message) -> bool:
+        """Return whether a PRESENT or ABSENT is due."""
+        if (removal := self.busy.get(answer.page)) is None:
+            return self.recovery.awaits(answer)
+        probe = removal.probe
+        return (probe.page, probe.count) == (answer.page, answer.count) and answer.node in removal.awaiting
+
     def answered(self, message: Message) -> None:
         """Record the answer to a PROBE or KEEPER.  Other answers belong to the recovery from a death."""
-        removal = self.directory.busy.get(message.page)
-        if not isinstance(removal, CopyRemoval):
-            self.directory.located(message)
+        if (removal := self.busy.get(message.page)) is None:
+            self.recovery.answered(message)
             return
-        evicting = removal.message.node
+        evicting = removal.probe.node
         if message.kind == _ABSENT and message.node == evicting:
             for page, count in removal.runs:
-                self.region.table.copysets.remove(slice(page, page + count), 1 << evicting)
+                self.region.table.copysets.remove(slice(page, page + count), evicting)
         elif message.kind == _ABSENT:
             removal.keeper = evicting
         self._advance(removal, message.node)
 
     def _advance(self, removal: CopyRemoval, node: int) -> None:
         """Continue after a node has answered or died."""
-        removal.awaiting &= ~(1 << node)
+        removal.awaiting.remove(node)
         if removal.awaiting:
             return
-        evicting = removal.message.node
+        evicting = removal.probe.node
         if node != evicting and evicting not in self.region.engine.dead:
-            self.region.send(evicting, replace(removal.message, kind=_KEEPER, node=removal.keeper))
+            self.region.send(evicting, replace(removal.probe, kind=_KEEPER, node=removal.keeper))
             if removal.keeper != evicting:
-                removal.awaiting = 1 << evicting
+                removal.awaiting = {evicting}
                 for page, count in removal.runs:
                     self.region.table.owners[page : page + count] = removal.keeper + 1
                 return
-        self.directory.end_removal(removal)
+        self._end(removal)
+        for run in removal.runs:
+            self.recovery.replace_dead_owner(*run)
+
+    def _end(self, removal: CopyRemoval) -> None:
+        for page, count in removal.runs:
+            self.region.set_busy(page, count, False)
+            for each in range(page, page + count):
+                del self.busy[each]
+
+    def abandon_all(self) -> None:
+        """Forget all removals, because the directory will be rebuilt."""
+        for removal in dict.fromkeys(self.busy.values()):
+            self._end(removal)
 
     def node_lost(self, node: int) -> None:
         """Stop waiting for a dead node, and no longer count on its copies."""
-        for removal in dict.fromkeys(self.directory.busy.values()):
-            if isinstance(removal, CopyRemoval):
-                if removal.keeper == node:
-                    removal.keeper = removal.message.node
-                if removal.awaiting >> node & 1:
-                    self._advance(removal, node)
+        for removal in dict.fromkeys(self.busy.values()):
+            if removal.keeper == node:
+                removal.keeper = removal.probe.node
+            if node in removal.awaiting:
+                self._advance(removal, node)

@@ -1,26 +1,32 @@
 """Sequential consistency of one region on one node: a page has either one writer or several readers.
 
-A node has three roles for a region: requester, directory and holder (write-invalidate with fixed distributed
-managers: Li and Hudak, 1989).  `SequentialRegion` combines them, checks messages from other nodes, and
-reports the states of pages.
+A node has three roles for a region: requester, directory and holder.  Their steps are in C
+(``_native/manager/sequential``).  `SequentialRegion` adds Python's decisions to them, and reports the states
+of pages.
 """
 
 from __future__ import annotations
 
+from typing import Any, NamedTuple
+
 import numpy as np
 
+from dsm._native import ffi, lib
+from dsm.base.limits import MAX_NODES
 from dsm.base.types import RegionInfo
-from dsm.protocol.coherence.base import EngineBase, RegionBase
-from dsm.protocol.coherence.messages import Flag, Level, Message, Raise
-from dsm.protocol.coherence.page_table.placement import Placement
+from dsm.protocol.coherence.base import EngineBase
+from dsm.protocol.coherence.messages import Flag, Kind, Level, Message, Raise
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, Rows
-from dsm.protocol.coherence.page_table.states import READABLE, State
+from dsm.protocol.coherence.page_table.states import EVENTS, READABLE, State
 from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.sequential.base import SingleWriterRegion
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor, CopyRemovals
-from dsm.protocol.coherence.sequential.requester import Requester
-from dsm.protocol.coherence.sequential.serving import Directory, Holder
+from dsm.protocol.coherence.sequential.recovery import NO_SOURCE, Recovery
+from dsm.protocol.coherence.sequential.waits import SequentialWaits
+from dsm.protocol.coherence.steps import to_native
 
-_UNKNOWN_FLAGS = ~int(Flag.WRITE | Flag.HAVE | Flag.FRESH | Flag.SPECULATIVE | Flag.CONFIRM)
+_ANSWERS = frozenset(map(int, (Kind.PRESENT, Kind.ABSENT)))
+_ABOUT_EVICTION = frozenset(map(int, (Kind.EVICT, Kind.PROBE, Kind.KEEPER)))
 #: A region's only member claims all pages at creation up to this size, and otherwise as they are used.
 _CLAIM_ALL_BYTES = 4 << 30
 _CLAIM_BLOCK_BYTES = 16 << 20
@@ -28,48 +34,54 @@ _CLAIM_BLOCK_BYTES = 16 << 20
 _CLAIM_BLOCKS_AHEAD = 7
 
 
-class SequentialRegion(RegionBase):
+class BusyRun(NamedTuple):
+    """Pages whose requests must wait."""
+
+    page: int
+    pages: int
+    write: bool
+    #: The node that has requested or is evicting them, or whose death has caused a search.
+    node: int
+    #: The nodes that have yet to answer.
+    missing: list[int]
+
+
+class SequentialRegion(SingleWriterRegion):
     """One region under `sequential` consistency."""
 
-    __slots__ = ("directory", "evictor", "holder", "removals", "requester")
-
-    #: Classes of the roles.
-    requester_class: type[Requester] = Requester
-    directory_class: type[Directory] = Directory
-    holder_class: type[Holder] = Holder
     evictor_class: type[CopyEvictor] = CopyEvictor
 
     def __init__(self, engine: EngineBase, info: RegionInfo) -> None:
-        super().__init__(engine, info, Placement(info))
-        self.requester = self.requester_class(self)
-        self.directory = self.directory_class(self)
-        self.holder = self.holder_class(self, self.requester, self.directory)
-        self.evictor = self.evictor_class(self, self.holder)
-        self.removals = CopyRemovals(self, self.directory)
-        self.handlers = self.requester.handlers() | self.directory.handlers() | self.holder.handlers()
-        self.handlers |= self.evictor.handlers() | self.removals.handlers()
+        super().__init__(engine, info)
+        self.waits = SequentialWaits(self)
+        self.recovery = Recovery(self, self.waits)
+        self.evictor = self.evictor_class(self, self.waits)
+        self.removals = CopyRemovals(self, self.recovery)
+        for part in (self.waits, self.recovery, self.evictor, self.removals):
+            self.handlers |= part.handlers()
+        self.handlers[lib.DSM_IMPOSSIBLE] = self._raise
         self._claim_if_alone(info)
+
+    # -- untouched pages ---------------------------------------------------------------------------------
 
     def _claim_if_alone(self, info: RegionInfo) -> None:
         """Avoid faults if this node is the region's only member.  With replicas, it must track its writes."""
         if info.members == (self.node,) and info.options.starts_as_zeros and not info.options.replicas:
-            self.is_claiming = info.size > _CLAIM_ALL_BYTES
-            if not self.is_claiming:
+            self.native.is_claiming = info.size > _CLAIM_ALL_BYTES
+            if not self.native.is_claiming:
                 self._claim(0, info.pages)
 
     def claim_around(self, page: int, count: int) -> None:
         """Claim the untouched blocks that contain some pages, unless another node has joined."""
-        if len(self.engine.nodes) > 1:
-            self.is_claiming = False
-        if not self.is_claiming or self.withholds_requests or self.busy_ranges():
+        self.native.is_claiming &= len(self.engine.nodes) <= 1
+        if not self.native.is_claiming:
             return
         table, block = self.table, _CLAIM_BLOCK_BYTES // self.page_size
         first, end = page - page % block, page + count
         if first and table.state[first - 1] and not table.state[first]:
             end += _CLAIM_BLOCKS_AHEAD * block
-        records = [*self.page_records(), table.copysets.words]
         for low in range(first, min(end, table.pages), block):
-            if not (table.state[low] or any(record[low : low + block].any() for record in records)):
+            if not (table.state[low] or any(it[low : low + block].any() for it in self.page_records())):
                 self._claim(low, min(block, table.pages - low))
 
     def _claim(self, page: int, count: int) -> None:
@@ -79,17 +91,26 @@ class SequentialRegion(RegionBase):
         self.table.states[page : page + count] = State.EXCLUSIVE
         self.effects.append(Raise(self.number, page, count, int(Level.WRITE)))
 
-    @property
-    def deadline(self) -> int | None:
-        """When to call `resume` next; None if no retry is scheduled."""
-        return self.holder.deadline
+    # -- the engine's events -----------------------------------------------------------------------------
+
+    def revoked(self, revocation: Any) -> None:
+        """Answer a `struct dsm_revocation`, because every worker has acknowledged its `Lower`."""
+        lib.dsm_finish_revocation(self.steps.native, revocation)
 
     def lowered(self, token: int) -> None:
-        """Continue after every worker has acknowledged a `Lower` of this region."""
-        if token in self.evictor.lowering:
-            self.evictor.lowered(token)
-        else:
-            self.holder.lowered(token)
+        """Continue after every worker has acknowledged a `LowerRuns` of this region."""
+        self.evictor.lowered(token)
+
+    def unpin(self, page: int, count: int, write: bool) -> None:
+        """Release a pin."""
+        super().unpin(page, count, write)
+        self.waits.publish_pins()
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Let further faults wait for this node's turn, or serve those that are waiting."""
+        self.native.is_paused = is_paused
+        if not is_paused:
+            self.waits.retry()
 
     def evict(self, page: int, count: int, ticket: int) -> None:
         """Drop the copies in a range that other nodes also have; see `Engine.evict`."""
@@ -99,45 +120,67 @@ class SequentialRegion(RegionBase):
         """Return the runs (page, count) in a range that another node could take over."""
         return self.evictor.sole_runs(page, count)
 
-    def resume(self) -> None:
-        """Retry the operations that were waiting for a pin, a hold time or a timeout."""
-        self.holder.resume()
+    def node_lost(self, node: int) -> None:
+        """Recover from the death of a node."""
+        self.recovery.node_lost(node)
+        self.removals.node_lost(node)
+        self.evictor.abandon_requests()
 
-    def recheck_soon(self) -> None:
-        """Bring `deadline` forward, because a thread has just received its page."""
-        self.holder.recheck_soon()
+    # -- errors ------------------------------------------------------------------------------------------
 
-    def busy_ranges(self) -> set[tuple[int, int]]:
-        """Return the ranges (page, count) of all transactions, searches and revocations."""
-        ranges = set()
-        for transaction in set(self.directory.busy.values()):
-            ranges.add((transaction.page, transaction.count))
-        for revocation in self.holder.pending:
-            ranges.add((revocation.page, revocation.count))
-        return ranges
-
-    def check(self, message: Message) -> str | None:
+    def check(self, message: Message, sender: int) -> str | None:
         """Return why a message from another node is invalid; None if it is valid."""
-        if message.count < 1 or message.page + message.count > self.table.pages:
-            return f"invalid range of pages {message.page}+{message.count} of {self.table.pages}"
-        if message.count > self.placement.chunk_pages:
-            return f"{message.count} pages in one message, but the limit is {self.placement.chunk_pages}"
-        if message.flags & _UNKNOWN_FLAGS:
-            return f"unknown flags {message.flags:#x}"
+        if wrong := lib.dsm_check_message(self.steps.native, self.native, sender, to_native(message)):
+            return self._filled_in(wrong, message, sender=sender)
+        page, count, mask = message.page, message.count, message.value
+        if message.kind in _ANSWERS and not self.removals.awaits(message):
+            return f"node {sender} sent an answer about pages {page}+{count}, but was not asked"
+        if message.kind in _ABOUT_EVICTION:
+            if mask and not (mask & 1 and mask.bit_length() == count):
+                return f"mask {mask:#x} does not match pages {page}+{count}"
+            if message.node >= MAX_NODES:
+                return f"it names node {message.node}"
+            if message.kind == Kind.KEEPER and not self.evictor.awaits(message):
+                return f"this node did not ask to evict pages {page}+{count}"
         return None
+
+    def _raise(self, about: Message) -> None:
+        state, event = State(self.table.state[about.page]).name, EVENTS[about.flags % len(EVENTS)]
+        raise self.error(
+            about.page, self._filled_in(self.steps.native.error, about, state=state, event=event)
+        )
+
+    def _filled_in(self, text: Any, message: Message, **more: object) -> str:
+        fields = {name: getattr(message, name) for name in message.__struct_fields__}
+        directory = self.placement.directory(message.page)
+        return str(
+            ffi.string(text).decode().format(**fields, **more, directory=directory, pages=self.table.pages)
+        )
+
+    # -- reports -----------------------------------------------------------------------------------------
+
+    def busy_runs(self) -> list[BusyRun]:
+        """Return the transactions, evictions and searches of this directory."""
+        found = []
+        for asked, source, _, awaiting in self.transactions():
+            missing = awaiting or [node for node in (source, asked.node) if node != NO_SOURCE]
+            found.append(
+                BusyRun(asked.page, asked.count, bool(asked.flags & Flag.WRITE), asked.node, missing)
+            )
+        for it in dict.fromkeys(self.removals.busy.values()):
+            found.append(BusyRun(it.probe.page, it.probe.count, False, it.probe.node, sorted(it.awaiting)))
+        for search in dict.fromkeys(self.recovery.searches.values()):
+            found.append(
+                BusyRun(search.pages[0], len(search.pages), False, search.dead, [*search.unanswered])
+            )
+        return found
 
     def blocked_by(self, page: int) -> int:
         """Return the node whose answer `page` is waiting for; -1 if none is known."""
-        directory = self.placement.directory(page)
-        return directory if directory != self.node else self.directory.blocked_by(page)
-
-    def node_lost(self, node: int) -> None:
-        """Recover from the death of a node."""
-        self.requester.directory_lost(node)
-        self.holder.directory_lost(node)
-        self.directory.node_lost(node, self.holder.withdraw)
-        self.removals.node_lost(node)
-        self.evictor.abandon_requests()
+        if (directory := self.placement.directory(page)) != self.node:
+            return directory
+        runs = self.busy_runs() if self.is_busy(page) else []
+        return next((it.missing[0] for it in runs if it.page <= page < it.page + it.pages), -1)
 
     def rows(self, page: int, count: int) -> Rows:
         """Return what this node knows about these pages, for the page table that users see."""
@@ -160,10 +203,10 @@ class SequentialRegion(RegionBase):
                 parts.append(f"lost with node {owner - LOST}")
             else:
                 parts.append(f"owner {owner - 1}, copyset {table.copysets.of(page):#x}")
-            if page in self.directory.busy:
+            if self.is_busy(page):
                 parts.append("in a transaction")
-        if page in self.requester.waiting:
-            parts.append(f"{len(self.requester.waiting[page])} waiting")
-        if state in READABLE and self.holder.is_pinned(page, 1, True):
+        if waiting := sum(it.next_page == page for it in self.waits.all()):
+            parts.append(f"{waiting} waiting")
+        if state in READABLE and self.pinned(np.array([page])).any():
             parts.append("pinned")
         return ", ".join(parts)

@@ -15,7 +15,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from dsm.protocol.coherence.base import EngineBase, RegionBase
-from dsm.protocol.coherence.hold import page_of
+from dsm.protocol.coherence.runs import key_of, page_of
 
 #: Maximum number of faults to remember.
 _MAX_FAULTS = 8192
@@ -69,7 +69,7 @@ class ThrashingDetector:
 
     def fault(self, region: RegionBase, page: int, write: bool, worker: int, now: int) -> bool:
         """Record a fault that has requested its page; return True if the node is thrashing."""
-        read_fault = 2 * (region.base + page)
+        read_fault = 2 * key_of(region.number, page)
         faults, fault = self._faults, read_fault + write
         if self._sync_count != self._engine.sync_count[0] or len(faults) == _MAX_FAULTS:
             self.reset()
@@ -101,9 +101,11 @@ class ThrashingDetector:
         """Return how often a page has arrived since the first fault in its slice, also through read-ahead."""
         versions, offset = region.table.versions.low_bytes, page % _SLICE_PAGES
         first = page - offset
-        before = self._versions.get(region.base + first)
+        before = self._versions.get(key_of(region.number, first))
         if before is None:
-            before = self._versions[region.base + first] = bytes(versions[first : first + _SLICE_PAGES])
+            before = self._versions[key_of(region.number, first)] = bytes(
+                versions[first : first + _SLICE_PAGES]
+            )
         return (versions[page] - before[offset]) % 256
 
     def reset(self) -> None:

@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import Enum, auto
 
+from dsm._native import lib
 from dsm.base.limits import TURN_MAX_NS, TURN_WAIT_MAX_NS
 from dsm.protocol.coherence.base import EngineBase, RegionBase
 from dsm.protocol.coherence.messages import NO_REGION, Kind, Message, Send
-from dsm.protocol.coherence.prefetch.read_ahead import Guess
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.thrashing import DenseBlock, ThrashingDetector
 
@@ -44,7 +44,7 @@ class TurnPhase(Enum):
 def _send(engine: EngineBase, node: int, kind: Kind, request: int) -> None:
     message = Message(kind, NO_REGION, 0, 0, request, engine.node)
     if node == engine.node:
-        engine.inbox.append(message)
+        engine.steps.post(message)
     elif node not in engine.dead:
         engine.effects.append(Send(node, message))
 
@@ -108,13 +108,14 @@ class Turns:
         self._arbiter_node = self._request = self._age = 0
         #: When the current turn began, and for how long it has fetched pages.
         self._began = self._fetch_ns = 0
-        #: `EngineBase.last_request` at the last check of the turn.
+        #: The node's last request number at the last check of the turn.
         self._last_request = 0
 
     # -- inputs ------------------------------------------------------------------------------------------
 
-    def observe(self, region: RegionBase, page: int, write: bool, worker: int, now: int) -> None:
+    def observe(self, number: int, page: int, write: bool, worker: int) -> None:
         """Record a fault that has requested its page, and pause if the node is thrashing."""
+        region, now = self._all_regions.get(number), self._engine.now
         if self.phase is not TurnPhase.OFF or type(region) is not SequentialRegion:
             return
         if self.detector.fault(region, page, write, worker, now):
@@ -148,9 +149,11 @@ class Turns:
         if self.phase is not TurnPhase.RUNNING or engine.sync_count[0] != self._sync_count:
             self.stop()
             return
-        if self._last_request != engine.last_request or any(it.requester.requests for it in self._regions()):
+        if self._last_request != engine.steps.native.last_request or any(
+            it.requests() for it in self._regions()
+        ):
             self._fetch_ns += engine.now - self.deadline + self.check_ns
-        self._last_request = engine.last_request
+        self._last_request = engine.steps.native.last_request
         if engine.now < self._began + min(_TURN_FACTOR * self._fetch_ns, TURN_MAX_NS):
             self.deadline = engine.now + self.check_ns
         elif self.count == self._final_count:
@@ -196,12 +199,12 @@ class Turns:
     def _run(self) -> None:
         engine = self._engine
         self.count += 1
-        self._began, self._fetch_ns, self._last_request = engine.now, 0, engine.last_request
+        self._began, self._fetch_ns, self._last_request = engine.now, 0, engine.steps.native.last_request
         self.phase, self.deadline = TurnPhase.RUNNING, engine.now + self.check_ns
         regions = {region.number: region for region in self._regions()}
         for number, page, pages, write in self._blocks:
             if region := regions.get(number):
-                region.requester.ask_ahead(Guess(page, min(pages, region.table.pages - page)), write)
+                region.ask(page, min(page + pages, region.table.pages), write, lib.FOR_TURN)
         self._set_paused(False)
 
     def _enter(self, phase: TurnPhase, deadline: int | None) -> None:
@@ -213,5 +216,4 @@ class Turns:
 
     def _set_paused(self, is_paused: bool) -> None:
         for region in self._regions():
-            self._engine.changed.add(region.number)
-            region.requester.set_paused(is_paused)
+            region.set_paused(is_paused)

@@ -5,7 +5,7 @@ C reports no events.  It only sets ``has_news``, and `Updates.poll` then checks 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from dsm._native import ffi, lib
@@ -14,20 +14,6 @@ from dsm.errors import WireError
 
 #: Tells whether a wait is over.
 Condition = Callable[[], bool]
-
-
-def node_set(nodes: Iterable[int]) -> Any:
-    """Return a pointer to a new `struct dsm_nodes`."""
-    found = ffi.new("struct dsm_nodes *")
-    for node in nodes:
-        found.words[node // 64] |= 1 << node % 64
-    return found
-
-
-def nodes_of(native: Any) -> list[int]:
-    """Return the members of a `struct dsm_nodes`."""
-    words = [(64 * index, word) for index, word in enumerate(native.words) if word]
-    return [first + bit for first, word in words for bit in range(word.bit_length()) if word >> bit & 1]
 
 
 class Polled(Protocol):

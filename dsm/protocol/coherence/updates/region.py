@@ -14,12 +14,13 @@ from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.base import EngineBase, RegionBase
 from dsm.protocol.coherence.messages import Discard, Evicted, Kind, Message
 from dsm.protocol.coherence.page_table import sparse
+from dsm.protocol.coherence.page_table.copysets import node_set, nodes_of
 from dsm.protocol.coherence.page_table.placement import Placement
 from dsm.protocol.coherence.page_table.rows import LOST_OWNER, UNKNOWN, Rows
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.runs import Pages, runs_of
-from dsm.protocol.coherence.updates.node import Updates, node_set, nodes_of
+from dsm.protocol.coherence.updates.node import Updates
 from dsm.protocol.coherence.updates.table import UpdateTable
 from dsm.protocol.coherence.updates.waits import UpdateWaits
 
@@ -31,8 +32,6 @@ _KINDS = frozenset(map(int, (Kind.EVICT, Kind.PROBE, Kind.ABSENT)))
 class UpdateRegion(RegionBase):
     """A `release` region whose writers send their changes to its subscribers."""
 
-    __slots__ = ("_asked", "_evictions", "_has_reported_race", "_updates", "members", "native", "requester")
-
     has_one_writer = False
     needs_releases = True
     table: UpdateTable
@@ -42,8 +41,7 @@ class UpdateRegion(RegionBase):
         self._updates = updates
         self._has_reported_race = False
         table, home = self.table, info.options.home
-        #: The nodes that have taken turns as the directory since the region was created.
-        self.members = members = (self.placement.directory(0),) if isinstance(home, int) else info.members
+        members = self.placement.members
         fields = {
             "number": info.region,
             "page_shift": self.page_size.bit_length() - 1,
@@ -67,7 +65,7 @@ class UpdateRegion(RegionBase):
         if lib.dsm_updates_add(updates.native, self.native):
             raise MemoryError("cannot allocate the directory")
         updates.regions[self.number] = self
-        self.requester = UpdateWaits(self, self.native, updates, self._mark_pins)
+        self.waits = UpdateWaits(self, self.native, updates, self._mark_pins)
         #: The ranges that this node is leaving, each with the callback to run afterwards.
         self._evictions: list[tuple[int, int, Callable[[], None]]] = []
         #: Number of a rehoming's request -> the nodes that have yet to answer it.
@@ -101,11 +99,11 @@ class UpdateRegion(RegionBase):
 
     def poll(self) -> bool:
         """Continue the waits and evictions; return whether any are left."""
-        self.requester.poll()
+        self.waits.poll()
         for eviction in [it for it in self._evictions if self._has_left(*it[:2])]:
             self._evictions.remove(eviction)
             eviction[2]()
-        return bool(self.requester.active or self._evictions)
+        return bool(self.waits.active or self._evictions)
 
     def has_flag(self, pages: Pages | slice, flag: int) -> npt.NDArray[np.bool_]:
         """Return which pages have a flag of `enum dsm_copy_flag`."""
@@ -138,7 +136,7 @@ class UpdateRegion(RegionBase):
     def _mark_pins(self, page: int, end: int) -> None:
         flags = self.table.flags
         flags[page:end] &= ~np.uint16(lib.DSM_IS_PINNED)
-        waiting = ((it.page, it.end) for it in self.requester.active if it.pin)
+        waiting = ((it.page, it.end) for it in self.waits.active if it.pin)
         for low, high in itertools.chain((pin[:2] for pin in self.pins), waiting):
             flags[max(low, page) : min(high, end)] |= np.uint16(lib.DSM_IS_PINNED)
 
@@ -184,7 +182,7 @@ class UpdateRegion(RegionBase):
 
         Ends with a `Wake` whose result is the number of pages that this node then owns.
         """
-        self.requester.begin(page, count, True, waiter, False, self._take_over(page, page + count))
+        self.waits.begin(page, count, True, waiter, False, self._take_over(page, page + count))
 
     def _take_over(self, page: int, end: int) -> Iterator[int | None]:
         part = slice(page, end)
@@ -222,15 +220,17 @@ class UpdateRegion(RegionBase):
 
     def _answered(self, message: Message) -> None:
         self._asked.get(message.request, set()).discard(message.node)
-        self.requester.poll()
+        self.waits.poll()
 
-    def check(self, message: Message) -> str | None:
+    def check(self, message: Message, sender: int) -> str | None:
         """Return why a message of the family COHERENCE is invalid; None if it is valid."""
         if message.kind not in _KINDS:
             return "the region has release consistency"
         if message.count < 1 or message.page + message.count > self.table.pages:
             return f"invalid range of pages {message.page}+{message.count} of {self.table.pages}"
-        return None
+        return (
+            None if message.node == sender else f"node {sender} has named node {message.node} as its sender"
+        )
 
     # -- deaths ------------------------------------------------------------------------------------------
 
@@ -242,7 +242,7 @@ class UpdateRegion(RegionBase):
 
     def node_lost(self, node: int) -> None:
         """Fail the waits for lost pages.  `Updates.node_lost` has done the rest."""
-        self.requester.poll()
+        self.waits.poll()
 
     # -- reports -----------------------------------------------------------------------------------------
 

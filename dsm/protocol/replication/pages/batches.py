@@ -10,6 +10,7 @@ Batches run one at a time.  Requests that arrive during one share the next.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -18,12 +19,13 @@ import numpy as np
 
 from dsm.protocol.coherence.base import EngineBase, RegionBase
 from dsm.protocol.coherence.messages import Level, LowerRuns, Raise, ReadFrames, WhenSafe
-from dsm.protocol.coherence.page_table.states import PRESENT_RUN
+from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.runs import Pages, runs_of
 from dsm.protocol.replication.pages.backup_store import BackupStores
 from dsm.protocol.wire.page_backups import EndBackupBatch, StagePages
 
 _READ, _WRITE = int(Level.READ), int(Level.WRITE)
+_EXCLUSIVE_RUN = re.compile(b"%c+" % State.EXCLUSIVE)
 
 
 class Batcher:
@@ -45,8 +47,6 @@ class Batcher:
         self._engine = engine
         self._backup_stores = backup_stores
         self._supersede = supersede
-        #: At least the timestamp of every page that this node holds.
-        self.clock = 0
         #: Pages that have been writable since the last batch began.  No set is empty.
         self.dirty: dict[RegionBase, set[int]] = {}
         #: The size of the pages that have become dirty since a batch was last requested.
@@ -70,15 +70,17 @@ class Batcher:
         """Make the EXCLUSIVE pages in [page, end) writable, unless a batch is being copied."""
         if self.is_frozen:
             return
-        for run in PRESENT_RUN[True].finditer(region.table.state, page, end):
+        for run in _EXCLUSIVE_RUN.finditer(region.table.state, page, end):
             low, high = run.span()
-            if low < high:
-                dirty = self.dirty.setdefault(region, set())
-                before = len(dirty)
-                dirty.update(range(low, high))
-                page_bytes = self._backup_stores.regions[region.number].page_bytes
-                self.unrequested_bytes += (len(dirty) - before) * page_bytes
-                region.effects.append(Raise(region.number, low, high - low, _WRITE))
+            dirty = self.dirty.setdefault(region, set())
+            before = len(dirty)
+            dirty.update(range(low, high))
+            self.unrequested_bytes += (len(dirty) - before) * region.page_size
+            region.effects.append(Raise(region.number, low, high - low, _WRITE))
+
+    def note_arrival(self, region: RegionBase, page: int, count: int) -> None:
+        """Remember that the next backup of these pages supersedes another company's."""
+        self.arrived.setdefault(region, set()).update(range(page, page + count))
 
     def postpones(self, region: RegionBase, retry: Callable[[], None]) -> bool:
         """Return whether writers must wait.  If so, call the region's `retry` once they may continue."""
@@ -167,8 +169,8 @@ class Batcher:
 
     def _commit(self) -> None:
         engine = self._engine
-        self.clock += 1
-        self._backup_stores.change(engine.node, EndBackupBatch(self.clock))
+        engine.steps.native.clock += 1
+        self._backup_stores.change(engine.node, EndBackupBatch(engine.steps.native.clock))
         self.is_frozen = False
         retries, self._after_thaw = self._after_thaw, {}
         for retry in retries.values():

@@ -76,6 +76,11 @@ class RecoverableRegion(RegionBase):
         """Abandon all transfers."""
         self.is_paused = True
         self.reports.clear()
+        self.follow_leaders()
+
+    @abc.abstractmethod
+    def follow_leaders(self) -> None:
+        """Tell C which nodes have taken over from dead ones."""
 
     @property
     def can_report(self) -> bool:
@@ -115,7 +120,7 @@ class RecoverableRegion(RegionBase):
             yield len(used)
         best = sparse.zeros(table.pages, np.int64)
         for node, pages, timestamps in self.reports:
-            self._add_holder(pages[timestamps == 0], node)
+            table.copysets.words[pages[timestamps == 0]] |= np.uint64(1 << node)
             ranks = np.where(timestamps == 0, np.iinfo(np.int64).max, timestamps)
             is_better = ranks > best[pages]
             best[pages[is_better]] = ranks[is_better]
@@ -135,9 +140,6 @@ class RecoverableRegion(RegionBase):
         """Leave out the nodes that died before the region was created, and so have never written to it."""
         founders = self._founders
         return [it for it in group_config.companies if it.number in founders or it.number > max(founders)]
-
-    def _add_holder(self, pages: Pages, node: int) -> None:
-        self.table.copysets.add(pages, 1 << node)
 
     def _inherit(self, savers: int, lost: list[int]) -> sparse.Work:
         """Assume that any company has written the pages whose directory node died.

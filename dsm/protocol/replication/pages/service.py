@@ -18,9 +18,8 @@ from dsm.protocol.coherence.messages import SendPageReport, WhenSafe
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.replication.pages.backup_store import BackupStores, StoredRegion
 from dsm.protocol.replication.pages.batches import Batcher
-from dsm.protocol.replication.pages.bounded import BackedUpBoundedRegion
 from dsm.protocol.replication.pages.directories import RecoverableRegion
-from dsm.protocol.replication.pages.region import BackedUpRegion
+from dsm.protocol.replication.pages.region import BackedUpBoundedRegion, BackedUpRegion
 from dsm.protocol.replication.pages.timestamps import pack_runs, unpack_runs
 from dsm.protocol.replication.pages.updates import BackedUpUpdateRegion, UpdateBackups
 from dsm.protocol.replication.replicator import Replicator
@@ -68,8 +67,7 @@ class Recovery(msgspec.Struct, eq=False):
         """Adopt the first group configuration.  Others may be waiting to hear that this node has no pages."""
         if self._count_deaths():
             for region in self._regions.values():
-                if isinstance(region, BackedUpUpdateRegion):
-                    region.follow_leaders()
+                region.follow_leaders()
             for node in self.nodes:
                 self._send(node, HoldingsEnd(self._deaths))
 

@@ -16,10 +16,10 @@ from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.messages import WhenSafe
 from dsm.protocol.coherence.page_table import sparse
+from dsm.protocol.coherence.page_table.copysets import node_set
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.runs import Pages
-from dsm.protocol.coherence.updates.node import node_set
 from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.replication.pages.backup_store import BackupStores
 from dsm.protocol.replication.pages.directories import RecoverableRegion
@@ -39,7 +39,10 @@ class BackedUpUpdateRegion(RecoverableRegion, UpdateRegion):
         super().__init__(engine, info, engine.require_updates())
         self.use_backups(info, backup_stores)
         #: Keeps the memory alive that C points to.
-        self._shared = ffi.from_buffer("uint64_t[]", self.savers), ffi.new("uint16_t[]", len(self.members))
+        self._shared = (
+            ffi.from_buffer("uint64_t[]", self.savers),
+            ffi.new("uint16_t[]", len(self.placement.members)),
+        )
         self.native.savers, self.native.losses = self._shared
         self.follow_leaders()
 
@@ -52,12 +55,13 @@ class BackedUpUpdateRegion(RecoverableRegion, UpdateRegion):
         """Tell C which nodes have taken over from dead ones."""
         involved = self._involved(self.backup_stores.replicator.group_config)
         self.native.has_recovered = any(it.leader != it.number for it in involved)
-        self.native.members[0 : len(self.members)] = list(map(self.engine.leader, self.members))
+        self.native.members[0 : len(self.placement.members)] = list(
+            map(self.engine.leader, self.placement.members)
+        )
 
     def pause(self) -> None:
         """Abandon all requests, and begin to leave all shared pages."""
         super().pause()
-        self.follow_leaders()
         updates, living = self._updates.native, node_set(self.backup_stores.replicator.group_config.nodes)
         lib.dsm_pause_region(updates, self.native)
         for part in sparse.parts(self.table.states, self.table.owners):
@@ -68,12 +72,9 @@ class BackedUpUpdateRegion(RecoverableRegion, UpdateRegion):
         """Return which pages have a valid copy."""
         return np.isin(self.table.states[pages], _VALID) & (self.table.owners[pages] < LOST)
 
-    def _add_holder(self, pages: Pages, node: int) -> None:
-        self.table.copysets.words[pages] |= np.uint64(1 << node)  # C needs plain bits, also for node 63
-
     def resume_after_rebuild(self) -> sparse.Work:
         """Hand the new directory to C."""
-        for index, company in enumerate(self.members):
+        for index, company in enumerate(self.placement.members):
             if company in self._incomplete:
                 self.native.losses[index] = LOST + self._incomplete[company]
         holders = self.table.copysets.words

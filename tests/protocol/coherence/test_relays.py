@@ -7,11 +7,11 @@ import pytest
 from dsm._native import ffi, lib
 from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions
-from dsm.manager.pages.handover import Handover, message_of
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Kind
 from dsm.protocol.coherence.page_table.states import READABLE, State
 from dsm.protocol.coherence.prefetch.planner import Planner, Run, RunKind
+from dsm.protocol.coherence.steps import message_of
 
 BARRIER, REGION, STEP_NS, RELAY_NS = 1, 1, 300_000, 1_000_000
 
@@ -28,17 +28,14 @@ class Node:
     def __init__(self, pair, number, home):
         self.pair, self.number = pair, number
         info = RegionInfo(REGION, RegionOptions(8 * 4096, page_size=4096, home=home), ADDRESS_LOW, (0, 1))
-        engine = Engine(number)
+        self.engine = engine = Engine(number)
         engine.add_region(info)
         self.states = engine.regions[REGION].table.state
-        self.handover = Handover(engine)
-        self.handover.add_region(info)
-        self.path, self.predictor = self.handover.native, self.handover.predictor.native
+        self.path, self.predictor = engine.steps.native, engine.predictor.native
         self.plans = self.predictor.plans
         self.path.hold_ns = self.path.unmapped_ns = 0
-        self._callback = ffi.callback("bool(struct dsm_fast *, struct dsm_fast_effect *)", self._perform)
+        self._callback = ffi.callback("bool(struct dsm_sequential *, struct dsm_effect *)", self._perform)
         self.path.perform = self._callback
-        self.handover.hand_over(0)
         self.is_waiting = False
 
     def _perform(self, _, effect):
@@ -53,27 +50,28 @@ class Node:
         plan = self.plans.plans + BARRIER
         plan.object = BARRIER
         runs = [Run(REGION, page, pages, *rest) for page, *rest in runs]
-        self.handover.predictor.install(plan, FixedPlanner(runs), has_changed=False)
+        self.engine.predictor.install(plan, FixedPlanner(runs), has_changed=False)
 
     def finish_pass(self):
-        lib.dsm_fast_tick(self.path, self.pair.now)
+        self.path.now = self.pair.now
+        assert not self.engine.steps.advance()
         self.plans.report = ffi.NULL
         lib.dsm_predictor_advance(self.predictor, self.pair.now)
-        assert not self.path.is_stuck
+        assert not self.path.decisions.count
 
     def access(self, page, write):
         """Access a page, and return whether the thread can continue."""
         if self.states[page] in ([State.EXCLUSIVE] if write else READABLE):
             return True
         self.is_waiting = True
-        assert lib.dsm_fast_fault(self.path, [(REGION, page, write, 1, 0, self.pair.now, 0, 0)])
+        self.engine.regions[REGION].waits.fault(page, write, 1, 0, 0)
         self.predictor.queued_count = 0  # no read-ahead
         self.pair.settle()
         return not self.is_waiting
 
     def arrive(self):
         lib.dsm_predictor_called(self.predictor, 0)
-        lib.dsm_fast_called(self.path, 0, self.pair.now)
+        lib.dsm_worker_called(self.path, 0)
         self.pair.settle()
 
 
@@ -89,8 +87,7 @@ class Pair:
         while [node.finish_pass() for node in self.nodes] and self.wire:
             sender, message = self.wire.popleft()
             self.sent.append(message.kind)
-            fields = {name: getattr(message, name) for name in message.__struct_fields__}
-            assert lib.dsm_fast_receive(self.nodes[1 - sender].path, sender, [fields], self.now)
+            self.nodes[1 - sender].engine.steps.post(message)
 
     def proceed(self):
         """Complete a round at which both nodes have arrived, and compute for a while."""

@@ -1,17 +1,13 @@
-"""Python's part of the predictor for `sequential` regions (``predictor.h``): it revises plans, and looks for
-thrashing.  Neither needs the state of the protocol, so C keeps its pages in the meantime.
-
-This module does no I/O, so the simulator runs it too.
-"""
+"""Python's part of the predictor (``predictor.h``): it revises plans, and passes on the log of misses."""
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from typing import Any
 
 from dsm._native import ffi, lib
 from dsm.base.limits import PREFETCH_PATIENCE_NS
-from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.prefetch.access_sets import Access, AccessSet
 from dsm.protocol.coherence.prefetch.planner import Planner, Run, RunKind
 
@@ -39,21 +35,36 @@ def _first_probes(run: Run, known: AccessSet) -> int:
 
 
 class Predictor:
-    """The predictor of one node, whose `struct dsm_fast` is `path`."""
+    """The predictor of one node.
 
-    def __init__(self, engine: Engine, path: Any) -> None:
-        self._engine = engine
+    Parameters
+    ----------
+    protocol
+        The node's `struct dsm_sequential`.
+    on_miss
+        ``on_miss(region, page, write, worker)`` gets the faults that have requested their pages.
+    """
+
+    def __init__(self, protocol: Any, on_miss: Callable[[int, int, bool, int], None]) -> None:
+        self._on_miss = on_miss
         #: The `struct dsm_predictor`.
         self.native = ffi.new("struct dsm_predictor *", {"patience_ns": PREFETCH_PATIENCE_NS})
-        lib.dsm_predictor_attach(self.native, path)
+        lib.dsm_predictor_attach(self.native, protocol)
         self._plans = self.native.plans
         #: Position in C's table -> its object, the object's planner, and the memory of its runs.
         self._entries: dict[int, tuple[int, Planner, Any]] = {}
 
-    def advise(self, now: int) -> None:
+    def read_ahead(self) -> None:
+        """Request the pages that C has guessed."""
+        if self.native.queued_count:
+            lib.dsm_predictor_read_ahead(self.native)
+
+    def advise(self) -> None:
         """Read what C has collected.  This may pause regions for a turn."""
         if self.native.miss_count:
-            self._read_misses(now)
+            misses, self.native.miss_count = _rows(_MISS, self.native.misses, self.native.miss_count), 0
+            for number, page, write, worker in misses:
+                self._on_miss(number, page, bool(write), worker)
         if self._plans.report:
             self._revise(self._plans.report)
             self._plans.report = ffi.NULL
@@ -71,12 +82,6 @@ class Predictor:
             if (plan := self._plans.plans[place]).object == number:
                 plan.quiet_until = planner.quiet_until
                 plan.is_stale |= planner.schedules() != before
-
-    def _read_misses(self, now: int) -> None:
-        misses, self.native.miss_count = _rows(_MISS, self.native.misses, self.native.miss_count), 0
-        for number, page, write, worker in misses:
-            if region := self._engine.regions.get(number):
-                self._engine.turns.observe(region, page, bool(write), worker, now)
 
     def _revise(self, plan: Any) -> None:
         """Revise a `struct dsm_plan` with the findings of the step that has just ended."""

@@ -1,8 +1,8 @@
-/* Sets of nodes, and tables that have one for each page. */
+/* Inline functions for the types of node_sets.h, which cffi must be able to read. */
 #ifndef DSM_NODES_H
 #define DSM_NODES_H
 
-#include "manager/updates/updates.h"
+#include "manager/node_sets.h"
 
 #include <stdbool.h>
 #include <string.h>
@@ -49,11 +49,5 @@ static inline bool same_sets(const struct dsm_page_sets *sets, uint64_t page, ui
   }
   return true;
 }
-
-/* These are in state.c.  `pages` is the length of the table.  If memory runs out, dsm_sets_create returns false, and
- * dsm_sets_assign ends the process. */
-bool dsm_sets_create(struct dsm_page_sets *sets, uint64_t pages);
-void dsm_sets_assign(struct dsm_page_sets *sets, uint64_t pages, uint64_t page, uint64_t end, const nodes_t *set);
-void dsm_sets_free(struct dsm_page_sets *sets, uint64_t pages);
 
 #endif

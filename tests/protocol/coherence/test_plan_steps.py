@@ -5,11 +5,11 @@ import pytest
 from dsm._native import ffi, lib
 from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions
-from dsm.manager.pages.handover import Handover, message_of
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Flag, Kind, Message
 from dsm.protocol.coherence.prefetch.access_sets import Access, AccessSet
 from dsm.protocol.coherence.prefetch.planner import Planner
+from dsm.protocol.coherence.steps import message_of
 
 OBJECT, PAGES = 1, 8
 
@@ -20,21 +20,18 @@ class Reader:
     def __init__(self):
         options = RegionOptions(nbytes=PAGES * 4096, page_size=4096, home=1)
         info = RegionInfo(1, options, ADDRESS_LOW, (0, 1))
-        engine = Engine(0)
+        self.engine = engine = Engine(0)
         engine.add_region(info)
-        self.handover = Handover(engine)
-        self.handover.add_region(info)
-        self.predictor = self.handover.predictor.native
+        self.predictor = engine.predictor.native
         self.plans = self.predictor.plans
         #: The kinds of C's effects since the latest step, and its latest message.
         self.effects, self.sent = [], None
-        self._callback = ffi.callback("bool(struct dsm_fast *, struct dsm_fast_effect *)", self._perform)
-        self.handover.native.perform = self._callback
-        self.handover.hand_over(0)
+        self._callback = ffi.callback("bool(struct dsm_sequential *, struct dsm_effect *)", self._perform)
+        engine.steps.native.perform = self._callback
         planner = Planner()
         planner.planned[1, 0] = AccessSet.of([Access(1, 0, PAGES, False)])
         self.plans.plans[OBJECT].object = OBJECT
-        self.handover.predictor.install(self.plans.plans + OBJECT, planner, has_changed=False)
+        engine.predictor.install(self.plans.plans + OBJECT, planner, has_changed=False)
 
     def _perform(self, _, effect):
         self.effects.append(effect.kind)
@@ -51,9 +48,8 @@ class Reader:
         lib.dsm_predictor_found(self.predictor, (kind, 1, 0, pages, False))
 
     def _receive(self, kind, node, flags):
-        message = Message(kind, 1, 0, PAGES, self.sent.request, node, flags)
-        fields = {name: getattr(message, name) for name in message.__struct_fields__}
-        assert lib.dsm_fast_receive(self.handover.native, 1, [fields], 0)
+        self.engine.steps.post(Message(kind, 1, 0, PAGES, self.sent.request, node, flags))
+        assert not self.engine.steps.advance()
 
     def get_pages(self):
         self._receive(Kind.DATA, 0, Flag.SPECULATIVE)
@@ -93,9 +89,9 @@ def lack(node, pages, steps):
         node.step(OBJECT + 1)
         if node.plans.report:
             reported.append(step)
-            node.handover.advise(0)
+            node.engine.read_logs()
             lib.dsm_predictor_advance(node.predictor, 0)
-        notes = node.handover.regions[1].native.read_ahead.notes
+        notes = node.engine.regions[1].native.read_ahead.notes
         lib.dsm_set_bits(notes, pages, lib.DSM_NOTE_PLANNED, False)
         node.find(lib.DSM_FOUND_USED, pages)
     return reported
