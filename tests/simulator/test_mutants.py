@@ -66,7 +66,7 @@ KNOWN_SEEDS = {
     ("rows_sequential", "death-reported-early"): 8,
     ("rows_sequential", "store-never-expires"): 38,
     ("rows_sequential", "timeout-before-expiry"): 21,
-    ("rows_sequential", "unanswered-store-repeated"): 859,
+    ("rows_sequential", "unanswered-store-repeated"): 398,
     ("rows_bounded", "expired-copy-counts-as-writable"): 16,
     ("rows_bounded", "copy-outlives-call"): 1,
     ("rows_bounded", "copy-in-flight-ignored"): 70,

@@ -15,7 +15,7 @@ def install_eviction(core: Core, pages: PageDriver) -> tuple[ResidencyDriver, Me
     """Keep the node within its share of the memory."""
     sessions, call_later = core.sessions, core.loop.call_later
     residency = ResidencyDriver(pages, core.settings, core.paths, call_later)
-    core.loop.before_wait.insert(0, residency.renew_allowance)  # the hand-over of pages may use it
+    core.loop.before_wait.insert(0, residency.renew_allowance)
     memory = MemoryWatch(residency.memory_limit, core.members, sessions.workers, call_later)
     memory.on_sample.subscribe(residency.evictor.sample)
     RegisteredFrames(core, pages, residency.evictor)

@@ -251,6 +251,8 @@ class PageDriver:
             self.set_obstacle(region.region, "spilled", frames.on_disk)
             self.describe_to_c(region.region)
             if frames.source:
+                native = self.engine.regions[region.region].native
+                frames.source.on_failed.subscribe(partial(setattr, native, "has_failed", True))
                 self.events.on_loaded(region.region, frames.source)
             self.perform()
             self.events.on_added(region.region)

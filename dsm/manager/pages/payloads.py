@@ -25,7 +25,7 @@ _ZERO_BLOCK_BYTES = 128
 
 
 def trimmed(page: bytes | memoryview) -> bytes | memoryview:
-    """Omit the blocks of zeros at the end of a small page, like `trimmed_length` in sequential/page_driver.c."""
+    """Omit the blocks of zeros at the end of a small page, like `trimmed_length` in page_driver.c."""
     if len(page) > _MAX_TRIMMED_BYTES or page[-1]:
         return page
     ends = range(_ZERO_BLOCK_BYTES, len(page) + 1, _ZERO_BLOCK_BYTES)

@@ -6,6 +6,7 @@ each waiting thread's slot shows what the thread is waiting for, and when the wa
 
 import os
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 import numpy as np
@@ -303,11 +304,14 @@ class _Lists:
 
     def transactions(self) -> Iterable[TransactionStatus]:
         """Yield the transactions, evictions and searches that this node is running as a directory node."""
-        requests = [it for it in self._engine.steps.inbox() if it.kind == Kind.GET]
-        for number, region in self._engine.sequential.items():
+        regions, waiting = self._engine.sequential, defaultdict(list)
+        for it in self._engine.steps.inbox():
+            if it.kind == Kind.GET:
+                waiting[it.region, regions[it.region].placement.request_end(it.page)].append(it)
+        for number, region in regions.items():
             for page, count, write, node, missing in region.busy_runs():
-                here = (it for it in requests if it.region == number)
-                queue = tuple(it.node for it in here if it.page < page + count and page < it.page + it.count)
+                near = waiting[number, region.placement.request_end(page)]
+                queue = tuple(it.node for it in near if it.page < page + count and page < it.page + it.count)
                 yield TransactionStatus(number, page, count, write, node, tuple(missing), queue)
 
     def demands(self) -> Iterable[RevocationStatus]:

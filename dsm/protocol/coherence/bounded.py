@@ -107,16 +107,18 @@ class BoundedRegion(SequentialRegion):
     # -- ending copies early -----------------------------------------------------------------------------
 
     def reads_of(self, pages: Pages) -> set[int]:
-        """Return the numbers of the unanswered requests for copies of any of `pages` (ascending).
-
-        If there are any, the driver returns to Python when the next pages change.
-        """
+        """Return the numbers of the unanswered requests for copies of any of `pages` (ascending)."""
         reads = (it for it in self.requests() if not it.flags & Flag.WRITE)
-        found = {
+        return {
             it.request for it in reads if pages.searchsorted(it.page) < pages.searchsorted(it.page + it.count)
         }
-        self.native.is_watched |= bool(found)
-        return found
+
+    def poll_requests(self, numbers: set[int]) -> bool:
+        """Return whether these requests have ended.  If not, the next change of pages wakes Python."""
+        if numbers.isdisjoint(it.request for it in self.requests()):
+            return True
+        self.waits.watch()
+        return False
 
     def expire_now(self, pages: Pages, then: Callable[[], None]) -> None:
         """Let the copies of `pages` (ascending) expire early.  Call `then` once no worker can read them."""
@@ -126,7 +128,9 @@ class BoundedRegion(SequentialRegion):
             return
         self.table.expiries[pages] = 1
         pages = pages[np.diff(pages, prepend=-1) > 0]
-        for run in runs_of(pages[np.isin(self.table.states[pages], (State.SHARED, State.UPGRADING))]).tolist():
+        for run in runs_of(
+            pages[np.isin(self.table.states[pages], (State.SHARED, State.UPGRADING))]
+        ).tolist():
             self.transition("expire", *run)
         token = self.engine.next_token(self)
         self._expiring[token] = then

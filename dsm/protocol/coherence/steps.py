@@ -86,14 +86,13 @@ class Steps:
         """Return the messages that are waiting, oldest first."""
         return list(map(message_of, elements(self.native.inbox)))
 
-    def drop(self, is_obsolete: Callable[[Message], bool]) -> bool:
-        """Remove messages from the inbox; return whether there were any."""
+    def drop(self, is_obsolete: Callable[[Message], bool]) -> None:
+        """Remove messages from the inbox."""
         inbox = self.native.inbox
         kept = [astuple(message) for message in self.inbox() if not is_obsolete(message)]
-        if len(kept) == inbox.count:
-            return False
-        inbox.at[0 : len(kept)], inbox.count = kept, len(kept)
-        return True
+        if kept:
+            inbox.at[0 : len(kept)] = kept
+        inbox.count = len(kept)
 
     def recent(self) -> list[Message]:
         """Return the latest messages, oldest first."""

@@ -124,3 +124,14 @@ def test_one_request_serves_any_number_of_threads():
     (asked,) = node.sent()
     node.receive(1, Message(Kind.DATA, 1, 0, 1, asked.request, 0))
     assert [each.waiter for each in node.effects(Wake)] == list(range(500))
+
+
+def test_a_request_that_keeps_waiting_never_calls_python():
+    """The manager's wait would otherwise return before it reads the message that ends the transaction."""
+    node, checked = busy_directory(), []
+    node.region.native.is_incomplete = True
+    node.region.performers[lib.DSM_DO_MARK_LOST] = lambda pages, _: checked.append(pages.page)
+    node.receive(3, get(3, 2))
+    node.receive(3, get(3, 7, 2, request=2))
+    node.engine.tick(1)
+    assert checked == [8]

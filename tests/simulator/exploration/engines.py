@@ -149,7 +149,7 @@ class EngineState:
         self.is_held = driver.is_held()
         #: True while a request, transaction, revocation or eviction is open.
         self.is_busy = bool(
-            region.requests() or region.is_busy(PAGE) or region.revocations() or region.evictor.steps
+            region.requests() or region.is_busy(PAGE) or region.revocations() or region.evictor.unfinished
         )
 
     def after(self, given: Input) -> Outcome:

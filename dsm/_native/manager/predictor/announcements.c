@@ -16,7 +16,7 @@ static void answer(predictor_t *predictor, announcement_t *announcement) {
 }
 
 static region_t *region_of(const predictor_t *predictor, const announcement_t *announcement) {
-  region_t *region = open_region(predictor->protocol, announcement->region);
+  region_t *region = servable_region(predictor->protocol, announcement->region);
   return region && !(region->paths_off & DSM_PATH_ANNOUNCEMENTS) ? region : NULL;
 }
 

@@ -218,7 +218,7 @@ static void request_runs(predictor_t *predictor) {
   for (run_t *run; (run = run_at(plans, plans->next_run));) {
     region_t *region = run->kind == DSM_RUN_CONTESTED ? NULL : due_region(predictor, run, plans->current->step);
     message_t asked = {0};
-    if (region && open_region(predictor->protocol, run->region)) {
+    if (region && servable_region(predictor->protocol, run->region)) {
       const struct flight flight = in_flight(predictor->protocol, FOR_PLAN);
       if (!may_ask(predictor->protocol, region) || flight.requests >= WINDOW) return;
       if (run->kind == DSM_RUN_RELAYED && (flight.pages >= RELAY_WINDOW || !dsm_relay_take_lead(predictor))) return;
@@ -240,8 +240,9 @@ void dsm_predictor_acquired(predictor_t *predictor, uint32_t object) {
   plans->acquired = object;
 }
 
-/* When a barrier or lock lets its threads continue, dsm_complete (manager.c) tells sequential/page_driver.c, which calls
- * dsm_predictor_acquired.  The threads are woken without waiting for the plan.  The manager's next pass then gets here:
+/* When a barrier or lock lets its threads continue, dsm_complete (manager.c) tells sequential/page_driver.c, which
+ * calls dsm_predictor_acquired.  The threads are woken without waiting for the plan.  The manager's next pass then gets
+ * here:
  *
  *   1  The previous step ends.  If its plan was wrong, `report` is set, and the wait returns to Python.
  *   2  Predictor.advise in predictor.py revises that plan, clears `report`, and continues the wait.

@@ -31,7 +31,7 @@ static void queue_guesses(predictor_t *predictor, region_t *region, const struct
 void dsm_predictor_read_ahead(predictor_t *predictor) {
   while (predictor->queued_count) {
     struct dsm_queued_guess *guess = predictor->queued;
-    region_t *region = open_region(predictor->protocol, guess->region);
+    region_t *region = servable_region(predictor->protocol, guess->region);
     if (region && !may_ask(predictor->protocol, region)) return;
     message_t asked = {0};
     if (region) asked = ask_for(predictor, region, guess->page, guess->end, guess->flags, guess->purpose);

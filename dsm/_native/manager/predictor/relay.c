@@ -84,7 +84,7 @@ static bool has_lead(const predictor_t *predictor) {
 
 bool dsm_relay_take_lead(predictor_t *predictor) {
   struct dsm_relay *relay = &predictor->relay;
-  region_t *region = relay->span_count ? open_region(predictor->protocol, relay->lead.region) : NULL;
+  region_t *region = relay->span_count ? servable_region(predictor->protocol, relay->lead.region) : NULL;
   if (!region) return false;
   if (relay->attempts < MOST_ATTEMPTS)
     relay->attempts += ask_for(predictor, region, relay->lead.page, relay->lead.page + 1, WRITE, FOR_PLAN).count;

@@ -25,7 +25,7 @@ static const char *check_fields(const region_t *region, const message_t *message
   return NULL;
 }
 
-static bool is_awaited(protocol_t *protocol, const message_t *answer) {
+static bool is_due(protocol_t *protocol, const message_t *answer) {
   const struct dsm_transaction *transaction = dsm_transaction_for(protocol, answer);
   if (!transaction) return false;
   if (answer->kind == INVALIDATED) return has_node(&transaction->awaiting, answer->node);
@@ -37,7 +37,7 @@ static const char *check_for_directory(protocol_t *protocol, const region_t *reg
   if (message->node != sender) return "node {sender} sent it on behalf of node {node}";
   if (directory_of(region, message->page) != protocol->node)
     return "the directory node of page {page} is node {directory}";
-  if ((message->kind == INVALIDATED || message->kind == CONFIRM) && !is_awaited(protocol, message))
+  if ((message->kind == INVALIDATED || message->kind == CONFIRM) && !is_due(protocol, message))
     return "node {node} sent an answer about pages {page}+{count}, but was not asked";
   return NULL;
 }

@@ -91,6 +91,14 @@ static void begin_revocation(protocol_t *protocol, region_t *region, const messa
   }
 }
 
+static bool is_revocation(const message_t *message) { return message->kind == FETCH || message->kind == INVALIDATE; }
+
+bool dsm_withdraw_revocations(protocol_t *protocol, const message_t *pages) {
+  uint32_t before = protocol->inbox.count;
+  REMOVE_IF(it, protocol->inbox, is_revocation(it) && !(it->flags & SPECULATIVE) && overlap(it, pages));
+  return protocol->inbox.count < before;
+}
+
 /* ---- reasons to wait ---- */
 
 /* Revocations of a page start in order of arrival, and one at a time (ordering rule 64). */
@@ -100,7 +108,7 @@ static bool follows_revocation(const protocol_t *protocol, const region_t *regio
     if (region->marks[page] & DSM_IS_REVOKING) return true;
   }
   for (const message_t *earlier = protocol->inbox.at; earlier < protocol->inbox.at + position; earlier++) {
-    if ((earlier->kind == FETCH || earlier->kind == INVALIDATE) && overlap(earlier, request)) return true;
+    if (is_revocation(earlier) && overlap(earlier, request)) return true;
   }
   return false;
 }

@@ -1,7 +1,8 @@
 /* The regions of a node, and the inbox that passes each message to its role.
  *
  * Messages from other nodes, from other roles and from Python all share this one queue.  A message that must wait
- * stays in it, and is tried again after each event.
+ * stays in it, and is tried again after each event, which takes about 20 ns.  An attempt that fails must have no
+ * effects, or it could end each of the manager's waits before the awaited message is read.
  */
 #include "manager/sequential/roles.h"
 

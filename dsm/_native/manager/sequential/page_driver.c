@@ -175,6 +175,7 @@ static bool can_send(const struct dsm_page_driver *driver, const region_t *regio
 static bool can_perform(const struct dsm_page_driver *driver, const struct dsm_effect *effect) {
   const region_t *region = effect->region;
   const message_t *pages = &effect->message;
+  if (effect->kind >= DSM_DO_CALL_ENGINE || region->has_failed) return false;
   switch (effect->kind) {
     case DSM_DO_SEND: return pages->kind != DATA || can_send(driver, region, pages);
     case DSM_DO_SEND_COPY:
@@ -183,7 +184,7 @@ static bool can_perform(const struct dsm_page_driver *driver, const struct dsm_e
     case DSM_DO_FILL: return !region->has_fill;
     case DSM_DO_RAISE: return !is_closed(region, pages->page);
     case DSM_DO_LOWER: return !has_replicas(region); /* Python must see the acknowledgement */
-    default: return effect->kind < DSM_DO_CALL_ENGINE;
+    default: return true;
   }
 }
 
@@ -266,8 +267,11 @@ static bool acknowledged(struct dsm_page_driver *driver, uint64_t worker, uint64
 }
 
 static bool fault(struct dsm_page_driver *driver, const struct dsm_event *event) {
-  region_t *region = open_region(driver->protocol, event->object);
-  if (!region || event->a >= region->pages || !dsm_admit_fault(region->tables, event->a)) return false;
+  region_t *region = servable_region(driver->protocol, event->object);
+  if (!region || event->a >= region->pages) return false;
+  /* Even in an open section, a write must wait while a node that stores its backup is full. */
+  bool needs_backup = event->op == DSM_OP_FAULT_WRITE && has_replicas(region) && region->is_gated;
+  if ((needs_backup && !dsm_admit_twins(region->tables, 0)) || !dsm_admit_fault(region->tables, event->a)) return false;
   const struct dsm_fault fault = {.region = region->number,
                                   .page = event->a,
                                   .write = event->op == DSM_OP_FAULT_WRITE,

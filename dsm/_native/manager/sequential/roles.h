@@ -57,7 +57,7 @@ static inline region_t *find_region(const protocol_t *protocol, uint64_t number)
 }
 
 /* The region, unless Python must see its faults. */
-static inline region_t *open_region(const protocol_t *protocol, uint64_t number) {
+static inline region_t *servable_region(const protocol_t *protocol, uint64_t number) {
   region_t *region = find_region(protocol, number);
   return region && !region->is_paused && !region->is_claiming ? region : NULL;
 }

@@ -89,7 +89,8 @@ struct dsm_sequential_region {
   /* For the predictor and page_driver.c: */
   uint16_t paths_off; /* enum dsm_fast_path */
   struct dsm_read_ahead *read_ahead;
-  bool has_fill; /* untouched pages are not zeros */
+  bool has_fill;   /* untouched pages are not zeros */
+  bool has_failed; /* its file could not be read, so its frames must not be used */
   struct dsm_tables *tables;
   uint64_t frames;
   int frames_fd, send_fd; /* Frames.direct_fd and Frames.send_fd */
@@ -306,6 +307,8 @@ void dsm_repeat_reads(struct dsm_sequential *protocol, const struct dsm_sequenti
 void dsm_serve_faults(struct dsm_sequential *protocol, struct dsm_sequential_region *region);
 /* Forget a fault without waking its thread. */
 void dsm_forget_fault(struct dsm_sequential *protocol, uint64_t waiter);
+/* Drop the revocations of these pages that have not started, except for read-ahead; return whether there were any. */
+bool dsm_withdraw_revocations(struct dsm_sequential *protocol, const struct dsm_page_message *pages);
 /* Make its pages idle, without changing their owner or copyset. */
 void dsm_end_transaction(struct dsm_sequential *protocol, struct dsm_sequential_region *region,
                          struct dsm_transaction *transaction);
@@ -325,7 +328,7 @@ uint64_t dsm_uniform_end(const struct dsm_sequential_region *region, uint64_t pa
 /* Shrink the pages of an answer to the first open run among them, and return that run's record.  NULL if none is open.
  */
 struct dsm_request *dsm_open_run(struct dsm_sequential *protocol, struct dsm_page_message *pages);
-/* These return NULL if there is none. */
+/* These return NULL if they find nothing. */
 struct dsm_transaction *dsm_transaction_at(struct dsm_sequential *protocol, uint32_t region, uint64_t page);
 struct dsm_revocation *dsm_revocation_of(struct dsm_sequential *protocol, uint64_t token);
 /* Why a message from another node is invalid, or NULL.  Python formats this text, like `error`, with the fields of the

@@ -193,7 +193,7 @@ static void decline_busy(protocol_t *protocol, region_t *region, message_t *run)
 }
 
 bool dsm_serve_request(protocol_t *protocol, region_t *region, message_t *request) {
-  if (region->is_incomplete) perform(protocol, DSM_DO_MARK_LOST, 0, region, request);
+  if (region->is_incomplete && !region->owners[request->page]) perform(protocol, DSM_DO_MARK_LOST, 0, region, request);
   *request = part_of(request, request->page, dsm_uniform_end(region, request->page, end_of(request)));
   if (!(region->marks[request->page] & DSM_IS_BUSY)) {
     serve_idle(protocol, region, request);

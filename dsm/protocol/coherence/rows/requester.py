@@ -213,8 +213,7 @@ class RowRequester:
         region = self._server.region_of(batch)
         if isinstance(region, BoundedRegion):
             pages = np.sort(pages_of(region, batch.pieces))
-            reads = region.reads_of(pages)
-            yield lambda: reads.isdisjoint(region.reads_of(pages))
+            yield partial(region.poll_requests, region.reads_of(pages))
             self._server.region_of(batch)
             done: list[bool] = []
             self._backend.run(partial(region.expire_now, pages, lambda: done.append(True)))

@@ -46,12 +46,6 @@ class Transaction(NamedTuple):
     awaiting: list[int]
 
 
-def overlap(one: Message, other: Message) -> bool:
-    """Return whether two messages have a page in common."""
-    is_apart = one.page >= other.page + other.count or other.page >= one.page + one.count
-    return one.region == other.region and not is_apart
-
-
 def _transaction(native: Any) -> Transaction:
     return Transaction(message_of(native.asked), native.source, native.upgrade, nodes_of(native.awaiting))
 
@@ -156,7 +150,7 @@ class SingleWriterRegion(RegionBase):
         return runs
 
     def abandon(self, pages: Message) -> None:
-        """Give up these pages of a request, so that late answers are ignored.  The threads keep waiting."""
+        """Ignore late answers for these pages of a request.  The threads keep waiting."""
         lib.dsm_abandon_request(self.steps.native, self.native, to_native(pages))
 
     # -- this node as a holder ---------------------------------------------------------------------------
@@ -168,6 +162,10 @@ class SingleWriterRegion(RegionBase):
         ]
         found += [(None, it) for it in self.steps.inbox() if it.kind in REVOCATIONS]
         return [it for it in found if it[1].region == self.number]
+
+    def withdraw(self, pages: Message) -> bool:
+        """Drop the revocation of these pages for a dead requester; return False if it has started."""
+        return bool(lib.dsm_withdraw_revocations(self.steps.native, to_native(pages)))
 
     def held_pages(self) -> set[int]:
         """Return the pages whose hold time has not ended."""

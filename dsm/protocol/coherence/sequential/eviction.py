@@ -94,7 +94,7 @@ class CopyEvictor:
         #: Token of a `LowerRuns` -> its ticket, its runs, and the KEEPER to answer, if any.
         self.lowering: dict[int, tuple[int, RunList, Message | None]] = {}
         #: Ticket -> number of its unfinished requests and revocations.
-        self.steps: Counter[int] = Counter()
+        self.unfinished: Counter[int] = Counter()
 
     def handlers(self) -> Handlers:
         """Return the handlers of the directory's messages."""
@@ -136,7 +136,7 @@ class CopyEvictor:
 
     def evict(self, page: int, count: int, ticket: int) -> None:
         """Drop the idle copies in a range, then report `Evicted`."""
-        self.steps[ticket] += 1
+        self.unfinished[ticket] += 1
         self._begin(page, count, ticket)
         self._finish_step(ticket)
 
@@ -147,7 +147,7 @@ class CopyEvictor:
                 number = region.engine.next_request()
                 message = Message(_EVICT, region.number, first, length, number, region.node, 0, mask)
                 self.requests[number] = EvictionRequest(message, ticket)
-                self.steps[ticket] += 1
+                self.unfinished[ticket] += 1
                 region.send(region.placement.directory(first), message)
 
     def _idle_copies(self, page: int, count: int) -> npt.NDArray[np.bool_]:
@@ -190,7 +190,7 @@ class CopyEvictor:
             region.transition("evict", *run)
         token = region.engine.next_token(region)
         self.lowering[token] = (ticket, runs, keeper)
-        self.steps[ticket] += 1
+        self.unfinished[ticket] += 1
         region.effects.append(LowerRuns(region.number, np.array(runs, np.int64), int(Level.NONE), token))
 
     def lowered(self, token: int) -> None:
@@ -223,9 +223,9 @@ class CopyEvictor:
             region.send(region.placement.directory(asked.page), answer)
 
     def _finish_step(self, ticket: int) -> None:
-        self.steps[ticket] -= 1
-        if not self.steps[ticket]:
-            del self.steps[ticket]
+        self.unfinished[ticket] -= 1
+        if not self.unfinished[ticket]:
+            del self.unfinished[ticket]
             self.region.effects.append(Evicted(ticket))
 
     def abandon_requests(self) -> None:

@@ -1,6 +1,6 @@
 """What the roles of a region with one writer do when a node dies.
 
-A requester gives up its requests to a dead directory node.  A directory ends the transactions that need the
+A requester abandons its requests to a dead directory node.  A directory ends the transactions that need the
 dead node, and searches for surviving copies of the pages that it may have owned.  Holders answer the search.
 """
 
@@ -12,8 +12,9 @@ from dsm._native import lib
 from dsm.protocol.coherence.base import Handlers
 from dsm.protocol.coherence.messages import Flag, Kind, Message
 from dsm.protocol.coherence.page_table.copysets import nodes_in
+from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import split_runs
-from dsm.protocol.coherence.sequential.base import REVOCATIONS, SingleWriterRegion, Transaction, overlap
+from dsm.protocol.coherence.sequential.base import REVOCATIONS, SingleWriterRegion, Transaction
 from dsm.protocol.coherence.sequential.waits import SequentialWaits
 
 #: The source of a transaction until a node is asked to send the pages.
@@ -103,17 +104,12 @@ class Recovery:
 
     # -- as a holder -------------------------------------------------------------------------------------
 
-    def _withdraw(self, pages: Message) -> bool:
-        """Drop the revocation of these pages for a dead requester; return False if it has started."""
-        return self.region.steps.drop(
-            lambda it: it.kind in REVOCATIONS and not it.flags & Flag.SPECULATIVE and overlap(it, pages)
-        )
-
     def locate(self, message: Message) -> None:
         """Tell the directory which of these pages this node has, because their owner or next owner died."""
         region, state = self.region, self.region.table.state
-        self._withdraw(message)
-        self._abandon_ahead(message)
+        region.withdraw(message)
+        if State.AHEAD in state[message.page : message.page + message.count]:
+            self._abandon_ahead(message)
         for page, count in split_runs(message.page, message.count, lambda p: state[p] in region.surviving):
             kind = Kind.PRESENT if state[page] in region.surviving else Kind.ABSENT
             answer = replace(message, kind=kind, page=page, count=count, node=region.node)
@@ -123,7 +119,7 @@ class Recovery:
     def _abandon_ahead(self, pages: Message) -> None:
         """Stop waiting for read-ahead pages that a dead node should have sent."""
         for asked in self.region.requests():
-            if asked.kind == Kind.AHEAD and overlap(asked, pages):
+            if asked.kind == Kind.AHEAD:
                 self.region.abandon(replace(pages, request=asked.request))
 
     # -- as a directory ----------------------------------------------------------------------------------
@@ -158,7 +154,7 @@ class Recovery:
             region.send(region.node, replace(asked, kind=Kind.INVALIDATED, node=dead, flags=0))
         elif source == region.node:
             # A revocation that has already started completes as usual, even if the requester is dead.
-            if asked.node == dead and self._withdraw(asked):
+            if asked.node == dead and region.withdraw(asked):
                 self._abandon(transaction._replace(source=NO_SOURCE))
         elif source != NO_SOURCE and asked.node == dead:
             self._abandon(transaction)

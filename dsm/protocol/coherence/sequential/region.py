@@ -59,7 +59,7 @@ class SequentialRegion(SingleWriterRegion):
         self.removals = CopyRemovals(self, self.recovery)
         for part in (self.waits, self.recovery, self.evictor, self.removals):
             self.handlers |= part.handlers()
-        self.handlers[lib.DSM_IMPOSSIBLE] = self._raise
+        self.handlers[lib.DSM_IMPOSSIBLE] = self._fail
         self._claim_if_alone(info)
 
     # -- untouched pages ---------------------------------------------------------------------------------
@@ -144,7 +144,7 @@ class SequentialRegion(SingleWriterRegion):
                 return f"this node did not ask to evict pages {page}+{count}"
         return None
 
-    def _raise(self, about: Message) -> None:
+    def _fail(self, about: Message) -> None:
         state, event = State(self.table.state[about.page]).name, EVENTS[about.flags % len(EVENTS)]
         raise self.error(
             about.page, self._filled_in(self.steps.native.error, about, state=state, event=event)

@@ -45,8 +45,10 @@ class SequentialWaits(Waits):
         """Fetch a page or make it writable for a faulting thread."""
         region = self._region
         region.claim_around(page, 1)
-        fault = region.number, page, write, waiter, worker, 0, instruction, 0, False
-        lib.dsm_fault_page(region.steps.native, region.native, [fault])
+        fault = {"region": region.number, "page": page, "write": write, "waiter": waiter, "worker": worker}
+        lib.dsm_fault_page(
+            region.steps.native, region.native, ffi.new("struct dsm_fault *", fault | {"ip": instruction})
+        )
 
     def ask_runs(self, runs: Runs, write: bool) -> None:
         """Request the missing pages of some runs, without waiting for them or reading ahead."""
@@ -62,10 +64,14 @@ class SequentialWaits(Waits):
         """Fetch pages, then wake `waiter` once each page has arrived or, for a pin, once all are held."""
         region = self._region
         region.claim_around(page, count)
-        region.native.is_watched = True
+        self.watch()
         self._advance(self._add(page, count, write or (pin and region.pins_for_writing), waiter, pin))
 
     # -- progress ----------------------------------------------------------------------------------------
+
+    def watch(self) -> None:
+        """Wake Python at the next change of pages, and at later ones for as long as calls are waiting."""
+        self._region.native.is_watched = True
 
     def retry(self) -> None:
         """Continue all waits, because Python has changed pages or has ended a pause."""

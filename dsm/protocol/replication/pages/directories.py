@@ -42,7 +42,7 @@ class RecoverableRegion(RegionBase):
     """What all regions with replicas have in common.  A subclass calls `use_backups` at creation."""
 
     #: True from a death until the directory is rebuilt.  The roles send nothing in that time.
-    is_paused = False
+    is_recovering = False
     is_dropped = False
     needs_releases = True
 
@@ -74,7 +74,7 @@ class RecoverableRegion(RegionBase):
 
     def pause(self) -> None:
         """Abandon all transfers."""
-        self.is_paused = True
+        self.is_recovering = True
         self.reports.clear()
         self.follow_leaders()
 
@@ -132,7 +132,7 @@ class RecoverableRegion(RegionBase):
         yield from self._inherit(sum(1 << each.number for each in involved), lost)
         for company in lost:
             self._lose(company)
-        self.is_paused = False
+        self.is_recovering = False
         self.mark_lost(0, sparse.PART_PAGES)  # so that `dsm status` counts them, unless the region is large
         yield from self.resume_after_rebuild()
 
@@ -157,7 +157,7 @@ class RecoverableRegion(RegionBase):
 
     def mark_lost(self, page: int, count: int) -> None:
         """Mark pages as lost if they look untouched, but a lost company may have written them."""
-        if self._incomplete and not self.is_paused:
+        if self._incomplete and not self.is_recovering:
             pages = page + np.flatnonzero(self.table.owners[page : page + count] == 0)
             companies = self._companies.directories(pages)
             for company, lost in self._incomplete.items():

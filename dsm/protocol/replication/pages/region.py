@@ -93,18 +93,18 @@ class BackedUpRegion(RecoverableRegion, SequentialRegion):
     # -- when a node dies --------------------------------------------------------------------------------
 
     @property
-    def is_paused(self) -> bool:
+    def is_recovering(self) -> bool:
         """True from a death until the directory is rebuilt."""
         return bool(self.native.is_recovering)
 
-    @is_paused.setter
-    def is_paused(self, is_paused: bool) -> None:
-        self.native.is_recovering = is_paused
+    @is_recovering.setter
+    def is_recovering(self, is_recovering: bool) -> None:
+        self.native.is_recovering = is_recovering
 
     @property
     def withholds_requests(self) -> bool:
         """True while the region is paused."""
-        return self.is_paused
+        return self.is_recovering
 
     def follow_leaders(self) -> None:
         """Tell C which nodes have taken over from dead ones."""

@@ -150,7 +150,7 @@ class Recovery(msgspec.Struct, eq=False):
 
     def _rebuild(self) -> sparse.Work:
         config = self._replicator.group_config
-        yield from self._for_each_region(lambda it: it.rebuild(config) if it.is_paused else iter(()))
+        yield from self._for_each_region(lambda it: it.rebuild(config) if it.is_recovering else iter(()))
         if self._updates:
             self._updates.resume()
 
@@ -208,7 +208,7 @@ class BackupBatchService:
         else:
             kind = BackedUpBoundedRegion if info.options.consistency == "bounded" else BackedUpRegion
             region = kind(self._engine, info, self.batcher, self.backup_stores, self.recovery.report)
-        region.is_paused = bool(self.recovery.awaited)
+        region.is_recovering = bool(self.recovery.awaited)
         self.regions[info.region] = region
         step = region.placement.chunk_pages
         self.backup_stores.regions[info.region] = StoredRegion(
