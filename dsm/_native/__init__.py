@@ -11,8 +11,6 @@ Some methods run for every page fault: `ControlBlock.wait`, `ControlBlock.comple
 `Tables.raise_` and `Tables.lower`.  They allocate nothing but their result, and leave all checks to C.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -4,8 +4,6 @@ setuptools uses `ffibuilder`.  Run this file as a program to build the extension
 that is not installed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -4,8 +4,6 @@ The worker passes `BlockCache.handle` directly to `lib.dsm_cache_take` and `lib.
 Python call for each block.  The manager reads the same memory file with its own `BlockCache`.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Adds fast paths to the manager's wait.  ``paths.h`` states the rules."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dsm._native import ControlBlock, check, lib

@@ -5,8 +5,6 @@ A page of such a map that is neither present nor swapped out contains zeros.  So
 table, in Python or C, keeps no record of where it has written.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

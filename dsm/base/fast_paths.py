@@ -4,8 +4,6 @@ Each region has one set of *obstacles*.  The manager derives from it the paths t
 reports the same set to ``dsm status``, the dashboard and the profile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntFlag
 from functools import reduce

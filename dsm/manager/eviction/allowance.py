@@ -1,7 +1,5 @@
 """Lets C use the budget's free memory during a wait (``dsm/_native/manager/allowance.c``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

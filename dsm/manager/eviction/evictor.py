@@ -1,7 +1,5 @@
 """Carries out the decisions of the budget: opens, closes and evicts sections."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Iterable

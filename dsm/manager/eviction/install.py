@@ -1,7 +1,5 @@
 """Installs the memory limit, and the eviction that enforces it."""
 
-from __future__ import annotations
-
 from dsm.manager.core import Core
 from dsm.manager.eviction.memory_limit import MemoryWatch
 from dsm.manager.eviction.registered_frames import RegisteredFrames

@@ -5,8 +5,6 @@ the limit.  The *target* drops below the limit while the machine or cgroup is sh
 evicts what it can to reach the target, but no access fails because of it.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sized

@@ -4,8 +4,6 @@ An offer only asks the other node to make room, and then to fetch the pages as t
 the coherence protocol moves them, and a late or lost offer cannot harm any data.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import NamedTuple

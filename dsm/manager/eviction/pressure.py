@@ -1,7 +1,5 @@
 """Tracks the regions from which a node is currently evicting pages.  Only these lose fast paths."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from dsm.manager.pages.driver import PageDriver

@@ -4,8 +4,6 @@ A device writes to physical pages, whatever the page tables say.  So the node mu
 such frames, even if their pages have moved to another node or the region has been destroyed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from dsm.errors import Status

@@ -5,8 +5,6 @@ regions are *gated*: a fault, prefetch or pin is served only after its sections 
 them itself while the budget has room, so this file sees a fault only when the node must evict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

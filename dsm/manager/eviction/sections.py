@@ -1,7 +1,5 @@
 """The sections of one region on this node: which pages they contain, what they hold, and how to free them."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

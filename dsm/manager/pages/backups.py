@@ -1,7 +1,5 @@
 """Carries out the effects of `dsm.protocol.replication.pages` on this node's frames and links."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from dsm.manager.pages.driver import PageDriver

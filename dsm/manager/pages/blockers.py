@@ -4,8 +4,6 @@ A requester knows only the page's directory node, which is often waiting for a t
 timeout on, the manager asks that node at every tick.  Without a recent answer, that node is itself the cause.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

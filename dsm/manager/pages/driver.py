@@ -5,8 +5,6 @@ returns.
 the manager's wait serves them in C (`fast_path`).
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Mapping

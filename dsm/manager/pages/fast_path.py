@@ -1,7 +1,5 @@
 """Lets C serve the pages of regions with one writer while the loop waits (``sequential/page_driver.c``)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 The pages in a message go into their frames first, so that the engine can grant access to them.
 """
 
-from __future__ import annotations
-
 import time
 
 from dsm.errors import WireError

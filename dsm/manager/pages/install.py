@@ -1,7 +1,5 @@
 """Installs page coherence.  The loop and the links call the driver directly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dsm._native import table_memory

@@ -7,8 +7,6 @@ If some of the pages are invalidated in the meantime, the rest of the payload go
 the pages that are still wanted are copied from there to their frames (ordering rule 1).
 """
 
-from __future__ import annotations
-
 import bisect
 
 import msgspec

@@ -1,7 +1,5 @@
 """Returns the memory of discarded frames and destroyed regions to the system."""
 
-from __future__ import annotations
-
 import gc
 import time
 

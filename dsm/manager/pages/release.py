@@ -1,7 +1,5 @@
 """Performs a node's memory releases and acquires: first the update protocol's steps, then the fence's."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

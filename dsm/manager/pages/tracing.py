@@ -3,8 +3,6 @@
 A node uses these classes only at that level, so a fault costs nothing extra otherwise.
 """
 
-from __future__ import annotations
-
 from dsm.errors import WireError
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.incoming import IncomingPages

@@ -1,7 +1,5 @@
 """Connects the update protocol to this node's frames, links and wait (``updates/driver.c``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Wakes the threads that wait in page faults and calls, or runs callbacks in their place."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

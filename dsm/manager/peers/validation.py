@@ -6,8 +6,6 @@ the message would put the coherence engine into an impossible state (`InternalEr
 node.  Each region checks the messages about its own pages (`RegionBase.check`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -29,7 +29,6 @@ from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.copysets import nodes_of
 from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE, State
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
-from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.sync.queue import Party
 from dsm.protocol.sync.state import Description
 from dsm.protocol.wire import control

@@ -5,8 +5,6 @@ contains a region's page table, placement, pins and read-ahead.  `Engine` and th
 models extend these classes, so a role can import this module without creating an import cycle.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable
 from typing import NamedTuple

@@ -14,8 +14,6 @@ The steps are those of sequential consistency, with these differences:
   repeats it at increasing intervals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

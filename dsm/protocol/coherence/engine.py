@@ -12,8 +12,6 @@ decisions that those steps leave to Python.
 An impossible state raises `InternalError` with the history of the page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 
 from dsm._native import lib

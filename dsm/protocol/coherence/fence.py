@@ -8,8 +8,6 @@ Releases and acquires run in order of arrival, and never overlap.  Releases that
 next, because only that is sure to include their writes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

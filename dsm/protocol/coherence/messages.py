@@ -4,8 +4,6 @@ Messages go to a role on another node or on this one.  Effects go to the driver,
 with real sockets and workers, or the simulator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum, IntFlag
 from typing import Annotated

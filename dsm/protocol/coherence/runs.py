@@ -4,8 +4,6 @@ All functions work on whole arrays, never page by page.  `dsm.protocol.coherence
 runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

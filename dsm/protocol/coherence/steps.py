@@ -3,8 +3,6 @@
 Its inbox also orders the messages that Python handles, so that none can overtake another.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 Each consistency model adds how they get their pages.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable, Iterator
 

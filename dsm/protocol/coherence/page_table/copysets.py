@@ -1,7 +1,5 @@
 """Sets of nodes: as integers with bit n for node n, as C's `struct dsm_nodes`, and as one for each page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -5,8 +5,6 @@ counter is first used.  A dictionary counts the overflows of each byte.  Once th
 that are not in it stop at 255.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

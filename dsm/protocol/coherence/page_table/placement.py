@@ -5,8 +5,6 @@ This module implements the placements `first-touch` (each block of pages has a f
 one throughout the region's life (fixed distributed manager: Li and Hudak, 1989, section 3.2).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ This module defines the format in which nodes send rows: packed and little-endia
 machine.  A consistency model calls `rows_of`, then fills in the columns that depend on the model.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import numpy as np

@@ -7,8 +7,6 @@ A manager finds these parts with the kernel's help (`use_memory`).  Without a dr
 they cover the whole table, and searches give the same results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ If the table has no entry for an event in a page's current state, the state is l
 `InternalError` is raised with the history of the page.  C applies the table (`dsm_transition`).
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

@@ -5,8 +5,6 @@ page in total.  Untouched pages need no memory.  Code reads single pages through
 ranges through numpy arrays over the same memory.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Sets of reads and writes of pages, with the operations that the planner needs."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator

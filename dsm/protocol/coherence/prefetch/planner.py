@@ -10,8 +10,6 @@ did not fit it:
 * If that happens twice to many pages that are close together, they become *relayed* (``relay.c``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple

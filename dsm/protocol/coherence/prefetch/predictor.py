@@ -1,7 +1,5 @@
 """Python's part of the predictor (``predictor.h``): it revises plans, and passes on the log of misses."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Owns a region's record for read-ahead, which all protocols share (``read_ahead.c``)."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from dsm._native import ffi

@@ -4,8 +4,6 @@ Each side is a generator that yields the condition for its next step.  `RowServi
 effects of the engine have been performed, so the page table then shows what workers may do.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Generator

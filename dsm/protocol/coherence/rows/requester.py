@@ -4,8 +4,6 @@ A piece is in at most one request at a time, and moves on only if the answer sho
 no value is added or stored twice.
 """
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 

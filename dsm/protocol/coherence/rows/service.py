@@ -1,7 +1,5 @@
 """Runs the batches of one node: starts them, resumes them, times them out, and reports their results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -7,8 +7,6 @@ backups and invalidations need no special cases (ordering rule 52).
 For remote access, the manager declines a piece instead of asking the engine for anything (ordering rule 72).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -3,8 +3,6 @@
 The modules beside this one make the decisions, and use only this class to carry them out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 

@@ -7,8 +7,6 @@ reports this (`ABSENT`).  No step waits for a pin, a hold time or a transaction;
 A message covers one run of pages, or several short runs that a bit mask in its `value` selects.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator

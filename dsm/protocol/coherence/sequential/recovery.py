@@ -4,8 +4,6 @@ A requester abandons its requests to a dead directory node.  A directory ends th
 dead node, and searches for surviving copies of the pages that it may have owned.  Holders answer the search.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from dsm._native import lib

@@ -5,8 +5,6 @@ A node has three roles for a region: requester, directory and holder.  Their ste
 of pages.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

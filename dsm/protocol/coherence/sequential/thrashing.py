@@ -9,8 +9,6 @@ flags or counters.  Neither counts.  A node is thrashing if all of this holds be
 docs/internals/turns.md explains the reasons.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ Turns only delay a node's own requests.  A paused node still answers all other n
 turn costs time but cannot change a result.  Every pause ends by a deadline (ordering rule 67).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 

@@ -4,8 +4,6 @@ Such a call fetches its pages in ascending order, so that two pins cannot deadlo
 of pages at a time, so that other threads are not starved.
 """
 
-from __future__ import annotations
-
 from dsm._native import ffi, lib
 from dsm.errors import Status
 from dsm.protocol.coherence.base import Handlers

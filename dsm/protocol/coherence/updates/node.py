@@ -3,8 +3,6 @@
 C reports no events.  It only sets ``has_news``, and `Updates.poll` then checks each caller's condition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

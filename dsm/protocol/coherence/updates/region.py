@@ -1,7 +1,5 @@
 """One region under the update protocol: its pins, evictions and rehomings, and its part in a death."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """The page table of a region under the update protocol, which C maintains."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import numpy as np

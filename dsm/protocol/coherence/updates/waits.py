@@ -4,8 +4,6 @@ Each one only asks C again for the access that it lacks.  So a request that is d
 needs no record here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

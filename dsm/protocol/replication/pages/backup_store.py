@@ -4,8 +4,6 @@ The leader has a backup store too, because its frames may be dirty again, or gon
 or restore a page.  So a takeover copies nothing: the new leader serves pages from its backup store on demand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -8,8 +8,6 @@ pages that are pinned for writing stay writable; they are part of every batch.
 Batches run one at a time.  Requests that arrive during one share the next.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable

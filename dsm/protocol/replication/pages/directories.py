@@ -1,7 +1,5 @@
 """How a region with replicas reports its pages after a death, and rebuilds its directory from all reports."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable, Iterator
 

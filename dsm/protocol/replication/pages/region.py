@@ -4,8 +4,6 @@ It reports writes to the batcher, and lets no page leave before its contents are
 After a death, it pauses until the directory is rebuilt, and then restores pages from backup stores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

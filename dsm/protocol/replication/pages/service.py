@@ -1,7 +1,5 @@
 """Connects backup batches, backup stores and recovery to a node's engine and replicator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, MutableMapping
 from functools import partial
 from typing import Any

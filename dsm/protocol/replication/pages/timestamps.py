@@ -4,8 +4,6 @@ A timestamp is a Lamport time.  A node's clock advances with each backup batch a
 the node sends, so newer contents of a page always have a higher timestamp (ordering rule 29).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

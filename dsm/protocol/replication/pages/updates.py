@@ -3,8 +3,6 @@
 ``dsm/_native/manager/updates/backups.c`` has the steps for single pages, and explains why they suffice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import numpy as np
