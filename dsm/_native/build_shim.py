@@ -26,6 +26,7 @@ HEADERS = (
     "worker/c_api.h",
     "manager/diffs/diff.h",
     "manager/node_sets.h",
+    "manager/placement.h",
     "manager/sequential/sequential.h",
     "manager/predictor/read_ahead.h",
     "manager/predictor/predictor.h",

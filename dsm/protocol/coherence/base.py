@@ -221,9 +221,9 @@ class RegionBase(abc.ABC):
         Each consistency model adds the owner and copyset of the pages whose directory node is this node.
         """
         rows = rows_of(self.table, page, count)
-        homes = rows["home"] = self.placement.directories(np.arange(page, page + count))
+        directories = rows["home"] = self.placement.directories(np.arange(page, page + count))
         if self.engine.dead:
-            rows["owner"][np.isin(homes, list(self.engine.dead)) & (rows["level"] == 0)] = LOST_OWNER
+            rows["owner"][np.isin(directories, list(self.engine.dead)) & (rows["level"] == 0)] = LOST_OWNER
         return rows
 
     def lowered(self, token: int) -> None:  # noqa: B027

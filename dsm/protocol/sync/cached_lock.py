@@ -5,7 +5,7 @@ home lends a lock in the same reply that grants it to a thread (`dsm.protocol.sy
 lent, the home knows only which node has the lock.
 
 *Deferred releases.*  Before a thread releases a lock at its home, its node performs a memory release: it
-sends its writes to their homes and waits for the acknowledgements.  A thread that releases a cached lock
+sends its writes to other nodes and waits for the acknowledgements.  A thread that releases a cached lock
 skips this step, because the next holder on this node sees the same frames.  Instead, the node performs the
 memory release just before it returns the lock.
 

@@ -163,7 +163,7 @@ def pinned_copy(pins_for_writing):
 
 mutant.in_c(
     "never-asked-again", "A request that was lost with a node is not repeated", (),
-    "tell(protocol, region, directory_of(region, again.page), again);", "",
+    "tell(protocol, region, dsm_directory_of(region->placement, again.page), again);", "",
     faults=AlwaysFaults,
 )  # fmt: skip
 

@@ -28,6 +28,7 @@ _FILES += [
         "common/signal_safe/os.c",
         "manager/races/changes.c",
         "manager/node_sets.c",
+        "manager/placement.c",
     )
 ]
 #: A simulated region has no tables, in which a manager would count its traffic, and no remote stores.

@@ -162,8 +162,10 @@ class Node:
             RegionInfo(number, options, ADDRESS_LOW, program.members or tuple(program.threads))
         )
         region = self.engine.regions[number]
-        region.placement.chunk_pages = region.placement.run_pages = program.chunk_pages
-        region.native.chunk_pages = region.native.run_pages = program.chunk_pages
+        placement = region.placement
+        placement.chunk_pages = placement.native.chunk_pages = placement.native.run_pages = (
+            program.chunk_pages
+        )
 
     def close(self):
         """Free the memory that C has allocated for the regions."""

@@ -29,7 +29,7 @@ static inline region_t *due_region(const predictor_t *predictor, const run_t *ru
 
 /* False if Python has a decision to make first, or if enough requests are in flight. */
 static inline bool may_ask(const protocol_t *protocol, const region_t *region) {
-  uint32_t peers = dsm_max(region->member_count, 2u) - 1;
+  uint32_t peers = dsm_max(region->placement->member_count, 2u) - 1;
   return !protocol->decisions.count && protocol->requests.count < dsm_max(MOST_REQUESTS / peers, MOST_REQUESTS / 3);
 }
 

@@ -17,7 +17,7 @@ static const char *check_fields(const region_t *region, const message_t *message
   uint32_t kind = message->kind;
   if (!message->count || message->page >= region->pages || message->count > region->pages - message->page)
     return "invalid range of pages {page}+{count} of {pages}";
-  if (end_of(message) > request_end(region, message->page))
+  if (end_of(message) > dsm_request_end(region->placement, message->page))
     return "pages {page}+{count} span more than one directory node or block";
   if (message->flags & ~(uint32_t)ALL_FLAGS) return "unknown flags {flags:#x}";
   if (is_bounded(region) && (kind == INVALIDATE || kind == INVALIDATED || (kind >= EVICT && kind <= KEEPER)))
@@ -35,7 +35,7 @@ static bool is_due(protocol_t *protocol, const message_t *answer) {
 static const char *check_for_directory(protocol_t *protocol, const region_t *region, uint32_t sender,
                                        const message_t *message) {
   if (message->node != sender) return "node {sender} sent it on behalf of node {node}";
-  if (directory_of(region, message->page) != protocol->node)
+  if (dsm_directory_of(region->placement, message->page) != protocol->node)
     return "the directory node of page {page} is node {directory}";
   if ((message->kind == INVALIDATED || message->kind == CONFIRM) && !is_due(protocol, message))
     return "node {node} sent an answer about pages {page}+{count}, but was not asked";
@@ -70,7 +70,7 @@ const char *dsm_check_message(protocol_t *protocol, const region_t *region, uint
   } else if (message->node == protocol->node && message->kind != KEEPER) {
     return "it revokes pages from this node on behalf of this node";
   }
-  if (message->kind != DATA && directory_of(region, message->page) != sender)
+  if (message->kind != DATA && dsm_directory_of(region->placement, message->page) != sender)
     return "node {sender} is not the directory node of page {page}";
   return NULL;
 }

@@ -10,7 +10,7 @@
 
 static void answer(protocol_t *protocol, region_t *region, const message_t *asked) {
   if (region->is_recovering) return;
-  uint32_t directory = directory_of(region, asked->page);
+  uint32_t directory = dsm_directory_of(region->placement, asked->page);
   if (asked->kind == INVALIDATE) {
     message_t done = derived(asked, INVALIDATED, 0);
     done.node = protocol->node;

@@ -150,5 +150,5 @@ void dsm_take_answer(protocol_t *protocol, region_t *region, const message_t *an
   if (!was_open) return;
   dsm_pages_changed(protocol, region, answer);
   if (answer->flags & MUST_CONFIRM)
-    tell(protocol, region, directory_of(region, answer->page), derived(answer, CONFIRM, 0));
+    tell(protocol, region, dsm_directory_of(region->placement, answer->page), derived(answer, CONFIRM, 0));
 }

@@ -69,7 +69,7 @@ static void send_request(protocol_t *protocol, region_t *region, message_t asked
       (struct dsm_request){asked, purpose, asked.page, end_of(&asked), protocol->now, protocol->now};
   if (is_read_of_copies(region, &asked))
     protocol->retry_at = dsm_earlier(protocol->retry_at, protocol->now + protocol->retry_ns);
-  tell(protocol, region, directory_of(region, asked.page), asked);
+  tell(protocol, region, dsm_directory_of(region->placement, asked.page), asked);
 }
 
 message_t dsm_ask_run(protocol_t *protocol, region_t *region, uint64_t page, uint64_t end, uint32_t flags,
@@ -83,10 +83,10 @@ message_t dsm_ask_run(protocol_t *protocol, region_t *region, uint64_t page, uin
   for (; page < end && !region->is_recovering; page++) {
     uint8_t state = state_of(protocol, region, page);
     if (!is_missing(state, flags & WRITE)) continue;
-    uint64_t stop = page + 1, limit = dsm_min(end, request_end(region, page));
+    uint64_t stop = page + 1, limit = dsm_min(end, dsm_request_end(region->placement, page));
     while (stop < limit && state_of(protocol, region, stop) == state) stop++;
     message_t run = part_of(&request, page, stop);
-    uint32_t directory = directory_of(region, page);
+    uint32_t directory = dsm_directory_of(region->placement, page);
     if (!has_node(&protocol->dead, directory)) {
       if (is_guess && region->is_gated && !perform(protocol, DSM_DO_ADMIT, 0, region, &run)) break;
       send_request(protocol, region, run, purpose);
@@ -156,7 +156,7 @@ void dsm_void_read_ahead(protocol_t *protocol, const message_t *pages) {
 void dsm_repeat_read(protocol_t *protocol, region_t *region, struct dsm_request *request, const message_t *pages) {
   message_t again = part_of(&request->asked, pages->page, end_of(pages));
   request->last_sent = again.value = protocol->now;
-  tell(protocol, region, directory_of(region, again.page), again);
+  tell(protocol, region, dsm_directory_of(region->placement, again.page), again);
 }
 
 /* The intervals grow, because the answer may merely be slow. */

@@ -65,20 +65,6 @@ static inline region_t *servable_region(const protocol_t *protocol, uint64_t num
 static inline bool is_bounded(const region_t *region) { return region->lifetime_ns; }
 static inline bool has_replicas(const region_t *region) { return region->savers; }
 
-/* Placement.directory. */
-static inline uint32_t directory_of(const region_t *region, uint64_t page) {
-  uint64_t run = page / region->run_pages;
-  if (region->first_touch) run = run * 0x9E3779B1u >> 7;
-  return region->members[run % region->member_count];
-}
-
-/* Placement.request_end. */
-static inline uint64_t request_end(const region_t *region, uint64_t page) {
-  uint64_t chunk = page - page % region->chunk_pages + region->chunk_pages;
-  uint64_t run = page - page % region->run_pages + region->run_pages;
-  return dsm_min(dsm_min(chunk, run), region->pages);
-}
-
 static inline bool permits(uint8_t state, bool write) {
   return state == EXCLUSIVE || (!write && (state == SHARED || state == UPGRADING || state == DOWNGRADING));
 }

@@ -18,6 +18,7 @@
 #define DSM_SEQUENTIAL_H
 
 #include "manager/node_sets.h"
+#include "manager/placement.h"
 
 #include <stdbool.h>
 #include <stdint.h>
@@ -68,11 +69,7 @@ struct dsm_sequential_region {
   uint8_t *states, *marks, *counters[3];
   uint16_t *owners;
   struct dsm_page_sets *copysets;
-  /* The placement: runs of pages go to the members round-robin or, with `first_touch`, by a hash. */
-  bool first_touch;
-  uint64_t run_pages, chunk_pages;
-  uint32_t member_count;
-  uint16_t *members;
+  const struct dsm_placement *placement;
   uint32_t pin_count;
   struct dsm_pin *pins;
   bool is_watched;  /* Python is waiting for some pages */

@@ -16,7 +16,7 @@ uint32_t dsm_take_unsaved(updates_t *updates, uint32_t *number, int64_t *pages, 
   struct list *runs = &updates->release.unsaved;
   const region_t *region = NULL;
   uint32_t count = 0;
-  while (runs->count && count < (region ? dsm_min(room, region->chunk_pages) : room)) {
+  while (runs->count && count < (region ? dsm_min(room, region->placement->chunk_pages) : room)) {
     struct run *run = ITEM(*runs, struct run, runs->count - 1);
     if (region && run->region != region) break;
     uint64_t page = --run->end;
@@ -62,7 +62,7 @@ static void abandon_page(updates_t *updates, region_t *region, uint64_t page) {
 void dsm_abandon_pages(updates_t *updates, region_t *region, uint64_t page, uint64_t end, const nodes_t *living) {
   while (page < end) {
     struct run run = {region, page, chunk_end(region, page, end)};
-    uint32_t directory = directory_of(region, page);
+    uint32_t directory = dsm_directory_of(region->placement, page);
     if (directory == updates->node) dsm_clear_entries(run);
     for (; has_node(living, directory) && page < run.end; page++) abandon_page(updates, region, page);
     page = run.end;

@@ -190,7 +190,8 @@ void dsm_unsubscribe(updates_t *updates, region_t *region, uint64_t page, uint64
     copy_t *copy = &region->copies[page];
     if (!has_copy(region, page) || region->states[page] == LEAVING || is_lost(region, page)) continue;
     if (copy->flags & (DSM_IS_PINNED | DSM_IS_LEAVING) || (copy->flags & DSM_IS_PRIVATE && !copy->twin)) continue;
-    if (!(copy->flags & DSM_IS_PRIVATE) && has_node(&updates->dead, directory_of(region, page))) continue;
+    if (!(copy->flags & DSM_IS_PRIVATE) && has_node(&updates->dead, dsm_directory_of(region->placement, page)))
+      continue;
     dsm_begin_leaving(updates, region, page);
   }
 }

@@ -124,7 +124,7 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
 
 /* Ordering rule 29. */
 static void mark_losses(struct run run) {
-  uint16_t loss = run.region->losses ? run.region->losses[member_of(run.region, run.page)] : 0;
+  uint16_t loss = run.region->losses ? run.region->losses[dsm_member_of(run.region->placement, run.page)] : 0;
   for (uint64_t page = run.page; loss && page < run.end; page++) {
     if (!run.region->owners[page]) run.region->owners[page] = loss;
   }
@@ -147,7 +147,7 @@ void dsm_on_join(updates_t *updates, struct input in) {
     }
     nodes_t subscribers = set_at(&run.region->subscribers, run.page);
     if (!has_node(&subscribers, in.sender))
-      admit(updates, part, in.sender, in.header->flags); /* a home may be one already */
+      admit(updates, part, in.sender, in.header->flags); /* the directory may be one already */
     run.page = part.end;
     if (in.header->flags & WHILE_ALIKE) break;
   }

@@ -122,7 +122,8 @@ enum dsm_progress dsm_advance_transfers(updates_t *updates) {
   uint32_t kept = 0;
   uint64_t sent = 0;
   EACH(struct transfer, it, updates->transfers) {
-    if (has_node(&updates->dead, it->node) || has_node(&updates->dead, directory_of(it->run.region, it->run.page)))
+    if (has_node(&updates->dead, it->node) ||
+        has_node(&updates->dead, dsm_directory_of(it->run.region->placement, it->run.page)))
       continue;
     nodes_t missing = missing_markers(updates, it);
     bool is_due = it->is_announced && is_empty(&missing) && !updates->host.is_congested(updates, it->node);
@@ -150,6 +151,6 @@ int dsm_blocker_of(const updates_t *updates, const region_t *region, uint64_t pa
   EACH(struct join, it, updates->joins) {
     if (overlaps(it->run, run)) return (int)it->owner;
   }
-  uint32_t directory = directory_of(region, page);
+  uint32_t directory = dsm_directory_of(region->placement, page);
   return directory == updates->node ? -1 : (int)directory;
 }

@@ -35,7 +35,7 @@ void dsm_on_reset(updates_t *updates, struct input in) {
 void dsm_note_directory(updates_t *updates, struct run run) {
   for (uint64_t page = run.page; page < run.end; page++) {
     if (run.region->states[page] == INVALID || run.region->copies[page].flags & DSM_IS_PRIVATE) continue;
-    add_node(&updates->recovery.unasked, directory_of(run.region, page));
+    add_node(&updates->recovery.unasked, dsm_directory_of(run.region->placement, page));
     return;
   }
 }
@@ -60,7 +60,7 @@ void dsm_on_recovered(updates_t *updates, struct input in) {
 /* The subscribers can no longer change.  A node that does not know them sends its remaining changes to all nodes. */
 void dsm_lose_directory(updates_t *updates, struct run run, const nodes_t *living) {
   region_t *region = run.region;
-  uint32_t directory = directory_of(region, run.page);
+  uint32_t directory = dsm_directory_of(region->placement, run.page);
   nodes_t others = *living;
   remove_node(&others, updates->node);
   for (uint64_t page = run.page; page < run.end; page++) {

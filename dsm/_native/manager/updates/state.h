@@ -280,19 +280,9 @@ static inline bool has_replicas(const region_t *region) { return region->savers;
 /* True if even a private page is writable only while it has a twin. */
 static inline bool tracks_changes(const region_t *region) { return region->is_checked || has_replicas(region); }
 
-/* Placement.directory, as an index into `members`. */
-static inline uint64_t member_of(const region_t *region, uint64_t page) {
-  uint64_t run = page / region->run_pages;
-  return (region->has_homes ? run : run * 0x9E3779B1 >> 7) % region->member_count;
-}
-static inline uint32_t directory_of(const region_t *region, uint64_t page) {
-  return region->members[member_of(region, page)];
-}
-
-/* Placement.request_end, but at most `end`. */
+/* dsm_request_end, but at most `end`. */
 static inline uint64_t chunk_end(const region_t *region, uint64_t page, uint64_t end) {
-  end = dsm_min(end, (page / region->run_pages + 1) * region->run_pages);
-  return dsm_min(end, (page / region->chunk_pages + 1) * region->chunk_pages);
+  return dsm_min(end, dsm_request_end(region->placement, page));
 }
 
 /* Revoking access to such a run costs less than its twins or diffs.  Shorter ones are mostly borders between parts. */

@@ -14,8 +14,8 @@ struct batch {
 static void send_batch(updates_t *updates, struct batch *batch) {
   struct run run = batch->run;
   if (run.page == run.end) return;
-  dsm_send(updates, directory_of(run.region, run.page), dsm_about(batch->kind, batch->flags, run, updates->node), NULL,
-           0);
+  dsm_send(updates, dsm_directory_of(run.region->placement, run.page),
+           dsm_about(batch->kind, batch->flags, run, updates->node), NULL, 0);
   batch->run.page = run.end;
   batch->flags &= ~NEEDS_FIRST;
 }
@@ -43,7 +43,7 @@ static void make_writable(updates_t *updates, struct batch *upgrades, uint64_t p
 
 int dsm_lost_with(const region_t *region, uint64_t page, bool write) {
   if (is_lost(region, page)) return region->owners[page] - LOST_OWNER;
-  return write && region->copies[page].flags & DSM_IS_FROZEN ? (int)directory_of(region, page) : -1;
+  return write && region->copies[page].flags & DSM_IS_FROZEN ? (int)dsm_directory_of(region->placement, page) : -1;
 }
 
 /* Request the missing access, with these flags of JOIN.  New copies start with at least these `uses`. */
@@ -55,8 +55,9 @@ static void request(updates_t *updates, struct run run, uint8_t flags, enum uses
   for (uint64_t page = run.page; page < run.end; page++) {
     copy_t *copy = &region->copies[page];
     enum state state = region->states[page];
-    if (state == INVALID && has_node(&updates->dead, directory_of(region, page)) && !is_lost(region, page))
-      region->owners[page] = (uint16_t)(LOST_OWNER + directory_of(region, page));
+    if (state == INVALID && has_node(&updates->dead, dsm_directory_of(region->placement, page)) &&
+        !is_lost(region, page))
+      region->owners[page] = (uint16_t)(LOST_OWNER + dsm_directory_of(region->placement, page));
     if (dsm_lost_with(region, page, flags & FOR_WRITING) >= 0) continue;
     if (copy->flags & DSM_AWAITS_DIRECTORY || (copy->flags & DSM_MUST_LEAVE && !has_access(region, page, false)))
       continue;
@@ -169,7 +170,8 @@ static void await_move(updates_t *updates, struct run run) {
     run.region->states[page] = DORMANT;
     run.region->copies[page].flags |= DSM_WILL_WRITE | DSM_AWAITS_DIRECTORY;
   }
-  dsm_send(updates, directory_of(run.region, run.page), dsm_about(UPGRADE, MOVES, run, updates->node), NULL, 0);
+  dsm_send(updates, dsm_directory_of(run.region->placement, run.page), dsm_about(UPGRADE, MOVES, run, updates->node),
+           NULL, 0);
 }
 
 void dsm_on_data(updates_t *updates, struct input in) {
@@ -191,7 +193,7 @@ void dsm_on_data(updates_t *updates, struct input in) {
     if (zeros + whole < span) updates->host.store(region, at + zeros + whole, NULL, span - zeros - whole);
   }
   if (span < rest) return;
-  dsm_send(updates, directory_of(region, run.page), dsm_about(JOINED, 0, run, in.sender), NULL, 0);
+  dsm_send(updates, dsm_directory_of(region->placement, run.page), dsm_about(JOINED, 0, run, in.sender), NULL, 0);
   if (!is_wanted) return;
   for (uint64_t page = run.page; page < run.end; page++) {
     region->states[page] = SHARED;

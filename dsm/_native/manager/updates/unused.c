@@ -146,7 +146,7 @@ static bool displaces(const updates_t *updates, const struct dsm_twin *twin) {
 
 static void displace(updates_t *updates, struct run run) {
   if (run.region && (updates->status.displaces_always || is_long(run)))
-    ask(updates, directory_of(run.region, run.page), DISPLACE, run, updates->node);
+    ask(updates, dsm_directory_of(run.region->placement, run.page), DISPLACE, run, updates->node);
 }
 
 bool dsm_is_displacing(const updates_t *updates) { return awaits_answer(updates, DISPLACE, updates->node); }

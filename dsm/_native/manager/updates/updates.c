@@ -153,7 +153,7 @@ static bool is_valid(const updates_t *updates, uint32_t sender, const header_t *
   if (!region) return true;
   if (!header->count || header->page >= region->pages) return false;
   if (header->count > chunk_end(region, header->page, region->pages) - header->page) return false;
-  uint32_t directory = directory_of(region, header->page);
+  uint32_t directory = dsm_directory_of(region->placement, header->page);
   if ((direction == TO_DIRECTORY && directory != updates->node) || (direction == FROM_DIRECTORY && directory != sender))
     return false;
   return has_valid_payload(region, header, payload);
@@ -248,7 +248,7 @@ void dsm_updates_mark_dead(updates_t *updates, uint32_t node) {
 void dsm_updates_recover(updates_t *updates, region_t *region, uint64_t page, uint64_t end, const nodes_t *living) {
   while (page < end) {
     struct run run = {region, page, chunk_end(region, page, end)};
-    uint32_t directory = directory_of(region, page);
+    uint32_t directory = dsm_directory_of(region->placement, page);
     if (has_node(&updates->dead, directory)) {
       dsm_lose_directory(updates, run, living);
     } else if (!has_replicas(region)) { /* with replicas, the directory is rebuilt instead */

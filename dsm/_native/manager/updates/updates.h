@@ -9,6 +9,7 @@
 #define DSM_UPDATES_H
 
 #include "manager/node_sets.h"
+#include "manager/placement.h"
 
 #include <stdint.h>
 
@@ -59,12 +60,9 @@ struct dsm_copy {
 struct dsm_update_region {
   uint32_t number, page_shift;
   uint64_t pages;
-  uint64_t run_pages;   /* consecutive ones with the same directory node */
-  uint32_t chunk_pages; /* a message crosses no multiple of this, or of `run_pages` */
-  _Bool has_homes;      /* the members take turns as the directory, which also gets the first copy of each page */
-  _Bool keeps_homes;    /* an owner keeps a page that it does not use */
-  uint32_t member_count;
-  uint16_t *members; /* with replicas, the leaders of their companies */
+  const struct dsm_placement *placement;
+  _Bool has_homes;   /* the directory also gets the first copy of each page */
+  _Bool keeps_homes; /* an owner keeps a page that it does not use */
   uint8_t *frames;
   uint8_t *states;  /* State in states.py */
   uint16_t *owners; /* as in table.py; every node that knows of a loss records it */

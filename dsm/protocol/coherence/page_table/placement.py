@@ -6,11 +6,11 @@ one throughout the region's life (fixed distributed manager: Li and Hudak, 1989,
 """
 
 from collections.abc import Iterator
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from dsm._native import ffi, lib
 from dsm.base.limits import DIRECTORY_BLOCK_BYTES
 from dsm.base.types import RegionInfo
 
@@ -18,42 +18,40 @@ from dsm.base.types import RegionInfo
 class Placement:
     """Directory nodes of the pages of one region."""
 
-    __slots__ = ("_pages", "chunk_pages", "is_hashed", "members", "run_pages")
+    __slots__ = ("_directories", "chunk_pages", "members", "native")
 
     def __init__(self, region: RegionInfo) -> None:
-        rule, self._pages = region.options.home, region.pages
+        rule = region.options.home
         #: Maximum length of a request in pages.  A request also never crosses a multiple of this number.
         self.chunk_pages = max(1, DIRECTORY_BLOCK_BYTES // region.options.page_size)
-        #: The directory nodes.  Each gets runs of `run_pages` pages: round-robin, or by a hash.
+        #: The directory nodes.
         self.members = (rule,) if isinstance(rule, int) and len(region.members) > 1 else region.members
-        self.run_pages = (
-            max(1, -(-region.pages // len(self.members))) if rule == "block" else self.chunk_pages
-        )
-        self.is_hashed = rule == "first-touch"
-
-    def _position(self, page: Any) -> Any:
-        run = page // self.run_pages
-        # Fibonacci hashing spreads neighbouring blocks over the nodes without a regular stride.
-        return ((run * 0x9E3779B1) >> 7 if self.is_hashed else run) % len(self.members)
+        block_pages = max(1, -(-region.pages // len(self.members)))
+        self._directories = ffi.new("uint16_t[]", self.members)
+        fields = {
+            "pages": region.pages,
+            "run_pages": block_pages if rule == "block" else self.chunk_pages,
+            "chunk_pages": self.chunk_pages,
+            "is_hashed": rule == "first-touch",
+            "member_count": len(self.members),
+            "members": self._directories,
+        }
+        #: The `struct dsm_placement`.
+        self.native = ffi.new("struct dsm_placement *", fields)
 
     def directory(self, page: int) -> int:
         """Return the node that keeps the entry of `page`."""
-        return self.members[int(self._position(page))]
+        return self.members[lib.dsm_member_of(self.native, page)]
 
     def directories(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return the nodes that keep the entries of `pages`."""
-        if len(self.members) == 1:
-            return np.full(len(pages), self.members[0], np.int64)
-        nodes: npt.NDArray[np.int64] = np.array(self.members, np.int64).take(self._position(pages))
-        return nodes
+        positions = np.array(pages, np.int64)
+        lib.dsm_members_of(self.native, ffi.from_buffer("int64_t[]", positions), len(positions))
+        return np.array(self.members, np.int64).take(positions)
 
     def request_end(self, page: int) -> int:
         """Return the first page after `page` that cannot be part of the same request."""
-        chunk, run = self.chunk_pages, self.run_pages
-        end = (page // chunk + 1) * chunk
-        if run != chunk:
-            end = min(end, (page // run + 1) * run)
-        return min(end, self._pages)
+        return int(lib.dsm_request_end(self.native, page))
 
     def requests(self, page: int, count: int) -> Iterator[tuple[int, int]]:
         """Split a range into requests, and yield each as (page, count)."""

@@ -27,10 +27,10 @@ ROW: Final = np.dtype(
         #: Faults of this node's workers that reached its manager.
         ("faults_read", "<u4"),
         ("faults_write", "<u4"),
-        #: The page's home or directory node, as far as this node knows.
+        #: The page's directory node, as far as this node knows.
         ("home", "<i2"),
-        #: Known only to the home: the node that has the writable copy or last had it, and the number of nodes
-        #: with copies.
+        #: Known only to the directory: the node that has the writable copy or last had it, and the number of
+        #: nodes with copies.
         ("owner", "<i2"),
         ("copyset", "<i2"),
         ("state", "<u1"),

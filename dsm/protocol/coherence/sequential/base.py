@@ -57,7 +57,7 @@ class SingleWriterRegion(RegionBase):
     def __init__(self, engine: EngineBase, info: RegionInfo) -> None:
         super().__init__(engine, info, Placement(info))
         self.steps = engine.steps
-        table, placement = self.table, self.placement
+        table = self.table
         self._marks = sparse.zeros(info.pages, np.uint8)
         #: The counters in the order of ``DSM_COUNT_READS`` and so on.
         self.counters = table.faults_read, table.faults_write, table.versions
@@ -72,11 +72,7 @@ class SingleWriterRegion(RegionBase):
             "counters": [ffi.from_buffer("uint8_t[]", each.low_bytes) for each in self.counters],
             "owners": ffi.from_buffer("uint16_t[]", table.owners),
             "copysets": table.copysets.native,
-            "first_touch": placement.is_hashed,
-            "run_pages": placement.run_pages,
-            "chunk_pages": placement.chunk_pages,
-            "member_count": len(placement.members),
-            "members": ffi.new("uint16_t[]", placement.members),
+            "placement": self.placement.native,
             "read_ahead": self.read_ahead.native,
             "has_fill": not info.options.starts_as_zeros,
             "paths_off": self.paths_off,

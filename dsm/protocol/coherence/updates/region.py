@@ -39,17 +39,13 @@ class UpdateRegion(RegionBase):
         self._updates = updates
         self._has_reported_race = False
         table, home = self.table, info.options.home
-        members = self.placement.members
         fields = {
             "number": info.region,
             "page_shift": self.page_size.bit_length() - 1,
             "pages": info.pages,
-            "chunk_pages": self.placement.chunk_pages,
-            "run_pages": self.placement.run_pages,
+            "placement": self.placement.native,
             "has_homes": home != "first-touch",
             "keeps_homes": info.options.keeps_homes,
-            "member_count": len(members),
-            "members": ffi.new("uint16_t[]", members),
             "states": ffi.from_buffer("uint8_t[]", table.states),
             "owners": ffi.from_buffer("uint16_t[]", table.owners),
             "copies": ffi.from_buffer("struct dsm_copy[]", table.copies.view(np.uint8)),

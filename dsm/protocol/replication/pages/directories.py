@@ -76,9 +76,10 @@ class RecoverableRegion(RegionBase):
         self.reports.clear()
         self.follow_leaders()
 
-    @abc.abstractmethod
     def follow_leaders(self) -> None:
         """Tell C which nodes have taken over from dead ones."""
+        members = self._companies.members
+        self._companies.native.members[0 : len(members)] = list(map(self.engine.leader, members))
 
     @property
     def can_report(self) -> bool:

@@ -104,11 +104,6 @@ class BackedUpRegion(RecoverableRegion, SequentialRegion):
         """True while the region is paused."""
         return self.is_recovering
 
-    def follow_leaders(self) -> None:
-        """Tell C which nodes have taken over from dead ones."""
-        members = self.placement.members
-        self.native.members[0 : len(members)] = list(map(self.engine.leader, members))
-
     def node_lost(self, node: int) -> None:
         """Fail the requests to a directory that has no successor.  The rebuild does everything else."""
         self.recovery.directory_lost(node)

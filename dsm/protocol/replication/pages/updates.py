@@ -53,9 +53,7 @@ class BackedUpUpdateRegion(RecoverableRegion, UpdateRegion):
         """Tell C which nodes have taken over from dead ones."""
         involved = self._involved(self.backup_stores.replicator.group_config)
         self.native.has_recovered = any(it.leader != it.number for it in involved)
-        self.native.members[0 : len(self.placement.members)] = list(
-            map(self.engine.leader, self.placement.members)
-        )
+        super().follow_leaders()
 
     def pause(self) -> None:
         """Abandon all requests, and begin to leave all shared pages."""
