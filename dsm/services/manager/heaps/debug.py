@@ -89,19 +89,18 @@ class DebugBlocks:
         UsageError
             No block begins at this address.
         """
-        block = self._live.get(address)
-        if block is not None:
-            self._open.add(address)
-            self.on_change(address)
-            return block
-        raise self._no_block(address, place)
+        if address not in self._live:
+            raise self._no_block(address, place)
+        self._open.add(address)
+        self.on_change(address)
+        return self._live[address]
 
-    def undone(self, address: int) -> DebugBlock:
-        """Remove a block that the program never got, because the allocation was interrupted.
+    def remove(self, address: int, place: str) -> DebugBlock:
+        """Remove an allocated block without putting it into quarantine.
 
         Raises the same errors as `find`.
         """
-        block = self.find(address, "")
+        block = self.find(address, place)
         del self._live[address]
         self._open.discard(address)
         return block
@@ -116,9 +115,7 @@ class DebugBlocks:
         forgotten
             Blocks that were never checked.  Their memory can be used again.
         """
-        block = self.find(address, place)
-        del self._live[address]
-        self._open.discard(address)
+        block = self.remove(address, place)
         self._freed[address] = DebugBlock(address, block.nbytes, block.align, block.place, _place(place))
         self._bytes += block.nbytes
         leaving: list[DebugBlock] = []

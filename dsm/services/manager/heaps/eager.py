@@ -9,6 +9,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Final
 
 from dsm.manager.storage.frames import Frames
@@ -22,21 +23,22 @@ STEP_NS: Final = 2_000_000
 PIECE_BYTES: Final = 512 * 1024
 
 
+@dataclass(eq=False)
 class _Job:
     """A region whose memory is being allocated."""
 
-    def __init__(self, frames: Frames, then: Callable[[int], None]) -> None:
-        self.frames = frames
-        self.then = then
-        self.at = 0
-        self.locked = 0
-        self.locks = True
+    frames: Frames
+    then: Callable[[int], None]
+    at: int = 0
+    locked: int = 0
+    locks: bool = True
 
     @property
     def left(self) -> int:
         return self.frames.region.size - self.at
 
 
+@dataclass(eq=False)
 class Backing:
     """Allocates memory for whole regions.
 
@@ -52,18 +54,11 @@ class Backing:
         ``may_lock(region, page, count)`` returns whether the memory limit allows keeping these pages.
     """
 
-    def __init__(
-        self,
-        frames: dict[int, Frames],
-        claim: Callable[[int, int, int], None],
-        call_later: CallLater,
-        may_lock: Callable[[int, int, int], bool],
-    ) -> None:
-        self._frames = frames
-        self._claim = claim
-        self._may_lock = may_lock
-        self._call_later = call_later
-        self._jobs: deque[_Job] = deque()
+    _frames: dict[int, Frames]
+    _claim: Callable[[int, int, int], None]
+    _call_later: CallLater
+    _may_lock: Callable[[int, int, int], bool]
+    _jobs: deque[_Job] = field(default_factory=deque)
 
     @property
     def pending(self) -> int:

@@ -5,11 +5,12 @@ The pool gets a new extent when it is exhausted, and destroys extents that are e
 
 from collections import deque
 from collections.abc import Callable, KeysView
+from dataclasses import dataclass
 from functools import partial
 
 from dsm.base.settings import settings
 from dsm.base.types import HeapOptions, RegionInfo, RegionOptions
-from dsm.errors import DSMError, InternalError, LimitError, Status, error_for
+from dsm.errors import DSMError, LimitError, Status, error_for
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.services.protocol.heaps.pool import Pool
@@ -18,6 +19,7 @@ from dsm.services.protocol.heaps.pool import Pool
 Grown = Callable[[DSMError | None], None]
 
 
+@dataclass(eq=False)
 class HeapExtents:
     """The extents of a pool.
 
@@ -42,27 +44,19 @@ class HeapExtents:
         The pool that allocates in the extents.
     """
 
-    def __init__(
-        self,
-        options: HeapOptions,
-        node: int,
-        ask: Callable[[meta.Question, Callable[[meta.Reply], None]], None],
-        prepare_memory: Callable[[RegionInfo, Callable[[int], None]], None],
-        check_room: Callable[[int], None],
-        trim_others: Callable[[Callable[[], None]], None],
-    ) -> None:
+    _options: HeapOptions
+    _node: int
+    _ask: Callable[[meta.Question, Callable[[meta.Reply], None]], None]
+    _prepare_memory: Callable[[RegionInfo, Callable[[int], None]], None]
+    _check_room: Callable[[int], None]
+    _trim_others: Callable[[Callable[[], None]], None]
+
+    def __post_init__(self) -> None:
         self.pool = Pool()
-        self._options = options
-        self._node = node
-        self._ask = ask
-        self._prepare_memory = prepare_memory
-        self._check_room = check_room
-        self._trim_others = trim_others
         self.closed = False
-        #: Region number -> start address, and region number -> end address.
+        #: Region number -> start address.
         self._extents: dict[int, int] = {}
-        self._ends: dict[int, int] = {}
-        #: Region number -> end of the part whose memory has been used.
+        #: Start address -> end of the part whose memory has been used.
         self._used_to: dict[int, int] = {}
         #: Region number -> bytes that are locked in memory.
         self.locked: dict[int, int] = {}
@@ -79,17 +73,11 @@ class HeapExtents:
 
     def touch(self, address: int) -> bool:
         """Record that a block was allocated; return whether its memory is being used for the first time."""
-        region = self._extent_of(address)
-        end = address + self.pool.usable_size(address)
-        fresh = address >= self._used_to[region]
-        self._used_to[region] = max(self._used_to[region], end)
+        start = self.pool.extent_of(address)
+        assert start is not None
+        fresh = address >= self._used_to[start]
+        self._used_to[start] = max(self._used_to[start], address + self.pool.usable_size(address))
         return fresh
-
-    def _extent_of(self, address: int) -> int:
-        for region, start in self._extents.items():
-            if start <= address < self._ends[region]:
-                return region
-        raise InternalError(f"the pool allocated {address:#x}, which is outside its extents")
 
     def prepare(self, then: Grown) -> None:
         """Add the first extent, if there is none."""
@@ -155,8 +143,7 @@ class HeapExtents:
         if self.closed:
             return
         self.locked[region.region] = locked
-        self._extents[region.region] = self._used_to[region.region] = region.address
-        self._ends[region.region] = region.address + region.options.nbytes
+        self._extents[region.region] = self._used_to[region.address] = region.address
         self.pool.add_extent(region.address, region.options.nbytes)
         waiting, self._waiting = self._waiting, deque()
         for _, then in waiting:  # callers that need more room call `grow` again
@@ -167,7 +154,7 @@ class HeapExtents:
 
         def prepared(locked: int) -> None:
             self.add(region, locked)
-            self._used_to[region.region] = region.address + region.size
+            self._used_to[region.address] = region.address + region.size
             then()
 
         if region.region in self._extents:
@@ -182,8 +169,7 @@ class HeapExtents:
         for address in empty[: max(0, len(empty) - keep)]:
             region = next(number for number, start in self._extents.items() if start == address)
             self.pool.remove_extent(address)
-            for table in (self._extents, self._used_to, self._ends, self.locked):
-                table.pop(region, None)
+            del self._extents[region], self._used_to[address], self.locked[region]
             self._leaving += 1
             self._ask(control.DestroyRegion(region), self._extent_left)
         self._settle()

@@ -46,7 +46,7 @@ class NodePool:
         self.heap = heap
         self.node = node
         self._pool = extents.pool
-        self._extents = extents
+        self.extents = extents
         #: Direct block -> how many of its bytes are locked in memory, and how many are padding up to the end
         #: of its last page.
         self.locked_blocks: dict[int, int] = {}
@@ -54,9 +54,10 @@ class NodePool:
         self.caches: dict[int, WorkerCacheFile] = {}
         #: Allocations, frees, requested bytes and freed bytes that are not counted in a live worker's cache.
         self._counted = [0, 0, 0, 0]
+        #: Numbers of invalid frees, and of freed blocks that could not be returned to their pools.
         self.refused = self.lost = 0
         #: The blocks of a heap in debug mode.
-        self._blocks = DebugBlocks(heap.options.name)
+        self.debug_blocks = DebugBlocks(heap.options.name)
         #: True if the pool's node has died.  Such a pool only shrinks.
         self.inherited = False
         self._earlier_peak = 0
@@ -65,13 +66,13 @@ class NodePool:
     @property
     def closed(self) -> bool:
         """Whether the heap was destroyed."""
-        return self._extents.closed
+        return self.extents.closed
 
     # -- records for the backups -------------------------------------------------------------------------
 
     def start_tracking(self) -> None:
         """Start tracking changes, because the cluster has replicas."""
-        tracker, pool, blocks = self.tracker, self._pool, self._blocks
+        tracker, pool, blocks = self.tracker, self._pool, self.debug_blocks
         tracker.active = True
         tracker.kinds = {
             "heap": RecordKind(HeapRecord, lambda: [()], lambda: self.heap, lambda _: None),
@@ -88,7 +89,7 @@ class NodePool:
         }
         tracker.keep("unrequested", int, self.unrequested)
         tracker.mark("heap")
-        pool.on_change.append(partial(tracker.mark, "block"))
+        pool.on_change = partial(tracker.mark, "block")
         blocks.on_change.subscribe(partial(tracker.mark, "debug"))
 
     def changes(self) -> list[Record]:
@@ -118,14 +119,14 @@ class NodePool:
         self._shrink()
 
     def _shrink(self) -> None:
-        self._extents.shrink(0 if self.inherited else 1)
+        self.extents.shrink(0 if self.inherited else 1)
 
     # -- checkpoints -------------------------------------------------------------------------------------
 
     def export_runs(self, start: int, end: int) -> Iterator[heaps.AllocatedRun]:
         """Yield the program's blocks in a range.  Blocks in caches or in quarantine count as free."""
         cached = {address for cache in self.caches.values() for address in cache.held()}
-        guarded = {block.address - front_bytes(block.align): block for block in self._blocks.live()}
+        guarded = {block.address - front_bytes(block.align): block for block in self.debug_blocks.live()}
         for address in sorted(each for each in self._pool.starts() if start <= each < end):
             described = self._pool.describe(address)
             assert described is not None
@@ -145,11 +146,8 @@ class NodePool:
         for run in () if extent is None else self.export_runs(extent, address + 1):
             number = (address - run.address) // run.size
             if (run.used or "1")[number : number + 1] == "1":
-                return (
-                    run.address
-                    + number * run.size
-                    + (front_bytes(run.align) if self.heap.options.debug else 0)
-                )
+                front = front_bytes(run.align) if self.heap.options.debug else 0
+                return run.address + number * run.size + front
         return None
 
     def import_runs(self, extent: RegionInfo, body: heaps.HeapImport, then: Callable[[], None]) -> None:
@@ -169,12 +167,12 @@ class NodePool:
                 self._counted[0] += sum(flags) or 1
                 if run.align:
                     address = run.address + front_bytes(run.align)
-                    self._blocks.allocated(address, run.nbytes, run.align, run.place)
-                    self._blocks.guarded(address)
+                    self.debug_blocks.allocated(address, run.nbytes, run.align, run.place)
+                    self.debug_blocks.guarded(address)
             self._counted[2] += body.requested
             then()
 
-        self._extents.add_restored(extent, place)
+        self.extents.add_restored(extent, place)
 
     # -- workers -----------------------------------------------------------------------------------------
 
@@ -185,21 +183,15 @@ class NodePool:
         cache = self.caches[worker] = WorkerCacheFile()
         return cache.fd
 
-    def new_extents(self, worker: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    def _new_extents(self, cache: WorkerCacheFile) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """Return the extents that have been added and dropped since the last message to a worker."""
-        cache = self.caches.get(worker)
-        if cache is None:
-            return (), ()
-        gone = self._dropped_extents(worker)
-        new = self._extents.regions - cache.extents
+        gone = self._dropped_extents(cache)
+        new = self.extents.regions - cache.extents
         cache.extents |= new
         return tuple(sorted(new)), gone
 
-    def _dropped_extents(self, worker: int) -> tuple[int, ...]:
-        cache = self.caches.get(worker)
-        if cache is None:
-            return ()
-        gone = cache.extents - self._extents.regions
+    def _dropped_extents(self, cache: WorkerCacheFile) -> tuple[int, ...]:
+        gone = cache.extents - self.extents.regions
         cache.extents -= gone
         return tuple(sorted(gone))
 
@@ -240,22 +232,24 @@ class NodePool:
                 return
             addresses = tuple(self._pool.take(size_class, count))
             if not addresses:
-                self._extents.grow(extent_for(needed[-1]), again)
+                self.extents.grow(extent_for(needed[-1]), again)
                 return
             for address in addresses:
-                self._extents.touch(address)
-            then(heaps.HeapTaken(cache.send(addresses), addresses, *self.new_extents(worker)))
+                self.extents.touch(address)
+            then(heaps.HeapTaken(cache.send(addresses), addresses, *self._new_extents(cache)))
 
         again(None)
 
     def return_batch(self, worker: int, number: int, addresses: tuple[int, ...]) -> heaps.HeapReturned:
         """Return a batch of blocks from a worker's cache to the pool.  A repeated batch is ignored."""
         cache = self.caches.get(worker)
+        if cache is None:
+            return heaps.HeapReturned()
         refused: list[int] = []
-        if cache is not None and number > cache.received:
+        if number > cache.received:
             cache.received = number
             refused = self.put_back(addresses)
-        return heaps.HeapReturned(tuple(refused), self._dropped_extents(worker))
+        return heaps.HeapReturned(tuple(refused), self._dropped_extents(cache))
 
     def _cached(self, addresses: Iterable[int]) -> set[int]:
         """Return the free blocks in the workers' caches that have the same size classes as these blocks."""
@@ -285,10 +279,6 @@ class NodePool:
             else:
                 self.count_free(nbytes)
         return refused
-
-    def count_lost(self, blocks: int) -> None:
-        """Count freed blocks that could not be returned to their pool."""
-        self.lost += blocks
 
     def count_free(self, nbytes: int) -> None:
         self._counted[1] += 1
@@ -327,16 +317,16 @@ class NodePool:
                 return
             address = self._pool.allocate(whole, align)
             if address is None:
-                self._extents.grow(extent_for(whole, align), again)
+                self.extents.grow(extent_for(whole, align), again)
                 return
             self._counted[0] += 1
             self._counted[2] += nbytes
             usable = self._pool.usable_size(address)
-            fresh = self._extents.touch(address)
+            fresh = self.extents.touch(address)
             if debug:
                 address, usable = address + front_bytes(align), nbytes
-                self._blocks.allocated(address, nbytes, align, asked.place)
-            then(heaps.HeapAllocated(address, usable, fresh, *self.new_extents(worker)))
+                self.debug_blocks.allocated(address, nbytes, align, asked.place)
+            then(heaps.HeapAllocated(address, usable, fresh, *self._new_extents(cache)))
 
         again(None)
 
@@ -353,12 +343,12 @@ class NodePool:
             self._shrink()
             return heaps.HeapFreed()
         if not place:  # the allocation was interrupted
-            block = self._blocks.undone(address)
+            block = self.debug_blocks.remove(address, place)
             self.count_free(block.nbytes)
             self._release(block)
             return heaps.HeapFreed()
-        known = self._blocks.find(address, place).nbytes
-        leaving, forgotten = self._blocks.freed(address, place)
+        known = self.debug_blocks.find(address, place).nbytes
+        leaving, forgotten = self.debug_blocks.freed(address, place)
         self.count_free(known)
         for block in forgotten:
             self._release(block)
@@ -370,13 +360,9 @@ class NodePool:
 
     def retire(self, addresses: Iterable[int]) -> None:
         """Free blocks that have left quarantine and whose guards a worker has checked."""
-        for block in self._blocks.retire(addresses):
+        for block in self.debug_blocks.retire(addresses):
             self._release(block)
         self._shrink()
-
-    def guarded(self, address: int) -> None:
-        """Record that a worker has written the guards of a block."""
-        self._blocks.guarded(address)
 
     def grow_block(self, address: int, nbytes: int, before: int) -> heaps.HeapGrown:
         """Resize a block in place, if there is room.  `before` is the size that was last requested for it."""
@@ -386,27 +372,19 @@ class NodePool:
         if grown:
             self._counted[2] += max(0, nbytes - before)
             self._counted[3] += max(0, before - nbytes)
-            self._extents.touch(address)
+            self.extents.touch(address)
         return heaps.HeapGrown(grown, self._pool.usable_size(address))
 
     def find(self, address: int, place: str = "") -> heaps.HeapBlockFound:
         """Describe the block at an address."""
         if self.heap.options.debug:
-            block = self._blocks.find(address, place)
+            block = self.debug_blocks.find(address, place)
             return heaps.HeapBlockFound(block.nbytes, block.align, block.place)
         return heaps.HeapBlockFound(self._pool.usable_size(address))
 
-    def prepare(self, then: Grown) -> None:
-        """Add the first extent, if there is none."""
-        self._extents.prepare(then)
-
-    def trim(self, then: Callable[[], None]) -> None:
-        """Destroy every empty extent."""
-        self._extents.shrink(0, then)
-
     def close(self) -> None:
         """Close the pool of a heap that was destroyed, and fail its pending requests."""
-        for then in self._extents.close():
+        for then in self.extents.close():
             then(closed(self.heap.options.name))
         for cache in self.caches.values():
             cache.cache.mark_destroyed()
@@ -427,7 +405,7 @@ class NodePool:
                 except UsageError:  # the worker is changing the cache
                     continue
                 cached += 1
-        quarantined = self._blocks.quarantined()
+        quarantined = self.debug_blocks.quarantined()
         cached += len(quarantined)
         cached_bytes += sum(
             self._pool.usable_size(block.address - front_bytes(block.align)) for block in quarantined
@@ -447,7 +425,7 @@ class NodePool:
             largest_free=figures.largest_free,
             in_use=figures.live - cached,
             peak=max(self._earlier_peak, figures.peak),
-            locked=sum(self._extents.locked.values()) + sum(self.locked_blocks.values()),
+            locked=sum(self.extents.locked.values()) + sum(self.locked_blocks.values()),
             requested=_clamped(requested - sum(self.unrequested.values())),
             allocations=_clamped(counted[0]),
             frees=_clamped(counted[1]),
@@ -476,8 +454,8 @@ class NodePool:
                 except UsageError as error:
                     return f"node {self.node}: invalid block in the cache of worker {worker}: {error}"
         out = self._pool.usage().live
-        if self.heap.options.debug and len(self._blocks) != out:
-            return f"node {self.node}: {out} blocks are allocated, but {len(self._blocks)} are recorded"
+        if self.heap.options.debug and len(self.debug_blocks) != out:
+            return f"node {self.node}: {out} blocks are allocated, but {len(self.debug_blocks)} are recorded"
         return ""
 
     def _is_in_both(self, address: int, first: int, second: int) -> bool:
@@ -486,8 +464,8 @@ class NodePool:
 
     def list_blocks(self, after: int) -> heaps.HeapListed:
         """In debug mode, list the next live and quarantined blocks above address `after`."""
-        blocks, more = self._blocks.listed(after)
-        return heaps.HeapListed(blocks, more, tuple(self._extents.regions))
+        blocks, more = self.debug_blocks.listed(after)
+        return heaps.HeapListed(blocks, more, tuple(self.extents.regions))
 
 
 def _clamped(count: int) -> int:

@@ -110,14 +110,14 @@ class HeapRequests:
         self._pool_handlers: dict[type, PoolHandler] = {
             heaps.HeapFree: lambda pool, body, then: then(pool.free(body.address, body.nbytes, body.place)),
             heaps.HeapRetire: _finishing(lambda pool, body: pool.retire(body.addresses)),
-            heaps.HeapGuarded: _finishing(lambda pool, body: pool.guarded(body.address)),
+            heaps.HeapGuarded: _finishing(lambda pool, body: pool.debug_blocks.guarded(body.address)),
             heaps.HeapGrow: lambda pool, body, then: then(
                 pool.grow_block(body.address, body.nbytes, body.before)
             ),
             heaps.HeapDirectFreed: _finishing(lambda pool, body: pool.count_free(0)),
             heaps.HeapUnrequested: _finishing(self._note_unrequested),
             heaps.HeapFindBlock: lambda pool, body, then: then(pool.find(body.address, body.place)),
-            heaps.HeapTrim: lambda pool, body, then: pool.trim(lambda: then(heaps.HeapDone())),
+            heaps.HeapTrim: lambda pool, body, then: pool.extents.shrink(0, lambda: then(heaps.HeapDone())),
             heaps.HeapFigures: lambda pool, body, then: then(self._count_pool(pool)),
             heaps.HeapCheck: lambda pool, body, then: then(
                 heaps.HeapChecked(pool.check(), (), (pool.node,) if pool.inherited else ())
@@ -181,7 +181,7 @@ class HeapRequests:
         self._backups.when_safe(self._node, heap.number, lambda: None)
         prepare = isinstance(body, heaps.FindHeap) or body.prepare
         if prepare and heap.options.kind == "eager" and heap.options.manager == "pooled":
-            pool.prepare(ready)
+            pool.extents.prepare(ready)
         else:
             ready(None)
 
@@ -239,21 +239,12 @@ class HeapRequests:
         self._backups.when_safe(self._node, heap, partial(session.answer, number, body))
 
     def _take(self, session: WorkerSession, number: int, body: heaps.HeapTake) -> None:
-        self._pool(body.heap).take(
-            session.worker,
-            body.size_class,
-            body.count,
-            partial(self._answer_safely, session, number, body.heap),
-            _fail(session, number),
-        )
+        then = partial(self._answer_safely, session, number, body.heap)
+        self._pool(body.heap).take(session.worker, body.size_class, body.count, then, _fail(session, number))
 
     def _allocate(self, session: WorkerSession, number: int, body: heaps.HeapAllocate) -> None:
-        self._pool(body.heap).allocate(
-            session.worker,
-            body,
-            partial(self._answer_safely, session, number, body.heap),
-            _fail(session, number),
-        )
+        then = partial(self._answer_safely, session, number, body.heap)
+        self._pool(body.heap).allocate(session.worker, body, then, _fail(session, number))
 
     def _import(self, session: WorkerSession, number: int, body: heaps.HeapImport) -> None:
         pool, frames = self._pool(body.heap), self._frames.get(body.region)
@@ -310,7 +301,7 @@ class HeapRequests:
             if isinstance(reply, heaps.HeapReturned):
                 refused.extend(reply.refused)
             else:
-                pool.count_lost(blocks)
+                pool.lost += blocks
             done()
 
         for node, blocks in away.items():
@@ -343,7 +334,7 @@ class HeapRequests:
         if isinstance(body, heaps.HeapFree):
             pool = self._pools.get(body.heap)
             if pool is not None:
-                pool.count_lost(1)
+                pool.lost += 1
             session.answer(number, heaps.HeapFreed(lost=True))
         elif isinstance(body, heaps.HeapBlocks) and not body.patient:
             why = f"cannot list the blocks of node {body.node}: the node did not answer in time, or is lost"
@@ -549,10 +540,7 @@ def _checked(replies: dict[int, heaps.NodeReply], silent: tuple[int, ...]) -> he
     checked: Any = heaps.HeapChecked("", silent)
     for node, reply in sorted(replies.items()):
         if isinstance(reply, heaps.HeapRefused):
-            checked = _merged(
-                checked, heaps.HeapChecked(f"node {node} could not verify its pool: {reply.message}")
-            )
-        else:
-            checked = _merged(checked, reply)
+            reply = heaps.HeapChecked(f"node {node} could not verify its pool: {reply.message}")
+        checked = _merged(checked, reply)
     assert isinstance(checked, heaps.HeapChecked)
     return checked

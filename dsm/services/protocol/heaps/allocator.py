@@ -15,7 +15,7 @@ For n blocks, `allocate`, `free` and `grow` take O(log n) amortized steps per al
 """
 
 from bisect import bisect_right, insort
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from itertools import pairwise
 from typing import Final
 
@@ -63,14 +63,8 @@ class _Bins:
         #: Bit k is set if bin k has entries.
         self._filled = 0
         self._entries = 0
-        for start in self._free:
-            length = self._length(start)
-            if length > 0:
-                self._bins.setdefault(_bin_of(length), []).append((-length, start))
-                self._filled |= 1 << _bin_of(length)
-                self._entries += 1
-        for entries in self._bins.values():
-            heapify(entries)
+        for start, end in self._free.items():
+            self.add(start, end)
 
     def _length(self, start: int) -> int:
         """Return a run's length from its first aligned address; 0 or less if it has no such address."""
@@ -244,21 +238,18 @@ class Allocator:
         start = bins.find(size)
         if start is None:
             return None
-        end = self._remove_run(start)
         address = start + (-start & (align - 1))
-        if start < address:
-            self._add_run(start, address)
-        if address + size < end:
-            self._add_run(address + size, end)
-        self._used[address] = address + size
-        self.free_bytes -= size
+        self._cut(start, address, size)
         return address
 
     def place(self, address: int, size: int) -> None:
         """Allocate a block at a given address, which must be above all other blocks of its extent."""
         end = self._extents[self.extent_of(address) or 0]
-        start = self._ends[end]
-        self._remove_run(start)
+        self._cut(self._ends[end], address, size)
+
+    def _cut(self, start: int, address: int, size: int) -> None:
+        """Make a block of `size` bytes at `address` from the free run at `start`."""
+        end = self._remove_run(start)
         if start < address:
             self._add_run(start, address)
         if address + size < end:

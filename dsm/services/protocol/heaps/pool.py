@@ -69,7 +69,7 @@ class Pool:
         #: Number of allocated objects.
         self._objects = 0
         #: Called with the start of each block or span that changes.
-        self.on_change: list[Callable[[int], None]] = []
+        self.on_change: Callable[[int], None] = lambda start: None
 
     # -- extents -----------------------------------------------------------------------------------------
 
@@ -123,8 +123,7 @@ class Pool:
         address = self._allocator.allocate(nbytes, align)
         if address is not None:
             self._use(block_bytes(nbytes))
-            for notify in self.on_change:
-                notify(address)
+            self.on_change(address)
         return address
 
     def free(self, address: int) -> int:
@@ -139,8 +138,7 @@ class Pool:
         if self._span_at(address) is None:
             self._allocator.free(address)
             self._used -= size
-            for notify in self.on_change:
-                notify(address)
+            self.on_change(address)
         else:
             self.free_batch((address,))
         return size
@@ -162,8 +160,7 @@ class Pool:
         if self._span_at(address) is not None or not self._allocator.grow(address, nbytes):
             return False
         self._use(self._allocator.size_of(address) - before)
-        for notify in self.on_change:
-            notify(address)
+        self.on_change(address)
         return True
 
     def usable_size(self, address: int) -> int:
@@ -201,8 +198,7 @@ class Pool:
             if span is None:
                 break
             taken += span.take(count - len(taken))
-            for notify in self.on_change:
-                notify(span.start)
+            self.on_change(span.start)
             if span.live < span.count:
                 partial[span] = None
         size = SIZES[cls]
@@ -230,8 +226,7 @@ class Pool:
                     except UsageError:
                         refused.append(address)
                     continue
-                for notify in self.on_change:
-                    notify(span.start)
+                self.on_change(span.start)
             if not span.free(address):
                 refused.append(address)
                 continue

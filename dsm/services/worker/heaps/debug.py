@@ -108,15 +108,14 @@ def free(memory: HeapMemory, verified: VerifiedBlock) -> None:
     freed = memory.call(heaps.HeapFree(memory.number, node, address, block.nbytes, where), heaps.HeapFreed)
     if freed.retiring:
         _refresh(memory)
-    if not all(_native.region_find(each.address) for each in freed.retiring):
-        # Some of the retiring blocks are in extents that this process has not mapped, because it has never
-        # used a block there.
-        question = heaps.HeapBlocks(memory.number, node, address, patient=True)
-        _map(memory, memory.call(question, heaps.HeapListed).extents)
-    for each in freed.retiring:
-        damage = damage or _damage_of(memory, each)
-    if freed.retiring:
         addresses = tuple(each.address for each in freed.retiring)
+        if not all(map(_native.region_find, addresses)):
+            # Some of the retiring blocks are in extents that this process has not mapped, because it has
+            # never used a block there.
+            question = heaps.HeapBlocks(memory.number, node, address, patient=True)
+            _map(memory, memory.call(question, heaps.HeapListed).extents)
+        for each in freed.retiring:
+            damage = damage or _damage_of(memory, each)
         memory.call(heaps.HeapRetire(memory.number, node, addresses), control.Done)
     if damage is not None:
         raise damage
@@ -202,12 +201,8 @@ def _unchanged(memory: HeapMemory, node: int, block: heaps.DebugBlock) -> bool:
 
 
 def _damage_of(memory: HeapMemory, block: heaps.DebugBlock) -> HeapCorruptionError | None:
-    found = block_guards.damage(
-        _guarded(memory, block.address, block.nbytes, block.align),
-        block.nbytes,
-        block.align,
-        freed=bool(block.freed),
-    )
+    whole = _guarded(memory, block.address, block.nbytes, block.align)
+    found = block_guards.damage(whole, block.nbytes, block.align, freed=bool(block.freed))
     if not found:
         return None
     after = f", freed at {block.freed}" if block.freed else ""

@@ -19,7 +19,6 @@ import msgspec
 
 from dsm import _native
 from dsm._native import caches
-from dsm.base.types import HeapOptions
 from dsm.errors import ClosedError, InternalError, UnknownNameError, UsageError
 from dsm.protocol.memory.size_classes import BATCHES, BY_STEP, CAPACITIES, SIZES
 from dsm.protocol.wire import control
@@ -75,6 +74,7 @@ class HeapMemory:
     ) -> None:
         self.context = context
         self._on_close = on_close
+        self.number, self.options = opened.heap.number, opened.heap.options
         self.closed = False
         #: Number of this node.  After a fork, the child attaches to the same node, so this never changes.
         self.node = context.attachment.node_id
@@ -85,7 +85,6 @@ class HeapMemory:
 
     def attach(self, opened: heaps.HeapOpened, received: Descriptors) -> None:
         """Switch to a new block cache.  A forked child must do this, because its parent uses the old one."""
-        self.record = opened.heap
         (fd,) = received.take(1)
         try:
             self.cache = caches.BlockCache(fd, BY_STEP, CAPACITIES, BATCHES)
@@ -97,16 +96,6 @@ class HeapMemory:
         self._unmapped: set[int] = set()
         #: A batch that has left the cache but has not been acknowledged, or None.
         self._leaving: heaps.HeapReturn | None = None
-
-    @property
-    def number(self) -> int:
-        """Number of the heap."""
-        return self.record.number
-
-    @property
-    def options(self) -> HeapOptions:
-        """The options that the heap was created with."""
-        return self.record.options
 
     # -- requests ----------------------------------------------------------------------------------------
 

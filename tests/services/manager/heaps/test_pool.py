@@ -191,7 +191,7 @@ class Model(RuleBasedStateMachine):
     @rule()
     def trim(self):
         done = []
-        self.pool.trim(lambda: done.append(1))
+        self.pool.extents.shrink(0, lambda: done.append(1))
         self.coordinator.settle()
         assert done
 
@@ -211,7 +211,7 @@ class Model(RuleBasedStateMachine):
             self.die(worker)
         for address in list(self.live):
             self.pool.free(address, self.live.get(address, 0))
-        self.pool.trim(lambda: None)
+        self.pool.extents.shrink(0, lambda: None)
         self.coordinator.settle()
         count = self.pool.count()
         assert (count.managed, count.in_use, count.used, count.cached, count.spare, count.free) == (0,) * 6
@@ -338,7 +338,7 @@ def test_an_extent_without_memory_is_not_requested():
         if nbytes > MIB // 2:
             raise LimitError("too little memory")
 
-    pool._extents._check_room = refuse
+    pool.extents._check_room = refuse
     answers = [Answer(), Answer()]
     pool.allocate(1, heaps.HeapAllocate(1, 600_000), answers[0].then, answers[0].fail)
     assert isinstance(answers[0].error, LimitError) and not coordinator.waiting
@@ -406,7 +406,7 @@ def test_blocks_are_listed_while_their_guards_are_complete():
     coordinator.settle()
     address = answer.value.address
     assert pool.list_blocks(0).blocks == ()
-    pool.guarded(address)
+    pool.debug_blocks.guarded(address)
     assert [block.address for block in pool.list_blocks(0).blocks] == [address]
     pool.find(address, "here")
     assert pool.list_blocks(0).blocks == ()
