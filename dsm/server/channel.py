@@ -130,11 +130,6 @@ class Upload(msgspec.Struct, eq=False):
         self.remaining -= received
         return received
 
-    def drop(self, allocation: Allocation) -> None:
-        """Discard the remaining bytes, because the lease has ended."""
-        self.target = self.allocation = self.destination = None
-        self.failure = ended_in_set(allocation)
-
 
 def ended_in_set(allocation: Allocation) -> LeaseExpiredError:
     """Return the error for a SET whose lease ended before the last byte arrived."""
@@ -311,8 +306,10 @@ class Channel:
 
     def drop_upload(self, allocation: Allocation) -> None:
         """Discard the rest of an incoming SET, because its lease has ended."""
-        assert self._upload is not None
-        self._upload.drop(allocation)
+        upload = self._upload
+        assert upload is not None
+        upload.target = upload.allocation = upload.destination = None
+        upload.failure = ended_in_set(allocation)
 
     # -- receiving ---------------------------------------------------------------------------------------
 

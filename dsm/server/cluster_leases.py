@@ -15,8 +15,10 @@ import contextlib
 import threading
 import time
 import weakref
+from _queue import SimpleQueue  # the program may have its own queue.py
 from collections import OrderedDict, deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from dsm.base.limits import (
@@ -37,7 +39,13 @@ from dsm.errors import (
     UnknownLeaseError,
 )
 from dsm.protocol.wire.memory.mapped_leases import MapLease
-from dsm.server.leases import Allocation, MovingError, ServerLeases, outside_lease, unknown_lease
+from dsm.server.leases import (
+    Allocation,
+    MovingError,
+    ServerLeases,
+    checked_count,
+    unknown_lease,
+)
 from dsm.server.loop_calls import LoopCalls, now_ms
 from dsm.server.memory import ServerMemory
 from dsm.services.protocol.leases.lease_token import show_id
@@ -59,6 +67,7 @@ _PIECE_BYTES: Final = 4 * 1024 * 1024
 _MAX_LISTS: Final = 8
 
 
+@dataclass(eq=False)
 class ClusterLeases:
     """A lease server's access to the cluster.
 
@@ -75,23 +84,15 @@ class ClusterLeases:
         `cut` is true, it also closes the connections of such clients.
     """
 
-    def __init__(
-        self,
-        node: Node,
-        calls: LoopCalls,
-        leases: ServerLeases,
-        memory: ServerMemory,
-        receives_into: Callable[[Allocation, bool], bool],
-    ) -> None:
-        self._node = node
-        self._calls = calls
-        self._leases = leases
-        self._memory = memory
-        self._receives_into = receives_into
-        #: Jobs for the threads; None ends one thread.  The semaphore counts the jobs.  (This does not use
-        #: `queue.Queue`, because a program may have its own queue.py in the directory from which it runs.)
-        self._jobs: deque[Callable[[], None] | None] = deque()
-        self._job_count = threading.Semaphore(0)
+    _node: Node
+    _calls: LoopCalls
+    _leases: ServerLeases
+    _memory: ServerMemory
+    _receives_into: Callable[[Allocation, bool], bool]
+
+    def __post_init__(self) -> None:
+        #: Jobs for the threads; None ends one thread.
+        self._jobs = SimpleQueue[Callable[[], None] | None]()
         self._threads = 0
         #: Open leases of the cluster by id and key, oldest first.
         self._open: dict[bytes, Lease] = {}
@@ -102,13 +103,13 @@ class ClusterLeases:
         self._moves = threading.Condition()
         #: The lease list that each client is still reading, oldest first.
         self._lists: OrderedDict[object, bytes] = OrderedDict()
-        self._stop_serving = node._services.served.serve(self._map_lease)
+        self._stop_serving = self._node._services.served.serve(self._map_lease)
 
     def close(self) -> None:
         """Tell the threads to end, without waiting for them."""
         self._stop_serving()
         for _ in range(self._threads):
-            self._add(None)
+            self._jobs.put(None)
         with self._mutex:
             self._open.clear()
         self._close_unused()
@@ -142,18 +143,10 @@ class ClusterLeases:
                     failure = LimitError(f"the lease server cannot start a thread: {error}. Try again later")
                     self._calls.call(lambda: done(failure))
                     return
-        self._add(job)
-
-    def _add(self, job: Callable[[], None] | None) -> None:
-        self._jobs.append(job)
-        self._job_count.release()
-
-    def _take(self) -> Callable[[], None] | None:
-        self._job_count.acquire()
-        return self._jobs.popleft()
+        self._jobs.put(job)
 
     def _work(self) -> None:
-        while (job := self._take()) is not None:
+        while (job := self._jobs.get()) is not None:
             job()
             del job  # drop the job's reference to its lease
             self._close_unused()
@@ -172,9 +165,7 @@ class ClusterLeases:
             lease = self._open.get(token)
         if lease is not None and lease.expires_in > 0:
             return lease
-        other_servers = (
-            len(self._node._services.served) > 1
-        )  # another server in this process might have the lease
+        other_servers = len(self._node._services.served) > 1  # one of them might have the lease
         try:
             lease = self._node._open_lease(token[:ID_BYTES], token[ID_BYTES:], other_servers)
         except NotPermittedError, UnknownLeaseError:
@@ -323,10 +314,7 @@ class ClusterLeases:
 
 def check_range(lease: Lease, op: int, offset: int, count: int) -> int:
     """Check a GET or SET on a cluster lease before receiving any bytes; return the number of bytes."""
-    if count == wire.TO_THE_END and op == LeaseOp.GET and offset <= lease.nbytes:
-        count = lease.nbytes - offset
-    if offset + count > lease.nbytes:
-        raise outside_lease(lease.id.bytes, lease.nbytes, offset, count)
+    count = checked_count(lease.id.bytes, lease.nbytes, offset, count)
     if count > MAX_FOREIGN_TRANSFER_BYTES:
         raise TooLargeError(
             f"cannot transfer {count} bytes: the limit for a cluster lease is "

@@ -18,7 +18,7 @@ from dsm.base.limits import HANDSHAKE_TIMEOUT_S, LEASE_COPY_BYTES, MAX_LEASE_UNR
 from dsm.errors import DSMError, UnknownLeaseError, WireError, status_of
 from dsm.server.channel import Channel, ServerContext, Upload, ended_in_set
 from dsm.server.cluster_leases import check_range
-from dsm.server.leases import Allocation, CleaningError, MovingError, outside_lease
+from dsm.server.leases import CleaningError, MovingError, checked_count
 from dsm.server.loop_calls import now_ms
 from dsm.services.protocol.leases.lease_token import random_id
 from dsm.services.protocol.wire import lease_service as wire
@@ -220,11 +220,9 @@ class ClientConnection(Channel):
     def _get(self, request: RequestHeader, now: int) -> None:
         """Reply to a GET with the requested range of the lease.  Large ranges are sent without copying."""
         context = self._context
-        offset, count = request.offset, request.count
+        offset = request.offset
         allocation = context.leases.find(request.token, now)
-        if count == wire.TO_THE_END and offset <= allocation.nbytes:
-            count = allocation.nbytes - offset
-        _check_range(allocation, offset, count)
+        count = checked_count(allocation.id, allocation.nbytes, offset, request.count)
         header = _pack(_GET, 0, 0, request.number, count, count, allocation.deadline_ms - now)
         start = allocation.address - context.memory.address + offset
         view = context.memory.view[start : start + count]
@@ -241,7 +239,7 @@ class ClientConnection(Channel):
         """Begin writing to a lease; return the number of bytes consumed."""
         memory = self._context.memory
         allocation = self._context.leases.find(request.token, now, write=True)
-        _check_range(allocation, request.offset, request.count)
+        checked_count(allocation.id, allocation.nbytes, request.offset, request.count)
         allocation.written(request.offset, request.count)
         start = allocation.address - memory.address + request.offset
         target, destination = memory.view[start : start + request.count], None
@@ -375,8 +373,3 @@ class ClientConnection(Channel):
     def _send_error(self, op: int, number: int, error: DSMError) -> None:
         self._context.refused += 1
         self._send([wire.error_reply(op, number, status_of(error), str(error))])
-
-
-def _check_range(allocation: Allocation, offset: int, count: int) -> None:
-    if offset + count > allocation.nbytes:
-        raise outside_lease(allocation.id, allocation.nbytes, offset, count)

@@ -8,6 +8,8 @@ reply is being sent from the memory (`hold`), cleaning waits for the last `let_g
 from collections import deque
 from collections.abc import Callable
 
+import msgspec
+
 from dsm.base.limits import MAX_SERVER_LEASES, OS_PAGE_BYTES
 from dsm.base.units import show_bytes
 from dsm.errors import FullError, NotPermittedError, TooLargeError, UnknownLeaseError, UsageError
@@ -17,7 +19,7 @@ from dsm.services.protocol.leases.lease_token import show_id
 from dsm.services.protocol.wire.lease_service import ID_BYTES, TO_THE_END, LeaseEntry
 
 
-class Allocation:
+class Allocation(msgspec.Struct, eq=False):
     """The memory of one lease.
 
     Attributes
@@ -32,20 +34,17 @@ class Allocation:
         Number of replies that are being sent from the memory, plus 1 while the lease is moving.
     """
 
-    __slots__ = ("address", "deadline_ms", "high", "id", "low", "moving", "nbytes", "tokens", "transfers")
-
-    def __init__(self, identity: bytes, address: int, nbytes: int) -> None:
-        self.id = identity
-        self.address = address
-        self.nbytes = nbytes
-        self.deadline_ms = 0
-        self.low = nbytes
-        self.high = 0
-        self.transfers = 0
-        #: True while the bytes are being copied into the cluster.  They must not change meanwhile.
-        self.moving = False
-        #: Keys in `ServerLeases.readable` and `ServerLeases.writable` that refer to this lease.
-        self.tokens: list[bytes] = []
+    id: bytes
+    address: int
+    nbytes: int
+    low: int
+    high: int = 0
+    deadline_ms: int = 0
+    transfers: int = 0
+    #: True while the bytes are being copied into the cluster.  They must not change meanwhile.
+    moving: bool = False
+    #: Keys in `ServerLeases.readable` and `ServerLeases.writable` that refer to this lease.
+    tokens: list[bytes] = msgspec.field(default_factory=list)
 
     @property
     def alive(self) -> bool:
@@ -66,10 +65,14 @@ def unknown_lease(identity: bytes) -> UnknownLeaseError:
     )
 
 
-def outside_lease(identity: bytes, size: int, offset: int, count: int) -> UsageError:
-    """Return the error for a range that is not inside a lease."""
+def checked_count(identity: bytes, size: int, offset: int, count: int) -> int:
+    """Return the number of bytes in a request's range; raise `UsageError` unless the lease contains it."""
+    if count == TO_THE_END and offset <= size:
+        return size - offset
+    if offset + count <= size:
+        return count
     end = "" if count == TO_THE_END else f" to {offset + count}"
-    return UsageError(f"bytes {offset}{end} are outside lease {show_id(identity)}, which has {size} bytes")
+    raise UsageError(f"bytes {offset}{end} are outside lease {show_id(identity)}, which has {size} bytes")
 
 
 class CleaningError(Exception):
@@ -148,7 +151,7 @@ class ServerLeases:
             if self._dirty:
                 raise CleaningError
             raise self._full(nbytes)
-        allocation = Allocation(identity, address, nbytes)
+        allocation = Allocation(identity, address, nbytes, low=nbytes)
         try:
             record = self.table.add(identity, write_key, read_key, nbytes, allocation, now_ms, duration_ms)
         except BaseException:

@@ -5,8 +5,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 
 from dsm.errors import ClosedError
+from dsm.services.store.objects.scheduler import settle
 from dsm.system.loop import Loop
 
 
@@ -49,24 +51,12 @@ class LoopCalls:
         ClosedError
             The loop has ended.
         """
-        results: list[T] = []
-        errors: list[BaseException] = []
-        done = threading.Event()
-
-        def run() -> None:
-            try:
-                results.append(function())
-            except BaseException as error:
-                errors.append(error)
-            done.set()
-
-        self.call(run)
-        while not done.wait(0.1):
-            if self.ended.is_set() and not done.is_set():
+        outcome: Future[T] = Future()
+        self.call(lambda: settle(outcome, function))
+        while wait([outcome], 0.1).not_done:
+            if self.ended.is_set() and not outcome.done():
                 raise ClosedError("the lease server was closed")
-        if errors:
-            raise errors[0]
-        return results[0]
+        return outcome.result()
 
     def _run(self, _events: int) -> None:
         os.eventfd_read(self._wake)

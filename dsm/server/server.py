@@ -249,11 +249,12 @@ def _bind(host: str, port: int, open_to_all: bool) -> list[socket.socket]:
     listeners: list[socket.socket] = []
     last: OSError | None = None
     # Put IPv4 first, because `address` is the first entry, and clients without IPv6 must be able to reach it.
-    for family, kind, protocol, _, address in sorted(set(found), key=lambda each: each[0] != socket.AF_INET):
+    for family, _, _, _, address in sorted(set(found), key=lambda each: each[0] != socket.AF_INET):
         if listeners and port == 0:
             address = (address[0], listeners[0].getsockname()[1], *address[2:])  # type: ignore[assignment]
         try:
-            listeners.append(_listener(family, kind, protocol, address))
+            listeners.append(socket.create_server(address, family=family, backlog=_BACKLOG))
+            listeners[-1].setblocking(False)
         except OSError as error:
             last = error
             if error.errno not in _NO_SUCH_FAMILY:
@@ -263,22 +264,8 @@ def _bind(host: str, port: int, open_to_all: bool) -> list[socket.socket]:
     if last is not None:
         for listener in listeners:
             listener.close()
+        reason = os.strerror(last.errno or 0)  # `create_server` adds the address to `strerror`
         raise LimitError(
-            f"cannot listen on {show_address(host, port)}: {last.strerror}. Choose another port, or port 0"
+            f"cannot listen on {show_address(host, port)}: {reason}. Choose another port, or port 0"
         )
     return listeners
-
-
-def _listener(family: int, kind: int, protocol: int, address: tuple[object, ...]) -> socket.socket:
-    sock = socket.socket(family, kind, protocol)
-    try:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if family == socket.AF_INET6:
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        sock.bind(address)
-        sock.listen(_BACKLOG)
-        sock.setblocking(False)
-    except BaseException:
-        sock.close()
-        raise
-    return sock
