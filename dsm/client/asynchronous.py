@@ -209,13 +209,11 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
 
     async def lease(self, nbytes: int | str, duration: Duration) -> AsyncRemoteLease:
         """Lease memory for a limited time; see `dsm.LeaseClient.lease`."""
-        return AsyncRemoteLease(
-            self, *leases.leased(await self._ask(*leases.lease_request(nbytes, duration)))
-        )
+        return AsyncRemoteLease(self, leases.leased(await self._ask(*leases.lease_request(nbytes, duration))))
 
     async def open(self, token: str) -> AsyncRemoteLease:
         """Open the lease that a token refers to; see `dsm.LeaseClient.open`."""
-        return AsyncRemoteLease(self, *leases.opened(token, await self._ask(*leases.open_request(token))))
+        return AsyncRemoteLease(self, leases.opened(token, await self._ask(*leases.open_request(token))))
 
     async def leases(self) -> list[ServerLeaseInfo]:
         """Return the server's leases without their keys, in order of expiry."""
@@ -417,11 +415,8 @@ class AsyncRemoteLease(ClientLease):
     Like `dsm.RemoteLease`, but with coroutines.
     """
 
-    def __init__(
-        self, client: AsyncLeaseClient, identity: bytes, key: bytes | None, read_key: bytes | None,
-        nbytes: int, remaining_ms: int,
-    ) -> None:  # fmt: skip
-        super().__init__(identity, key, read_key, nbytes, remaining_ms)
+    def __init__(self, client: AsyncLeaseClient, fields: leases.HandleFields) -> None:
+        super().__init__(fields)
         self._client = client
 
     async def get(self, offset: int = 0, n: int | None = None) -> bytes:

@@ -75,9 +75,7 @@ class LeaseCalls:
         UsageError
             An argument is invalid.
         """
-        return RemoteLease(
-            self, *leases.leased(self._connection.ask(*leases.lease_request(nbytes, duration)))
-        )
+        return RemoteLease(self, leases.leased(self._connection.ask(*leases.lease_request(nbytes, duration))))
 
     def open(self, token: str) -> RemoteLease:
         """Open the lease that a token refers to.
@@ -91,7 +89,7 @@ class LeaseCalls:
         UsageError
             The text is not a token.
         """
-        return RemoteLease(self, *leases.opened(token, self._connection.ask(*leases.open_request(token))))
+        return RemoteLease(self, leases.opened(token, self._connection.ask(*leases.open_request(token))))
 
     def leases(self) -> list[ServerLeaseInfo]:
         """Return the server's leases without their keys, in order of expiry."""
@@ -179,11 +177,8 @@ class RemoteLease(ClientLease):
     turns on the client's connection.
     """
 
-    def __init__(
-        self, client: LeaseCalls, identity: bytes, key: bytes | None, read_key: bytes | None,
-        nbytes: int, remaining_ms: int,
-    ) -> None:  # fmt: skip
-        super().__init__(identity, key, read_key, nbytes, remaining_ms)
+    def __init__(self, client: LeaseCalls, fields: leases.HandleFields) -> None:
+        super().__init__(fields)
         self._client = client
         self._ask = client._connection.ask
 

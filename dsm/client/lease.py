@@ -126,9 +126,8 @@ class ClientLease(LeaseHandle):
     Other handles may renew or release the lease, so the deadline is the one that the server last reported.
     """
 
-    def __init__(
-        self, identity: bytes, key: bytes | None, read_key: bytes | None, nbytes: int, remaining_ms: int
-    ) -> None:
+    def __init__(self, fields: HandleFields) -> None:
+        identity, key, read_key, nbytes, remaining_ms = fields
         super().__init__(identity, key, read_key, nbytes)
         #: The id and the best available key, as sent in requests.
         self._credentials = identity + self._best_key

@@ -109,8 +109,7 @@ class Pipeline:
             try:
                 replies = [self._connection.ask(*requests[0])]
             except DSMError as error:
-                results[0]._error, results[0].done = error, True
-                return
+                replies = [error]
         else:
             replies = self._connection.exchange(requests)
         for request, result, reply in zip(requests, results, replies, strict=True):

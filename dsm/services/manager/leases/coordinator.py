@@ -171,7 +171,7 @@ class MappedLeases:
         """Describe the leases that have not expired, in the order of their region numbers."""
         now_ms = self._now_ms()
         found: list[mapped_leases.LeaseRow] = []
-        for record in sorted(self._table.records(), key=lambda record: record.place.region):
+        for record in sorted(self._table.live(), key=lambda record: record.place.region):
             if record.deadline_ms > now_ms:
                 region: RegionInfo = record.place
                 node = region.options.home

@@ -121,10 +121,8 @@ class LeaseServers:
         If `worker` is itself a lease server, it is asked only if `body.own` is set.
         """
         key = body.id, body.key
-        search = self._searches.get(key)
-        fresh = search is None
-        if search is None:
-            search = self._searches[key] = _Search([])
+        fresh = key not in self._searches
+        search = self._searches.setdefault(key, _Search([]))
         search.waiting.append(then)
         self._ask(key, search, [each for each in self._servers if body.own or each != worker])
         if not search.awaiting:

@@ -193,7 +193,11 @@ class LeaseTable:
         NotPermittedError
             The key does not belong to the lease, or it is the read key and `write` is set.
         """
-        record = self._alive(identity, now_ms)
+        record = self._live.get(identity)
+        if record is None:
+            raise self._missing(identity, now_ms)
+        if record.deadline_ms <= now_ms:
+            raise _expired(identity, "expired", now_ms - record.deadline_ms)
         if not self.may_write(record, key):
             if not _matches(record.read_digest, key):
                 raise NotPermittedError(
@@ -290,12 +294,8 @@ class LeaseTable:
             heapq.heappop(queue)
         return None
 
-    def records(self) -> list[LeaseRecord]:
-        """Return the leases in the table, earliest deadline first."""
-        return sorted(self._live.values(), key=lambda record: (record.deadline_ms, record.id))
-
     def live(self) -> list[LeaseRecord]:
-        """Return the leases in the table in any order, which is faster than `records`."""
+        """Return the leases in the table, in any order."""
         return list(self._live.values())
 
     def forget(self, identity: bytes) -> None:
@@ -311,14 +311,6 @@ class LeaseTable:
         return identity in self._ended
 
     # -- helpers -----------------------------------------------------------------------------------------
-
-    def _alive(self, identity: bytes, now_ms: int) -> LeaseRecord:
-        record = self._live.get(identity)
-        if record is None:
-            raise self._missing(identity, now_ms)
-        if record.deadline_ms <= now_ms:
-            raise _expired(identity, "expired", now_ms - record.deadline_ms)
-        return record
 
     def _missing(self, identity: bytes, now_ms: int | None) -> LeaseExpiredError | UnknownLeaseError:
         ended = self._ended.get(identity)

@@ -119,10 +119,8 @@ class PageCopies(StoreService):
         return bool(self._by_serial)
 
     def tick(self) -> None:
-        while (
-            self._by_serial
-            and (oldest := next(iter(self._by_serial.values()))).expiry <= self._dispatcher.now
-        ):
+        now = self._dispatcher.now
+        while self._by_serial and (oldest := next(iter(self._by_serial.values()))).expiry <= now:
             self._remove(oldest)
 
     def session_ended(self, session: int, cleanly: bool) -> None:

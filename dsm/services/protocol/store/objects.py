@@ -443,9 +443,8 @@ class ObjectService(StoreService):
         return any(deadline < math.inf for deadline in self._deadlines.values())
 
     def tick(self) -> None:
-        for waiter in [
-            each for each, deadline in self._deadlines.items() if deadline <= self._dispatcher.now
-        ]:
+        now = self._dispatcher.now
+        for waiter in [each for each, deadline in self._deadlines.items() if deadline <= now]:
             self._forget(waiter)
             text = f"no object named {waiter.name!r} was published in time. Check the name, or wait longer"
             self._dispatcher.fail(waiter.call, WaitTimeoutError(text))

@@ -196,12 +196,9 @@ class TableService:
 
     def _read(self, call: StoreCall, request: wire.ReadPage) -> tuple[bytes | None, int, float]:
         data, version = self._fetch(request.key, request.known)
-        timestamp = request.timestamp
-        return (
-            data,
-            version,
-            0.0 if timestamp is None else self.copies.grant(request.key, call.session, timestamp),
-        )
+        if request.timestamp is None:
+            return data, version, 0.0
+        return data, version, self.copies.grant(request.key, call.session, request.timestamp)
 
     def _lock(self, call: StoreCall, request: wire.LockPage) -> object:
         def granted(claim: PageClaim) -> None:

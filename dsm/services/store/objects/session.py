@@ -222,14 +222,12 @@ def session_of(client: StoreClient, cluster: ClusterMemory | None) -> ObjectSess
     """Return the current session of a client; begin one if necessary."""
     link = client.link()
     session = _sessions.get(link) or _sessions.setdefault(link, ObjectSession(link, cluster))
-    link.handlers.update(
-        {
-            wire.JOB: session._job,
-            wire.PUBLISHED: session._published,
-            wire.FREED: session._freed,
-            ENDED: _ended,
-        }
-    )
+    link.handlers |= {
+        wire.JOB: session._job,
+        wire.PUBLISHED: session._published,
+        wire.FREED: session._freed,
+        ENDED: _ended,
+    }
     if link.ended:  # possibly before it had the handler
         _ended(link)
     return session

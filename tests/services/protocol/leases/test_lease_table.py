@@ -37,7 +37,7 @@ def test_a_lease_says_what_it_was_made_of(table):
     assert (record.created_ms, record.deadline_ms) == (1000, 1050)
     assert record.remaining_ms(1020) == 30
     assert record.remaining_ms(2000) == 0
-    assert len(table) == 1 and _id(1) in table and table.records() == [record]
+    assert len(table) == 1 and _id(1) in table and table.live() == [record]
 
 
 def test_keys_are_not_kept(table):
@@ -288,7 +288,7 @@ class _Model(RuleBasedStateMachine):
     def agrees(self):
         check_table(self.table)
         assert len(self.table) == len(self.live)
-        shown = [(record.deadline_ms, record.id) for record in self.table.records()]
+        shown = sorted((record.deadline_ms, record.id) for record in self.table.live())
         assert shown == sorted((deadline, _id(n)) for n, deadline in self.live.items())
         assert self.table.next_deadline == min(self.live.values(), default=None)
         for number in range(8):
