@@ -26,6 +26,7 @@ from dsm.worker.compat import c_api
 from dsm.worker.compat.import_hooks import when_imported
 from dsm.worker.node import current_node
 from dsm.worker.runtime import discarded_errors
+from dsm.worker.runtime.process_tree import multiprocessing_parent
 from dsm.worker.runtime.races import report_races
 
 #: The id of this process if it is a multiprocessing child whose target function raised an exception.
@@ -49,7 +50,7 @@ def knows_multiprocessing() -> bool:
 
 
 def _is_failed_child() -> bool:
-    is_child = getattr(sys.modules.get("multiprocessing"), "parent_process", lambda: None)() is not None
+    is_child = multiprocessing_parent() is not None
     return _failed_child == os.getpid() or (is_child and not knows_multiprocessing())
 
 

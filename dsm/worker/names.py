@@ -109,10 +109,6 @@ class SerialNames:
         self._created: set[tuple[str, int]] = set()
         self._unnamed = itertools.count(1)
 
-    def invent(self) -> str:
-        """Return a name for a synchronization object that has none."""
-        return f"dsm.unnamed.{next(self._unnamed)}"
-
     def invent_for_lock(self) -> str:
         """Return a name with the program's line.  Other objects keep theirs, which checkpoints store."""
         return f"lock {next(self._unnamed)} from {calling_line() or 'the script'}"
@@ -139,7 +135,8 @@ class SerialNames:
 
     def create_object(self, kind: str, name: str | None, value: int, bounded: bool) -> OpenObject:
         """Like `ObjectTable.get`, but only once for each atomic, event or semaphore."""
-        opened = self._objects.get(kind, self.invent() if name is None else name, value, bounded)
+        known = f"dsm.unnamed.{next(self._unnamed)}" if name is None else name
+        opened = self._objects.get(kind, known, value, bounded)
         if not self._is_new(kind, opened.number):
             raise UsageError(
                 f"cannot create {kind} {name!r}: it exists, and would keep its old state. Omit the name to "

@@ -1152,11 +1152,8 @@ class Node(StoreCalls, ParallelCalls, Group):
             If true, operations on the returned object do not order memory accesses.  Use this for counters
             and statistics: with ``consistency="release"``, it avoids the cost of an acquire or release.
         """
-        return Atomic(
-            self.cluster,
-            self._stateful("atomic", name, arguments.check_int64(initial, "initial")),
-            is_on(relaxed),
-        )
+        opened = self._stateful("atomic", name, arguments.check_int64(initial, "initial"))
+        return Atomic(self.cluster, opened, is_on(relaxed))
 
     def rwlock(self, name: str | None = None) -> RWLock:
         """Return the readers-writer lock with that name, creating it if it does not exist.
@@ -1526,10 +1523,11 @@ class Node(StoreCalls, ParallelCalls, Group):
         if joined := self._joined.get("groups"):
             joined.close()
         self._regions.clear()
-        self._pins.clear()
-        self._held.clear()
-        self._barriers.clear()
-        self._objects.clear()
+        self._forget_handles()
+
+    def _forget_handles(self) -> None:
+        for table in (self._pins, self._held, self._barriers, self._objects):
+            table.clear()
 
     def __enter__(self) -> Node:
         return self
@@ -1551,10 +1549,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         """After a fork, attach the child as a separate worker, and map all regions at the same addresses."""
         if self._dispatcher:
             self._dispatcher.sampler.forget()
-        self._pins.clear()
-        self._held.clear()
-        self._barriers.clear()
-        self._objects.clear()
+        self._forget_handles()
         if joined := self._joined.pop("groups", None):
             joined.abandon()
         self._attachment.renew()

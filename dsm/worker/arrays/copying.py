@@ -15,11 +15,8 @@ def assign(target: np.ndarray[Any, Any], values: Any) -> None:
     If both have the same offset in their pages, memcpy may run backward.  The shim would not recognize that
     scan, and new memory would take three times as long.  So first copy one item of each page.
     """
-    is_alike = type(values) is np.ndarray and (values.dtype, values.strides, values.shape) == (
-        target.dtype,
-        target.strides,
-        target.shape,
-    )
+    layout = target.dtype, target.strides, target.shape
+    is_alike = type(values) is np.ndarray and (values.dtype, values.strides, values.shape) == layout
     if is_alike and target.nbytes > _FORWARD_BYTES and target.flags.forc:
         _one_per_page(target)[...] = _one_per_page(values)
     target[...] = values

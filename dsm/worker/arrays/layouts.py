@@ -54,22 +54,22 @@ def check_replicas(replicas: int | None) -> int | None:
     """Return the number of backups of a new region; None leaves the choice to the cluster."""
     if replicas is None:
         return settings.default_replicas
-    advice = f"Pass a number of backups from 0 to {limits.MAX_REPLICAS}"
-    count = as_integer(replicas, "replicas", advice)
-    if not 0 <= count <= limits.MAX_REPLICAS:
-        raise UsageError(f"replicas is {count}. {advice}")
-    return count
+    most = limits.MAX_REPLICAS
+    return _check_range(replicas, "replicas", most, f"Pass a number of backups from 0 to {most}")
 
 
 def check_writer(writer: int | None) -> int | None:
     """Return the rank that may write to a new region; None if all workers may."""
     if writer is None:
         return None
-    advice = "Pass one rank, such as 0 or node.rank"
-    rank = as_integer(writer, "writer", advice)
-    if not 0 <= rank <= MAX_RANK:
-        raise UsageError(f"writer is {rank}. {advice}")
-    return rank
+    return _check_range(writer, "writer", MAX_RANK, "Pass one rank, such as 0 or node.rank")
+
+
+def _check_range(value: int, name: str, highest: int, advice: str) -> int:
+    number = as_integer(value, name, advice)
+    if not 0 <= number <= highest:
+        raise UsageError(f"{name} is {number}. {advice}")
+    return number
 
 
 def check_staleness(consistency: str, max_staleness: Duration | None) -> int:

@@ -7,7 +7,6 @@ With an unknown layout, indices are not announced.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -17,6 +16,7 @@ import numpy as np
 from dsm._native import ffi, lib
 from dsm.errors import LimitError
 from dsm.worker.compat import c_api
+from dsm.worker.compat.c_api import HEADER, WORD, word
 from dsm.worker.runtime.deferred import DeferredModule
 
 if TYPE_CHECKING:
@@ -24,17 +24,15 @@ if TYPE_CHECKING:
 else:
     indices = DeferredModule("dsm.worker.arrays.indices")
 
-_WORD = 8
-_HEADER = object.__basicsize__
 #: Where a type points to its table of mapping slots: length, load and store.
-_MAPPING_AT = _HEADER + 12 * _WORD
+_MAPPING_AT = HEADER + 12 * WORD
 #: The numbers of the last two for PyType_GetSlot.
 _LOAD, _STORE = 5, 3
 _OFFSETS = {
-    "type_at": _HEADER - _WORD,
-    "length_at": _HEADER,
+    "type_at": HEADER - WORD,
+    "length_at": HEADER,
     "items_at": tuple.__basicsize__,
-    "data_at": _HEADER,
+    "data_at": HEADER,
 }
 
 
@@ -67,16 +65,12 @@ def find_slots() -> Any:
         (pair, _OFFSETS["length_at"], 2),
         (pair, _OFFSETS["items_at"], id(array)),
     ]
-    if any(_word(id(each) + offset) != value for each, offset, value in fields):
+    if any(word(id(each) + offset) != value for each, offset, value in fields):
         return None
-    table = _word(id(np.ndarray) + _MAPPING_AT)
-    if not table or [_word(table + _WORD), _word(table + 2 * _WORD)] != expected:
+    table = word(id(np.ndarray) + _MAPPING_AT)
+    if not table or [word(table + WORD), word(table + 2 * WORD)] != expected:
         return None
-    return ffi.cast("void **", table + _WORD)
-
-
-def _word(address: int) -> int:
-    return ctypes.c_size_t.from_address(address).value
+    return ffi.cast("void **", table + WORD)
 
 
 def _before_load(array: np.ndarray[Any, Any], index: object) -> object:

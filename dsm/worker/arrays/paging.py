@@ -39,6 +39,14 @@ class PageRange(NamedTuple):
     #: Number of pages.
     pages: int
 
+    def __str__(self) -> str:
+        return f"pages {self.page} to {self.end - 1} of {label(self.region)}"
+
+    @property
+    def end(self) -> int:
+        """Number of the page after the last one."""
+        return self.page + self.pages
+
 
 def region_of(array: Any, table: RegionTable) -> tuple[Region, int] | None:
     """Return the open region that contains `array`, and the array's offset; None if no region does."""
@@ -120,7 +128,7 @@ def check_table(pages: PageRange, nodes: int, row_bytes: int) -> None:
     needed, most = rows * row_bytes, os_limits.machine_memory()
     if needed > most:
         raise LimitError(
-            f"the page table of {_label(pages)} has {rows} rows of {row_bytes} bytes, more than the "
+            f"the page table of {pages} has {rows} rows of {row_bytes} bytes, more than the "
             f"{most} bytes of memory and swap of this machine. Request a part of the array, or use "
             'nodes="here"'
         )
@@ -133,7 +141,7 @@ def _check_fits(pages: PageRange, regions: RegionTable, doing: str) -> None:
     needed, most = pages.pages * page_size, os_limits.machine_memory()
     if needed > most:
         raise LimitError(
-            f"{doing} {_label(pages)} needs {needed} bytes, but this machine has only {most} bytes of memory "
+            f"{doing} {pages} needs {needed} bytes, but this machine has only {most} bytes of memory "
             "and swap. Pass only a part of the array at a time"
         )
 
@@ -144,13 +152,13 @@ def prefetch(array: Any, regions: RegionTable, write: bool) -> None:
     if pages is None:
         return
     _check_fits(pages, regions, "prefetching")
-    _fetch(Op.PREFETCH, pages, write, f"prefetching {_label(pages)}")
+    _fetch(Op.PREFETCH, pages, write, f"prefetching {pages}")
     try:
         _native.region_apply(*pages)
     except OSError as error:
         if error.errno != errno.ENOENT:
             raise
-        raise _unmapped(pages, f"prefetching {_label(pages)}") from None
+        raise _unmapped(pages, f"prefetching {pages}") from None
 
 
 def first_page(array: Any, regions: RegionTable) -> int:
@@ -170,12 +178,11 @@ def rehome(array: Any, regions: RegionTable, release: Callable[[], None]) -> int
             f"cannot move the homes of {label(region.number)}: it has "
             f'consistency="{region.options.consistency}". Homes move only with consistency="release"'
         )
+    release()
     if region is not None and region._arena:  # in an arena, the owner of a page sends no diffs
-        release()
         prefetch(array, regions, True)
         return pages.pages
-    release()
-    return _fetch(Op.REHOME, pages, False, f"moving the home of {_label(pages)}")
+    return _fetch(Op.REHOME, pages, False, f"moving the home of {pages}")
 
 
 def _fetch(
@@ -213,10 +220,6 @@ def _unmapped(pages: PageRange, what: str) -> DSMError:
     return calls.failure(Status.NODE_LOST, what) if _native.lib.dsm_worker_lost() else _closed(pages, what)
 
 
-def _label(pages: PageRange) -> str:
-    return f"pages {pages.page} to {pages.page + pages.pages - 1} of {label(pages.region)}"
-
-
 class PinTable:
     """The pins that this process holds.  Their page ranges can overlap."""
 
@@ -252,18 +255,18 @@ class PinTable:
             self._granted.pop(pin, None)
             return Op.UNPIN, *pages, int(write)
 
-        _fetch(Op.PIN, pages, write, f"pinning {_label(pages)}", granted, undo)
+        _fetch(Op.PIN, pages, write, f"pinning {pages}", granted, undo)
         try:
             with self._mutex:
                 self._held[pin] = pages
                 _native.region_apply(*pages, True)
         except FileNotFoundError:  # the region was closed after the manager granted the pin
-            raise _unmapped(pages, f"pinning {_label(pages)}") from None
+            raise _unmapped(pages, f"pinning {pages}") from None
         except OSError as error:
             if error.errno is None:  # from a signal handler
                 raise
             raise LimitError(
-                f"cannot pin {_label(pages)}: {error.strerror}. Pin fewer pages, or raise vm.max_map_count"
+                f"cannot pin {pages}: {error.strerror}. Pin fewer pages, or raise vm.max_map_count"
             ) from None
 
     def release(self, pin: Pin, write: bool) -> None:
@@ -276,17 +279,13 @@ class PinTable:
                 for page, count in self._uncovered(pages):
                     _native.region_apply(pages.region, page, count, False)
                 for held in list(self._held.values()):  # a signal handler may have pinned some of them again
-                    if (
-                        held.region == pages.region
-                        and held.page < pages.page + pages.pages
-                        and (pages.page < held.page + held.pages)
-                    ):
+                    if held.region == pages.region and held.page < pages.end and pages.page < held.end:
                         _native.region_apply(*held, True)
 
         def ended(_: object) -> None:
             self._granted.pop(pin, None)
 
-        what = f"unpinning {_label(pages)}"
+        what = f"unpinning {pages}"
         try:
             calls.ask(Op.UNPIN, *pages, int(write), what=what, brief=True, granted=ended, undo=ended)
         except DSMError:
@@ -295,11 +294,11 @@ class PinTable:
 
     def _uncovered(self, pages: PageRange) -> list[tuple[int, int]]:
         """Return the parts of `pages` that no other pin covers, as (first page, number of pages)."""
-        runs, page, end = [], pages.page, pages.page + pages.pages
+        runs, page, end = [], pages.page, pages.end
         for other in sorted(held for held in list(self._held.values()) if held.region == pages.region):
             if other.page > page:
                 runs.append((page, min(other.page, end) - page))
-            page = max(page, other.page + other.pages)
+            page = max(page, other.end)
             if page >= end:
                 return runs
         return [*runs, (page, end - page)]

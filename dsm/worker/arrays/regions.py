@@ -221,12 +221,8 @@ class Region:
         options = layouts.array_options(
             None, shape, dtype, consistency="sequential", page_size=4096, home=0, fill=0, order=order
         )
-        if (
-            isinstance(offset, bool)
-            or not isinstance(offset, int)
-            or offset < 0
-            or offset + options.nbytes > self.size
-        ):
+        is_integer = isinstance(offset, int) and not isinstance(offset, bool)
+        if not is_integer or not 0 <= offset <= self.size - options.nbytes:
             raise UsageError(
                 f"an array of {options.nbytes} bytes at offset {offset!r} does not fit into {self!r}. Use a "
                 "smaller shape or offset"
@@ -474,11 +470,8 @@ class RegionTable:
     def _current(self, region: Region) -> Region:
         """Drop the stale copies that this node may have from helping to load a region."""
         options = region.options
-        if (
-            options.consistency == "release"
-            and isinstance(options.origin, types.FileOrigin)
-            and not options.source
-        ):
+        was_copied_from_file = isinstance(options.origin, types.FileOrigin) and not options.source
+        if options.consistency == "release" and was_copied_from_file:
             self._acquire()
         return region
 
@@ -598,10 +591,7 @@ class RegionTable:
     def _found(self, opened: control.Opened | mapped_leases.LeaseOpened) -> Region:
         region = self.get(opened.region.region)
         if region is None:
-            over = lease_over(opened.region.region)
-            if over is not None:
-                raise over
-            raise ClosedError(
+            raise lease_over(opened.region.region) or ClosedError(
                 f"{label(opened.region.region)} was destroyed while it was being opened. Try again"
             )
         return region
@@ -698,10 +688,11 @@ class RegionTable:
 
     def remap(self) -> None:
         """After a fork, map all of the parent's regions at the same addresses in the child."""
-        session = self._session
         for number, region in list(self._open.items()):
             try:
-                opened, received = _open_again(session, region._opening)
+                is_lease = isinstance(region._opening, mapped_leases.OpenLease)
+                expect: Any = mapped_leases.LeaseOpened if is_lease else control.Opened
+                opened, received = self._session.call(region._opening, expect)
                 map_region(opened.region, received)
             except ClosedError, UsageError:  # it was destroyed, so its arrays must raise ClosedError
                 self.drop(number)
@@ -723,11 +714,3 @@ class RegionTable:
             region_labels.note_closed(number)
         for table in (self._open, self._packed, self._numbers_by_name):
             table.clear()
-
-
-def _open_again(
-    session: ManagerSession, request: control.OpenRegion | mapped_leases.OpenLease
-) -> tuple[control.Opened | mapped_leases.LeaseOpened, Descriptors]:
-    if isinstance(request, mapped_leases.OpenLease):
-        return session.call(request, mapped_leases.LeaseOpened)
-    return session.call(request, control.Opened)

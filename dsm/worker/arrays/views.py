@@ -11,6 +11,7 @@ import contextlib
 import weakref
 from collections import deque
 from collections.abc import Callable
+from itertools import batched
 
 from dsm import _native
 from dsm.base.limits import STALE_VIEW_CHECK_S
@@ -36,10 +37,6 @@ _reserved: dict[_Key, RegionInfo] = {}
 _has_had_views = False
 
 
-def _batches(numbers: list[int]) -> list[list[int]]:
-    return [numbers[at : at + MAX_LISTED_NUMBERS] for at in range(0, len(numbers), MAX_LISTED_NUMBERS)]
-
-
 class ViewTracker:
     """Reports this process's views to one node.  `drop` closes a region that was destroyed."""
 
@@ -53,21 +50,22 @@ class ViewTracker:
         #: The regions that the manager has reported as retired: with views, and without.
         self._stale: set[int] = set()
         self._unreachable: list[int] = []
-        attachment.set_upkeep(self._upkeep)
+        attachment.upkeep = self._upkeep
 
     def inherit(self, is_child: bool = False) -> None:
         """Report the views that this process had before it attached."""
         if not _has_had_views:
             return
         session, own = self._attachment.session, self._attachment.cluster
-        for numbers in _batches([number for cluster, number in _reserved.copy() if cluster == own]):
-            session.call(control.InheritViews(numbers), control.Done)
+        inherited = [number for cluster, number in _reserved.copy() if cluster == own]
+        for numbers in batched(inherited, MAX_LISTED_NUMBERS, strict=False):
+            session.call(control.InheritViews(list(numbers)), control.Done)
         if not is_child:  # a child's views were guarded all along
             packed = {
                 it.region: it for cluster, it in _objects.copy().values() if it.arena and cluster == own
             }
-            for numbers in _batches(list(packed)):
-                found, _ = session.call(control.FindUnguarded(numbers), control.RegionsRetired)
+            for numbers in batched(packed, MAX_LISTED_NUMBERS, strict=False):
+                found, _ = session.call(control.FindUnguarded(list(numbers)), control.RegionsRetired)
                 self._earlier.update({(own, number): packed[number] for number in found.regions})
         session.post(control.InheritViews([]), lambda done, received: self.listen())
 

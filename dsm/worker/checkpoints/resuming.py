@@ -26,12 +26,9 @@ from dsm.worker.files.loading import source_for
 from dsm.worker.synchronization import Atomic
 
 
-def resume(team: Team, checkpoint: Path) -> Manifest:
-    """Restore a checkpoint together with the other ranks; return its manifest, or raise `TeamError`."""
-    return _Resumption(team, checkpoint).run()
+class Resumption:
+    """One rank's part in restoring a checkpoint."""
 
-
-class _Resumption:
     _manifest: Manifest
 
     def __init__(self, team: Team, checkpoint: Path) -> None:
@@ -42,6 +39,7 @@ class _Resumption:
         self._nodes: list[int] = []
 
     def run(self) -> Manifest:
+        """Restore it together with the other ranks; return its manifest, or raise `TeamError`."""
         team = self._team
         self._nodes = team.each(self._check)
         with self._show_bar("checking") as bar:

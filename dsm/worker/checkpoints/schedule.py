@@ -17,7 +17,7 @@ from dsm.base.units import show_bytes, show_milliseconds
 from dsm.errors import BrokenBarrierError, ClosedError, PeerError, UsageError
 from dsm.system.files.checkpoint_directory import CheckpointDirectory
 from dsm.system.files.checkpoint_manifest import read_manifest
-from dsm.worker.checkpoints.resuming import resume
+from dsm.worker.checkpoints.resuming import Resumption
 from dsm.worker.checkpoints.saving import save
 from dsm.worker.checkpoints.team import Team, TeamError
 from dsm.worker.runtime.calls import PeriodicCheck
@@ -55,7 +55,7 @@ class CheckpointSchedule:
             name = self._team.first(self._open)
             started = time.monotonic()
             with Timed("checkpoint"):
-                manifest = resume(self._team, self._directory.path / name) if name else None
+                manifest = Resumption(self._team, self._directory.path / name).run() if name else None
         except TeamError as failure:
             self._directory.unlock()
             raise failure.error from None

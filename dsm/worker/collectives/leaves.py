@@ -100,7 +100,7 @@ def _converted(array: Any, reduction: Reduction) -> Any:
 
 def outline_of(operand: Any, reduction: Reduction, room: int) -> Any:
     """Replace the arrays that need more than `room` bytes, and use only plain dicts, lists and tuples."""
-    array = operand.array if type(operand) is Stacked else operand
+    array = _bare(operand)
     if type(array) is np.ndarray:
         if array.size * _TYPICAL_ITEM_BYTES > room and is_reorderable(reduction.ufunc, array.dtype):
             return LargeArray(_pickled_dtype(array.dtype), array.shape, array is not operand)

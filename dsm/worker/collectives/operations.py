@@ -247,10 +247,8 @@ class Collectives:
             if reduction.ufunc is None:  # the function may change its arguments
                 with self.reporting(call, deadline):
                     outline = unpickled(list(map(bytearray, _copied(pickled, own))))
-            elif self.size > 1:
-                outline = outline_of(own, reduction, room)
             else:
-                outline = outline_of(own, reduction, 2**63)
+                outline = outline_of(own, reduction, room if self.size > 1 else 2**63)
         outlines = self.exchange(call, outline, room, deadline, None, _encode_copy)
         if _NUMBERS.issuperset(map(type, outlines)) or reduction.ufunc is None:
             return fold(reduction, outlines)

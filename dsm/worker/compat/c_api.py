@@ -5,10 +5,18 @@ from typing import Any
 
 from dsm._native import ffi, lib
 
+#: The size of a pointer, and that of the fields with which every object begins.
+WORD, HEADER = 8, object.__basicsize__
+
 
 def function(name: str, *signature: Any) -> Any:
     """Return a function with these result and argument types, without changing `ctypes.pythonapi`."""
     return ctypes.PYFUNCTYPE(*signature)((name, ctypes.pythonapi))
+
+
+def word(address: int) -> int:
+    """Return the pointer or size that is stored at an address."""
+    return ctypes.c_size_t.from_address(address).value
 
 
 def keep(value: object) -> Any:

@@ -15,12 +15,11 @@ import warnings
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.lib.format import descr_to_dtype, dtype_to_descr, read_array_header_2_0
+from numpy.lib.format import MAGIC_PREFIX, descr_to_dtype, dtype_to_descr, read_array_header_2_0
 
 from dsm.base.dtypes import MissingExtensionError, decode_dtype, encode_dtype, is_extension
 from dsm.errors import UsageError
 
-_MAGIC = b"\x93NUMPY"
 #: Version -> size of the length field in bytes, and encoding of the text.
 _VERSIONS = {b"\1\0": (2, "latin1"), b"\2\0": (4, "latin1"), b"\3\0": (4, "utf8")}
 _ALIGNMENT = 64
@@ -74,8 +73,8 @@ def encode_header(array: np.ndarray[Any, Any]) -> bytes:
     version = b"\3\0" if max(text) > "\xff" else b"\1\0" if len(text) + _ALIGNMENT < 1 << 16 else b"\2\0"
     width, encoding = _VERSIONS[version]
     data = text.encode(encoding)
-    data += b" " * (-(len(_MAGIC + version + data) + width + 1) % _ALIGNMENT) + b"\n"
-    return _MAGIC + version + len(data).to_bytes(width, "little") + data
+    data += b" " * (-(len(MAGIC_PREFIX + version + data) + width + 1) % _ALIGNMENT) + b"\n"
+    return MAGIC_PREFIX + version + len(data).to_bytes(width, "little") + data
 
 
 def read_header(fd: int, path: str) -> NpyHeader:
@@ -90,7 +89,7 @@ def read_header(fd: int, path: str) -> NpyHeader:
     start = os.pread(fd, 12, 0)
     if start.startswith(b"PK"):
         raise invalid("it is a .npz archive", "Unzip it, or use node.from_array(name, np.load(path)[key])")
-    if not _MAGIC.startswith(start[:6]):
+    if not MAGIC_PREFIX.startswith(start[:6]):
         kind = "a pickle, not" if start.startswith(b"\x80") else "not"
         raise invalid(f"it is {kind} a .npy file", "Pass a file that node.save() or np.save() wrote")
     if len(start) < 12:

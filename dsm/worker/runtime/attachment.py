@@ -67,7 +67,8 @@ class Attachment:
         #: call succeeds, even if a signal handler closes the node while it is already being closed.
         self._closer: dict[str, object] = {}
         self._descriptors: tuple[int, ...] = ()
-        self._upkeep: Callable[[], float | None] = lambda: None
+        #: Runs in the thread that receives answers; see `Watcher`.
+        self.upkeep: Callable[[], float | None] = lambda: None
         #: True if the cluster ends with this process, which is a client of Dask or Ray.
         self.is_founder = False
         self._first_pid = os.getpid()
@@ -80,7 +81,7 @@ class Attachment:
         #: Set while the race check samples this process's accesses.
         self.sampler: AccessSampler | None = None
         self.session = session.connect(self.address)
-        self._watcher = Watcher({self.session.fileno(): self.session.receive}, lambda: self._upkeep())
+        self._watcher = Watcher({self.session.fileno(): self.session.receive}, lambda: self.upkeep())
         try:
             attach = control.Attach(os.getpid(), self.place.rank, forked, _program())
             self.attached, received = self.session.call(attach, control.Attached, timeout_s=timeout_s)
@@ -132,10 +133,6 @@ class Attachment:
             )
             is_owner = self.is_founder or (self.place.private and not self.place.guest and self.rank == 0)
             self._profile.end(self.is_main and (is_failed_rank or is_owner))
-
-    def set_upkeep(self, upkeep: Callable[[], float | None]) -> None:
-        """Run a function in the thread that receives answers; see `Watcher`."""
-        self._upkeep = upkeep
 
     def before_fork(self) -> None:
         """Keep the cluster from reusing addresses until the child has attached."""
@@ -274,8 +271,6 @@ def _map_limit() -> int:
 def _program() -> str:
     """Return the name of the script, as valid text.  `dsm.start` has no script on the other ranks."""
     name = os.path.basename(sys.argv[0]) if sys.argv else ""
-    return (
-        ""
-        if name.startswith("-") or name == "__main__.py"
-        else name[: control.MAX_PROGRAM_LENGTH].encode(errors="replace").decode()
-    )
+    if name.startswith("-") or name == "__main__.py":
+        return ""
+    return name[: control.MAX_PROGRAM_LENGTH].encode(errors="replace").decode()

@@ -21,7 +21,6 @@ _FRESH_S = 1.0
 _THREAD_WAITS = {
     ("threading", "wait"),
     ("threading", "join"),
-    ("threading", "_wait_for_tstate_lock"),
     ("threading", "_shutdown"),
     ("concurrent.futures.thread", "_worker"),
 }

@@ -252,14 +252,9 @@ class ManagerSession:
             self._undo(waiting)
 
     def _undo(self, waiting: _Waiting) -> None:
-        if (
-            waiting.undo is not None
-            and waiting.answer is not None
-            and not isinstance(waiting.answer, control.Failed)
-        ):
-            request = waiting.undo(waiting.answer)
-            if request is not None:
-                self.post(request)
+        has_succeeded = waiting.answer is not None and not isinstance(waiting.answer, control.Failed)
+        if has_succeeded and waiting.undo and (request := waiting.undo(waiting.answer)) is not None:
+            self.post(request)
 
     def receive(self) -> bool:
         """Receive one datagram, if there is one; return False if the session has ended."""

@@ -64,6 +64,8 @@ class Barriers:
         self._objects = objects
         self._attachment = attachment
         self.of_thread = _ThreadHandles()
+        #: The ranks that can be parties.
+        self.job_ranks: Sequence[int] = range(attachment.job_size or 1)
         #: The ranks that took part in this process's last barrier of all ranks; None if none was absent.
         self.last_survivors: tuple[int, ...] | None = None
         #: See the fields of these names in `Contribution`.
@@ -72,11 +74,6 @@ class Barriers:
         self.failed: set[tuple[str, int]] = set()
         #: In a job from `dsm.start`: `Watch.returned_ranks`.
         self.returned_ranks: Callable[[Iterable[int]], Iterator[int]] | None = None
-
-    @property
-    def job_ranks(self) -> Sequence[int]:
-        """The ranks that can be parties."""
-        return range(self._attachment.job_size or 1)
 
     def clear(self) -> None:
         """Forget all barriers, because this process is a forked child or has closed its node."""
@@ -173,12 +170,7 @@ class GroupBarriers(Barriers):
     ) -> None:
         super().__init__(objects, attachment)
         self._opened: OpenObject | None = opened
-        self._job_ranks = job_ranks
-
-    @property
-    def job_ranks(self) -> Sequence[int]:
-        """The group's ranks."""
-        return self._job_ranks
+        self.job_ranks = job_ranks
 
     def clear(self) -> None:
         """Close the barrier."""

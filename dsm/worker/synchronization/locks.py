@@ -518,20 +518,13 @@ class RWLock(RobustLock):
         return RWLockSection(self, Op.RW_WRITE, timeout, "for writing")
 
     def _why_not_again(self, op: Op, hold: LockHold) -> str:
-        if hold is not LockHold.SHARED:
+        if hold is LockHold.SHARED and op != Op.RW_READ:
             return (
-                "this thread already holds it exclusively, and a dsm rwlock is not reentrant. Release it "
-                "first"
+                "this thread holds it for reading. Release it first, and read the data again afterwards: "
+                "another thread may write in between"
             )
-        if op == Op.RW_READ:
-            return (
-                "this thread already holds it for reading, and a dsm rwlock is not reentrant. Release it "
-                "first"
-            )
-        return (
-            "this thread holds it for reading. Release it first, and read the data again afterwards: another "
-            "thread may write in between"
-        )
+        mode = "for reading" if hold is LockHold.SHARED else "exclusively"
+        return f"this thread already holds it {mode}, and a dsm rwlock is not reentrant. Release it first"
 
     def __repr__(self) -> str:
         return f"<dsm.RWLock {self.name!r}>"
@@ -544,10 +537,9 @@ class RWLockSection:
     """The context manager that `RWLock.read` and `RWLock.write` return."""
 
     def __init__(self, lock: RWLock, op: Op, timeout: Duration | None, purpose: str) -> None:
-        timeout = arguments.check_timeout(timeout)
         self._lock = lock
         self._op = op
-        self._timeout = timeout
+        self._timeout = arguments.check_timeout(timeout)
         self._purpose = purpose
 
     def __enter__(self) -> RWLock:

@@ -68,12 +68,8 @@ def create(path: str, folder: str, targets: dict[str, Target]) -> Iterator[list[
             if isinstance(old := file.get(name), h5py.Group):
                 raise ValueError(f"{name!r} is a group. Use another key")
             if old is not None and _is_linked(h5py, old):
-                if (
-                    old.shape != it.shape
-                    or not np.can_cast(it.dtype, old.dtype, "equiv")
-                    or old.external
-                    or old.is_virtual
-                ):
+                is_alike = old.shape == it.shape and np.can_cast(it.dtype, old.dtype, "equiv")
+                if not is_alike or old.external or old.is_virtual:
                     raise ValueError(
                         f"other objects refer to {name!r}, which has another form. Use another key"
                     )

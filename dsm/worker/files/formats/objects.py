@@ -37,9 +37,8 @@ def _replaced_files() -> Iterator[bytes]:
     """Yield the names of the files that this process has open, although their paths are gone or reused."""
     for fd in os.listdir(b"/proc/self/fd"):
         with contextlib.suppress(OSError):
-            if (path := os.readlink(b"/proc/self/fd/" + fd)).endswith(_DELETED) and not path.startswith(
-                b"/memfd:"
-            ):
+            path = os.readlink(b"/proc/self/fd/" + fd)
+            if path.endswith(_DELETED) and not path.startswith(b"/memfd:"):
                 yield os.path.basename(path.removesuffix(_DELETED))
 
 

@@ -70,11 +70,8 @@ class Target:
             return Encoding(
                 stored, {name: it for name, it in attributes.items() if name not in RANGES | void}
             )
-        fills = (
-            attributes.keys() & _FILLS
-            if stored is not None and stored == self.dtype and stored.kind == "f"
-            else ()
-        )
+        is_same_float = stored is not None and stored == self.dtype and stored.kind == "f"
+        fills = attributes.keys() & _FILLS if is_same_float else ()
         return Encoding(self.dtype, self.plain_attributes() | {name: attributes[name] for name in fills})
 
 

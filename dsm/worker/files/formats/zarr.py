@@ -161,13 +161,9 @@ def _sink(zarr: Any, store: str, key: str, name: str, version: int, it: Target) 
 def _plain(value: Any) -> Any:
     """Return an attribute in a form that JSON has."""
     value = value.tolist() if isinstance(value, np.ndarray | np.generic) else value
-    return (
-        list(map(_plain, value))
-        if type(value) is list
-        else os.fsdecode(value)
-        if type(value) is bytes
-        else value
-    )
+    if type(value) is list:
+        return list(map(_plain, value))
+    return os.fsdecode(value) if type(value) is bytes else value
 
 
 def _add_coordinates(coordinates: Any, store: str, group: str, version: int) -> None:

@@ -34,13 +34,8 @@ def reduce(obj: Any) -> Any:
         build, args = _bare, (cls, base, args)
     items = base.__iter__(obj) if rest[0] is not None else ()
     pairs = base.items(obj) if rest[1] is not None else ()
-    parts = (
-        state if hasattr(base, "__setstate__") else None,
-        list(items),
-        list(pairs),
-        object.__getstate__(obj),
-    )
-    return build, args, parts, None, None, _set_parts
+    state = state if hasattr(base, "__setstate__") else None
+    return build, args, (state, list(items), list(pairs), object.__getstate__(obj)), None, None, _set_parts
 
 
 def _bare(cls: Any, base: Any, args: tuple[Any, ...]) -> Any:

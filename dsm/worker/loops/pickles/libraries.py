@@ -178,12 +178,8 @@ REDUCERS: dict[str, Callable[[Any], Any]] = {
 
 def _frame(frame: Any) -> Any:
     columns = [frame] if frame.ndim == 1 else [column for _, column in frame.items()]
-    return (
-        frame.axes,
-        frame.attrs,
-        instances.added_attributes(frame),
-        [(column.name, column.array) for column in columns],
-    )
+    values = [(column.name, column.array) for column in columns]
+    return frame.axes, frame.attrs, instances.added_attributes(frame), values
 
 
 def _sparse(matrix: Any) -> Any:

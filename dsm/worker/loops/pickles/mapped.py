@@ -9,6 +9,7 @@ import numpy as np
 
 from dsm.errors import UsageError
 from dsm.system.processes import proc
+from dsm.worker.arrays.selection import address_of
 
 _REMEDY = "Read it with node.load(), which needs the file only on this host, or copy it with np.array()"
 
@@ -30,10 +31,6 @@ _known: weakref.WeakKeyDictionary[mmap.mmap, tuple[int, _Mapping]] = weakref.Wea
 _opened: weakref.WeakValueDictionary[_Mapping, mmap.mmap] = weakref.WeakValueDictionary()
 
 
-def _address(array: Any) -> int:
-    return int(array.__array_interface__["data"][0])
-
-
 def locate(array: Any) -> tuple[int, _Mapping] | None:
     """Describe the `numpy.memmap` that an array is a view of, if its file has the array's values."""
     while isinstance(array.base, np.ndarray):
@@ -43,9 +40,9 @@ def locate(array: Any) -> tuple[int, _Mapping] | None:
     if memory not in _known:
         if getattr(array, "mode", "c") == "c":  # copy on write
             return None
-        address = _address(np.frombuffer(memory, np.uint8))
+        address = address_of(np.frombuffer(memory, np.uint8))
         path = next(name for start, end, name in proc.mappings() if start <= address < end)
-        offset, (inode, time) = array.offset - _address(array) + address, _identity(path)
+        offset, (inode, time) = array.offset - address_of(array) + address, _identity(path)
         _known[memory] = address, _Mapping(path, inode, offset, len(memory), _HOST, time, array.mode != "r")
     mapping = _known[memory][1]
     return _known[memory] if mapping.inode == _identity(mapping.path)[0] >= 0 else None
@@ -64,7 +61,7 @@ def reduce(array: Any) -> Any:
     if type(array) not in (np.ndarray, np.memmap) or not (found := locate(array)):
         return NotImplemented
     address, mapping = found
-    layout = array.shape, array.dtype, _address(array) - address, array.strides
+    layout = array.shape, array.dtype, address_of(array) - address, array.strides
     return _open, (tuple(mapping), type(array), *layout)
 
 
@@ -79,7 +76,7 @@ def _open(fields: tuple[Any, ...], cls: Any, shape: Any, dtype: Any, offset: int
         access = mmap.ACCESS_WRITE if mapping.is_writable else mmap.ACCESS_READ
         with open(mapping.path, "r+b" if mapping.is_writable else "rb") as file:
             memory = mmap.mmap(file.fileno(), mapping.size, access=access, offset=mapping.offset)
-        _opened[mapping], _known[memory] = memory, (_address(np.frombuffer(memory, np.uint8)), mapping)
+        _opened[mapping], _known[memory] = memory, (address_of(np.frombuffer(memory, np.uint8)), mapping)
     array = np.ndarray.__new__(cls, shape, dtype, memory, offset, strides)
     if cls is np.memmap:
         array._mmap, array.filename, array.mode = memory, mapping.path, "r+" if mapping.is_writable else "r"

@@ -56,9 +56,8 @@ def describe(leaf: Any) -> str:
     if package == "sqlite3" and (path := leaf.execute("pragma database_list").fetchone()[2]):
         return f"a connection to {path!r}"
     if isinstance(leaf, io.IOBase):
-        if (
-            mode := getattr(leaf, "mode", "w")[0]
-        ) in "ra":  # otherwise, the ranks would overwrite each other's data
+        mode = getattr(leaf, "mode", "w")[0]
+        if mode in "ra":  # otherwise, the ranks would overwrite each other's data
             return f"{leaf!r} at byte {leaf.tell()}" if mode == "r" else repr(leaf)
     elif "0x" not in repr(leaf):
         return repr(leaf)

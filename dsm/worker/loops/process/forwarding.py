@@ -57,10 +57,8 @@ class Outbox:
 
     def _warn(self, message: Any, category: type, filename: str, lineno: int, *_: Any, **__: Any) -> None:
         names = [(each.__module__, each.__qualname__) for each in category.__mro__]
-        args, attributes = (
-            tuple(map(_plain, message.args)),
-            {it: _plain(x) for it, x in vars(message).items()},
-        )
+        args = tuple(map(_plain, message.args))
+        attributes = {name: _plain(value) for name, value in vars(message).items()}
         self.pieces.append((_WARNING, pickle.dumps((args, attributes, names, filename, lineno))))
 
     def _take(self) -> list[Piece]:

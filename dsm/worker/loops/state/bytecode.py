@@ -15,7 +15,7 @@ STORE = "="
 TEST = "in"
 
 _GLOBAL_READS = {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
-_CELL_READS = {"LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"}
+_CELL_READS = {"LOAD_DEREF", "LOAD_FROM_DICT_OR_DEREF"}
 
 
 class Usage:
@@ -63,7 +63,7 @@ def _path(instructions: list[dis.Instruction], start: int) -> Path:
         operation, name = instructions[position].opname, instructions[position].argval
         if operation in ("STORE_ATTR", "DELETE_ATTR"):
             return (*path, name, STORE)
-        if operation in ("LOAD_ATTR", "LOAD_METHOD"):
+        if operation == "LOAD_ATTR":
             path.append(name)
         elif operation == "CONTAINS_OP" and path:
             return (*path, TEST)

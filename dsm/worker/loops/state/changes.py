@@ -78,20 +78,19 @@ def _is_generator(value: Any) -> bool:
 
 def _lost_change(entry: Entry) -> str:
     owner = getattr(entry.value, "__self__", entry.value) if callable(entry.value) else entry.value
-    fresh_generator = (
-        "Create the generator inside the function, as in np.random.default_rng([seed, rows.start]), or call "
-        "np.random's own functions"
-    )
-    if isinstance(owner, np.ndarray) and not np.ma.isMaskedArray(owner):
-        remedy = (
-            f"Create it with node.array() or node.from_array(), so that all ranks share it. {_SHARED_ITEMS}"
-        )
-    elif np.ma.isMaskedArray(owner):
+    if np.ma.isMaskedArray(owner):
         remedy = (
             f"Create it with node.share(), so that all ranks share its items and its mask. {_SHARED_ITEMS}"
         )
+    elif isinstance(owner, np.ndarray):
+        remedy = (
+            f"Create it with node.array() or node.from_array(), so that all ranks share it. {_SHARED_ITEMS}"
+        )
     elif _is_generator(owner):
-        remedy = f"All ranks would also draw the same numbers. {fresh_generator}"
+        remedy = (
+            "All ranks would also draw the same numbers. Create the generator inside the function, as in "
+            "np.random.default_rng([seed, rows.start]), or call np.random's own functions"
+        )
     else:
         remedy = f"{_RETURN}. If it is only a cache, pass it to node.allow_changes()"
         if any(map(_is_generator, entry.members)):  # `allow_changes` would give all ranks the same numbers

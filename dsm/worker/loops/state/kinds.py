@@ -179,14 +179,8 @@ class _Function(Kind):
         with contextlib.suppress(NameError):  # this evaluates them
             annotations = obj.__annotations__ or None
         names = obj.__name__, obj.__qualname__, obj.__module__, obj.__doc__
-        return _function, (
-            obj.__code__,
-            obj.__globals__,
-            obj.__closure__,
-            annotations,
-            program.has_import(obj),
-            *names,
-        )
+        code = obj.__code__, obj.__globals__, obj.__closure__
+        return _function, (*code, annotations, program.has_import(obj), *names)
 
     def contents(self, obj: Any) -> dict[str, Any]:
         found: dict[str, Any] = obj.__dict__.copy()
@@ -221,6 +215,9 @@ def _function(
 
 class _Class(Kind):
     is_holder = True
+    skeleton = staticmethod(classes.skeleton)
+    contents = staticmethod(classes.contents)
+    assign = staticmethod(classes.assign)
 
     def stamp(self, obj: Any) -> object:
         return obj.__bases__
@@ -230,15 +227,6 @@ class _Class(Kind):
 
     def sizes(self, obj: Any) -> list[Callable[[], Any]]:
         return [*super().sizes(obj), abc.get_cache_token]  # it counts the calls of `register`
-
-    def skeleton(self, obj: Any) -> Skeleton:
-        return classes.skeleton(obj)
-
-    def contents(self, obj: Any) -> dict[str, Any]:
-        return classes.contents(obj)
-
-    def assign(self, obj: Any, name: str, value: Any) -> None:
-        classes.assign(obj, name, value)
 
 
 class _EnumMember(Kind):
@@ -301,14 +289,8 @@ class _Cached(_Compiled):
 #: An object that the program may change.  The ranks compare it with a snapshot, unless it is `CHANGEABLE`.
 COPY, CHANGEABLE = Kind(), Kind()
 FIXED, ARRAY, CODE, LIBRARY_NAMESPACE = Kind(), _Array(), _Code(), _LibraryNamespace()
-NAMESPACE, MODULE, CELL, FUNCTION, CLASS, ENUM_MEMBER = (
-    _Namespace(),
-    _Module(),
-    _Cell(),
-    _Function(),
-    _Class(),
-    _EnumMember(),
-)
+NAMESPACE, MODULE, CELL = _Namespace(), _Module(), _Cell()
+FUNCTION, CLASS, ENUM_MEMBER = _Function(), _Class(), _EnumMember()
 COMPILED, CACHED = _Compiled(), _Cached()
 #: Messages name a kind by its position.
 ALL = (

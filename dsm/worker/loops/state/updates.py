@@ -36,12 +36,9 @@ class Update:
         ] + [Assignment(it.holder.number, it.name, it.reference, how) for it, how in self._assigned.items()]
         call.definitions = definitions = list[Definition]()
         for entry in self._entries:
-            origin, parts = entry.origin, list(map(self._part, entry.parts))
-            leaves = (
-                (origin.holder.number, origin.name, list(map(opaque.describe, entry.leaves)))
-                if origin
-                else None
-            )
+            leaves, parts = None, list(map(self._part, entry.parts))
+            if origin := entry.origin:
+                leaves = origin.holder.number, origin.name, list(map(opaque.describe, entry.leaves))
             definitions.append(
                 Definition(entry.number, _KIND_NUMBERS[entry.kind], entry.label, parts, leaves)
             )
