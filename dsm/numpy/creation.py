@@ -81,11 +81,8 @@ def linspace(function: Any, start: Any, stop: Any, num: int = 50, endpoint: bool
 
 def array(function: Any, object: Any, **arguments: Any) -> Array:
     """`numpy.array` of a large array."""
-    require(
-        type(object) is np.ndarray
-        and memory.is_large(object)
-        and arguments.keys() <= {"dtype", "order", "subok"}
-    )
+    require(type(object) is np.ndarray and memory.is_large(object))
+    require(arguments.keys() <= {"dtype", "order", "subok"})
     return elements.converted(function, object, **arguments)
 
 

@@ -76,10 +76,11 @@ class Arguments:
             return DECLINED
         return attempt(pattern, *first, *self.args, **self.kwargs)
 
-    def finish(self, result: Any, function: Any, plain: Callable[[], Any]) -> Any:
-        """Return the result of a pattern or, if that has declined, of numpy."""
+    def finish(self, result: Any, function: Any, plain: Callable[[], Any] | None = None) -> Any:
+        """Return the result of a pattern.  If that has declined, call `plain`, or else `function`."""
         if result is not DECLINED:
             return self.adopt(result, is_new=True)
+        plain = plain or functools.partial(function, *self.args, **self.kwargs)
         if not self.is_large:
             return self.adopt(plain())
         with serial_calls.timed(function, [it for it, _ in self._given.values()]):
@@ -139,7 +140,7 @@ def create(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     given = Arguments(args, kwargs)
     has_pattern = function in table.PATTERNS and not given.has_foreign_arrays
     result = attempt(_by_name, function, *given.args, **given.kwargs) if has_pattern else DECLINED
-    return given.finish(result, function, functools.partial(function, *given.args, **given.kwargs))
+    return given.finish(result, function)
 
 
 def _is_basic(index: Any) -> bool:
@@ -148,8 +149,7 @@ def _is_basic(index: Any) -> bool:
 
 def _load(array: Array, index: Any) -> Any:
     given = Arguments((array, index), {})
-    plain = functools.partial(operator.getitem, *given.args)
-    return given.finish(given.attempt(indexing.load), operator.getitem, plain)
+    return given.finish(given.attempt(indexing.load), operator.getitem)
 
 
 @operators.define
@@ -169,7 +169,7 @@ class Divided(_ndarray[Any, Any]):
             pattern = functools.partial(elements.call_ufunc, spares=[given.args[at] for at in temporary])
         function = ufunc if method == "__call__" else getattr(ufunc, method)
         result = given.attempt(pattern, ufunc) if pattern else DECLINED
-        return given.finish(result, function, functools.partial(function, *given.args, **given.kwargs))
+        return given.finish(result, function)
 
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if any(it.__array_function__ is not _ndarray.__array_function__ for it in {*types} - {Divided}):
@@ -199,12 +199,11 @@ class Divided(_ndarray[Any, Any]):
             result = given.attempt(lambda target, _, values: elements.assign(target, values))
         else:
             return _ndarray.__setitem__(self, index, values)
-        given.finish(result, operator.setitem, lambda: operator.setitem(*given.args))
+        given.finish(result, operator.setitem)
 
     def _convert(self, method: Any, *args: Any, **kwargs: Any) -> Any:
         given = Arguments((self, *args), kwargs)
-        plain = functools.partial(method, *given.args, **given.kwargs)
-        return given.finish(given.attempt(elements.converted, method), method, plain)
+        return given.finish(given.attempt(elements.converted, method), method)
 
     def copy(self, *args: Any, **kwargs: Any) -> Any:
         """See `numpy.ndarray.copy`."""

@@ -288,10 +288,8 @@ def _across(
     spread = memory.outermost(shape, memory.axes_by_stride(sample))
     has_way_back = spread != axis and size >= memory.threshold
     back = Spread.of(spread, memory.even_bounds(shape[spread])) if has_way_back else None
-    output, start = (
-        _output(sample, shape, axis, size, spread),
-        Spread.of(spread_along, memory.bounds(array, spread_along)),
-    )
+    output = _output(sample, shape, axis, size, spread)
+    start = Spread.of(spread_along, memory.bounds(array, spread_along))
     _fill(task, [output], size, blocks.run_across, task, source, start, back)
     return output.array
 

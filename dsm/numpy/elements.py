@@ -94,10 +94,8 @@ def converted(function: Callable[..., Any], a: Array, *args: Any, **options: Any
     with job.noting_warnings():
         sample = function(memory.zeros_for(a), *args, **options)
     require(sample.dtype.kind not in "mM" or a.dtype.kind not in "SU")  # the text determines the unit
-    require(
-        sample.ndim == a.ndim
-        and (a.flags.forc or "A" not in map(str.upper, map(str, (*args, *options.values()))))
-    )
+    require(sample.ndim == a.ndim)
+    require(a.flags.forc or "A" not in map(str.upper, map(str, (*args, *options.values()))))
     result, _ = memory.allocate(a.shape, sample.dtype, memory.axes_by_stride(sample))
     assign(result, a, is_in_place=False)
     return result

@@ -220,10 +220,8 @@ def call_at(ufunc: np.ufunc, a: Array, index: Any, values: Any) -> None:
         return _scatter(ufunc.at, a, index, values)
     cuts = tuple(map(Cut, _integers(a, index)))
     require(reductions.may_reorder(ufunc, a.dtype) and len(cuts) == a.ndim)
-    require(
-        values.ndim <= len(broadcast_labels(cuts))
-        and a.dtype.kind in ("b" if "logical" in ufunc.__name__ else "biuf")
-    )
+    require(values.ndim <= len(broadcast_labels(cuts)))
+    require(a.dtype.kind in ("b" if "logical" in ufunc.__name__ else "biuf"))
     np.broadcast_to(values, np.broadcast_shapes(*(it.array.shape for it in cuts)))
     start = a.copy() if ufunc.identity is None else np.full_like(a, np.array(ufunc.identity).astype(a.dtype))
     call = Call(_applied, ufunc, start, cuts, Cut(values))

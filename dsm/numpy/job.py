@@ -24,6 +24,7 @@ from threadpoolctl import ThreadpoolController
 
 import dsm
 from dsm.worker.arrays.regions import Region, array_in
+from dsm.worker.arrays.selection import address_of
 from dsm.worker.loops.process import program
 from dsm.worker.runtime.current import current_node
 
@@ -96,11 +97,6 @@ def region_of(array: Array) -> Region | None:
     return None if options.heap or options.writer is not None or options.consistency == "bounded" else base
 
 
-def address(array: Array) -> int:
-    """Return the address of an array's first item."""
-    return int(array.__array_interface__["data"][0])
-
-
 def view(region: Region, offset: int, shape: tuple[int, ...], strides: tuple[int, ...], dtype: Any) -> Array:
     """Return an array in a region."""
     return array_in(region._memory(), shape, np.dtype(dtype), offset, strides=strides)
@@ -119,13 +115,8 @@ def _received(number: int, *place: Any) -> Array:
 class _Pickler(pickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is np.ndarray and obj.size and (region := region_of(obj)):
-            return _received, (
-                region.number,
-                address(obj) - region.address,
-                obj.shape,
-                obj.strides,
-                obj.dtype,
-            )
+            offset = address_of(obj) - region.address
+            return _received, (region.number, offset, obj.shape, obj.strides, obj.dtype)
         if isinstance(obj, np.dtype) and obj.isbuiltin == 1:  # some fast paths of numpy refuse a copy
             return np.dtype, (obj.char,)
         if type(obj) is np.ndarray and 0 in obj.strides and obj.size > 1:

@@ -26,6 +26,7 @@ from dsm.errors import DSMError, LimitError
 from dsm.numpy import job
 from dsm.numpy.job import Array
 from dsm.worker.arrays.regions import Region
+from dsm.worker.arrays.selection import address_of
 
 #: With fewer elements, numpy finishes most calls in the half millisecond that a divided one costs.
 threshold = 2**19
@@ -109,7 +110,7 @@ def bounds(array: Array, axis: int) -> list[int]:
     pooled = region and _pool.regions.get(region)
     if not pooled or pooled.repeats > 1 or stride <= 0 or axis != spread_axis(array):
         return even_bounds(length)
-    offset = job.address(array) - pooled.extent.start
+    offset = address_of(array) - pooled.extent.start
     edges = (round((edge - offset) / stride) for edge in even_bounds(len(pooled.extent))[1:-1])
     return [0, *(min(max(edge, 0), length) for edge in edges), length]
 
@@ -289,6 +290,6 @@ def own(array: Array) -> Array:
     region = job.region_of(array)
     assert region
     memory = _pool.lend(_Pooled(region, 0, 0, range(*byte_bounds(array))))
-    result = job.view(region, job.address(array) - region.address, array.shape, array.strides, array.dtype)
+    result = job.view(region, address_of(array) - region.address, array.shape, array.strides, array.dtype)
     del memory
     return result

@@ -119,13 +119,10 @@ def _sums(a: Array, axis: Any, dtype: Any, skips_nan: bool) -> tuple[Array, Any]
     require(dtype is None or np.dtype(dtype) in (np.float32, np.float64))
     dtype = np.float64 if dtype is None and a.dtype.kind != "f" else dtype
     if not skips_nan:
-        return call_reduce(np.add, a, axis, True, dtype=dtype), np.intp(
-            math.prod(a.shape[it] for it in axes_of(a, axis))
-        )
-    labels, call = (
-        kept_labels(a, axis, True),
-        Call(_sum_and_count, Cut(a), axis=axis, keepdims=True, dtype=dtype),
-    )
+        count = np.intp(math.prod(a.shape[it] for it in axes_of(a, axis)))
+        return call_reduce(np.add, a, axis, True, dtype=dtype), count
+    labels = kept_labels(a, axis, True)
+    call = Call(_sum_and_count, Cut(a), axis=axis, keepdims=True, dtype=dtype)
     return divide(call, labels, labels, combine=_add_pairs)  # type: ignore[no-any-return]
 
 
@@ -174,10 +171,8 @@ def norm(function: Any, x: Array, ord: Any = None, axis: Any = None, keepdims: A
     if is_local(x, axis):
         return _reduce(function, x, axis, keepdims, None, ord=ord)
     count = len(axes_of(x, axis))
-    require(
-        x.dtype.char in "fdFD"
-        and ((ord, count) in ((2, 1), ("fro", 2), (None, 1), (None, 2)) or ord is axis is None)
-    )
+    require(x.dtype.char in "fdFD")
+    require((ord, count) in ((2, 1), ("fro", 2), (None, 1), (None, 2)) or ord is axis is None)
     return np.sqrt(_reduce(_sum_of_squares, x, axis, keepdims, np.add))
 
 
@@ -256,10 +251,8 @@ def _add_counts(one: Array, other: Array) -> Array:
 
 
 def _weighted(a: Array, weights: Any) -> tuple[Cut, Cut | None]:
-    require(
-        type(a) is np.ndarray
-        and (weights is None or (type(weights) is np.ndarray and weights.shape == a.shape))
-    )
+    require(type(a) is np.ndarray)
+    require(weights is None or (type(weights) is np.ndarray and weights.shape == a.shape))
     return Cut(a), None if weights is None else Cut(weights)
 
 
@@ -287,12 +280,8 @@ def histogram(
     if range is None and np.ndim(bins) == 0:
         range = tuple(_extremes(a))
     edges = function(np.zeros(0, a.dtype), bins, range)[1]
-    counts = divide(
-        Call(_counts, function, cut, bins, range, weights=weights),
-        (None,),
-        combine=np.add,
-        block=4 * BLOCK,
-    )
+    call = Call(_counts, function, cut, bins, range, weights=weights)
+    counts = divide(call, (None,), combine=np.add, block=4 * BLOCK)
     return (counts / np.array(np.diff(edges), float) / counts.sum() if density else counts), edges
 
 
