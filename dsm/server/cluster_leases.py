@@ -84,11 +84,11 @@ class ClusterLeases:
         `cut` is true, it also closes the connections of such clients.
     """
 
-    _node: Node
-    _calls: LoopCalls
-    _leases: ServerLeases
-    _memory: ServerMemory
-    _receives_into: Callable[[Allocation, bool], bool]
+    node: Node
+    calls: LoopCalls
+    leases: ServerLeases
+    memory: ServerMemory
+    receives_into: Callable[[Allocation, bool], bool]
 
     def __post_init__(self) -> None:
         #: Jobs for the threads; None ends one thread.
@@ -103,7 +103,7 @@ class ClusterLeases:
         self._moves = threading.Condition()
         #: The lease list that each client is still reading, oldest first.
         self._lists: OrderedDict[object, bytes] = OrderedDict()
-        self._stop_serving = self._node._services.served.serve(self._map_lease)
+        self._stop_serving = self.node._services.served.serve(self._map_lease)
 
     def close(self) -> None:
         """Tell the threads to end, without waiting for them."""
@@ -131,7 +131,7 @@ class ClusterLeases:
             except Exception as error:  # a bug, which must not end the thread
                 logger.exception("%s of a lease client failed", name)
                 result = InternalError(f"{name} failed in the lease server: {error!r}")
-            self._calls.call(lambda: done(result))
+            self.calls.call(lambda: done(result))
 
         if self._threads < _THREADS:
             try:
@@ -141,7 +141,7 @@ class ClusterLeases:
                 logger.warning("a lease server cannot start a thread: %s", error)
                 if not self._threads:
                     failure = LimitError(f"the lease server cannot start a thread: {error}. Try again later")
-                    self._calls.call(lambda: done(failure))
+                    self.calls.call(lambda: done(failure))
                     return
         self._jobs.put(job)
 
@@ -165,9 +165,9 @@ class ClusterLeases:
             lease = self._open.get(token)
         if lease is not None and lease.expires_in > 0:
             return lease
-        other_servers = len(self._node._services.served) > 1  # one of them might have the lease
+        other_servers = len(self.node._services.served) > 1  # one of them might have the lease
         try:
-            lease = self._node._open_lease(token[:ID_BYTES], token[ID_BYTES:], other_servers)
+            lease = self.node._open_lease(token[:ID_BYTES], token[ID_BYTES:], other_servers)
         except NotPermittedError, UnknownLeaseError:
             raise unknown_lease(token[:ID_BYTES]) from None
         weakref.finalize(lease, self._unused.append, lease._held).atexit = False
@@ -199,20 +199,20 @@ class ClusterLeases:
         """Carry out a SET; return the reply."""
         self._pinned(lease, offset, len(data), True, lambda: lease.set(data, offset))
         if lease._region.options.replicas:  # a remote client has no other way to release
-            self._node.release()
+            self.node.release()
         return [wire.reply(LeaseOp.SET, number, b"", len(data), _remaining_ms(lease))]
 
     def _pinned[T](self, lease: Lease, offset: int, count: int, write: bool, use: Callable[[], T]) -> T:
         if not count:
             return use()
-        with self._node.pin(lease.array(count, "u1", offset), write=write):
+        with self.node.pin(lease.array(count, "u1", offset), write=write):
             return use()
 
     def _close_unused(self) -> None:
         """Unmap leases that are no longer used here, because their regions would otherwise accumulate."""
         while self._unused:
             with contextlib.suppress(IndexError, DSMError):  # another thread was faster, or the node ended
-                self._node._services.leases.close_handle(self._unused.popleft())
+                self.node._services.leases.close_handle(self._unused.popleft())
 
     # -- lists of leases ---------------------------------------------------------------------------------
 
@@ -236,11 +236,11 @@ class ClusterLeases:
 
     def _all_rows(self) -> bytes:
         """Return the rows of all leases, in order of expiry."""
-        leases = self._leases
-        records, now = self._calls.ask(lambda: (leases.table.live(), now_ms()))
+        leases = self.leases
+        records, now = self.calls.ask(lambda: (leases.table.live(), now_ms()))
         # Index the rows by id, because a lease that is currently moving is in both lists.
         rows = {record.id: leases.row(record, now) for record in records if record.deadline_ms > now}
-        for each in self._node.leases():
+        for each in self.node.leases():
             remaining, age = round(each.expires_in * 1000), round(each.age * 1000)
             rows[each.id.bytes] = LeaseEntry(each.id.bytes, each.nbytes, remaining, age, mapped=True)
         return b"".join(row.pack() for row in sorted(rows.values(), key=lambda row: row.remaining_ms))
@@ -256,8 +256,8 @@ class ClusterLeases:
         moved = False
         try:
             self._wait_for_writers(allocation)
-            start = allocation.address - self._memory.address
-            source = self._memory.view[start : start + allocation.nbytes]
+            start = allocation.address - self.memory.address
+            source = self.memory.view[start : start + allocation.nbytes]
 
             def fill(target: memoryview) -> None:
                 # The source and the destination are both zero where nothing was written.
@@ -265,19 +265,19 @@ class ClusterLeases:
                     high = min(allocation.high, low + _PIECE_BYTES)
                     target[low:high] = source[low:high]
 
-            remaining = self._calls.ask(lambda: record.remaining_ms(now_ms()))
+            remaining = self.calls.ask(lambda: record.remaining_ms(now_ms()))
             if not remaining:
                 raise LeaseExpiredError(
                     f"lease {show_id(record.id)} has expired. Take a new lease, and renew it in time"
                 )
-            self._node._services.served.adopt(record, remaining, fill)
+            self.node._services.served.adopt(record, remaining, fill)
             moved = True
         finally:
             with self._moves:
                 # The waiting threads wake up when this thread releases the condition, after the move has
                 # ended.
                 self._moves.notify_all()
-                self._calls.ask(lambda: self._leases.end_move(allocation, moved))
+                self.calls.ask(lambda: self.leases.end_move(allocation, moved))
         return True
 
     def _begin_move(self, request: MapLease) -> LeaseRecord | None:
@@ -286,7 +286,7 @@ class ClusterLeases:
         If the lease is already moving, because a process opened it with the other key, wait until that move
         has ended.
         """
-        leases, ask = self._leases, self._calls.ask
+        leases, ask = self.leases, self.calls.ask
         deadline = time.monotonic() + LEASE_SERVER_WAIT_S
         with self._moves:
             try:
@@ -301,14 +301,14 @@ class ClusterLeases:
                                 "Try again"
                             ) from None
             except ClosedError:
-                if not self._calls.ended.is_set():  # the lease ended, not the server
+                if not self.calls.ended.is_set():  # the lease ended, not the server
                     raise
         return None
 
     def _wait_for_writers(self, allocation: Allocation) -> None:
         """Wait for clients to finish writing to a lease; disconnect them after `LEASE_LINGER_S`."""
         deadline = time.monotonic() + LEASE_LINGER_S
-        while self._calls.ask(lambda: self._receives_into(allocation, time.monotonic() > deadline)):
+        while self.calls.ask(lambda: self.receives_into(allocation, time.monotonic() > deadline)):
             time.sleep(0.002)
 
 

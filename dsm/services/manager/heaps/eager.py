@@ -54,10 +54,10 @@ class Backing:
         ``may_lock(region, page, count)`` returns whether the memory limit allows keeping these pages.
     """
 
-    _frames: dict[int, Frames]
-    _claim: Callable[[int, int, int], None]
-    _call_later: CallLater
-    _may_lock: Callable[[int, int, int], bool]
+    frames: dict[int, Frames]
+    claim: Callable[[int, int, int], None]
+    call_later: CallLater
+    may_lock: Callable[[int, int, int], bool]
     _jobs: deque[_Job] = field(default_factory=deque)
 
     @property
@@ -77,14 +77,14 @@ class Backing:
             Called once with the number of locked bytes, when all memory is allocated, the system refuses to
             allocate more, or the region is destroyed.
         """
-        frames = self._frames.get(region)
+        frames = self.frames.get(region)
         if frames is None:
             then(0)
             return
         frames.allow_allocating_ahead()
         self._jobs.append(_Job(frames, then))
         if len(self._jobs) == 1:
-            self._call_later(0, self._step)
+            self.call_later(0, self._step)
 
     def _step(self) -> None:
         """Allocate a few pieces of the first region in the queue, then requeue it if more remain."""
@@ -96,7 +96,7 @@ class Backing:
         if going:
             self._jobs.append(job)
         if self._jobs:
-            self._call_later(0, self._step)
+            self.call_later(0, self._step)
         if not going:
             job.then(job.locked)
 
@@ -104,13 +104,13 @@ class Backing:
         """Allocate the next piece; return False after the last one."""
         frames = job.frames
         region = frames.region
-        if self._frames.get(region.region) is not frames:
+        if self.frames.get(region.region) is not frames:
             job.locked = 0  # the region was destroyed
             return False
         size = region.options.page_size
         low, count = job.at, max(1, PIECE_BYTES // size)
         nbytes = min(count * size, job.left)
-        if not self._may_lock(region.region, low // size, nbytes // size):
+        if not self.may_lock(region.region, low // size, nbytes // size):
             return False
         try:
             for fd, start, end in frames.files(low, low + nbytes):
@@ -124,7 +124,7 @@ class Backing:
                 error,
             )
             return False
-        self._claim(region.region, low // size, nbytes // size)
+        self.claim(region.region, low // size, nbytes // size)
         if job.locks:
             job.locks = not libc.mlock(frames.address + low, nbytes)
             if job.locks:

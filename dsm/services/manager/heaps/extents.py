@@ -44,12 +44,12 @@ class HeapExtents:
         The pool that allocates in the extents.
     """
 
-    _options: HeapOptions
-    _node: int
-    _ask: Callable[[meta.Question, Callable[[meta.Reply], None]], None]
-    _prepare_memory: Callable[[RegionInfo, Callable[[int], None]], None]
-    _check_room: Callable[[int], None]
-    _trim_others: Callable[[Callable[[], None]], None]
+    options: HeapOptions
+    node: int
+    ask: Callable[[meta.Question, Callable[[meta.Reply], None]], None]
+    prepare_memory: Callable[[RegionInfo, Callable[[int], None]], None]
+    check_room: Callable[[int], None]
+    trim_others: Callable[[Callable[[], None]], None]
 
     def __post_init__(self) -> None:
         self.pool = Pool()
@@ -84,44 +84,44 @@ class HeapExtents:
         if self._extents:
             then(None)
         else:
-            self.grow(self._options.page_size, then)
+            self.grow(self.options.page_size, then)
 
     def grow(self, needed: int, then: Grown) -> None:
         """Add an extent of at least `needed` bytes, then call ``then(None)`` or ``then(error)``."""
         self._waiting.append((needed, then))
         if len(self._waiting) == 1:
-            self._ask_extent(max(needed, self._options.min_system_alloc))
+            self._ask_extent(max(needed, self.options.min_system_alloc))
 
     def _ask_extent(self, nbytes: int, trimmed: bool = False) -> None:
-        options = self._options
+        options = self.options
         nbytes = -(-nbytes // options.page_size) * options.page_size
         region = RegionOptions(
             nbytes=nbytes,
             page_size=options.page_size,
             consistency=options.consistency,
-            home=self._node,
+            home=self.node,
             use="extent",
             heap=options.name,
             keeps_homes=options.consistency == "release" and not settings.moves_homes,
         )
         try:
-            self._check_room(nbytes)
+            self.check_room(nbytes)
         except LimitError as error:
             self._extent_answered(nbytes, trimmed, control.Failed(Status.LIMIT, str(error)))
             return
-        self._ask(control.CreateRegion(region), lambda reply: self._extent_answered(nbytes, trimmed, reply))
+        self.ask(control.CreateRegion(region), lambda reply: self._extent_answered(nbytes, trimmed, reply))
 
     def _extent_answered(self, nbytes: int, trimmed: bool, reply: meta.Reply) -> None:
         if self.closed:
             if isinstance(reply, meta.KnownRegion):
-                self._ask(control.DestroyRegion(reply.region.region), lambda _: None)
+                self.ask(control.DestroyRegion(reply.region.region), lambda _: None)
             return
         if isinstance(reply, meta.KnownRegion):
-            self._prepare_memory(reply.region, partial(self.add, reply.region))
+            self.prepare_memory(reply.region, partial(self.add, reply.region))
             return
         assert isinstance(reply, control.Failed)
         needed, then = self._waiting[0]
-        page = self._options.page_size
+        page = self.options.page_size
         needed = -(-needed // page) * page
         if reply.status in (Status.FULL, Status.TOO_LARGE, Status.LIMIT):
             if self.pool.empty_extents():  # empty extents count towards the limit
@@ -131,11 +131,11 @@ class HeapExtents:
                 self._ask_extent(needed, trimmed)
                 return
             if reply.status == Status.FULL and not trimmed:
-                self._trim_others(lambda: None if self.closed else self._ask_extent(needed, True))
+                self.trim_others(lambda: None if self.closed else self._ask_extent(needed, True))
                 return
         self._waiting.popleft()
         if self._waiting:
-            self._ask_extent(max(self._waiting[0][0], self._options.min_system_alloc))
+            self._ask_extent(max(self._waiting[0][0], self.options.min_system_alloc))
         then(error_for(reply.status, reply.message))
 
     def add(self, region: RegionInfo, locked: int) -> None:
@@ -160,7 +160,7 @@ class HeapExtents:
         if region.region in self._extents:
             then()
         else:
-            self._prepare_memory(region, prepared)
+            self.prepare_memory(region, prepared)
 
     def shrink(self, keep: int, then: Callable[[], None] = lambda: None) -> None:
         """Destroy all but `keep` empty extents, then call ``then()``."""
@@ -171,7 +171,7 @@ class HeapExtents:
             self.pool.remove_extent(address)
             del self._extents[region], self._used_to[address], self.locked[region]
             self._leaving += 1
-            self._ask(control.DestroyRegion(region), self._extent_left)
+            self.ask(control.DestroyRegion(region), self._extent_left)
         self._settle()
 
     def _extent_left(self, reply: meta.Reply) -> None:

@@ -338,7 +338,7 @@ def test_an_extent_without_memory_is_not_requested():
         if nbytes > MIB // 2:
             raise LimitError("too little memory")
 
-    pool.extents._check_room = refuse
+    pool.extents.check_room = refuse
     answers = [Answer(), Answer()]
     pool.allocate(1, heaps.HeapAllocate(1, 600_000), answers[0].then, answers[0].fail)
     assert isinstance(answers[0].error, LimitError) and not coordinator.waiting
