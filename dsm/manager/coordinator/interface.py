@@ -1,8 +1,9 @@
 """The types with which the coordinator's parts, and the services, answer questions and use regions."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.errors import DSMError, status_of
@@ -18,8 +19,7 @@ Answer = Callable[[Reply], None]
 QuestionHandler = Callable[[WorkerId, Any, Answer], None]
 
 
-@dataclass(eq=False, repr=False)
-class Regions:
+class Regions(msgspec.Struct, eq=False):
     """The functions with which a service keeps regions of its own."""
 
     #: ``create(worker, options, ready, answer)`` creates a region, or raises a `DSMError`.

@@ -13,6 +13,7 @@ it cannot reach the node.  With etcd, it first makes sure that it is not the one
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -200,55 +201,38 @@ class Joining:
             raise NodeLostError(f"the connection to the coordinator failed: {error}") from None
 
 
+@dataclass(eq=False, repr=False)
 class Admission:
-    """The coordinator's side: admits nodes, and declares them dead.
+    """The coordinator's side: admits nodes, and declares them dead."""
 
-    Parameters
-    ----------
-    store
-        Keeps members, epochs and regions.
-    members
-        Links and live nodes.
-    acceptor
-        Closes links of nodes that take too long to join.
-    call_later
-        Schedules a callback on the event loop.
-    ranks
-        Number of ranks in the job; 0 without a launcher.
-    missing
-        Returns the ranks whose processes have exited, with the node on which each one ran.
-    on_lost
-        Called with each dead node, possibly twice.
-    """
+    #: Keeps members, epochs and regions.
+    _store: MetadataStore
+    #: Links and live nodes.
+    _members: Membership
+    #: Closes links of nodes that take too long to join.
+    _acceptor: PeerAcceptor
+    #: Schedules a callback on the event loop.
+    _call_later: CallLater
+    #: Number of ranks in the job; 0 without a launcher.
+    _ranks: int
+    #: Returns the ranks whose processes have exited, with the node on which each one ran.
+    _missing: Callable[[], Mapping[int, int]]
+    #: Called with each dead node, possibly twice.
+    _on_lost: Callable[[int], None]
 
-    def __init__(
-        self,
-        store: MetadataStore,
-        members: Membership,
-        acceptor: PeerAcceptor,
-        call_later: CallLater,
-        ranks: int,
-        missing: Callable[[], Mapping[int, int]],
-        on_lost: Callable[[int], None],
-    ) -> None:
-        self._store = store
-        self._members = members
-        self._acceptor = acceptor
-        self._ranks = ranks
-        self._missing = missing
-        self._on_lost = on_lost
+    def __post_init__(self) -> None:
         #: The node that is joining, and the requests from the nodes that are waiting to join.
         self._joining: Link | None = None
         self._queue: deque[tuple[Link, meta.Join]] = deque()
-        self.companies = GroupConfigKeeper(store, self._announce)
-        self._broadcast = MembershipBroadcast(members, call_later, lambda: bool(self._queue))
-        members.coordinate()
-        members.on_publish.subscribe(self._broadcast.publish)
-        members.on_unreachable.subscribe(self.link_lost)
-        members.on_expel.subscribe(self.expel)
-        members.on(MetaKind.JOIN, lambda link, _, body: self._join(link, body), Sender.ANYONE)
-        members.on(MetaKind.READY, lambda link, *_: self._ready(link))
-        members.on(MetaKind.LOST, lambda link, _, node: self._unreachable(link, node))
+        self.companies = GroupConfigKeeper(self._store, self._announce)
+        self._broadcast = MembershipBroadcast(self._members, self._call_later, lambda: bool(self._queue))
+        self._members.coordinate()
+        self._members.on_publish.subscribe(self._broadcast.publish)
+        self._members.on_unreachable.subscribe(self.link_lost)
+        self._members.on_expel.subscribe(self.expel)
+        self._members.on(MetaKind.JOIN, lambda link, _, body: self._join(link, body), Sender.ANYONE)
+        self._members.on(MetaKind.READY, lambda link, *_: self._ready(link))
+        self._members.on(MetaKind.LOST, lambda link, _, node: self._unreachable(link, node))
 
     def _join(self, link: Link, join: meta.Join) -> None:
         """Admit a new node, or queue it while another one is joining."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from dsm.base.limits import ADDRESS_ALIGNMENT
@@ -28,47 +29,31 @@ if TYPE_CHECKING:
 _Settings = tuple[int, int]
 
 
+@dataclass(eq=False, repr=False)
 class CoordinatorRole:
-    """Chooses the metadata store, and creates the `Coordinator` when this node becomes the coordinator.
+    """Chooses the metadata store, and creates the `Coordinator` when this node becomes the coordinator."""
 
-    Parameters
-    ----------
-    loop, members, acceptor
-        This node's event loop and connections.
-    client
-        Sends this node's questions to the coordinator.
-    ranks
-        Ranks of the job; 0 without a launcher.  A joining node uses the cluster's number instead.
-    settings
-        This node's settings.
-    secret
-        The cluster's secret.
-    """
+    #: This node's event loop and connections.
+    _loop: Loop
+    _members: Membership
+    _acceptor: PeerAcceptor
+    #: Sends this node's questions to the coordinator.
+    _client: CoordinatorClient
+    #: Ranks of the job; 0 without a launcher.  A joining node uses the cluster's number instead.
+    _ranks: int
+    #: This node's settings.
+    _settings: Settings
+    #: The cluster's secret.
+    _secret: bytes
 
-    def __init__(
-        self,
-        loop: Loop,
-        members: Membership,
-        acceptor: PeerAcceptor,
-        client: CoordinatorClient,
-        ranks: int,
-        settings: Settings,
-        secret: bytes,
-    ) -> None:
-        self._secret = secret
-        self._loop = loop
-        self._members = members
-        self._acceptor = acceptor
-        self._client = client
-        self._ranks = ranks
+    def __post_init__(self) -> None:
         #: None while another node is the coordinator.
         self.coordinator: Coordinator | None = None
         #: This node has become the coordinator, and has not answered a question yet.
         self.on_taken: Event[Coordinator, MetadataStore] = Event()
         #: The coordinator has a request for the home of some synchronization objects.
         self.on_forget: Event[Forget] = Event()
-        self._settings = settings
-        self._metadata = settings.metadata
+        self._metadata = self._settings.metadata
         self._failover: Failover | None = None
 
     def found_cluster(self) -> None:

@@ -6,6 +6,7 @@ the coherence protocol moves them, and a late or lost offer cannot harm any data
 
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from dsm.errors import WireError
@@ -28,30 +29,19 @@ class _Offer(NamedTuple):
     done: Callable[[bool], None]
 
 
+@dataclass(eq=False, repr=False)
 class PageOffers:
-    """Sends and answers offers.
+    """Sends and answers offers."""
 
-    Parameters
-    ----------
-    pages, budget
-        This node's pages and memory.
-    keys
-        ``keys(region, page, count)`` returns the sections that must be open to receive these pages.
-    changed
-        Schedules the budget's next step.
-    """
+    #: This node's pages and memory.
+    _pages: PageDriver
+    _budget: Budget
+    #: ``keys(region, page, count)`` returns the sections that must be open to receive these pages.
+    _keys: Callable[[int, int, int], list[SectionKey]]
+    #: Schedules the budget's next step.
+    _changed: Callable[[], None]
 
-    def __init__(
-        self,
-        pages: PageDriver,
-        budget: Budget,
-        keys: Callable[[int, int, int], list[SectionKey]],
-        changed: Callable[[], None],
-    ) -> None:
-        self._pages = pages
-        self._budget = budget
-        self._keys = keys
-        self._changed = changed
+    def __post_init__(self) -> None:
         self._last = 0
         self._unanswered: dict[int, _Offer] = {}
         #: The free memory that each node has last reported.

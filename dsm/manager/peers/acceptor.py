@@ -15,6 +15,7 @@ import hmac
 import secrets
 import socket
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, MAX_HALF_OPEN, MAX_JOINING, MAX_NODES
@@ -57,46 +58,29 @@ class _HalfOpen:
             self.name = "a peer"
 
 
+@dataclass(eq=False, repr=False)
 class PeerAcceptor:
-    """Accepts connections from other nodes.
+    """Accepts connections from other nodes."""
 
-    Parameters
-    ----------
-    loop
-        The manager's loop.
-    secret
-        The cluster's secret.
-    members
-        Receives the links of nodes that have a number.
-    inbox
-        Where the links deliver their messages.
-    log
-        For warnings about refused connections.
-    tls
-        Decides which connections must begin with a TLS handshake.
-    to_peering
-        Takes the connections of links that open on first use; see `Peering.accepted`.
-    """
+    #: The manager's loop.
+    _loop: Loop
+    #: The cluster's secret.
+    _secret: bytes
+    #: Receives the links of nodes that have a number.
+    _members: Membership
+    #: Where the links deliver their messages.
+    _inbox: Inbox
+    #: For warnings about refused connections.
+    _log: LimitedLog
+    #: Decides which connections must begin with a TLS handshake.
+    _policy: NodePolicy
+    #: Takes the connections of links that open on first use; see `Peering.accepted`.
+    _to_peering: Callable[[int, socket.socket, bytes], None]
 
-    def __init__(
-        self,
-        loop: Loop,
-        secret: bytes,
-        members: Membership,
-        inbox: Inbox,
-        log: LimitedLog,
-        tls: NodePolicy,
-        to_peering: Callable[[int, socket.socket, bytes], None],
-    ) -> None:
-        self._loop = loop
-        self._secret = secret
+    def __post_init__(self) -> None:
         #: Authenticates workers to the store.  It does not reveal the cluster's secret.
-        self.store_key = hmac.digest(secret, b"dsm store key", "sha256")
-        self._policy = tls
+        self.store_key = hmac.digest(self._secret, b"dsm store key", "sha256")
         self._tls: TlsAcceptor | None = None
-        self._members = members
-        self._inbox = inbox
-        self._log = log
         self._listener: socket.socket | None = None
         self._half_open: dict[int, _HalfOpen] = {}
         #: Links of authenticated nodes without a number.
@@ -104,7 +88,6 @@ class PeerAcceptor:
         #: Link with a deadline for its next step -> the number of the deadline.
         self._deadlines: dict[Link, int] = {}
         self._deadline_count = 0
-        self._to_peering = to_peering
         #: Type of handshake -> the service that takes the connections of workers that have completed it.
         self.services: dict[type[StoreHandshake], Callable[[socket.socket], object]] = {}
 

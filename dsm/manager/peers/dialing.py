@@ -12,6 +12,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Generator
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from dsm.base.limits import HANDSHAKE_TIMEOUT_S, MAX_NODES, PEER_SILENCE_S
@@ -198,26 +199,21 @@ def _authenticate(sock: socket.socket, client: Handshake) -> Generator[int]:
             yield OUT if output else IN
 
 
+@dataclass(eq=False, repr=False)
 class _Dial:
     """One connection that the loop is opening."""
 
-    def __init__(
-        self,
-        loop: Loop,
-        tls: NodePolicy,
-        address: str,
-        shake_hands: Callable[[socket.socket], _Steps],
-        done: Callable[[Dialed | DSMError], None],
-    ) -> None:
-        self._loop = loop
-        self._tls = tls
-        self._address = address
-        self._shake_hands = shake_hands
-        self._done = done
+    _loop: Loop
+    _tls: NodePolicy
+    _address: str
+    _shake_hands: Callable[[socket.socket], _Steps]
+    _done: Callable[[Dialed | DSMError], None]
+
+    def __post_init__(self) -> None:
         self._pauses = iter(_PAUSES_S)
         self._sock: socket.socket | None = None
         self._is_cancelled = self._is_asked_for_tls = False
-        loop.call_later(0, self._begin)
+        self._loop.call_later(0, self._begin)
 
     def cancel(self) -> None:
         self._is_cancelled = True

@@ -14,6 +14,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+import msgspec
+
 from dsm.base.limits import FAILURE_TIMEOUT_S
 from dsm.manager.peers.messaging import Messenger
 from dsm.manager.peers.watchdog import Watchdog
@@ -33,8 +35,7 @@ PROBES = 2
 _GAP_TICKS = 2
 
 
-@dataclass(slots=True)
-class _Silence:
+class _Silence(msgspec.Struct):
     """The time since a link last received anything."""
 
     bytes_in: int
@@ -60,41 +61,27 @@ class _Silence:
         self.excused = max(0, self.unreported)
 
 
+@dataclass(eq=False, repr=False)
 class Heartbeats:
-    """Sends heartbeats, and closes the links to nodes that have sent nothing for a while.
+    """Sends heartbeats, and closes the links to nodes that have sent nothing for a while."""
 
-    Parameters
-    ----------
-    members
-        Links, live nodes and companies.
-    watchdog
-        Exchanges reports with the other nodes, even while the loop is busy.
-    call_later
-        Schedules a callback on the event loop.
-    timeout_s
-        Length of the silence after which a node is reported; None for never.
-    is_essential
-        Returns whether the loss of a node would end the cluster.
-    """
+    #: Links, live nodes and companies.
+    _members: Messenger
+    #: Exchanges reports with the other nodes, even while the loop is busy.
+    _watchdog: Watchdog
+    #: Schedules a callback on the event loop.
+    _call_later: CallLater
+    #: Length of the silence after which a node is reported; None for never.
+    _timeout_s: float | None
+    #: Returns whether the loss of a node would end the cluster.
+    _is_essential: Callable[[int], bool]
 
-    def __init__(
-        self,
-        members: Messenger,
-        watchdog: Watchdog,
-        call_later: CallLater,
-        timeout_s: float | None,
-        is_essential: Callable[[int], bool],
-    ) -> None:
-        self._members = members
-        self._watchdog = watchdog
-        self._call_later = call_later
-        self._timeout_s = timeout_s
-        self._is_essential = is_essential
+    def __post_init__(self) -> None:
         # Other nodes may use the default timeout, so a longer one must not make heartbeats rarer.
-        self._period_s = min(timeout_s or FAILURE_TIMEOUT_S, FAILURE_TIMEOUT_S) / TICKS
-        self._limit = None if timeout_s is None else round(timeout_s / self._period_s)
+        self._period_s = min(self._timeout_s or FAILURE_TIMEOUT_S, FAILURE_TIMEOUT_S) / TICKS
+        self._limit = None if self._timeout_s is None else round(self._timeout_s / self._period_s)
         self._silences: dict[int, _Silence] = {}
-        members.on(MetaKind.HEARTBEAT, lambda link, request, body: None)
+        self._members.on(MetaKind.HEARTBEAT, lambda link, request, body: None)
 
     def start(self) -> None:
         """Start the watchdog and the ticks."""

@@ -10,6 +10,7 @@ Links, connections and timers arrive as arguments, so the simulator runs this co
 
 import socket
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from dsm.base.limits import JOIN_WAIT_S
@@ -21,43 +22,29 @@ from dsm.manager.peers.membership import Membership
 from dsm.system.loop import CallLater
 
 
+@dataclass(eq=False, repr=False)
 class Peering:
-    """Finds a connection for each link that `Messenger.reach` opens.
+    """Finds a connection for each link that `Messenger.reach` opens."""
 
-    Parameters
-    ----------
-    members
-        Links, live nodes and their addresses.
-    new_link
-        Returns a link without a connection.
-    dial
-        See `Dialer.start`.
-    call_later
-        Schedules a callback on the event loop.
-    warn
-        Tells the user why a dial has failed.
-    """
+    #: Links, live nodes and their addresses.
+    _members: Membership
+    #: Returns a link without a connection.
+    _new_link: Callable[[], Link]
+    #: See `Dialer.start`.
+    _dial: Callable[[str, int, Callable[[Dialed | DSMError], None]], Callable[[], None]]
+    #: Schedules a callback on the event loop.
+    _call_later: CallLater
+    #: Tells the user why a dial has failed.
+    _warn: Callable[[str], None]
 
-    def __init__(
-        self,
-        members: Membership,
-        new_link: Callable[[], Link],
-        dial: Callable[[str, int, Callable[[Dialed | DSMError], None]], Callable[[], None]],
-        call_later: CallLater,
-        warn: Callable[[str], None],
-    ) -> None:
-        self._members = members
-        self._new_link = new_link
-        self._dial = dial
-        self._call_later = call_later
+    def __post_init__(self) -> None:
         #: Node -> the function that cancels the unfinished dial or dial-back request.
         self._dials: dict[int, Callable[[], None]] = {}
         #: New nodes that a peer has mentioned before the coordinator announced them.
         self._unannounced: set[int] = set()
-        self._warn = warn
         self.on_connected: Event[[]] = Event()
-        members.on_link_needed.subscribe(self._open)
-        members.on_adopted.subscribe(self._review)
+        self._members.on_link_needed.subscribe(self._open)
+        self._members.on_adopted.subscribe(self._review)
 
     def _open(self, node: int) -> None:
         members, link = self._members, self._new_link()

@@ -9,8 +9,11 @@ None of them waits for a node that is lost.
 """
 
 from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
+
+import msgspec
 
 from dsm.errors import DSMError, Status, WireError
 from dsm.manager.metadata.embedded import MetadataStore
@@ -146,53 +149,37 @@ TIMEOUT_S = 1.5
 type Gathered[T] = Callable[[dict[int, T], tuple[SilentNode, ...]], None]
 
 
-class _Question[T]:
+class _Question[T](msgspec.Struct):
     """A question that is waiting for answers."""
 
-    def __init__(
-        self, asked: set[int], missing: set[int], then: Gathered[T], check: Callable[[T], None]
-    ) -> None:
-        self.asked = asked
-        self.missing = missing
-        self.answers: dict[int, T] = {}
-        self.then = then
-        self.check = check
+    asked: set[int]
+    missing: set[int]
+    then: Gathered[T]
+    check: Callable[[T], None]
+    answers: dict[int, T] = {}
 
 
+@dataclass(eq=False, repr=False)
 class Fanout[T]:
-    """Sends questions of one kind to several nodes.
+    """Sends questions of one kind to several nodes."""
 
-    Parameters
-    ----------
-    members
-        Live nodes and the links to them.
-    call_later
-        Schedules a callback on the event loop.
-    question, reply
-        The message kinds of a question and its answer.
-    answer
-        Handles the questions that this node receives: ``answer(body, reply)`` calls ``reply(answer)`` once,
-        immediately or later.
-    """
+    #: Live nodes and the links to them.
+    _members: Membership
+    #: Schedules a callback on the event loop.
+    _call_later: CallLater
+    #: The message kinds of a question and its answer.
+    _kind: MetaKind
+    _reply_kind: MetaKind
+    #: Handles the questions that this node receives: ``answer(body, reply)`` calls ``reply(answer)`` once,
+    #: immediately or later.
+    _answer: Callable[[Any, Callable[[T], None]], None]
 
-    def __init__(
-        self,
-        members: Membership,
-        call_later: CallLater,
-        question: MetaKind,
-        reply: MetaKind,
-        answer: Callable[[Any, Callable[[T], None]], None],
-    ) -> None:
-        self._members = members
-        self._call_later = call_later
-        self._kind = question
-        self._reply_kind = reply
-        self._answer = answer
+    def __post_init__(self) -> None:
         self._numbers = RequestNumbers()
         self._waiting: dict[int, _Question[T]] = {}
-        members.on(question, self._asked)
-        members.on(reply, self._replied)
-        members.on_node_lost.subscribe(self._node_lost)
+        self._members.on(self._kind, self._asked)
+        self._members.on(self._reply_kind, self._replied)
+        self._members.on_node_lost.subscribe(self._node_lost)
 
     def ask(
         self,

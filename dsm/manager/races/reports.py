@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from dsm.errors import Status
@@ -43,18 +44,17 @@ _Reply = Callable[[RaceReport], None]
 _Steps = Generator[tuple[RaceQuestion, set[int]], tuple[list[RaceReport], set[int]]]
 
 
-class _JobResults:
-    def __init__(self, has_release_memory: bool) -> None:
-        self.has_release_memory = has_release_memory
-        self.findings = Findings()
-        self.accesses = AccessChecker()
-        #: The number of races that ranks have printed.
-        self.listed = 0
-        self.writers: set[int] = set()
-        self.gaps: set[str] = set()
-        #: Nodes that have not answered in time.  Only the final report waits for them again.
-        self.silent: set[int] = set()
-        self.ended_ranks: set[int | None] = set()
+class _JobResults(msgspec.Struct):
+    has_release_memory: bool
+    findings: Findings = msgspec.field(default_factory=Findings)
+    accesses: AccessChecker = msgspec.field(default_factory=AccessChecker)
+    #: The number of races that ranks have printed.
+    listed: int = 0
+    writers: set[int] = set()
+    gaps: set[str] = set()
+    #: Nodes that have not answered in time.  Only the final report waits for them again.
+    silent: set[int] = set()
+    ended_ranks: set[int | None] = set()
 
 
 class _QueuedReport(NamedTuple):

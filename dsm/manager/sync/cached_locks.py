@@ -8,6 +8,7 @@ cached lock.
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
 
 from dsm.base.types import SyncObject
@@ -23,37 +24,23 @@ _ACQUIRE, _RELEASE, _CANCEL = int(Op.LOCK_ACQUIRE), int(Op.LOCK_RELEASE), int(Op
 _RETURN = int(SyncKind.RETURN)
 
 
+@dataclass(eq=False, repr=False)
 class Lending:
-    """Locks that are lent to one node.
+    """Locks that are lent to one node."""
 
-    Parameters
-    ----------
-    node
-        Number of this node.
-    calls
-        Pending calls from this node's threads.
-    ordering
-        Performs memory releases.
-    request
-        Sends an operation to the home of its lock: ``request(op, number, ticket, worker, a, b)``.
-    finish
-        Ends a call from this node: ``finish(ticket, status, result)``.
-    """
+    #: Number of this node.
+    _node: int
+    #: Pending calls from this node's threads.
+    _calls: PendingCalls
+    #: Performs memory releases.
+    _ordering: Ordering
+    #: Sends an operation to the home of its lock: ``request(op, number, ticket, worker, a, b)``.
+    _request: Callable[[int, int, int, int, int, int], None]
+    #: Ends a call from this node: ``finish(ticket, status, result)``.
+    _finish: Callable[[int, int, int], None]
 
-    def __init__(
-        self,
-        node: int,
-        calls: PendingCalls,
-        ordering: Ordering,
-        request: Callable[[int, int, int, int, int, int], None],
-        finish: Callable[[int, int, int], None],
-    ) -> None:
-        self._node = node
-        self._calls = calls
-        self._ordering = ordering
-        self._request = request
-        self._finish = finish
-        self.locks = CachedLocks(node)
+    def __post_init__(self) -> None:
+        self.locks = CachedLocks(self._node)
 
     def __contains__(self, number: int) -> bool:
         return number in self.locks

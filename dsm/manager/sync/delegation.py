@@ -13,6 +13,7 @@ ordering thus stay in Python.
 
 import errno
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from dsm._native import check, ffi, lib
@@ -30,36 +31,22 @@ PLACES: int = lib.DSM_CELLS
 _MAX_CELL_TOKEN = 0xFFFF_FFFF
 
 
+@dataclass(eq=False, repr=False)
 class Delegation:
-    """The delegated objects of one node.  It delegates nothing until `start` is called.
+    """The delegated objects of one node.  It delegates nothing until `start` is called."""
 
-    Parameters
-    ----------
-    node
-        Number of this node.
-    objects
-        The objects that workers of this node have opened.
-    home, lent, calls
-        The Python state: objects with their home here, locks that are lent to this node, and pending calls.
-    ordering
-        Memory ordering of this node.
-    """
+    #: Number of this node.
+    _node: int
+    #: The objects that workers of this node have opened.
+    _objects: Mapping[int, SyncObject]
+    #: The Python state: objects with their home here, locks that are lent to this node, and pending calls.
+    _home: SyncHome
+    _lent: CachedLocks
+    _calls: PendingCalls
+    #: Memory ordering of this node.
+    _ordering: Ordering
 
-    def __init__(
-        self,
-        node: int,
-        objects: Mapping[int, SyncObject],
-        home: SyncHome,
-        lent: CachedLocks,
-        calls: PendingCalls,
-        ordering: Ordering,
-    ) -> None:
-        self._node = node
-        self._objects = objects
-        self._home = home
-        self._lent = lent
-        self._calls = calls
-        self._ordering = ordering
+    def __post_init__(self) -> None:
         self.is_running = False
         self._path: Any = None
         self._owner = ffi.new("struct dsm_caller *")

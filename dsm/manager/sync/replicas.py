@@ -11,6 +11,7 @@ departed worker only if its node is still alive after a grace period.
 import struct
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -35,43 +36,30 @@ NUMBERED = 1
 _NUMBERS = struct.Struct("<HQQ")
 
 
+@dataclass(eq=False, repr=False)
 class SyncReplicas:
-    """This node's streams to all companies, and the companies that it leads.
+    """This node's streams to all companies, and the companies that it leads."""
 
-    Parameters
-    ----------
-    replicator, ordering
-        This node's part in the companies, and its memory ordering.
-    send
-        ``send(node, kind, object, count, ticket, a, b, payload, flags)`` queues a message.
-    replied
-        ``replied(reply, time)`` handles each reply to this node exactly once.
-    after_grace
-        Calls its argument when the grace period has passed.
-    """
+    #: This node's part in the companies, and its memory ordering.
+    _replicator: Replicator
+    _ordering: Ordering
+    #: ``send(node, kind, object, count, ticket, a, b, payload, flags)`` queues a message.
+    _send: Callable[[int, int, int, int, int, int, int, bytes, int], None]
+    #: ``replied(reply, time)`` handles each reply to this node exactly once.
+    _replied: Callable[[Reply, Time], None]
+    #: Calls its argument when the grace period has passed.
+    _after_grace: Callable[[Callable[[], None]], None]
 
-    def __init__(
-        self,
-        replicator: Replicator,
-        ordering: Ordering,
-        send: Callable[[int, int, int, int, int, int, int, bytes, int], None],
-        replied: Callable[[Reply, Time], None],
-        after_grace: Callable[[Callable[[], None]], None],
-    ) -> None:
-        self._node = replicator.node
-        self._replicator = replicator
-        self._ordering = ordering
-        self._send = send
-        self._replied = replied
-        self._after_grace = after_grace
-        self.homes = ReplicatedHomes(replicator, time.monotonic_ns, self._deliver)
+    def __post_init__(self) -> None:
+        self._node = self._replicator.node
+        self.homes = ReplicatedHomes(self._replicator, time.monotonic_ns, self._deliver)
         self._streams: dict[int, CallStream[HomeCall]] = {}
         #: Nodes with which this home may still have unnumbered messages in flight.
         self._unflushed: set[int] = set()
         #: Ranks without a process -> their nodes; and those that are within their grace period -> a token.
         self._missing: Mapping[int, int] = {}
         self._recent: dict[int, object] = {}
-        replicator.on_new_leader.append(self._new_leader)
+        self._replicator.on_new_leader.append(self._new_leader)
 
     # -- starting replication ----------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from dsm.errors import Status
@@ -27,24 +28,18 @@ from dsm.system.processes.manager_process import HostPlan
 from dsm.system.processes.progress import SharedDeadline
 
 
+@dataclass(eq=False, repr=False)
 class JobHost:
     """This host's part in a job.  `retire` releases the rank, locks and pins of a worker."""
 
-    def __init__(
-        self,
-        plan: HostPlan,
-        loop: Loop,
-        sessions: Sessions,
-        members: ClusterView,
-        client: CoordinatorClient,
-        retire: Callable[[WorkerSession], None],
-    ) -> None:
-        self._plan = plan
-        self._loop = loop
-        self._sessions = sessions
-        self._members = members
-        self._client = client
-        self._retire = retire
+    _plan: HostPlan
+    _loop: Loop
+    _sessions: Sessions
+    _members: ClusterView
+    _client: CoordinatorClient
+    _retire: Callable[[WorkerSession], None]
+
+    def __post_init__(self) -> None:
         #: The outcome of waiting for the other hosts to join; None until it is known.
         self._outcome: meta.Reply | None = None
         self._attaching: list[Callable[[], None]] = []
@@ -57,9 +52,11 @@ class JobHost:
         #: The stage of the unanswered report, if it is lingering or exited.
         self._reported = ""
         self._watch_tasks()
+        plan, loop = self._plan, self._loop
         self._deadline = SharedDeadline(plan.deadline, plan.timeout_s, lambda: plan.progress_file)
         loop.call_later(self._deadline.left_s(), self._time_out)
-        loop.call_later(0, lambda: client.ask(-1, meta.HostReport("joined", plan.local_size), self._started))
+        joined = meta.HostReport("joined", plan.local_size)
+        loop.call_later(0, lambda: self._client.ask(-1, joined, self._started))
 
     def admit(self, session: WorkerSession, number: int, answer: Callable[[], None]) -> None:
         """Call `answer` once all hosts have joined.  If they do not, refuse request `number`."""

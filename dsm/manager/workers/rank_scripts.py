@@ -11,6 +11,7 @@ report waits until that process has attached or exited.
 
 import contextlib
 import os
+from dataclasses import dataclass
 from functools import partial
 
 from dsm.manager.peers.rpc import CoordinatorClient
@@ -23,26 +24,26 @@ from dsm.system.processes import proc
 _LAUNCH_S = 5.0
 
 
+@dataclass(eq=False, repr=False)
 class RankScripts:
     """Watches the scripts that a launcher started.  A script is watched once its descendant attaches."""
 
-    def __init__(
-        self, loop: Loop, client: CoordinatorClient, node: int, daemon: int, variable: str, local_size: int
-    ) -> None:
-        self._loop = loop
-        self._client = client
-        self._node = node
-        self._daemon = daemon
-        #: The variable in which the launcher passes each process its rank.
-        self._variable = variable
+    _loop: Loop
+    _client: CoordinatorClient
+    _node: int
+    _daemon: int
+    #: The variable in which the launcher passes each process its rank.
+    _variable: str
+    _local_size: int
+
+    def __post_init__(self) -> None:
         #: Rank -> process id of its running script.
         self._running: dict[int, int] = {}
         #: The ranks that have attached to this node at some time.
         self._seen: set[int] = set()
         #: The daemon's children from which these ranks have attached.
         self._identified: set[int] = set()
-        self._local_size = local_size
-        loop.call_later(_LAUNCH_S, self._report_ranks)
+        self._loop.call_later(_LAUNCH_S, self._report_ranks)
 
     def add_worker(self, session: WorkerSession) -> None:
         """Watch the script that started a worker, if there is one."""

@@ -7,6 +7,8 @@ consistent, so no stale copy or late diff of a bin's earlier contents can exist.
 
 from collections.abc import Callable
 
+import msgspec
+
 from dsm.base.limits import MAX_ARENA_BYTES, MAX_PACKED_BYTES, MIN_ARENA_BYTES
 from dsm.base.types import RegionInfo, RegionOptions
 
@@ -33,14 +35,13 @@ def bin_bytes(options: RegionOptions) -> int:
     return max(options.page_size, 1 << options.nbytes.bit_length())
 
 
-class _Arena:
-    def __init__(self, region: RegionInfo, kind: object) -> None:
-        self.region = region
-        self.kind = kind
-        #: Bins from this offset on have never been used.
-        self.untouched = 0
-        #: Addresses of the other free bins.
-        self.freed: list[int] = []
+class _Arena(msgspec.Struct):
+    region: RegionInfo
+    kind: object
+    #: Bins from this offset on have never been used.
+    untouched: int = 0
+    #: Addresses of the other free bins.
+    freed: list[int] = []
 
 
 class OpenArenas:

@@ -11,10 +11,11 @@ while `needs_ticks` is true.  docs/internals/eviction.md explains the design.
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
 from enum import IntEnum
 from itertools import accumulate
 from typing import Protocol
+
+import msgspec
 
 #: A region's number, and the index of a section in it.
 type SectionKey = tuple[int, int]
@@ -46,8 +47,7 @@ class EvictionCost(IntEnum):
     STUCK = 3
 
 
-@dataclass(eq=False, slots=True)
-class Demand:
+class Demand(msgspec.Struct, eq=False):
     """A request to open sections.  Exactly one of its callbacks runs, unless it is withdrawn."""
 
     keys: Collection[SectionKey]
@@ -71,15 +71,14 @@ class Demand:
     had_room: bool = False
 
 
-@dataclass(eq=False, slots=True)
-class SectionBatch:
+class SectionBatch(msgspec.Struct, eq=False):
     """Sections that are being closed (`cost` is None) or evicted.  A section leaves when it is reopened."""
 
     cost: EvictionCost | None
-    keys: set[SectionKey] = field(default_factory=set)
+    keys: set[SectionKey] = set()
     age: int = 0
     #: Set by the store: the sections that another node has declined, and whether all work is done.
-    declined: set[SectionKey] = field(default_factory=set)
+    declined: set[SectionKey] = set()
     is_complete: bool = False
 
 

@@ -5,6 +5,7 @@ Backups only store the records.  The service rebuilds its own structures from th
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 
 import msgspec
 
@@ -23,35 +24,24 @@ _decode = msgspec.msgpack.Decoder(list[Record]).decode
 _BEGIN, _PART, _END = b"<", b"+", b">"
 
 
+@dataclass(eq=False, repr=False)
 class Ledger:
-    """The records of one service.
+    """The records of one service."""
 
-    Parameters
-    ----------
-    replicator, topic
-        Where the ledger registers.
-    records
-        ``records(company)`` yields all records on the leader.  The state may change between two records, and
-        each record must be current when it is yielded.
-    restore
-        ``restore(company, records)`` rebuilds the state when this node takes over.
-    """
+    #: Where the ledger registers.
+    _replicator: Replicator
+    _topic: Topic
+    #: ``records(company)`` yields all records on the leader.  The state may change between two records, and
+    #: each record must be current when it is yielded.
+    _records: Callable[[int], Iterable[Record]]
+    #: ``restore(company, records)`` rebuilds the state when this node takes over.
+    _restore: Callable[[int, dict[Key, bytes]], None]
 
-    def __init__(
-        self,
-        replicator: Replicator,
-        topic: Topic,
-        records: Callable[[int], Iterable[Record]],
-        restore: Callable[[int, dict[Key, bytes]], None],
-    ) -> None:
-        self._replicator = replicator
-        self._topic = topic
-        self._records = records
-        self._restore = restore
+    def __post_init__(self) -> None:
         self._copies: dict[int, dict[Key, bytes]] = {}
         #: By company: the parts of a large batch that have arrived so far.
         self._parts: defaultdict[int, list[bytes]] = defaultdict(list)
-        replicator.register(topic, self)
+        self._replicator.register(self._topic, self)
 
     def write(self, company: int, records: list[Record]) -> None:
         """Send records to the backups.  Each backup stores all of them or none."""
