@@ -101,7 +101,7 @@ class Coordinator:
         admission = Admission(
             store, members, acceptor, call_later, ranks, lambda: self.ranks.missing, self._node_lost
         )
-        self.companies = admission.companies
+        companies = self.companies = admission.companies
         self._replicas = replicas
         #: Handlers by type of question.
         self._questions: dict[type, QuestionHandler] = {
@@ -116,16 +116,16 @@ class Coordinator:
             heaps.FindHeap: self._find_heap,
             heaps.DestroyHeap: self._destroy_heap,
             meta.TakeRank: self._take_rank,
-            meta.ReleaseRank: self._release_rank,
+            meta.ReleaseRank: _command(lambda worker, it: self.ranks.release(worker, it.finished)),
             meta.RankDied: self._rank_died,
-            meta.ReserveRank: self._reserve_rank,
+            meta.ReserveRank: _command(lambda worker, it: self.ranks.reserve(it.rank, worker)),
             meta.HostReport: self._roll_call.report,
             meta.WorkerGone: self._worker_gone,
-            meta.BackupsFilled: self._backups_filled,
-            administration.AddBackup: self._add_backup,
-            administration.RemoveBackup: self._remove_backup,
+            meta.BackupsFilled: _command(lambda _, it: companies.filled(it.company, it.term)),
+            administration.AddBackup: _command(lambda _, it: companies.add_backup(it.company, it.node)),
+            administration.RemoveBackup: _command(lambda _, it: companies.remove_backup(it.company, it.node)),
             administration.DrainNode: self._drain,
-            administration.CancelDrain: self._cancel_drain,
+            administration.CancelDrain: _command(lambda worker, _: companies.cancel_drain(worker[0])),
             control.ListInventory: self._list_inventory,
             control.ListRegions: self._list_named,
             control.FindUnguarded: self._find_destroyed,
@@ -262,17 +262,9 @@ class Coordinator:
     def _take_rank(self, worker: WorkerId, body: meta.TakeRank, answer: Answer) -> None:
         self.ranks.take(body.rank, worker, body.forked, answer)
 
-    def _release_rank(self, worker: WorkerId, body: meta.ReleaseRank, answer: Answer) -> None:
-        self.ranks.release(worker, body.finished)
-        answer(meta.Finished())
-
     def _rank_died(self, _worker: WorkerId, body: meta.RankDied, answer: Answer) -> None:
         if body.rank not in self.ranks.missing:
             self.ranks.cancel_reservation(body.rank, body.node, body.finished)
-        answer(meta.Finished())
-
-    def _reserve_rank(self, worker: WorkerId, body: meta.ReserveRank, answer: Answer) -> None:
-        self.ranks.reserve(body.rank, worker)
         answer(meta.Finished())
 
     def _worker_gone(self, worker: WorkerId, body: meta.WorkerGone, answer: Answer) -> None:
@@ -280,10 +272,6 @@ class Coordinator:
         self._workers_lost(lambda each: each == lost)
         self.ranks.remove_workers(lambda each: each == lost, body.finished)
         self.on_workers_gone(lambda each: each == lost)
-        answer(meta.Finished())
-
-    def _backups_filled(self, _worker: WorkerId, body: meta.BackupsFilled, answer: Answer) -> None:
-        self.companies.filled(body.company, body.term)
         answer(meta.Finished())
 
     def _list_named(self, _worker: WorkerId, body: control.ListRegions, answer: Answer) -> None:
@@ -312,14 +300,6 @@ class Coordinator:
 
     # -- administration ----------------------------------------------------------------------------------
 
-    def _add_backup(self, _worker: WorkerId, body: administration.AddBackup, answer: Answer) -> None:
-        self.companies.add_backup(body.company, body.node)
-        answer(meta.Finished())
-
-    def _remove_backup(self, _worker: WorkerId, body: administration.RemoveBackup, answer: Answer) -> None:
-        self.companies.remove_backup(body.company, body.node)
-        answer(meta.Finished())
-
     def _drain(self, _worker: WorkerId, body: administration.DrainNode, answer: Answer) -> None:
         if body.node == self._members.node and not self._members.etcd:
             raise UsageError(
@@ -327,10 +307,6 @@ class Coordinator:
                 "with --metadata etcd"
             )
         self.companies.drain(body.node, lambda: answer(meta.Finished()))
-
-    def _cancel_drain(self, worker: WorkerId, _body: administration.CancelDrain, answer: Answer) -> None:
-        self.companies.cancel_drain(worker[0])
-        answer(meta.Finished())
 
     # -- regions -----------------------------------------------------------------------------------------
 
@@ -481,6 +457,16 @@ class _AnswerRoom:
         self._bytes += len(control.encode(item))
         self.is_full = self._bytes > MAX_CONTROL_BYTES // 2 and not is_first
         return not self.is_full
+
+
+def _command(execute: Callable[[WorkerId, Any], None]) -> QuestionHandler:
+    """Return the handler of a question that is finished once ``execute(worker, question)`` returns."""
+
+    def handle(worker: WorkerId, question: object, answer: Answer) -> None:
+        execute(worker, question)
+        answer(meta.Finished())
+
+    return handle
 
 
 def _retired(region: RegionInfo) -> RetiredRegion:

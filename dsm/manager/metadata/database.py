@@ -1,8 +1,7 @@
 """The tables of a metadata store, in an SQLite database in memory."""
 
 import sqlite3
-from collections.abc import Iterator
-from contextlib import contextmanager
+from typing import Self
 
 # AUTOINCREMENT never reuses the number of a deleted row.
 _SCHEMA = """
@@ -41,16 +40,10 @@ class Database(sqlite3.Connection):
         super().__init__(":memory:", isolation_level=None)
         self.executescript(_SCHEMA)
 
-    @contextmanager
-    def transaction(self) -> Iterator[Database]:
-        """Run the `with` body in one transaction; roll back if it raises."""
+    def transaction(self) -> Self:
+        """Begin a transaction.  A `with` statement on the result commits it, or rolls back on an error."""
         self.execute("BEGIN IMMEDIATE")
-        try:
-            yield self
-        except BaseException:
-            self.execute("ROLLBACK")
-            raise
-        self.execute("COMMIT")
+        return self
 
     def number(self, query: str, *values: str | int) -> int:
         """Return the one number that a query selects."""

@@ -168,8 +168,7 @@ class MetadataStore:
 
     def forget_ranks(self) -> None:
         """Restart rank numbering at 0 after the last worker has left."""
-        with self._database.transaction() as database:
-            database.execute("DELETE FROM ranks")
+        self._database.execute("DELETE FROM ranks")
 
     def take_rank(self, rank: int | None = None) -> tuple[int, int]:
         """Assign a rank to a worker.

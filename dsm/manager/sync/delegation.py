@@ -142,7 +142,7 @@ class Delegation:
                     slot, number, it.worker, it.op, it.a, it.b, age, bool(it.is_relaxed), Stage.SENT
                 )
         if state := self._home.state(number):
-            records.READERS[state.info.kind](record, state)
+            records.KINDS[state.info.kind].read(record, state)
 
     # -- delegating ----------------------------------------------------------------------------------------
 
@@ -191,15 +191,12 @@ class Delegation:
         info, calls = self._eligible[number], self._calls.for_object(number)
         if len(calls) > lib.DSM_CALLERS or not all(map(self._may_hand_over, calls.values())):
             return
-        record = ffi.new("struct dsm_record *", (number, info.home, records.KINDS[info.kind]))
+        kind = records.KINDS[info.kind]
+        record = ffi.new("struct dsm_record *", (number, info.home, kind.number))
         record.is_open = number in self._objects
         if info.home == self._node:
             state = self._home.state(number)  # None until the coordinator has announced the object
-            if (
-                state is None
-                or self._ordering.times.of(number)
-                or not records.WRITERS[info.kind](record, state)
-            ):
+            if state is None or self._ordering.times.of(number) or not kind.write(record, state):
                 return
         else:
             records.fill(record.waiting, [(self._node, ticket) for ticket in calls])

@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from dsm._native import lib
 from dsm.manager.sync.calls import NO_TICKET
@@ -15,13 +15,15 @@ from dsm.protocol.sync.lock import LockState, PlainLock
 from dsm.protocol.sync.queue import LOCAL_HANDOVERS, Waiter
 from dsm.protocol.sync.semaphore import SemaphoreState, Share, UnitsWaiter
 
-#: The kinds of objects that can have a record.
-KINDS: dict[str, int] = {
-    "lock": lib.DSM_RECORD_LOCK,
-    "semaphore": lib.DSM_RECORD_SEMAPHORE,
-    "event": lib.DSM_RECORD_EVENT,
-    "atomic": lib.DSM_RECORD_ATOMIC,
-}
+
+class RecordKind(NamedTuple):
+    """How the state of one kind of object is kept in a record."""
+
+    number: int
+    #: Copies the state into the record; returns False if C cannot serve it.
+    write: Callable[[Any, Any], bool]
+    #: Copies the record back into the state.
+    read: Callable[[Any, Any], None]
 
 
 def items(callers: Any) -> list[Any]:
@@ -108,17 +110,10 @@ def _waiter(caller: Any) -> tuple[int, int, tuple[int, int], int]:
     return caller.node, caller.ticket, (caller.worker, caller.a), caller.since
 
 
-#: Copy the state of an object into a record; return False if C cannot serve it.
-WRITERS: dict[str, Callable[[Any, Any], bool]] = {
-    "lock": _write_lock,
-    "semaphore": _write_semaphore,
-    "event": _write_event,
-    "atomic": _write_atomic,
-}
-#: Copy a record back into the state of its object.
-READERS: dict[str, Callable[[Any, Any], None]] = {
-    "lock": _read_lock,
-    "semaphore": _read_semaphore,
-    "event": _read_event,
-    "atomic": _read_atomic,
+#: The kinds of objects that can have a record.
+KINDS = {
+    "lock": RecordKind(lib.DSM_RECORD_LOCK, _write_lock, _read_lock),
+    "semaphore": RecordKind(lib.DSM_RECORD_SEMAPHORE, _write_semaphore, _read_semaphore),
+    "event": RecordKind(lib.DSM_RECORD_EVENT, _write_event, _read_event),
+    "atomic": RecordKind(lib.DSM_RECORD_ATOMIC, _write_atomic, _read_atomic),
 }
