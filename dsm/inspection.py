@@ -25,7 +25,6 @@ from dsm.system.processes.proc import descriptors, manager_sockets, process_stat
 
 #: How many seconds a manager has to answer.  The manager uses a shorter timeout to query other nodes.
 ANSWER_S = 3.0
-_decode = msgspec.msgpack.Decoder(ClusterStatus).decode
 
 
 @dataclass
@@ -164,17 +163,11 @@ def ask_status(
         if state in STOPPED:
             return SilentManager(address, manager.pid, state, STOPPED[state])
         try:
-            answer, descriptor = manager.ask(control.GetStatus(is_local), control.StatusReply)
+            return manager.fetch(control.GetStatus(is_local), ClusterStatus)
         except TimeoutError:
             state = process_state(manager.pid).letter
             reason = STOPPED.get(state, f"no answer within {timeout_s:g} s")
             return SilentManager(address, manager.pid, state, reason)
-    try:
-        return _decode(os.pread(descriptor, answer.nbytes, 0))
-    except (msgspec.MsgspecError, OSError) as error:
-        raise NodeLostError(f"the manager at {address} sent a malformed status: {error}") from None
-    finally:
-        os.close(descriptor)
 
 
 class ManagerConnection:
@@ -237,6 +230,16 @@ class ManagerConnection:
             if isinstance(answer, expect) and fds:
                 return answer, fds.pop()
         raise NodeLostError(f"the manager at {self.address} unexpectedly answered {type(answer).__name__}")
+
+    def fetch[R](self, body: control.Request, expect: type[R]) -> R:
+        """Send a request, and decode the file that comes with its answer.  Raises the errors of `ask`."""
+        answer, descriptor = self.ask(body, control.StatusReply)
+        try:
+            return msgspec.msgpack.decode(os.pread(descriptor, answer.nbytes, 0), type=expect)
+        except (msgspec.MsgspecError, OSError) as error:
+            raise NodeLostError(f"the manager at {self.address} sent a malformed status: {error}") from None
+        finally:
+            os.close(descriptor)
 
     @contextlib.contextmanager
     def _exchange(self, body: control.Request) -> Iterator[tuple[control.Reply, list[int]]]:

@@ -4,13 +4,8 @@ If that manager dies or stops, the next request goes to another one.  Every requ
 any thread can send one.
 """
 
-import os
-
-import msgspec
-
 from dsm.errors import DSMError, NodeLostError, PageTimeoutError, UsageError
 from dsm.inspection import ManagerConnection, failure_reason, find_clusters
-from dsm.protocol.wire.control import StatusReply
 from dsm.protocol.wire.monitoring.administration import AdminAction, Administer, Administered
 from dsm.protocol.wire.monitoring.observation import NodeActivity, Observation, ObservationQuestion, Observe
 from dsm.protocol.wire.monitoring.status import STOPPED
@@ -19,7 +14,6 @@ from dsm.system.secret import admin_key
 
 #: How long to wait for an administrative request.
 _ACTION_S = 300.0
-_decode = msgspec.msgpack.Decoder(Observation).decode
 
 
 class ClusterContact:
@@ -74,7 +68,8 @@ class ClusterContact:
         failure: DSMError = NodeLostError("the cluster has no node on this machine any more")
         for name in self._sockets:
             try:
-                seen = _observe(name, question)
+                with _connect(name) as manager:
+                    seen = manager.fetch(Observe(question), Observation)
             except TimeoutError, PageTimeoutError:
                 failure = PageTimeoutError("no node on this machine answers. See `dsm status`")
             except OSError, DSMError:
@@ -124,12 +119,3 @@ def _connect(name: str, timeout_s: float | None = None) -> ManagerConnection:
         manager.close()
         raise PageTimeoutError(f"the manager at {name} is {STOPPED['T']}")
     return manager
-
-
-def _observe(name: str, question: ObservationQuestion) -> Observation:
-    with _connect(name) as manager:
-        answer, descriptor = manager.ask(Observe(question), StatusReply)
-    try:
-        return _decode(os.pread(descriptor, answer.nbytes, 0))
-    finally:
-        os.close(descriptor)

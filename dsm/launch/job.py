@@ -47,7 +47,6 @@ from dsm.launch.duplicates import DuplicateFilter
 from dsm.launch.hosts.remote import HostGroup, RemoteNode, RemoteWorker
 from dsm.launch.losses import NodeLosses
 from dsm.launch.managers import LaunchedManager, ManagerGroup
-from dsm.launch.profile import end_profile
 from dsm.launch.signals import Signals
 from dsm.launch.starter import Starter
 from dsm.launch.stdio import Keyboard, Relay, Sink, output_sinks
@@ -524,7 +523,7 @@ class _ProgramRun:
         self._debuggers.close()
         self._callers.close()
         if isinstance(self._managers, ManagerGroup):
-            self._profile = end_profile(self._loop, self._managers, lambda: self._killed)
+            self._profile = self._managers.end_profile(lambda: self._killed)
         if self._options.checks_races and self._workers:
             self._races = self._finish_race_check()
         self._managers.end()
@@ -547,7 +546,7 @@ class _ProgramRun:
             self._print("got no profile: no rank called dsm.attach(), or the first node did not answer")
 
     def _finish_race_check(self) -> tuple[int, list[str]]:
-        from dsm.launch import races  # other jobs start faster without msgspec
+        from dsm.launch.questions import race_verdict  # other jobs start faster without msgspec
         from dsm.system import race_report
 
         managers: list[_AnyManager] = [*self._managers]
@@ -558,7 +557,7 @@ class _ProgramRun:
             asked.request_races(node_timeout_s, lambda status, messages: verdicts.append((status, messages)))
             timeout_s = race_report.answer_timeout_s(node_timeout_s)
             self._loop.run_until(lambda: bool(verdicts) or self._killed or asked.has_ended(), timeout_s)
-        return verdicts[0] if verdicts else races.no_answer()
+        return verdicts[0] if verdicts else race_verdict(None)
 
     def _report(self) -> None:
         """Name the worker that failed first, and repeat its error if that is hard to find on the screen."""

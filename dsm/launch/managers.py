@@ -167,13 +167,13 @@ class LaunchedManager(ChildProcess):
 
     def request_races(self, timeout_s: float | None, then: Callable[[int, list[str]], None]) -> None:
         """Finish the job's race check; call `then` with its exit status and messages."""
-        from dsm.launch.races import request_verdict  # other jobs start faster without msgspec
+        from dsm.launch.questions import request_races  # other jobs start faster without msgspec
 
-        request_verdict(self._loop, self.socket, timeout_s, then)
+        request_races(self._loop, self.socket, timeout_s, then)
 
     def request_diagnosis(self, blocked: list[int], then: Callable[[list[str]], None]) -> None:
         """Call `then` with the verdict of `dsm status` if all workers are among the `blocked` processes."""
-        from dsm.launch.verdict import request_diagnosis  # other jobs start faster without msgspec
+        from dsm.launch.questions import request_diagnosis  # other jobs start faster without msgspec
 
         request_diagnosis(self._loop, self.socket, set(blocked), then)
 
@@ -358,6 +358,16 @@ class ManagerGroup:
         """Send a signal to every manager."""
         for manager in self._managers:
             manager.signal_group(number)
+
+    def end_profile(self, is_cancelled: Callable[[], bool]) -> str:
+        """End any profile, and return its summary; empty unless the coordinator is in this group."""
+        for manager in self._managers if settings.profile else ():
+            from dsm.launch.questions import end_profile  # other jobs start faster without msgspec
+
+            is_running = manager.socket and not manager.has_ended() and not manager.is_stopped
+            if is_running and (summary := end_profile(self._loop, manager.socket, is_cancelled)):
+                return summary
+        return ""
 
     def mute(self) -> None:
         """Discard the managers' further output, which would only report that other managers have exited."""

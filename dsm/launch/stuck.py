@@ -2,7 +2,7 @@
 
 Blocked processes report regularly (`dsm.worker.runtime.blocked`).  When every living rank has confirmed the
 same waits for `QUIET_S`, nothing that could end them is still in flight.  Only then does the launcher
-ask a manager for the status (`dsm.launch.verdict`).
+ask a manager for the status (`dsm.launch.questions`).
 """
 
 import time

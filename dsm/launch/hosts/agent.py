@@ -33,7 +33,6 @@ from dsm.errors import DSMError
 from dsm.launch.callers import CallerListener
 from dsm.launch.hosts.tunnel import GREETING, INPUT, SILENCE_S, Tunnel, output_streams
 from dsm.launch.managers import END_S, LaunchedManager, ManagerGroup
-from dsm.launch.profile import end_profile
 from dsm.launch.signals import Signals
 from dsm.launch.stdio import Cursor, Sink
 from dsm.system import log
@@ -101,7 +100,7 @@ class _HostAgent:
             self._end_descendants(kill=False)
             for rank in self._workers:
                 self._drain(rank)
-            self._tunnel.send("profile", end_profile(self._loop, self._managers, lambda: self._tunnel.at_end))
+            self._tunnel.send("profile", self._managers.end_profile(lambda: self._tunnel.at_end))
             self._managers.mute()
             self._tunnel.send("finished")
             self._wait(lambda: self._leaving)
