@@ -10,12 +10,13 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from dsm.bench.harness.mpi import find_mpi, run_with_dsm, run_with_mpi
-from dsm.bench.harness.rows import BenchRow, Progress, combine, mean_us, rounds
+from dsm.bench.harness.rows import BenchRow, Progress, alternate, combine, mean_us
 from dsm.errors import DSMError
 
 _CALLS, _BATCHES = 500, 5
@@ -54,11 +55,8 @@ def _reduce_with_mpi(calls: int) -> None:
 
 def _allreduce(progress: Progress) -> Iterator[BenchRow]:
     mpirun, missing = find_mpi()
-    ours, theirs = [], []
-    for _ in rounds("allreduce", progress):
-        ours.append(run_with_dsm(_reduce_with_dsm, _CALLS))
-        if mpirun is not None:
-            theirs.append(run_with_mpi(mpirun, __name__, "allreduce", _CALLS))
+    with_mpi = partial(run_with_mpi, mpirun, __name__, "allreduce", _CALLS) if mpirun else None
+    ours, theirs = alternate("allreduce", progress, partial(run_with_dsm, _reduce_with_dsm, _CALLS), with_mpi)
     for column, (case, goal) in enumerate(_CASES.items()):
         values, baselines = ([times[column] for times in each] for each in (ours, theirs))
         yield combine(f"allreduce, {case}", "us", values, baselines, target=goal, missing=missing)
@@ -108,11 +106,10 @@ def _exchange_with_mpi(items: int) -> None:
 
 def _alltoall(progress: Progress) -> Iterator[BenchRow]:
     mpirun, missing = find_mpi()
-    ours, theirs = [], []
-    for _ in rounds("alltoall", progress):
-        ours.append(run_with_dsm(_exchange_with_dsm, _EXCHANGED_ITEMS, ranks=_RANKS))
-        if mpirun is not None:
-            theirs.append(run_with_mpi(mpirun, __name__, "alltoall", _EXCHANGED_ITEMS, ranks=_RANKS))
+    with_dsm = partial(run_with_dsm, _exchange_with_dsm, _EXCHANGED_ITEMS, ranks=_RANKS)
+    arguments = __name__, "alltoall", _EXCHANGED_ITEMS
+    with_mpi = partial(run_with_mpi, mpirun, *arguments, ranks=_RANKS) if mpirun else None
+    ours, theirs = alternate("alltoall", progress, with_dsm, with_mpi)
     for column, (case, unit, goal) in enumerate((("time", "ms", 1.2), ("bytes", "MB", 1.05))):
         values, baselines = ([figures[column] for figures in each] for each in (ours, theirs))
         name = f"alltoall, 32 MB on each of {_RANKS} nodes, {case}"

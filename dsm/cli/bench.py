@@ -54,8 +54,12 @@ def _can_write(file: Path) -> bool:
     return os.path.isdir(file.parent) and os.access(file.parent, os.W_OK | os.X_OK)
 
 
-def _nodes_error(nodes: int, names: list[str]) -> str | None:
-    """Return why these rows cannot run on this number of nodes; None if they can."""
+def _refusal(names: list[str], nodes: int, json: Path | None) -> str | None:
+    """Return why these rows cannot be measured with these options; None if they can."""
+    if unknown := [name for name in names if name not in ROWS]:
+        return f"unknown row {unknown[0]!r}. The groups are {', '.join(GROUPS)}; the rows are {_row_names()}"
+    if json is not None and not _can_write(json):
+        return f"cannot write {json}: name a file in a writable directory"
     if not 2 <= nodes <= _MAX_NODES:
         return f"--nodes is {nodes}: pass a number from 2 to {_MAX_NODES}"
     others = [name for name in names if name not in KERNEL_ROWS]
@@ -70,22 +74,10 @@ def _nodes_error(nodes: int, names: list[str]) -> str | None:
 def run(options: argparse.Namespace) -> int:
     """Measure and print the rows; return the exit status."""
     asked = [spelled(name, [*GROUPS, *ROWS]) for name in options.rows or ["basic"]]
-    unknown = [name for name in asked if name not in GROUPS and name not in ROWS]
-    if unknown:
-        print(
-            f"dsm bench: unknown row {unknown[0]!r}. The groups are {', '.join(GROUPS)}; the rows are "
-            f"{_row_names()}",
-            file=sys.stderr,
-        )
-        return 2
-    if options.json is not None and not _can_write(options.json):
-        print(f"dsm bench: cannot write {options.json}: name a file in a writable directory", file=sys.stderr)
-        return 2
     names = list(dict.fromkeys(row for name in asked for row in _expand(name, options.write)))
-    if refusal := _nodes_error(options.nodes, names):
+    if refusal := _refusal(names, options.nodes, options.json):
         print(f"dsm bench: {refusal}", file=sys.stderr)
         return 2
-
     from dsm.bench.runner import run_rows  # --help and usage errors need no numpy
 
     return run_rows(names, options.nodes, options.json)

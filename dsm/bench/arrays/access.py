@@ -53,13 +53,11 @@ def _measure(patterns: dict[str, _Pattern], progress: Progress) -> Iterator[Benc
                 for _ in rounds(f"{name}, {placement}", progress):
                     runs.append(_run(cluster, pattern))
                     baselines.append(_run(cluster, _Pattern(4096, write=pattern.write))[0])
-                times, faults, messages, sizes = zip(*runs, strict=True)
-                yield msgspec.structs.replace(
-                    combine(name, "us/page", times, baselines, placement=placement),
-                    messages=statistics.median_low(messages),
-                    bytes=statistics.median_low(sizes),
-                    note=f"{statistics.median_low(faults)} faults in {_ROW_COUNT} pages",
-                )
+                times, *counts = zip(*runs, strict=True)
+                faults, messages, nbytes = map(statistics.median_low, counts)
+                row = combine(name, "us/page", times, baselines, placement=placement)
+                note = f"{faults} faults in {_ROW_COUNT} pages"
+                yield msgspec.structs.replace(row, messages=messages, bytes=nbytes, note=note)
 
 
 def _run(cluster: Cluster, pattern: _Pattern) -> Any:

@@ -5,15 +5,12 @@ from __future__ import annotations
 import contextlib
 import importlib
 import importlib.util
-import os
-import re
 import sys
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from statistics import geometric_mean
 from typing import Any
 
 import msgspec
@@ -21,10 +18,11 @@ import numpy as np
 
 import dsm
 from dsm.bench.arrays import whole, whole_programs
-from dsm.bench.harness.processes import output_of
-from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.bench.harness.processes import result_of
+from dsm.bench.harness.rows import BenchRow, Progress, combine, mean_ratio, rounds
 from dsm.errors import DSMError, UsageError
-from dsm.system.processes.interpreter import module_command, search_path
+from dsm.system.processes import proc
+from dsm.system.processes.interpreter import module_command
 
 #: By suffix: a function that saves an array, and one that loads it.
 type Way = dict[str, tuple[Callable[[str, Any], Any], Callable[[str], Any]]]
@@ -116,8 +114,8 @@ def _dsm(folder: str) -> Way:
 
 def _memory() -> int:
     """Return the machine's private and shared memory, without its cache of files."""
-    found = re.findall(r"^(?:AnonPages|Shmem): +(\d+)", Path("/proc/meminfo").read_text(), re.MULTILINE)
-    return 1024 * sum(map(int, found))
+    memory = proc.memory()
+    return memory["AnonPages"] + memory["Shmem"]
 
 
 @contextlib.contextmanager
@@ -165,23 +163,10 @@ def main(name: str) -> None:
                 save(f"{folder}/a.{suffix}", a)
             with _measuring(results, f"load {suffix}"):
                 loaded.append(load(f"{folder}/a.{suffix}"))
-        if (
-            len(
-                {
-                    float(np.asarray(it.compute() if name == "Dask" else it))
-                    for it in (abs(it).sum() for it in (a, *loaded))
-                }
-            )
-            != 1
-        ):
+        sums = (abs(it).sum() for it in (a, *loaded))
+        if len({float(np.asarray(it.compute() if name == "Dask" else it)) for it in sums}) != 1:
             raise DSMError(f"{name} has loaded other values than it has saved")
     print(msgspec.json.encode(results).decode())
-
-
-def _run(name: str) -> Any:
-    command = module_command(__name__, name, str(_ELEMENTS))
-    output = output_of(command, dict(os.environ, PYTHONPATH=search_path()), _TIMEOUT_S)
-    return msgspec.json.decode(output.splitlines()[-1])
 
 
 def _formats(progress: Progress) -> Iterator[BenchRow]:
@@ -194,21 +179,15 @@ def _formats(progress: Progress) -> Iterator[BenchRow]:
     }
     for _ in rounds("formats", progress, _ROUNDS):
         for name, results in runs.items():
-            results.append(_run(name))
+            results.append(result_of(module_command(__name__, name, str(_ELEMENTS)), _TIMEOUT_S))
     own = runs.pop("dsm")
     for name, results in runs.items():
-        rows = [
-            combine(
-                f"{step} against {name}",
-                "ms",
-                *([run[step][0] * 1000 for run in it] for it in (own, results)),
-            )
-            for step in own[0]
-        ]
+        rows = []
+        for step in own[0]:
+            values, baselines = ([run[step][0] * 1000 for run in it] for it in (own, results))
+            rows.append(combine(f"{step} against {name}", "ms", values, baselines))
         yield from rows
-        yield BenchRow(
-            f"geometric mean against {name}", geometric_mean(it.ratio or 1 for it in rows), "ratio"
-        )
+        yield mean_ratio(f"geometric mean against {name}", rows)
     peak = max(it / (8 * _ELEMENTS) + step.startswith("save") for run in own for step, (_, it) in run.items())
     yield BenchRow("peak memory over the array", peak, "ratio", note=whole.missing_dask())
 

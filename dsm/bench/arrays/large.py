@@ -17,18 +17,17 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
 import numpy as np
 
 from dsm.base.settings import settings
 from dsm.base.units import show_bytes
 from dsm.bench.harness.mpi import STEADY_ENVIRONMENT, find_mpi, launcher
-from dsm.bench.harness.processes import output_of
+from dsm.bench.harness.processes import result_of
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
 from dsm.errors import DSMError, LimitError
 from dsm.system.capacity import find_capacity
 from dsm.system.processes import proc
-from dsm.system.processes.interpreter import module_command, search_path
+from dsm.system.processes.interpreter import module_command
 
 _NODES, _LIMIT_BYTES, _STEPS = 4, 4 << 30, 10
 _PROGRAM = str(Path(__file__).with_name("heat.py"))
@@ -94,8 +93,7 @@ def _used_bytes() -> int:
 
 
 def _run(command: list[str], size: int, directory: str) -> _Run:
-    environment = dict(os.environ, PYTHONPATH=search_path(), **STEADY_ENVIRONMENT)
-    environment.pop("DSM_SPILL", None)
+    variables = {"DSM_SPILL": "", **STEADY_ENVIRONMENT}
     with (
         tempfile.TemporaryDirectory(prefix="dsm-bench-", dir=directory) as folder,
         ThreadPoolExecutor(1) as pool,
@@ -103,10 +101,10 @@ def _run(command: list[str], size: int, directory: str) -> _Run:
         path = os.path.join(folder, "heat.npy")
         peak = idle = _used_bytes()
         began = time.time()
-        job = pool.submit(output_of, [*command, str(size), str(_STEPS), path], environment, _TIMEOUT_S)
+        job = pool.submit(result_of, [*command, str(size), str(_STEPS), path], _TIMEOUT_S, **variables)
         while not wait([job], _SAMPLE_S).done:
             peak = max(peak, _used_bytes())
-        times = [began, *msgspec.json.decode(job.result().splitlines()[-1]), time.time()]
+        times = [began, *job.result(), time.time()]
         phases = [end - start for start, end in itertools.pairwise(times)]
         return _Run([*phases, sum(phases), (peak - idle) / 2**30], _digest(path))
 

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
-from msgspec.structs import replace
 
 from dsm.base.settings import settings
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
@@ -48,8 +47,8 @@ def _spill(progress: Progress) -> Iterator[BenchRow]:
                 values.append(worker.call(_shared_ms, words, timeout=600))
     for index, (name, target) in enumerate(_PASSES.items()):
         ours, theirs = ([each[index] for each in times] for times in (values, baselines))
-        row = combine(f"spill: {name}", "ms", ours, theirs, target=target if cgroup else None, fabric="none")
-        yield replace(row, note=note)
+        goal = target if cgroup else None
+        yield combine(f"spill: {name}", "ms", ours, theirs, target=goal, fabric="none", note=note)
 
 
 ROWS = {"spill": _spill}

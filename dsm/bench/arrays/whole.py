@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import importlib.util
-import os
 from collections.abc import Iterator
-from statistics import geometric_mean
 
-import msgspec
 import numpy as np
 
 from dsm.bench.arrays import whole_programs
 from dsm.bench.harness.mpi import STEADY_ENVIRONMENT
-from dsm.bench.harness.processes import output_of
-from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.bench.harness.processes import result_of
+from dsm.bench.harness.rows import BenchRow, Progress, combine, mean_ratio, rounds
 from dsm.errors import DSMError
-from dsm.system.processes.interpreter import module_command, search_path
+from dsm.system.processes.interpreter import module_command
 
 #: The seconds and the result of each program.
 type Run = dict[str, tuple[float, list[float]]]
@@ -39,8 +36,7 @@ def missing_dask() -> str:
 
 def _run(module: str) -> Run:
     command = module_command(whole_programs.__name__, module, str(_ELEMENTS))
-    environment = dict(os.environ, PYTHONPATH=search_path(), MKL_NUM_THREADS="1", **STEADY_ENVIRONMENT)
-    run: Run = msgspec.json.decode(output_of(command, environment, _TIMEOUT_S).splitlines()[-1])
+    run: Run = result_of(command, _TIMEOUT_S, MKL_NUM_THREADS="1", **STEADY_ENVIRONMENT)
     return run
 
 
@@ -79,9 +75,7 @@ def _numpy(progress: Progress) -> Iterator[BenchRow]:
             yield rows[0]  # its note has the reason
             continue
         yield from rows
-        yield BenchRow(
-            f"geometric mean against {label}", geometric_mean(it.ratio or 1 for it in rows), "ratio"
-        )
+        yield mean_ratio(f"geometric mean against {label}", rows)
 
 
 ROWS = {"numpy": _numpy}

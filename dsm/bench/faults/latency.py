@@ -9,15 +9,13 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
-
-import msgspec
 
 from dsm.bench.basic import destroy, fill
 from dsm.bench.harness import baselines
 from dsm.bench.harness.rows import BenchRow, Progress, combine, placements, rounds
 from dsm.errors import DSMError
+from dsm.system.processes import proc
 from dsm.testing import Cluster
 
 MAPPED = "mapped by its owner's worker"
@@ -83,15 +81,15 @@ def _busy(progress: Progress) -> Iterator[BenchRow]:
             with _computing(cpus or os.sched_getaffinity(0)):
                 for _ in rounds(f"{name}, {placement}", progress):
                     with remote_pages(cluster, mapped=False) as touch:
-                        before = {role: _queued_us(pid) for role, pid in pids.items()}
+                        before = {role: proc.runnable_ns(pid) for role, pid in pids.items()}
                         busy.append(_microseconds(touch(False)))
                         for role, pid in pids.items():
-                            queued[role] += _queued_us(pid) - before[role]
+                            queued[role] += (proc.runnable_ns(pid) - before[role]) / 1000
         row = partial(combine, target=3.0, placement=placement)
         yield row(name, "us", [*map(statistics.median, busy)], [*map(statistics.median, quiet)])
-        mean = row(f"{name}: mean", "us", [*map(statistics.fmean, busy)], [*map(statistics.fmean, quiet)])
         waits = ", ".join(f"{role}: {us / len(busy) / _FAULTS:.0f}" for role, us in queued.items() if us)
-        yield msgspec.structs.replace(mean, note=waits and f"us in the run queue: {waits}")
+        means = [*map(statistics.fmean, busy)], [*map(statistics.fmean, quiet)]
+        yield row(f"{name}: mean", "us", *means, note=waits and f"us in the run queue: {waits}")
 
 
 @contextlib.contextmanager
@@ -106,14 +104,6 @@ def _computing(cpus: set[int]) -> Iterator[None]:
             assert process.stdout is not None
             process.stdout.readline()
         yield
-
-
-def _queued_us(pid: int) -> float:
-    """Return how long a process's main thread has waited for a processor; 0 if that is unknown."""
-    try:
-        return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1000
-    except FileNotFoundError:
-        return 0.0
 
 
 ROWS = {

@@ -13,11 +13,9 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import msgspec
-
-from dsm.bench.harness.processes import output_of
+from dsm.bench.harness.processes import result_of
 from dsm.system.processes import cpu_binding
-from dsm.system.processes.interpreter import module_command, search_path
+from dsm.system.processes.interpreter import module_command
 from dsm.testing import Cluster
 
 #: Ranks may share processors, so a run's timeout grows with their number.
@@ -75,6 +73,4 @@ def launcher(mpirun: str, ranks: int) -> list[str]:
 def run_with_mpi(mpirun: str, module: str, *arguments: object, ranks: int = 2) -> Any:
     """Run a module, and return its last line of output, which must be JSON."""
     command = [*launcher(mpirun, ranks), *module_command(module, *map(str, arguments))]
-    environment = dict(os.environ, PYTHONPATH=search_path(), **STEADY_ENVIRONMENT)
-    output = output_of(command, environment, ranks * _TIMEOUT_PER_RANK_S)
-    return msgspec.json.decode(output.splitlines()[-1])
+    return result_of(command, ranks * _TIMEOUT_PER_RANK_S, **STEADY_ENVIRONMENT)

@@ -55,6 +55,12 @@ def output_of(command: list[str], environment: dict[str, str], timeout_s: float 
     return done.stdout
 
 
+def result_of(command: list[str], timeout_s: float, **variables: str) -> Any:
+    """Run a program with this copy of dsm and further variables; return the JSON in its last line."""
+    output = output_of(command, dict(os.environ, PYTHONPATH=search_path(), **variables), timeout_s)
+    return msgspec.json.decode(output.splitlines()[-1])
+
+
 def missing_redis() -> str:
     """Return installation advice if the comparison with Redis cannot run; otherwise an empty string."""
     if importlib.util.find_spec("redis") is None:

@@ -9,6 +9,7 @@ import os
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import msgspec
 
@@ -85,9 +86,9 @@ def rounds(label: str, progress: Progress, count: int | None = None) -> Iterator
         yield number
 
 
-def alternate(
-    label: str, progress: Progress, ours: Callable[[], float], baseline: Callable[[], float] | None
-) -> tuple[list[float], list[float]]:
+def alternate[T](
+    label: str, progress: Progress, ours: Callable[[], T], baseline: Callable[[], T] | None
+) -> tuple[list[T], list[T]]:
     """Measure dsm and then its baseline, if there is one, in each round.  Return the results of both."""
     values, baselines = [], []
     for _ in rounds(label, progress):
@@ -117,15 +118,14 @@ def combine(
     baselines: Sequence[float],
     *,
     target: float | None = None,
-    placement: str = "unpinned",
-    fabric: str = "tcp loopback",
     missing: str = "",
+    **fields: Any,
 ) -> BenchRow:
     """Combine the results of several rounds into one row.
 
     Parameters
     ----------
-    name, unit, target, placement, fabric
+    name, unit, target, fields
         See `BenchRow`.
     values, baselines
         The measurements with and without dsm, one per round.
@@ -134,14 +134,17 @@ def combine(
     """
     value = statistics.median(values)
     if not baselines:
-        return BenchRow(name, value, unit, placement=placement, fabric=fabric, note=missing)
+        return BenchRow(name, value, unit, note=missing, **fields)
     baseline = statistics.median(baselines)
     ratios = [v / f for v, f in zip(values, baselines, strict=True)]
     spread = (max(baselines) - min(baselines)) / baseline
-    row = BenchRow(name, value, unit, baseline, statistics.median(ratios), target, spread)
-    return msgspec.structs.replace(
-        row, placement=placement, fabric=fabric, ratio_range=(min(ratios), max(ratios))
-    )
+    ratio, extremes = statistics.median(ratios), (min(ratios), max(ratios))
+    return BenchRow(name, value, unit, baseline, ratio, target, spread, ratio_range=extremes, **fields)
+
+
+def mean_ratio(name: str, rows: Sequence[BenchRow], target: float | None = None) -> BenchRow:
+    """Return a row with the geometric mean of the ratios of other rows."""
+    return BenchRow(name, statistics.geometric_mean(it.ratio or 1 for it in rows), "ratio", target=target)
 
 
 def format_table(rows: Sequence[BenchRow]) -> str:

@@ -6,12 +6,11 @@ Whole jobs vary by much more than the goal.  So one cluster alternates between s
 import os
 import tempfile
 from collections.abc import Iterator
-from statistics import geometric_mean
 from typing import Any
 
 from dsm.base.settings import LAUNCHER_PRINTS_PROFILE
 from dsm.bench.harness.mpi import run_with_dsm
-from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.bench.harness.rows import BenchRow, Progress, combine, mean_ratio, rounds
 from dsm.bench.kernels.running import KERNELS, run_shared
 from dsm.bench.kernels.steady import STEADY
 
@@ -31,8 +30,7 @@ def _profile(progress: Progress) -> Iterator[BenchRow]:
         plain, profiled = zip(*pairs, strict=True)
         rows.append(combine(f"profile, {name}", "ms", profiled, plain, target=_GOAL))
         yield rows[-1]
-    mean = geometric_mean(row.ratio for row in rows if row.ratio)
-    yield BenchRow("profile, geometric mean", mean, "ratio", target=_GOAL)
+    yield mean_ratio("profile, geometric mean", rows, target=_GOAL)
 
 
 ROWS = {"profile": _profile}

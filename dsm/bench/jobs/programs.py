@@ -92,11 +92,9 @@ def _row(
     name: str, runs: list[ProgramRun], baselines: list[ProgramRun], target: float | None = None
 ) -> BenchRow:
     values, bases = ([run.seconds * 1000 for run in each] for each in (runs, baselines))
-    return msgspec.structs.replace(
-        combine(name, "ms", values, bases, target=target),
-        messages=round(statistics.median(run.messages for run in runs)),
-        bytes=round(statistics.median(run.bytes for run in runs)),
-    )
+    messages = round(statistics.median(run.messages for run in runs))
+    nbytes = round(statistics.median(run.bytes for run in runs))
+    return combine(name, "ms", values, bases, target=target, messages=messages, bytes=nbytes)
 
 
 def _run_shared(

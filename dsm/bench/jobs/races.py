@@ -7,17 +7,16 @@ their steps.  Each rank runs this module.
 from __future__ import annotations
 
 import itertools
-import os
 import sys
 import time
 from collections.abc import Iterator
 
 from dsm.bench.harness.mpi import STEADY_ENVIRONMENT
-from dsm.bench.harness.processes import output_of
+from dsm.bench.harness.processes import result_of
 from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
 from dsm.bench.kernels.running import KERNELS, run_shared
 from dsm.bench.kernels.steady import STEADY
-from dsm.system.processes.interpreter import module_command, search_path
+from dsm.system.processes.interpreter import module_command
 from dsm.worker.attach import attach
 
 _NAMES = tuple(STEADY)
@@ -43,11 +42,9 @@ def _time(name: str, model: str, check: str) -> tuple[float, float]:
     """Return the seconds of a job and of its steps.  A race fails the job."""
     program = "-m", __name__, name, model, str(KERNELS[name].size), str(KERNELS[name].steps)
     command = module_command("dsm", "run", "-n", "2", "--nodes", "2", *program)
-    environment = dict(os.environ, PYTHONPATH=search_path(), PYTHONSAFEPATH="1", **STEADY_ENVIRONMENT)
-    environment.update(DSM_CHECK_RACES=check)
     started = time.perf_counter()
-    output = output_of(command, environment, _TIMEOUT_S)
-    return time.perf_counter() - started, float(output)
+    steps_s = result_of(command, _TIMEOUT_S, PYTHONSAFEPATH="1", DSM_CHECK_RACES=check, **STEADY_ENVIRONMENT)
+    return time.perf_counter() - started, steps_s
 
 
 def _run_rank(name: str, model: str, size: int, steps: int) -> None:

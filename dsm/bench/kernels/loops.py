@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import inspect
-import os
 from collections.abc import Callable, Iterator
-from statistics import geometric_mean
 from typing import Any
 
-import msgspec
-
 from dsm.bench.harness.mpi import STEADY_ENVIRONMENT, run_with_dsm
-from dsm.bench.harness.processes import output_of
-from dsm.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.bench.harness.processes import result_of
+from dsm.bench.harness.rows import BenchRow, Progress, combine, mean_ratio, rounds
 from dsm.bench.kernels import serial, steady
 from dsm.bench.kernels.running import KERNELS, KernelRun, run_shared
-from dsm.system.processes.interpreter import module_command, search_path
+from dsm.system.processes.interpreter import module_command
 
 _CALLS = 5000
 _TIMEOUT_S = 120.0
@@ -25,8 +21,7 @@ _HELPERS: dict[str, Any] = {"stencil": [steady.inner_rows], "cg": [steady.conjug
 
 def _run_serial(name: str, size: int, steps: int) -> Any:
     command = module_command("dsm.bench.kernels.serial", name, str(size), str(steps))
-    environment = dict(os.environ, PYTHONPATH=search_path(), **STEADY_ENVIRONMENT)
-    return msgspec.json.decode(output_of(command, environment, _TIMEOUT_S).splitlines()[-1])
+    return result_of(command, _TIMEOUT_S, **STEADY_ENVIRONMENT)
 
 
 def count_lines(name: str) -> tuple[int, int]:
@@ -47,7 +42,7 @@ def _kernel(name: str, progress: Progress) -> BenchRow:
         values.append(own.seconds * 1000)
         baselines.append(run_with_dsm(run_shared, name, "release", kernel.size, kernel.steps).seconds * 1000)
     note = "{} lines instead of {}".format(*count_lines(name))
-    return msgspec.structs.replace(combine(f"{name} with loops", "ms", values, baselines), note=note)
+    return combine(f"{name} with loops", "ms", values, baselines, note=note)
 
 
 def _loops(progress: Progress) -> Iterator[BenchRow]:
@@ -59,9 +54,7 @@ def _loops(progress: Progress) -> Iterator[BenchRow]:
     yield combine("empty item of map", "us", items, barriers)
     rows = [_kernel(name, progress) for name in serial.SERIAL]
     yield from rows
-    yield BenchRow(
-        "geometric mean with loops", geometric_mean(row.ratio or 1 for row in rows), "ratio", target=1.25
-    )
+    yield mean_ratio("geometric mean with loops", rows, target=1.25)
 
 
 ROWS = {"loops": _loops}
