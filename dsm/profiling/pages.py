@@ -14,6 +14,7 @@ from operator import and_, or_
 from typing import Literal
 
 from dsm.base import fast_paths
+from dsm.base.text import join_numbers
 from dsm.profiling.axes import Division, memory_axes, read_division, stride_of, written_division
 from dsm.profiling.costs import JobCosts, SiteCost, short_place
 from dsm.profiling.model import Cause, Diagnosis
@@ -363,8 +364,7 @@ class _ArrayAnalysis:
 
 
 def _name_axes(axes: Sequence[int]) -> str:
-    *others, last = sorted(axes)
-    return f"axes {', '.join(map(str, others))} and {last}" if others else f"axis {last}"
+    return f"{'axes' if len(axes) > 1 else 'axis'} {join_numbers(axes)}"
 
 
 def _conflict(first: Division, second: Division) -> bool:

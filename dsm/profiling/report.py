@@ -18,7 +18,7 @@ from dsm.profiling.encoding import encode, first_within
 from dsm.profiling.model import Summary
 from dsm.profiling.pictures import picture_of
 from dsm.profiling.timelines import MAX_RANKS, AlignedTimelines, align
-from dsm.protocol.wire.monitoring.profile import ArrayRecording, Recording
+from dsm.protocol.wire.monitoring.profile import Recording
 
 #: Modules without conflicting names, each after those that it imports.
 _SCRIPTS = ("elements.js", "breakdown.js", "timeline.js", "pictures.js", "report.js")
@@ -30,9 +30,11 @@ _MAX_ITEMS = 500
 def render_report(summary: Summary, recordings: Sequence[Recording]) -> bytes:
     """Return the contents of report.html."""
     timelines = align(recordings, _MAX_TOTAL_BINS)
-    arrays = _arrays_by_cost(summary, recordings)
+    job = JobCosts(recordings)
+    names = dict.fromkeys([*(it.name for it in summary.arrays), *job.arrays])  # those without waits come last
+    arrays = {name: job.arrays[name] for name in names}
     costs = defaultdict(list)
-    for site, cost in JobCosts(recordings).sites.items():
+    for site, cost in job.sites.items():
         costs[site.target].append(cost)
     times = {it.name: it for it in summary.arrays}
     pictures = (
@@ -77,14 +79,3 @@ def _ranks(summary: Summary, timelines: AlignedTimelines) -> Iterator[object]:
     for it in sorted(summary.ranks, key=lambda it: (it.rank, it.node)):
         percentages = timelines.percentages.get((it.rank, it.node))
         yield {"times": it, "series": [] if percentages is None else percentages.T.tolist()}
-
-
-def _arrays_by_cost(
-    summary: Summary, recordings: Sequence[Recording]
-) -> dict[str, dict[int, ArrayRecording]]:
-    """Return each node's recording of each array.  Arrays without waits come last."""
-    arrays: dict[str, dict[int, ArrayRecording]] = defaultdict(dict, {it.name: {} for it in summary.arrays})
-    for recording in recordings:
-        for it in recording.arrays:
-            arrays[it.name][recording.node] = it
-    return arrays

@@ -67,8 +67,8 @@ def trim_secret(data: bytes) -> bytes:
     return (text.encode() if is_text else data).strip()
 
 
-def create_secret_file(path: str, text: str = "") -> None:
-    """Write `text`, or else a new secret, to a new file that only this user can read.
+def create_secret_file(path: str) -> None:
+    """Write a new secret to a new file that only this user can read.
 
     Raises
     ------
@@ -81,7 +81,7 @@ def create_secret_file(path: str, text: str = "") -> None:
         raise UsageError(f"cannot create the secret file {path}: {error.strerror}") from None
     with os.fdopen(descriptor, "w", encoding="ascii") as file:
         os.fchmod(descriptor, 0o600)  # the umask may have removed bits
-        file.write(text or make_secret() + "\n")
+        file.write(make_secret() + "\n")
 
 
 def checked_secret(value: str | bytes, source: str) -> bytes:
