@@ -3,7 +3,9 @@
 import logging
 import os
 import socket
+from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from dsm._native import ControlBlock, node_control_block_bytes
 from dsm._native.paths import FastPaths
@@ -15,8 +17,9 @@ from dsm.manager.peers.dialing import Dialer
 from dsm.manager.peers.link import Inbox, Link
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.peering import Peering
-from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.manager.peers.rpc import CoordinatorClient, Fanout
 from dsm.manager.workers.session import Sessions
+from dsm.protocol.wire.membership import MetaKind
 from dsm.system import log
 from dsm.system.log import LimitedLog
 from dsm.system.loop import Loop
@@ -83,6 +86,12 @@ class Core:
         self.members.close()
         self.acceptor.close()
         self.sessions.close()
+
+    def fanout[T](
+        self, question: MetaKind, reply: MetaKind, answer: Callable[[Any, Callable[[T], None]], None]
+    ) -> Fanout[T]:
+        """Register `answer` for one kind of question, and return the `Fanout` that asks it."""
+        return Fanout(self.members, self.loop.call_later, question, reply, answer)
 
     def _tick(self, period_s: float) -> None:
         self.on_tick()

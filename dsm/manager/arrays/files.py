@@ -21,7 +21,6 @@ from dsm.base.types import RegionInfo
 from dsm.errors import Status
 from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.peers.rpc import Fanout
 from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.source_file import SourceReader, copy_bytes, open_regular
 from dsm.manager.workers.session import WorkerSession
@@ -69,9 +68,7 @@ class FileRequests:
             files.WriteStripes: self._write,
             files.ReadEdge: self._read,
         }
-        self._forwarded: Fanout[FileAnswer] = Fanout(
-            core.members, core.loop.call_later, MetaKind.ASK_FILE, MetaKind.FILE, self._answer
-        )
+        self._forwarded = core.fanout(MetaKind.ASK_FILE, MetaKind.FILE, self._answer)
         core.sessions.on(files.AskAboutFile, self._ask)
         pages.events.on_loaded.subscribe(self._add_source)
 

@@ -10,7 +10,6 @@ from functools import partial
 
 from dsm.errors import WireError
 from dsm.manager.core import Core
-from dsm.manager.peers.rpc import Fanout
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.wire.membership import MetaKind, PageTableQuestion
 
@@ -21,9 +20,7 @@ class Blockers:
     def __init__(self, core: Core, engine: Engine) -> None:
         self._members = core.members
         self._engine = engine
-        self._fanout: Fanout[int] = Fanout(
-            core.members, core.loop.call_later, MetaKind.ASK_BLOCKER, MetaKind.BLOCKER, self._answer
-        )
+        self._fanout = core.fanout(MetaKind.ASK_BLOCKER, MetaKind.BLOCKER, self._answer)
 
     def ask(self) -> None:
         """Replace the last answers.  Call this after each `Engine.age`."""

@@ -35,12 +35,8 @@ class ProfileCollector:
         self._postponed: list[tuple[ProfileUpdate, Callable[[ProfileText], None]]] | None = None
         self._launcher_fd: int | None = None
         self._is_launcher_killing = False
-        self._fanout: Fanout[RecordingAnswer] = Fanout(
-            core.members,
-            core.loop.call_later,
-            MetaKind.ASK_RECORDING,
-            MetaKind.RECORDING,
-            lambda question, reply: reply(answer(question)),
+        self._fanout: Fanout[RecordingAnswer] = core.fanout(
+            MetaKind.ASK_RECORDING, MetaKind.RECORDING, lambda question, reply: reply(answer(question))
         )
 
     def print_through(self, launcher: int) -> None:

@@ -16,7 +16,6 @@ from dsm.errors import UsageError
 from dsm.manager.core import Core
 from dsm.manager.eviction.evictor import Evictor
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.peers.rpc import Fanout
 from dsm.manager.profile.collector import ProfileCollector
 from dsm.manager.profile.targets import Targets
 from dsm.manager.sync.router import Sync
@@ -55,13 +54,7 @@ class NodeProfiler:
         self._update_at_s = 0.0
         self._watched_until = 0
         self.collector = ProfileCollector(core, ranks, self._answer)
-        self._fanout: Fanout[wire.ProfileText] = Fanout(
-            core.members,
-            core.loop.call_later,
-            MetaKind.UPDATE_PROFILE,
-            MetaKind.PROFILE,
-            self.collector.update,
-        )
+        self._fanout = core.fanout(MetaKind.UPDATE_PROFILE, MetaKind.PROFILE, self.collector.update)
         core.sessions.on(wire.StartProfile, self._start)
         core.sessions.on(wire.ProfileSection, self._switch_section)
         core.sessions.on(wire.Position, self._note_position)

@@ -19,7 +19,7 @@ from dsm.errors import Status
 from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
-from dsm.manager.peers.rpc import TIMEOUT_S, Fanout
+from dsm.manager.peers.rpc import TIMEOUT_S
 from dsm.manager.races.samples import SampleRouter
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.races.accesses import AccessChecker
@@ -101,7 +101,7 @@ class RaceReports:
             AccessBatch: lambda batch, reply: reply(samples.check(self._job.accesses, batch)),
             ObjectMembers: lambda found, reply: reply(samples.note_members(found)),
         }
-        self._fanout = Fanout(members, core.loop.call_later, MetaKind.ASK_RACES, MetaKind.RACES, self._answer)
+        self._fanout = core.fanout(MetaKind.ASK_RACES, MetaKind.RACES, self._answer)
         core.sessions.on(ReportRaces, self._requested)
         core.sessions.on(AccessBatch, samples.forward)
         core.sessions.on(ObjectMembers, samples.forward)

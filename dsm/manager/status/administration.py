@@ -13,7 +13,6 @@ from dsm.errors import AuthenticationError, Status, UsageError
 from dsm.manager.core import Core
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.waiters import NO_WAITER
-from dsm.manager.peers.rpc import Fanout
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.updates.region import UpdateRegion
 from dsm.protocol.replication.planning import survives
@@ -49,9 +48,7 @@ class AdminRequests:
         self._release = release
         #: True once this node is shutting down because it was drained.
         self.drained = False
-        self._forwarded: Fanout[wire.Administered | Failed] = Fanout(
-            core.members, core.loop.call_later, MetaKind.ASK_ACTION, MetaKind.ACTION, self._carry_out
-        )
+        self._forwarded = core.fanout(MetaKind.ASK_ACTION, MetaKind.ACTION, self._carry_out)
         core.sessions.on(wire.Administer, self._ask)
 
     def _ask(self, session: WorkerSession, number: int, body: wire.Administer) -> None:

@@ -10,7 +10,6 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 
-from dsm.manager.peers.rpc import Fanout
 from dsm.manager.profile.source import program_line
 from dsm.manager.status.parts import Parts
 from dsm.manager.status.snapshot import StatusRequests
@@ -35,7 +34,7 @@ class ObservationRequests:
     def __init__(self, parts: Parts, status: StatusRequests, statistics: StatisticsRequests) -> None:
         core = parts.core
         sessions = self._sessions = core.sessions
-        members = self._members = core.members
+        self._members = core.members
         self._control_block = core.control_block
         self._engine = parts.pages.engine
         self._frames = parts.pages.frames
@@ -43,9 +42,7 @@ class ObservationRequests:
         self._profiler = parts.profiler
         self._status = status
         self._statistics = statistics
-        self._fanout: Fanout[wire.ObservationPart] = Fanout(
-            members, core.loop.call_later, MetaKind.ASK_OBSERVATION, MetaKind.OBSERVATION, self._answer
-        )
+        self._fanout = core.fanout(MetaKind.ASK_OBSERVATION, MetaKind.OBSERVATION, self._answer)
         sessions.on(wire.Observe, self._ask)
 
     def _ask(self, session: WorkerSession, number: int, body: wire.Observe) -> None:

@@ -10,7 +10,6 @@ from dsm.base.limits import MAX_NODES, MAX_ROWS
 from dsm.base.types import RegionInfo
 from dsm.errors import ClosedError, UnknownNameError, UsageError, WireError
 from dsm.manager.core import Core
-from dsm.manager.peers.rpc import Fanout
 from dsm.manager.storage.frames import Frames
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.engine import Engine
@@ -28,9 +27,7 @@ class PageTableRequests:
         self._members = core.members
         self._engine = engine
         self._frames = frames
-        self._fanout: Fanout[meta.PageTablePart] = Fanout(
-            core.members, core.loop.call_later, MetaKind.ASK_PAGES, MetaKind.PAGES, self._rows
-        )
+        self._fanout = core.fanout(MetaKind.ASK_PAGES, MetaKind.PAGES, self._rows)
         core.sessions.on(control.GetPages, self._ask)
 
     def _ask(self, session: WorkerSession, number: int, request: control.GetPages) -> None:

@@ -21,7 +21,6 @@ from dsm._native import (
 from dsm.base.fast_paths import by_cost
 from dsm.base.types import CALL_START, is_call_barrier
 from dsm.manager.pages.waiters import SLOT_BITS
-from dsm.manager.peers.rpc import Fanout
 from dsm.manager.status.parts import Parts
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.messages import Flag, Kind
@@ -101,9 +100,7 @@ class StatusRequests:
         self._parts = parts
         self._members = parts.core.members
         self._started = time.monotonic()
-        self._fanout: Fanout[NodeStatus] = Fanout(
-            self._members, parts.core.loop.call_later, MetaKind.ASK_STATUS, MetaKind.STATUS, self._answer
-        )
+        self._fanout = parts.core.fanout(MetaKind.ASK_STATUS, MetaKind.STATUS, self._answer)
         parts.core.sessions.on(control.GetStatus, self._ask)
 
     def _answer(self, _question: object, reply: Callable[[NodeStatus], None]) -> None:
