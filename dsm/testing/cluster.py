@@ -149,8 +149,7 @@ class Worker:
 
     def _end(self) -> None:
         self._pipe.close()
-        with contextlib.suppress(ProcessLookupError):
-            self.process.send_signal(signal.SIGCONT)
+        self.process.send_signal(signal.SIGCONT)
         _wait(self.process)
 
 
@@ -196,8 +195,7 @@ class ManagerProcess:
         if self._guard >= 0:
             os.close(self._guard)
             self._guard = -1
-        with contextlib.suppress(ProcessLookupError):
-            self.process.send_signal(signal.SIGCONT)
+        self.process.send_signal(signal.SIGCONT)
         _wait(self.process)
 
 

@@ -14,6 +14,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from types import UnionType
 from typing import Any
@@ -214,31 +215,21 @@ def _close_all(descriptors: list[int]) -> None:
         os.close(descriptor)
 
 
+@dataclass(eq=False, repr=False)
 class Sessions:
-    """Tracks the connections of local processes, and which of these processes are workers.
+    """Tracks the connections of local processes, and which of these processes are workers."""
 
-    Parameters
-    ----------
-    loop, control_block
-        The manager's loop, and the node's control block.
-    name
-        Name of the local socket, ``@dsm-…``.
-    log
-        For warnings about refused processes.
-    listener
-        The local socket, if it is already bound.
-    """
+    #: The manager's loop, and the node's control block.
+    _loop: Loop
+    _control_block: ControlBlock
+    #: Name of the local socket, ``@dsm-…``.
+    name: str
+    #: For warnings about refused processes.
+    _log: LimitedLog
+    #: The local socket, if it is already bound.
+    _listener: socket.socket | None = None
 
-    def __init__(
-        self,
-        loop: Loop,
-        control_block: ControlBlock,
-        name: str,
-        log: LimitedLog,
-        listener: socket.socket | None = None,
-    ) -> None:
-        self._loop = loop
-        self._control_block = control_block
+    def __post_init__(self) -> None:
         self._handlers: dict[type, RequestHandler] = {}
         #: Each takes the number of a worker that has ended, and returns the seconds to delay its removal.
         self.removal_delays: list[Callable[[int], float]] = []
@@ -250,13 +241,11 @@ class Sessions:
         self.on_closing: Event[[]] = Event()
         #: A worker has been admitted or removed.
         self.on_workers_changed: Event[[]] = Event()
-        self._log = log
         self.workers: dict[int, WorkerSession] = {}
         self._open: set[WorkerSession] = set()
         #: Connections of processes that have not attached, oldest first.
         self._unattached: dict[WorkerSession, None] = {}
-        self.name = name
-        self._listeners = [listener or listen_at(name)]
+        self._listeners = [self._listener or listen_at(self.name)]
 
     def on(self, request: type, handler: RequestHandler) -> None:
         """Register the handler for a type of request."""

@@ -12,6 +12,7 @@ import itertools
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -38,26 +39,19 @@ def blocks_and_places(changes: bytes | memoryview) -> tuple[memoryview, memoryvi
     return words[:: _CHANGE_BYTES // 4], words[1 :: _CHANGE_BYTES // 4]
 
 
+@dataclass(eq=False, repr=False)
 class ChangeRecorder:
-    """Sends the changes of one node.
+    """Sends the changes of one node."""
 
-    Parameters
-    ----------
-    engine
-        The node's engine.
-    send
-        ``send(node, batch)`` sends to another node, or passes the batch to this node's checker.
-    places
-        The places in the recorded changes are indices into this list, which the caller extends.
-    """
+    #: The node's engine.
+    _engine: Engine
+    #: ``send(node, batch)`` sends to another node, or passes the batch to this node's checker.
+    _send: Callable[[int, ChangeBatch], None]
+    #: The places in the recorded changes are indices into this list, which the caller extends.
+    _places: list[Places]
 
-    def __init__(
-        self, engine: Engine, send: Callable[[int, ChangeBatch], None], places: list[Places]
-    ) -> None:
-        self._engine = engine
-        self._fence = engine.fence
-        self._send = send
-        self._places = places
+    def __post_init__(self) -> None:
+        self._fence = self._engine.fence
         self._unacknowledged: Counter[int] = Counter()
         #: Checker -> the batches that wait for room in its window.
         self._unsent: dict[int, deque[ChangeBatch]] = {}

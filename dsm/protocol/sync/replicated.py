@@ -9,6 +9,7 @@ queues the later ones until it has the last.
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -31,25 +32,18 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[Input | _SnapshotPiece, int]).decode
 
 
+@dataclass(eq=False, repr=False)
 class ReplicatedHomes:
-    """This node's copies of synchronization objects.
+    """This node's copies of synchronization objects."""
 
-    Parameters
-    ----------
-    replicator
-        Carries inputs to the backups.
-    clock
-        Returns the time in nanoseconds, for `dsm status`.
-    deliver
-        ``deliver(company, reply)`` sends a reply that is safe.
-    """
+    #: Carries inputs to the backups.
+    _replicator: Replicator
+    #: Returns the time in nanoseconds, for `dsm status`.
+    _clock: Callable[[], int]
+    #: ``deliver(company, reply)`` sends a reply that is safe.
+    _deliver: Callable[[int, NumberedReply], None]
 
-    def __init__(
-        self, replicator: Replicator, clock: Callable[[], int], deliver: Callable[[int, NumberedReply], None]
-    ) -> None:
-        self._replicator = replicator
-        self._clock = clock
-        self._deliver = deliver
+    def __post_init__(self) -> None:
         #: The companies that this node leads, and those of which it has a complete copy.
         self.led: dict[int, SyncMachine] = {}
         self._copies: dict[int, SyncMachine] = {}
@@ -59,8 +53,8 @@ class ReplicatedHomes:
         self._ahead: dict[int, int] = {}
         #: Safe replies.  Delivering one can cause further calls, whose replies must not overtake the rest.
         self._due: deque[tuple[int, NumberedReply]] = deque()
-        replicator.register(Topic.SYNC, self)
-        replicator.on_founded.append(self._start_empty)
+        self._replicator.register(Topic.SYNC, self)
+        self._replicator.on_founded.append(self._start_empty)
 
     # -- the leader --------------------------------------------------------------------------------------
 
