@@ -61,8 +61,11 @@ transaction_t *dsm_transaction_for(protocol_t *protocol, const message_t *pages)
 
 static transaction_t *answered_transaction(protocol_t *protocol, const message_t *answer) {
   transaction_t *found = dsm_transaction_for(protocol, answer);
-  if (!found) fail(protocol, answer, "an answer for pages {page}+{count}: no such transaction");
-  return found;
+  if (found) return found;
+  fail(protocol, answer,
+       answer->kind == INVALIDATED ? "INVALIDATED for pages {page}+{count}: no such transaction"
+                                   : "CONFIRM for pages {page}+{count}: no such transaction");
+  return NULL;
 }
 
 static transaction_t *add_transaction(protocol_t *protocol, region_t *region, const message_t *asked) {
