@@ -41,7 +41,7 @@ class Placement:
 
     def directory(self, page: int) -> int:
         """Return the node that keeps the entry of `page`."""
-        return self.members[lib.dsm_member_of(self.native, page)]
+        return self.members[int(lib.dsm_member_of(self.native, page))]
 
     def directories(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return the nodes that keep the entries of `pages`."""
