@@ -30,9 +30,7 @@ def dropped_by_node_1(silent, ticks, timeout_s=1.0, is_busy=False, unreported=0,
         for node in (0, 2, 3)
     }
     members = SimpleNamespace(node=1, nodes=[0, 1, 2, 3], links=links, group_config=RING, on=lambda *_: None)
-    heartbeats = Heartbeats(
-        members, watchdog, lambda *_: None, timeout_s, is_essential=lambda node: node == 0
-    )
+    heartbeats = Heartbeats(members, watchdog, lambda *_: None, timeout_s, lambda node: node == 0)
     for tick in range(-talks_for, 1 + ticks):
         for node in links.keys() - silent if tick > 0 else links:
             links[node].traffic.bytes_in += 1
