@@ -2,7 +2,8 @@
 
 The caller numbers its calls in a `CallStream`, and repeats the unacknowledged ones for a new leader.  The
 receiver keeps each answer in an `AnswerLog`, which it replicates together with the call's changes, until the
-caller has confirmed it.  So a new leader answers a repeated call without executing it again.
+caller has confirmed it.  So a new leader answers a repeated call without executing it again.  Synchronization
+needs no such log: its backups execute the calls too, and so compute the same replies.
 
 A stream is used in one of two ways:
 

@@ -22,7 +22,7 @@ _BY_SUFFIX: dict[str, ModuleType] = {
     **dict.fromkeys((".nc", ".nc4"), netcdf),
     **dict.fromkeys((".parquet", ".pq"), parquet),
 }
-_LIBRARIES: dict[ModuleType | None, str] = {zarr: "zarr", hdf5: "h5py", netcdf: "netCDF4", parquet: "pyarrow"}
+_LIBRARIES = {None: "numpy", zarr: "zarr", hdf5: "h5py", netcdf: "netCDF4", parquet: "pyarrow"}
 
 
 def _adapter(path: str) -> ModuleType | None:
@@ -55,7 +55,7 @@ def creator_of(path: str) -> Creator | None:
 
 def library_of(path: str) -> str:
     """Return the module that saving to a path needs."""
-    return _LIBRARIES.get(_adapter(path), "numpy")
+    return _LIBRARIES[_adapter(path)]
 
 
 def replaced_by_saving(path: str) -> str:
