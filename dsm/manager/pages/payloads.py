@@ -7,32 +7,25 @@ If some of the pages are invalidated in the meantime, the rest of the payload go
 the pages that are still wanted are copied from there to their frames (ordering rule 1).
 """
 
-import bisect
-
 import msgspec
 
+from dsm._native import ffi, lib
 from dsm.manager.peers.link import Link
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Message
 
-#: The largest page whose trailing zeros are not sent (`DSM_FEW_BYTES`).
-_MAX_TRIMMED_BYTES = 16 << 10
-_ZEROS = bytes(_MAX_TRIMMED_BYTES)
-_ZERO_BLOCK_BYTES = 128
-
 
 def trimmed(page: bytes | memoryview) -> bytes | memoryview:
-    """Omit the blocks of zeros at the end of a small page, like `trimmed_length` in page_driver.c."""
-    if len(page) > _MAX_TRIMMED_BYTES or page[-1]:
+    """Omit the blocks of zeros at the end of a small page."""
+    if len(page) > lib.DSM_MAX_TRIMMED_BYTES:
         return page
-    ends = range(_ZERO_BLOCK_BYTES, len(page) + 1, _ZERO_BLOCK_BYTES)
-    return page[: ends[bisect.bisect_left(ends, True, key=lambda end: _ZEROS.startswith(page[end:]))]]
+    return page[: lib.dsm_trimmed_length(ffi.from_buffer("uint8_t[]", page), len(page))]
 
 
 def padded(payload: memoryview, size: int) -> memoryview:
     """Restore the trailing zeros of a small page."""
-    if len(payload) < size <= _MAX_TRIMMED_BYTES:
+    if len(payload) < size <= lib.DSM_MAX_TRIMMED_BYTES:
         return memoryview(payload.tobytes().ljust(size, b"\0"))
     return payload
 

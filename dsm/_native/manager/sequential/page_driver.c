@@ -27,7 +27,7 @@ struct dsm_page_driver {
   bool (*perform_in_python)(protocol_t *protocol, const struct dsm_effect *effect);
   void *commands;      /* the memory of that list, because Python may free the records first */
   uint32_t sync_count; /* the control block's, when the predictor last heard of a call */
-  uint8_t copy[DSM_FEW_BYTES];
+  uint8_t copy[DSM_MAX_TRIMMED_BYTES];
 };
 
 static uint8_t *frame_of(const region_t *region, uint64_t page) {
@@ -57,8 +57,7 @@ static bool try_huge(const region_t *region, uint64_t page, uint64_t count) {
 
 /* ---- effects ---- */
 
-/* The length of a page without the blocks of zeros at its end.  Most of a small array's page is such padding. */
-static uint32_t trimmed_length(const uint8_t *page, uint32_t length) {
+uint32_t dsm_trimmed_length(const uint8_t *page, uint32_t length) {
   static const uint8_t zeros[ZERO_BLOCK_BYTES];
   while (length > sizeof zeros && !memcmp(page + length - sizeof zeros, zeros, sizeof zeros)) length -= sizeof zeros;
   return length;
@@ -100,7 +99,7 @@ static void send_message(struct dsm_page_driver *driver, const struct dsm_effect
     return;
   }
   const uint8_t *payload = payload_of(driver, effect, header.length);
-  if (message->count == 1) header.length = trimmed_length(payload, header.length);
+  if (message->count == 1) header.length = dsm_trimmed_length(payload, header.length);
   dsm_path_send(&driver->hooks, node, &header, payload);
 }
 

@@ -30,6 +30,10 @@ struct dsm_page_records {
   uint64_t faults, requests_served, pages_in, pages_out, bytes_in, bytes_out;
 };
 
+/* A page up to this size is sent without the blocks of zeros at its end, which are most of a small array's page. */
+enum { DSM_MAX_TRIMMED_BYTES = 16 << 10 };
+uint32_t dsm_trimmed_length(const uint8_t *page, uint32_t length);
+
 struct dsm_page_driver; /* starts with a struct dsm_path */
 
 /* From now on, the protocol's `perform` gets only the effects that C leaves to it.  NULL if there is no memory. */

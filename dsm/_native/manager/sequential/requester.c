@@ -15,7 +15,7 @@ void dsm_fault_page(protocol_t *protocol, region_t *region, const struct dsm_fau
   dsm_count(protocol, region, fault->write ? DSM_COUNT_WRITES : DSM_COUNT_READS, fault->page, 1);
   dsm_start_hold(protocol, fault->waiter, protocol->now); /* the thread has mapped any page for which it was woken */
   uint8_t state = state_of(protocol, region, fault->page);
-  if (permits(state, fault->write) && !(fault->write && has_replicas(region))) {
+  if (dsm_permits(state, fault->write) && !(fault->write && has_replicas(region))) {
     perform(protocol, DSM_DO_WAKE, fault->waiter, region, NULL); /* another thread's request has fetched the page */
     return;
   }
@@ -48,7 +48,7 @@ static bool serve_fault(protocol_t *protocol, region_t *region, const struct dsm
     uint32_t flags = is_awaited(protocol, region, wait->page, true) ? WRITE : 0;
     dsm_ask_run(protocol, region, wait->page, wait->page + 1, flags, FOR_FAULT);
   }
-  if (!permits(state, wait->write)) return false;
+  if (!dsm_permits(state, wait->write)) return false;
   const message_t page = {.page = wait->page, .count = 1};
   if (wait->write && has_replicas(region) && !perform(protocol, DSM_DO_ALLOW_WRITES, 0, region, &page)) return false;
   dsm_hold_page(protocol, wait);

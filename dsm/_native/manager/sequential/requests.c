@@ -32,6 +32,10 @@ void dsm_count(protocol_t *protocol, region_t *region, uint32_t counter, uint64_
   }
 }
 
+bool dsm_permits(uint8_t state, bool write) {
+  return state == EXCLUSIVE || (!write && (state == SHARED || state == UPGRADING || state == DOWNGRADING));
+}
+
 bool dsm_transition(protocol_t *protocol, region_t *region, uint32_t event, uint64_t page, uint64_t count) {
   const uint8_t *next = protocol->transitions[event];
   uint8_t *states = region->states + page;
@@ -49,7 +53,7 @@ bool dsm_transition(protocol_t *protocol, region_t *region, uint32_t event, uint
 }
 
 uint64_t dsm_present_end(protocol_t *protocol, region_t *region, uint64_t page, uint64_t end, bool write) {
-  while (page < end && permits(state_of(protocol, region, page), write)) page++;
+  while (page < end && dsm_permits(state_of(protocol, region, page), write)) page++;
   return page;
 }
 

@@ -65,10 +65,6 @@ static inline region_t *servable_region(const protocol_t *protocol, uint64_t num
 static inline bool is_bounded(const region_t *region) { return region->lifetime_ns; }
 static inline bool has_replicas(const region_t *region) { return region->savers; }
 
-static inline bool permits(uint8_t state, bool write) {
-  return state == EXCLUSIVE || (!write && (state == SHARED || state == UPGRADING || state == DOWNGRADING));
-}
-
 static inline bool is_missing(uint8_t state, bool write) { return state == INVALID || (write && state == SHARED); }
 
 /* An expired copy needs no message, because the workers revoke their own access.  It becomes INVALID here. */

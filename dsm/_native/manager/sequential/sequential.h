@@ -309,6 +309,8 @@ bool dsm_withdraw_revocations(struct dsm_sequential *protocol, const struct dsm_
 /* Make its pages idle, without changing their owner or copyset. */
 void dsm_end_transaction(struct dsm_sequential *protocol, struct dsm_sequential_region *region,
                          struct dsm_transaction *transaction);
+/* True if a worker may use a page in this state without a request. */
+bool dsm_permits(uint8_t state, bool write);
 /* Change the states of all these pages, or of none.  False also makes the decision DSM_IMPOSSIBLE. */
 bool dsm_transition(struct dsm_sequential *protocol, struct dsm_sequential_region *region, uint32_t event,
                     uint64_t page, uint64_t count);

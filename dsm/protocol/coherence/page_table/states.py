@@ -7,6 +7,8 @@ If the table has no entry for an event in a page's current state, the state is l
 from enum import IntEnum
 from typing import Final
 
+from dsm._native import lib
+
 #: Marks a state for which an event has no entry.
 _ILLEGAL: Final = 255
 
@@ -84,7 +86,7 @@ def next_states(event: str) -> list[int]:
 
 
 #: States in which a worker of this node may read, or write, without a request.
-READABLE: Final = frozenset({S.SHARED, S.EXCLUSIVE, S.UPGRADING, S.DOWNGRADING})
-WRITABLE: Final = frozenset({S.EXCLUSIVE})
+READABLE: Final = frozenset(it for it in State if lib.dsm_permits(it, False))
+WRITABLE: Final = frozenset(it for it in State if lib.dsm_permits(it, True))
 #: States in which an answer is in flight.
 PENDING: Final = frozenset({S.READING, S.WRITING, S.UPGRADING, S.AHEAD})
