@@ -21,7 +21,7 @@ _allocate_piece = Backing._piece
 
 
 def _pause_at_gate(self, job):
-    here = self._frames.get(job.frames.region.region) is job.frames
+    here = self.frames.get(job.frames.region.region) is job.frames
     half = job.frames.region.size // 2
     if here and job.at >= half >= _LARGE // 2 and os.path.exists(os.environ.get("DSM_TEST_GATE", "")):
         return True

@@ -16,6 +16,8 @@ from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
+from msgspec.msgpack import encode
+
 from dsm.base.types import SyncObject
 from dsm.errors import Status, WireError
 from dsm.manager.sync.ordering import Ordering
@@ -362,7 +364,7 @@ def _contents(machine):
         if name not in ("operations", "_queues", "_may_lend", "_has_fast_path", "conditions")
         and not isinstance(value, SyncState)
     }
-    return attributes, machine.times.save(), sorted(map(repr, machine.unacknowledged()))
+    return attributes, machine.times.save(), sorted(map(encode, machine.unacknowledged()))
 
 
 def run_takeovers(seed: int) -> TakeoverCluster:

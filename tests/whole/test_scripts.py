@@ -78,11 +78,12 @@ def test_a_warning_comes_once_from_the_programs_line(run):
 
 def test_memory_is_reused_and_then_freed(run):
     run("""
+        from dsm.worker.arrays.selection import address_of
         a = np.ones(8 * N)
-        first = job.address(a + 1)
-        assert job.address(a * 2) == first
+        first = address_of(a + 1)
+        assert address_of(a * 2) == first
         view = (a + 1)[5:7]
-        assert job.address(a * 3) != first and view.tolist() == [2, 2]
+        assert address_of(a * 3) != first and view.tolist() == [2, 2]
         del a, view
         wait_until(lambda: node.statistics().memory_used < N)
     """)

@@ -35,6 +35,8 @@ _FILES += [
 _STUBS = "void dsm_count_moved(void *tables, unsigned long bytes, _Bool is_requested) {}"
 _STUBS += "void dsm_pieces_copy(void) {}"
 _COMPILER = ["cc", "-std=c11", "-D_GNU_SOURCE", "-DDSM_PLAIN", "-w", "-fPIC", f"-I{_NATIVE}"]
+# The mutants stay loaded, and would use up the process's few bytes of static thread-local storage.
+_COMPILER += ["-Dtls_model(model)=unused"]
 
 
 @functools.cache
