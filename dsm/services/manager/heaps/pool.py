@@ -89,7 +89,7 @@ class NodePool:
         }
         tracker.keep("unrequested", int, self.unrequested)
         tracker.mark("heap")
-        pool.on_change = partial(tracker.mark, "block")
+        pool.on_change.append(partial(tracker.mark, "block"))
         blocks.on_change.subscribe(partial(tracker.mark, "debug"))
 
     def changes(self) -> list[Record]:

@@ -69,7 +69,7 @@ class Pool:
         #: Number of allocated objects.
         self._objects = 0
         #: Called with the start of each block or span that changes.
-        self.on_change: Callable[[int], None] = lambda start: None
+        self.on_change: list[Callable[[int], None]] = []
 
     # -- extents -----------------------------------------------------------------------------------------
 
@@ -123,7 +123,8 @@ class Pool:
         address = self._allocator.allocate(nbytes, align)
         if address is not None:
             self._use(block_bytes(nbytes))
-            self.on_change(address)
+            for notify in self.on_change:
+                notify(address)
         return address
 
     def free(self, address: int) -> int:
@@ -138,7 +139,8 @@ class Pool:
         if self._span_at(address) is None:
             self._allocator.free(address)
             self._used -= size
-            self.on_change(address)
+            for notify in self.on_change:
+                notify(address)
         else:
             self.free_batch((address,))
         return size
@@ -160,7 +162,8 @@ class Pool:
         if self._span_at(address) is not None or not self._allocator.grow(address, nbytes):
             return False
         self._use(self._allocator.size_of(address) - before)
-        self.on_change(address)
+        for notify in self.on_change:
+            notify(address)
         return True
 
     def usable_size(self, address: int) -> int:
@@ -198,7 +201,8 @@ class Pool:
             if span is None:
                 break
             taken += span.take(count - len(taken))
-            self.on_change(span.start)
+            for notify in self.on_change:
+                notify(span.start)
             if span.live < span.count:
                 partial[span] = None
         size = SIZES[cls]
@@ -226,7 +230,8 @@ class Pool:
                     except UsageError:
                         refused.append(address)
                     continue
-                self.on_change(span.start)
+                for notify in self.on_change:
+                    notify(span.start)
             if not span.free(address):
                 refused.append(address)
                 continue

@@ -22,7 +22,7 @@ def test_the_reported_changes_rebuild_a_pool(seed):
         each.add_extent(1 << 30, 1 << 24)
         each.add_extent((1 << 30) + (1 << 24), 1 << 24)
     live, changed, records = [], [], {}
-    pool.on_change = changed.append
+    pool.on_change.append(changed.append)
     for _ in range(100):
         live += [pool.allocate(rng.randrange(100_000)), *pool.take(rng.randrange(20), 3)]
         rng.shuffle(live)
