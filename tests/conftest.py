@@ -100,6 +100,7 @@ def _clean_session(tmp_path_factory):
     os.environ["DSM_FAILURE_TIMEOUT"] = "0"  # on a busy machine, healthy nodes can be silent for seconds
     # A killed Open MPI job would leave its segments in /dev/shm.
     os.environ.update(OMPI_MCA_btl_sm_backing_directory=str(tmp_path_factory.mktemp("mpi")))
+    os.environ["DASK_TEMPORARY_DIRECTORY"] = str(tmp_path_factory.mktemp("dask"))  # it leaves lock files
     # Child processes import the package under test, whatever their working directory is.
     root = str(Path(__file__).parents[1])
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH")]))

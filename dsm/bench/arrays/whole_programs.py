@@ -11,6 +11,7 @@ import importlib
 import math
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from typing import Any
@@ -115,6 +116,8 @@ def start_dask(stack: contextlib.ExitStack) -> None:
     stack.enter_context(
         dask.config.set({f"distributed.nanny.pre-spawn-environ.{trim}": os.environ.get(trim)})
     )
+    scratch = stack.enter_context(tempfile.TemporaryDirectory())  # Dask leaves lock files there
+    stack.enter_context(dask.config.set(temporary_directory=scratch))
     cluster = distributed.LocalCluster(
         n_workers=2, threads_per_worker=1, host="127.0.0.1", dashboard_address=None
     )
