@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from dsm._native import lib
 from dsm.base.settings import settings
 from dsm.errors import NodeLostError
 from dsm.testing import Cluster
+from dsm.worker.synchronization.locks import LockHold
 
 needs_fast_path = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 
@@ -112,7 +112,8 @@ def _unlock_twice(node, steps):
             count[0] = seen + 1
         (token,) = [token for number, token in lock._held.holds if number == lock._number]
         lock.release()
-        lib.dsm_lock_release(lock._number, token)
+        lock._held.restore(lock._number, token, LockHold.NORMAL)  # as an interrupted `release` does
+        lock.release()
     node.barrier()
     return count[0]
 
