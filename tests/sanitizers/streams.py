@@ -97,9 +97,18 @@ def tls(random):
             assert [payload for _, payload in rig.messages] == [it[48:] for it in sent[: len(rig.messages)]]
 
 
+def _start_sleeping_watchdog():
+    """Wait for the thread's first round, which would count a silent period for any peer that it finds."""
+    own, peer = socket.socketpair()
+    with peer:
+        assert lib.dsm_watchdog_connect(0, own.detach()) == 0
+        assert lib.dsm_watchdog_start(10**12) == 0
+        assert peer.recv(1)
+
+
 def watchdog(random):
     """Connecting makes the watchdog read at once, so its thread can sleep."""
-    assert lib.dsm_watchdog_start(10**12) == 0
+    _start_sleeping_watchdog()
     for _ in range(_CONNECTIONS):
         own, peer = socket.socketpair()
         node, reports = (
