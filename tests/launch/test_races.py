@@ -128,6 +128,26 @@ with node.pin(a, write=True):
     assert done.stderr.count("or in a later step  with node.pin(a, write=True):") == 2, done.stderr
 
 
+def test_the_release_of_another_worker_marks_no_line(check):
+    code = """
+def wait_for_file(name):  # a thread with a pin may not use an atomic
+    while not os.path.exists(name):
+        time.sleep(0.001)
+a = node.array("a", 3, "i8")
+if rank == 0:
+    with node.pin(a, write=True):
+        os.mkdir("pinned"); wait_for_file("released")
+        a[2] = 1
+elif rank == 1:
+    wait_for_file("pinned"); node.release(); os.mkdir("released")
+else:
+    a[2] = 2
+"""
+    lines = ["rank 0 (node 0) writes: with node.pin(a, write=True):", "rank 2 (node 1) writes: a[2] = 2"]
+    done = check(code, ranks=3)
+    assert races_in(done) == {"array 'a', element [2]": lines}, done.stderr
+
+
 def test_all_workers_of_a_node_that_could_have_written_are_named(check):
     done = check(COUNTER + "turn.fetch_add(1); wait_for(3)", ranks=3)
     (writers,) = races_in(done).values()

@@ -407,7 +407,7 @@ SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write,
 /* ---- write_log.c and write_faults.c ---- */
 
 SIGNAL_SAFE void dsm_log_write(struct dsm_region *region, uint64_t page, uint64_t end); /* with signals blocked */
-void dsm_log_protection(const struct dsm_region *region);                               /* likewise */
+void dsm_log_release(const struct dsm_region *region, bool is_protected);               /* likewise */
 void dsm_protect_logged(void);                                                          /* before a releasing call */
 SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(struct dsm_region *region); /* how much the next write fault may map */
 

@@ -24,6 +24,7 @@ from dsm.protocol.wire.races import MAX_PATH_LENGTH, MAX_PLACE_SETS, MAX_PLACES,
 _HEAD_WORDS = 5
 _SAME_STACK = 0xFFFFFFFF
 _PROTECTED = 0xFFFFFFFF
+_KEPT = 0xFFFFFFFE
 #: In `WritePlaces.known`, 0 means no places and 1 means too many.  The other numbers come in pairs, and the
 #: odd one marks old places.
 _TOO_MANY = 1
@@ -45,8 +46,8 @@ class _Access:
 
     #: The number of its place.
     number: int
-    #: The first release that begins after the worker got the access, and after it lost the access.
-    since: int
+    #: The first release that begins after the worker has synchronized, and after it has lost the access.
+    old_from: int | None = None
     until: int | None = None
 
 
@@ -102,7 +103,7 @@ class WritePlaces:
         log = self._logs.pop(session)
         self._read(log)
         for region in self._accesses:
-            self._end_accesses(log, region)
+            self._end_step(log, region, loses_access=True)
 
     def update(self) -> None:
         """Read the workers' logs."""
@@ -122,19 +123,20 @@ class WritePlaces:
             number = log.slots.get(slot, _TOO_MANY)
             if region not in self._frames:
                 continue
-            if slot == _PROTECTED:
-                self._end_accesses(log, region)
+            if slot in (_PROTECTED, _KEPT):
+                self._end_step(log, region, loses_access=slot == _PROTECTED)
             elif count:
                 self._add(self.table(region)[page : page + count], number)
                 self._accesses[region].pop((log, page, count), None)
-                self._accesses[region][log, page, count] = _Access(number, self._next_release)
-                self._due[region] = self._next_release
+                self._accesses[region][log, page, count] = _Access(number)
             else:
                 log.remote_store = number
 
-    def _end_accesses(self, log: _WorkerLog, region: int) -> None:
+    def _end_step(self, log: _WorkerLog, region: int, loses_access: bool) -> None:
         for (worker, _, _), access in self._accesses.get(region, {}).items():
-            if worker is log and access.until is None:
+            if worker is log and access.old_from is None:
+                access.old_from = self._due[region] = self._next_release
+            if worker is log and access.until is None and loses_access:
                 access.until = self._due[region] = self._next_release
 
     # -- releases ----------------------------------------------------------------------------------------
@@ -146,7 +148,7 @@ class WritePlaces:
         return self._next_release - 1
 
     def end_release(self, release: int) -> None:
-        """Mark the places from before a release as old, and drop those whose access had ended by then."""
+        """Mark the places of finished steps as old, and drop those whose access has ended."""
         for region in self._due.keys() & self._engine.regions.keys():
             if self._due[region] <= release:
                 del self._due[region]
@@ -156,7 +158,7 @@ class WritePlaces:
     def _age(self, region: int, release: int) -> None:
         runs = []
         for (_, page, count), access in self._accesses[region].items():
-            if access.since <= release and not access.number & 1:
+            if access.old_from is not None and access.old_from <= release and not access.number & 1:
                 access.number |= 1
                 runs.append((page, count))
         table, pages = self._tables[region], _pages_in(runs)

@@ -29,9 +29,10 @@ SIGNAL_SAFE uint64_t dsm_logged_fault_bytes(struct dsm_region *region) {
 /* Returns false if the region must stay writable. */
 static bool try_protect(struct dsm_region *region) {
   uint64_t start = dsm_now();
-  if (load_relaxed(&region->protection_repaid_at) > start + SAVED_NS / 2) return false;
+  bool protects = load_relaxed(&region->protection_repaid_at) <= start + SAVED_NS / 2;
+  dsm_log_release(region, protects);
+  if (!protects) return false;
   uint64_t faults = atomic_exchange(&region->logged_runs, 0);
-  dsm_log_protection(region);
   dsm_close_pages(region, 0, region->pages, DSM_READ);
   borrow(&region->protection_repaid_at, dsm_min(faults * PERIOD_NS, SAVED_NS) + PROTECTION_COST * (dsm_now() - start),
          start);

@@ -6,7 +6,8 @@
  *   slot                  names the stack, until a later entry puts another stack into this slot
  *   words, stack          as in `struct dsm_sample`; SAME_STACK and nothing if the slot already has this stack
  *
- * An entry with the slot PROTECTED says that the worker has write-protected the whole region (write_faults.c).
+ * Before a worker releases, it logs the slot PROTECTED if it has write-protected the whole region, or else KEPT
+ * (write_faults.c).
  *
  * An entry is complete before its pages become writable.  If the ring is full, their lines stay unknown, and
  * a remote store gets the line of the previous one.
@@ -15,6 +16,7 @@
 
 #define SAME_STACK UINT32_MAX
 #define PROTECTED UINT32_MAX
+#define KEPT (UINT32_MAX - 1)
 #define HEAD_WORDS 5
 
 int dsm_worker_checks_races(void) { return dsm_worker_runs() && dsm_worker.control_block->writes.is_on; }
@@ -60,10 +62,10 @@ SIGNAL_SAFE void dsm_log_write(struct dsm_region *region, uint64_t page, uint64_
   dsm_spin_unlock(&log->locked);
 }
 
-void dsm_log_protection(const struct dsm_region *region) {
+void dsm_log_release(const struct dsm_region *region, bool is_protected) {
   struct dsm_write_log *log = &dsm_worker.control_block->writes;
   dsm_spin_lock(&log->locked);
-  add_entry(log, (const uint32_t[]){region->number, 0, 0, PROTECTED, SAME_STACK}, 0);
+  add_entry(log, (const uint32_t[]){region->number, 0, 0, is_protected ? PROTECTED : KEPT, SAME_STACK}, 0);
   dsm_spin_unlock(&log->locked);
 }
 
