@@ -286,14 +286,14 @@ for step in range(3):
     assert lines[-1] == "a barrier is missing between two synchronizations: node.barrier()"
 
 
-def test_a_lock_stays_cached_without_the_check_of_all_writes(check):
+def test_an_unlock_does_not_wait_for_the_manager_without_the_check_of_all_writes(check):
+    """Otherwise a tight loop returns to the lock too late to keep it on its node."""
     done = check("""
-a, lock = node.array("a", 1), node.lock("l")
-node.barrier()
-for _ in range(20_000):
-    with lock:
-        a[0] += 1
-print(node.statistics().pages_in)
+manager = node._attachment.attached.manager_pid
+node.array("a", 2)[rank] = 1
+if rank:
+    with node.lock("l"):
+        os.kill(manager, signal.SIGSTOP)
+    os.kill(manager, signal.SIGCONT)
 """)
     assert_clean(done)
-    assert max(map(int, done.stdout.split())) < 10_000

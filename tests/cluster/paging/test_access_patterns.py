@@ -84,9 +84,10 @@ def _eliminate(node, row_pages):
 @pytest.mark.skipif(not settings.fast_path, reason="only the fast path distinguishes steps")
 @pytest.mark.parametrize("row_pages", [1, 2, 8])
 def test_a_moving_row_is_fetched_with_few_of_the_rows_ahead(cluster, row_pages):
-    totals, received = zip(*cluster.all(_eliminate, row_pages), strict=True)
-    assert sum(totals) == (ROWS - 1) * row_pages * PAGE // 8
-    assert sum(received) <= 2.5 * (ROWS - FIRST_ROWS) * row_pages * (len(totals) - 1)
+    """On a busy machine, a rare run moves more, so judge the median."""
+    totals, received = np.sum([cluster.all(_eliminate, row_pages) for _ in range(3)], axis=1).T
+    assert (totals == (ROWS - 1) * row_pages * PAGE // 8).all()
+    assert np.median(received) <= 2.5 * (ROWS - FIRST_ROWS) * row_pages * (len(cluster.workers) - 1), received
 
 
 def _read_slowly(node, step_pages):
