@@ -20,6 +20,7 @@ ROOT = HERE.parent.parent
 #: The headers that declare what Python uses.
 HEADERS = (
     "common/barriers.h",
+    "manager/sync/records.h",
     "shim.h",
     "worker/numpy.h",
     "worker/elements.h",

@@ -8,6 +8,7 @@
 #define DSM_SHIM_H
 
 #include "common/barriers.h"
+#include "manager/sync/records.h"
 
 #include <stdint.h>
 
@@ -445,39 +446,7 @@ enum dsm_cell_state {
   DSM_CELL_FREE,
   DSM_CELL_HELD
 };
-enum dsm_record_kind { DSM_RECORD_LOCK = 1, DSM_RECORD_SEMAPHORE, DSM_RECORD_ATOMIC, DSM_RECORD_EVENT };
-enum { DSM_CELLS = 4096, DSM_CALLERS = 64 };
-
-/* A call with its operands.  For locks and semaphores, `a` is the thread's token. */
-struct dsm_caller {
-  uint32_t node, ticket, worker;
-  uint64_t a, b, since;
-  uint32_t op, slot, is_relaxed; /* kept only for threads of this node */
-};
-
-struct dsm_callers {
-  uint32_t count;
-  struct dsm_caller items[DSM_CALLERS];
-};
-
-struct dsm_record {
-  uint32_t number, home;
-  enum dsm_record_kind kind;
-  uint32_t is_open; /* a worker of this node has opened the object */
-  /* At the home of a lock (PlainLock in dsm/protocol/sync/lock.py): */
-  uint32_t is_held;
-  int32_t last_node;
-  uint64_t streak, loan_streak, handovers, most_handovers;
-  struct dsm_caller owner;
-  uint32_t has_conditions, has_sleepers; /* it is never lent; threads are waiting for a notification */
-  uint32_t convoy;                       /* only C counts this (fast_sync.c) */
-  /* At the home of an atomic, an event or a semaphore (dsm/manager/sync/records.py): */
-  uint64_t value; /* the atomic's word, the event's flag, or the free units */
-  uint64_t max_units;
-  uint32_t is_bounded;
-  struct dsm_callers waiting; /* at the home, the queue; elsewhere, the calls that have no reply yet */
-  struct dsm_callers shares;  /* the workers that hold units of a bounded semaphore */
-};
+enum { DSM_CELLS = 4096 };
 
 /* The manager's side, which is a fast path.  NULL with errno on failure. */
 struct dsm_records *dsm_records_new(int node_fd, uint32_t node);

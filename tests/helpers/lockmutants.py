@@ -32,10 +32,9 @@ locks = {
     "cell-open-during-return": Edit((47,), "or lock.is_returning", "", CachedLocks, "is_plain"),
     "time-dropped": Edit((48,), "not self._ordering.is_unused", "False", Delegation, "delegate"),
     "cell-of-another-lock": Edit((), "tag = number / DSM_CELLS", "tag = 0"),
-    "endless-turn": Edit((), "lock->handovers + 1", "0"),
+    "endless-turn": Edit((), "queue->handovers++;", ""),
     "loan-taken-for-grant": Edit((), " || header->page", ""),
-    "streak-not-counted": Edit((), "? 1 : lock->streak + 1", "? 1 : lock->streak"),
-    "stale-atomic": Edit((46,), _ONE, "", Sync, "_serve", "atomic"),
+    "streak-not-counted": Edit((), "? lock->streak + 1", "? lock->streak"),
     "timeout-misses-call": Edit(
         (46,), "self.delegation.reclaim_timed_calls()", "", Sync, "expire_calls", "atomic"
     ),
@@ -43,12 +42,12 @@ locks = {
     "atomic-without-time": Edit(
         (48,), "not self._ordering.is_unused", "False", Delegation, "delegate", "atomic"
     ),
-    "result-dropped": Edit((), "&caller, header->value)", "&caller, 0)", uses="atomic"),
+    "result-dropped": Edit((), "0, header->value)", "0, 0)", uses="atomic"),
     "exchange-without-compare": Edit((), " && old == caller->a", "", uses="atomic"),
     "dead-worker-gets-units": Edit((46,), _ALL, "", Sync, "_receive_remove_worker", "semaphore"),
     "one-grant-for-a-release": Edit(
         (), "while (semaphore->waiting", "if (semaphore->waiting", uses="semaphore"
     ),
-    "foreign-units-released": Edit((), " || shares->items[at].b < caller->b", "", uses="semaphore"),
+    "foreign-units-released": Edit((), "held < caller->b", "!held", uses="semaphore"),
     "units-overflow": Edit((), "max_units - semaphore->value", "max_units", uses="semaphore"),
 }

@@ -18,6 +18,7 @@ from unittest import mock
 
 from msgspec.msgpack import encode
 
+from dsm._native import ffi
 from dsm.base.types import SyncObject
 from dsm.errors import Status, WireError
 from dsm.manager.sync.ordering import Ordering
@@ -355,10 +356,16 @@ class TakeoverCluster:
                     raise Violation(f"the members of {company} differ")
 
 
+def _comparable(value):
+    if isinstance(value, ffi.CData):  # a record; its lists are attributes too
+        return value.value, value.has_died, value.last_node, value.streak
+    return value.save() if isinstance(value, WaitQueue) else value
+
+
 def _contents(machine):
     """Return all attributes of a machine's objects, including any that `SyncState.SAVED` omits."""
     attributes = {
-        (number, name): value.save() if isinstance(value, WaitQueue) else value
+        (number, name): _comparable(value)
         for number, state in machine.home._states.items()
         for name, value in vars(state).items()
         if name not in ("operations", "_queues", "_may_lend", "_has_fast_path", "conditions")

@@ -31,7 +31,10 @@
 #define DSM_STATUS_CLOSED 1u    /* the region or the worker is closed */
 #define DSM_STATUS_NODE_LOST 2u /* the manager has died */
 #define DSM_STATUS_LIMIT 5u     /* no memory map is left */
+#define DSM_STATUS_NOT_OWNER 6u
 #define DSM_STATUS_CANCELLED 7u
+#define DSM_STATUS_OWNER_DIED 9u
+#define DSM_STATUS_USAGE 10u
 
 /* Sets of calls. */
 #define DSM_CALL(name) (UINT64_C(1) << DSM_OP_##name)

@@ -2,13 +2,12 @@
 
 * A cached lock goes into a *cell* of the node control block, where workers acquire and release it
   (``cell.h``).
-* Any other object goes into a *record* of the fast path (``fast_sync.c``).  At the object's home, the record
-  has its state (`dsm.manager.sync.records`).  On other nodes, it has the calls that are waiting for a reply.
+* The fast path (``fast_sync.c``) gets a *record* of any other object.  At the object's home, that is its
+  state (`dsm.protocol.sync.records`).  On other nodes, it lists the calls that are waiting for a reply.
 
-While an object is delegated, its Python state is stale.  So the manager reclaims an object before it reads or
-changes that state (ordering rule 46).  Before the manager waits again, it delegates the reclaimed objects
-that are in a simple state.  Deaths, cancellations, timeouts, errors, waits for conditions, loans and memory
-ordering thus stay in Python.
+While an object is delegated, Python does not know the owner of its cell, or this node's calls in its record.
+So the manager reclaims an object before it uses it (ordering rule 46), and delegates it again before its next
+wait.  Deaths, cancellations, timeouts, waits for conditions, loans and memory ordering thus stay in Python.
 """
 
 import errno
@@ -19,9 +18,9 @@ from typing import Any
 from dsm._native import check, ffi, lib
 from dsm.base.types import SyncObject
 from dsm.manager.pages.waiters import SLOT_BITS
-from dsm.manager.sync import records
 from dsm.manager.sync.calls import PendingCalls, SlotCall, Stage
 from dsm.manager.sync.ordering import Ordering
+from dsm.protocol.sync import records
 from dsm.protocol.sync.cached_lock import CachedLocks
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.wire.calls import WAITING
@@ -141,8 +140,6 @@ class Delegation:
                 self._calls.waiting[it.ticket] = SlotCall(
                     slot, number, it.worker, it.op, it.a, it.b, age, bool(it.is_relaxed), Stage.SENT
                 )
-        if state := self._home.state(number):
-            records.KINDS[state.info.kind].read(record, state)
 
     # -- delegating ----------------------------------------------------------------------------------------
 
@@ -189,17 +186,20 @@ class Delegation:
 
     def _write_record(self, number: int) -> None:
         info, calls = self._eligible[number], self._calls.for_object(number)
-        if len(calls) > lib.DSM_CALLERS or not all(map(self._may_hand_over, calls.values())):
+        if not all(map(self._may_hand_over, calls.values())):
             return
-        kind = records.KINDS[info.kind]
-        record = ffi.new("struct dsm_record *", (number, info.home, kind.number))
-        record.is_open = number in self._objects
         if info.home == self._node:
             state = self._home.state(number)  # None until the coordinator has announced the object
-            if state is None or self._ordering.times.of(number) or not kind.write(record, state):
+            if not isinstance(state, records.RecordState) or self._ordering.times.of(number):
                 return
+            if not state.prepare():
+                return
+            record = state.record
         else:
-            records.fill(record.waiting, [(self._node, ticket) for ticket in calls])
+            record = records.new_record(records.KINDS[info.kind])
+            for ticket in calls:
+                lib.dsm_callers_append(ffi.addressof(record.waiting), [(self._node, ticket)])
+        record.number, record.home, record.is_open = number, info.home, number in self._objects
         local = [it for it in records.items(record.waiting) if it.node == self._node]
         if any(it.ticket not in calls for it in local):  # C would answer an ended call in another call's slot
             return

@@ -12,14 +12,12 @@ from collections.abc import Callable, Mapping
 
 from dsm.base.types import GROUP_PREFIX, SyncObject
 from dsm.errors import InternalError, Status
-from dsm.protocol.sync.atomic import AtomicState
 from dsm.protocol.sync.barrier import BarrierState, ValueWaiter
-from dsm.protocol.sync.event import EventState
 from dsm.protocol.sync.group_barrier import GroupBarrierState
 from dsm.protocol.sync.lock import ConditionState, LockState
 from dsm.protocol.sync.queue import Departure, Owner, Waiter
+from dsm.protocol.sync.records import AtomicState, RecordState, SemaphoreState
 from dsm.protocol.sync.rwlock import RWLockState
-from dsm.protocol.sync.semaphore import SemaphoreState
 from dsm.protocol.sync.state import Description, Reply, SyncState
 from dsm.protocol.wire.calls import NO_RANK, Cause, Op, cause_word
 
@@ -59,7 +57,7 @@ class SyncHome:
             "condition": self._new_condition,
             "rwlock": RWLockState,
             "semaphore": SemaphoreState,
-            "event": EventState,
+            "event": RecordState,
             "barrier": self._new_barrier,
             "atomic": AtomicState,
         }

@@ -1,7 +1,6 @@
 """Locks and their conditions.
 
-A lock is owned by one thread and is not reentrant.  `dsm.protocol.sync.queue` decides which thread gets it
-next.
+A lock is owned by one thread and is not reentrant.  ``records.c`` acquires it and passes it on.
 
 *Death.* When the owner dies, or leaves while it holds the lock, the lock passes to the next waiter as if it
 had been released.  The next owner gets OWNER_DIED instead of OK.  This means that it holds the lock, but the
@@ -24,11 +23,15 @@ row, or to a thread that takes it again immediately after releasing it.
 """
 
 from collections.abc import Callable, Iterable
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
+from msgspec.structs import replace
+
+from dsm._native import lib
 from dsm.base.types import SyncObject
 from dsm.errors import InternalError, Status
-from dsm.protocol.sync.queue import NO_NODE, Departure, Owner, Party, Waiter, WaitQueue
+from dsm.protocol.sync.queue import NO_NODE, Departure, Waiter, WaitQueue, parties
+from dsm.protocol.sync.records import Caller, RecordState, native_caller
 from dsm.protocol.sync.state import Description, Reply, SyncState
 from dsm.protocol.wire.calls import CONDITION_BITS, NOTIFY_ALL, Op, Returned, SyncKind, returned_of
 
@@ -36,28 +39,7 @@ from dsm.protocol.wire.calls import CONDITION_BITS, NOTIFY_ALL, Op, Returned, Sy
 LOAN_STREAK = 32
 
 
-class _ConditionWaiter(Waiter, frozen=True, gc=False):
-    """A thread that is waiting for a notification, or was notified and is waiting for the lock."""
-
-    #: Number of the condition.
-    condition: int
-    #: `ConditionState._arrivals` when this thread began to wait or, once it has been notified, when the
-    #: notification was sent.
-    arrivals: int
-
-
-class PlainLock(NamedTuple):
-    """The state of a lock that has been used, is not lent, and has no notified waiter or death to report."""
-
-    owner: Waiter | None
-    last_node: int
-    streak: int
-    #: The queue, as `WaitQueue.save` returns it.
-    handovers: int
-    waiting: list[Waiter]
-
-
-class LockState(SyncState):
+class LockState(RecordState):
     """One lock.
 
     Parameters
@@ -70,76 +52,41 @@ class LockState(SyncState):
         Whether the fast path serves the lock while no node has cached it.
     """
 
-    SAVED: ClassVar = {
-        "_node": int | None,
-        "_owner": Owner | None,
-        "_since": int,
-        "_died": bool,
-        "_cause": int,
-        "_lent_to": int,
-        "_last_node": int,
-        "_is_recalled": bool,
-        "_streak": int,
-    }
-    WAITER = Waiter | _ConditionWaiter
+    SAVED: ClassVar = {**RecordState.SAVED, "_lent_to": int, "_is_recalled": bool}
 
     def __init__(
         self, info: SyncObject, may_lend: Callable[[int], bool], has_fast_path: Callable[[], bool]
     ) -> None:
-        #: Empty while the lock is free.
-        self._waiting: WaitQueue[Waiter] = WaitQueue(fair=True)
         super().__init__(
             info,
             {
                 Op.LOCK_ACQUIRE: self._acquire,
-                Op.LOCK_RELEASE: self._release,
                 Op.CONDITION_WAIT: self._wait,
                 Op.CONDITION_NOTIFY: self._notify,
                 SyncKind.RETURN: self._take_back,
             },
-            self._waiting,
         )
         #: The lock's conditions, by number.
         self.conditions: dict[int, ConditionState] = {}
         self._may_lend = may_lend
         self._has_fast_path = has_fast_path
-        #: The thread that holds the lock; None when the lock is free or lent.
-        self._node: int | None = None
-        self._owner: Owner | None = None
-        self._since = 0
-        #: True if the next owner must get OWNER_DIED with `_cause`.  The cause is kept until another owner
-        #: dies.
-        self._died = False
-        self._cause = 0
-        #: The node that the lock is lent to, the last node that got it, and whether it has been recalled.
-        self._lent_to = self._last_node = NO_NODE
+        #: The node that the lock is lent to, and whether it has been recalled.  It has no holder meanwhile.
+        self._lent_to = NO_NODE
         self._is_recalled = False
-        #: Number of grants in a row to `_last_node`.  The lock's first node starts with a full streak.
-        self._streak = 0
+
+    def prepare(self) -> bool:
+        """Tell the record about loans and conditions; return False while the lock is lent."""
+        record, conditions = self.record, self.conditions.values()
+        record.loan_streak = LOAN_STREAK if self._has_fast_path() else 0
+        record.has_conditions, record.has_sleepers = bool(conditions), any(it.waiting for it in conditions)
+        return self._lent_to == NO_NODE
 
     # -- operations --------------------------------------------------------------------------------------
 
     def _acquire(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        """Reply OK or OWNER_DIED once the thread holds the lock, or USAGE if it already holds it."""
         if self._lent_to != NO_NODE:
             return self._recall_for(caller)
-        if self._owner is None:
-            self._waiting.reset_handovers()
-            if b:  # the thread is in a tight loop
-                self._streak = LOAN_STREAK
-            return [self._grant(caller, caller.since)]
-        if self._is_owner(caller):
-            return [self.reply(caller, Status.USAGE)]
-        self._waiting.add(caller)
-        return []
-
-    def _release(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        """Release the lock.  If `b` is 1, the data is still inconsistent."""
-        if not self._is_owner(caller):
-            return [self.reply(caller, Status.NOT_OWNER)]
-        self._died = b == 1
-        # Reply to the next owner first, because that thread has been waiting.
-        return [*self._pass_on(caller.node, caller.since), self.reply(caller)]
+        return self._apply(Op.LOCK_ACQUIRE, caller, a, b)
 
     def _wait(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Release the lock and wait for a notification on condition `b`."""
@@ -147,7 +94,8 @@ class LockState(SyncState):
         if condition is None or not self._is_owner(caller):
             return [self.reply(caller, Status.USAGE if condition is None else Status.NOT_OWNER)]
         condition.add(caller)
-        return self._pass_on(caller.node, caller.since)
+        self._holders.clear()
+        return self._serve(caller.since)
 
     def _notify(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Notify a condition's waiters, and reply with how many were notified; `b` is a `notify_word`."""
@@ -163,44 +111,7 @@ class LockState(SyncState):
         return self.conditions.get(b & (1 << CONDITION_BITS) - 1)
 
     def _is_owner(self, caller: Waiter) -> bool:
-        return self._owner == caller.owner and self._node == caller.node
-
-    # -- ownership ---------------------------------------------------------------------------------------
-
-    def _grant(self, waiter: Waiter, now: int) -> Reply:
-        """Grant the lock to a thread, and lend it to the thread's node if that saves messages."""
-        node = waiter.node
-        again = node == self._last_node
-        self._streak = self._streak + 1 if again else LOAN_STREAK if self._last_node == NO_NODE else 1
-        self._last_node = node
-        if self._died:
-            self._died = False
-            self._set_owner(node, waiter.owner, now)
-            return self.reply(waiter, Status.OWNER_DIED, self._cause)
-        is_earned = again and (self._streak >= LOAN_STREAK or not self._has_fast_path())
-        if (
-            not is_earned
-            or self.conditions
-            or self._waiting.has_other_nodes(node)
-            or not self._may_lend(node)
-        ):
-            self._set_owner(node, waiter.owner, now)
-            return self.reply(waiter)
-        self._node = self._owner = None
-        self._lent_to, self._is_recalled = node, False
-        # The node knows which of its calls have no reply, and queues them itself.
-        self._waiting.remove_node(node)
-        return Reply(node, waiter.ticket, 0, 0, self._number, lent=True)
-
-    def _set_owner(self, node: int, owner: Owner, now: int) -> None:
-        self._node = node
-        self._owner = owner
-        self._since = now
-
-    def _pass_on(self, node: int, now: int) -> list[Reply]:
-        """Take the lock from a thread of `node` and grant it to the next waiter, if there is one."""
-        self._node = self._owner = None
-        return [self._grant(self._waiting.pop(node), now)] if self._waiting else []
+        return bool(lib.dsm_holds_lock(self.record, native_caller(caller)))
 
     # -- cancelled calls and departed workers ------------------------------------------------------------
 
@@ -225,26 +136,36 @@ class LockState(SyncState):
         self._redirect_notifications(self._waiting.remove_departed(departure), departure.now)
         if departure.worker is None and departure.node == self._lent_to:
             self._lent_to = NO_NODE
-        elif self._node is None or self._owner is None or not departure.includes(self._node, self._owner[0]):
+        elif not self._holders.remove_departed(departure):
             return []
-        self._died, self._cause = True, departure.cause
-        return self._pass_on(departure.node, departure.now)
+        self.record.has_died, self.record.value = True, departure.cause
+        return self._serve(departure.now)
 
     def _redirect_notifications(self, removed: Iterable[Waiter], now: int) -> None:
         """Pass on the notifications of threads that have stopped waiting for the lock."""
         for waiter in removed:
-            if isinstance(waiter, _ConditionWaiter) and waiter.condition in self.conditions:
+            if isinstance(waiter, Caller) and waiter.condition in self.conditions:
                 heir = self.conditions[waiter.condition].notify_instead(waiter, now)
                 if heir is not None:
                     self._add_notified(heir)
 
     def _add_notified(self, waiter: Waiter) -> None:
         """Queue a notified thread for the lock, which another thread holds."""
-        if self._owner is None:
+        if not self._holders:
             raise InternalError(f"cannot queue a notified thread for lock {self.info.name!r}: it is free")
         self._waiting.add(waiter)
 
     # -- lending -----------------------------------------------------------------------------------------
+
+    def _replies(self) -> list[Reply]:
+        """Turn a grant into a loan if the thread's node has earned one."""
+        replies, node = super()._replies(), self.record.last_node
+        if self.record.has_earned_loan and self._may_lend(node):
+            self._lent_to, self._is_recalled = node, False
+            self._holders.clear()
+            self._waiting.clear()  # the node knows which of its calls have no reply, and queues them itself
+            replies[0] = replace(replies[0], lent=True)
+        return replies
 
     def _recall_for(self, caller: Waiter) -> list[Reply]:
         """Queue a thread that wants the lock while it is lent, and recall the lock."""
@@ -265,46 +186,25 @@ class LockState(SyncState):
         self._lent_to = NO_NODE
         what, cause = returned_of(b)
         if cause:
-            self._cause = cause
-        self._waiting.reset_handovers()
+            self.record.value = cause
+        self.record.waiting.handovers = 0
         if what & Returned.HELD:
-            self._set_owner(caller.node, caller.owner, caller.since)
-            return []
-        self._died = bool(what & Returned.DIED)
-        return self._pass_on(caller.node, caller.since)
+            self._holders.add(caller)
+        else:
+            self.record.has_died = bool(what & Returned.DIED)
+        return self._serve(caller.since)
 
     # -- state -------------------------------------------------------------------------------------------
 
     @property
     def is_idle(self) -> bool:
         """Whether the lock is free and at home, and has no conditions or death to report."""
-        return self._owner is None and self._lent_to == NO_NODE and not (self._died or self.conditions)
-
-    def plain(self) -> PlainLock | None:
-        """Return the state for the fast path; None if the lock is not plain."""
-        if self._died or self._lent_to != NO_NODE or self._last_node == NO_NODE:
-            return None
-        if self.conditions and any(isinstance(it, _ConditionWaiter) for it in self._waiting):
-            return None
-        owner = None
-        if self._owner is not None and self._node is not None:
-            owner = Waiter(self._node, 0, self._owner, self._since)
-        return PlainLock(owner, self._last_node, self._streak, *self._waiting.save())
-
-    def resume(self, plain: PlainLock) -> None:
-        """Continue from the state that the fast path has reached."""
-        self._node = self._owner = None
-        if plain.owner is not None:
-            self._set_owner(plain.owner.node, plain.owner.owner, plain.owner.since)
-        self._last_node, self._streak = plain.last_node, plain.streak
-        self._waiting.restore(plain.handovers, plain.waiting)
+        return self._lent_to == NO_NODE and not (self._holders or self.record.has_died or self.conditions)
 
     def describe(self) -> Description:
         """Describe the lock.  Waiters are grouped by node, starting with the node whose turn is next."""
-        holder = None
-        if self._owner is not None and self._node is not None:
-            holder = Party(self._node, *self._owner, self._since)
-        return self._describe(holder=holder, damaged=self._died, lent=self._lent_to)
+        (holder,) = parties(self._holders) or (None,)
+        return self._describe(holder=holder, damaged=self.record.has_died, lent=self._lent_to)
 
 
 class ConditionState(SyncState):
@@ -315,10 +215,10 @@ class ConditionState(SyncState):
     """
 
     SAVED: ClassVar = {"_arrivals": int}
-    WAITER = _ConditionWaiter
+    WAITER = Caller
 
     def __init__(self, info: SyncObject, lock: LockState) -> None:
-        self.waiting: WaitQueue[_ConditionWaiter] = WaitQueue()
+        self.waiting: WaitQueue[Caller] = WaitQueue()
         super().__init__(info, {}, self.waiting)
         self._number = info.value
         self._lock = lock
@@ -338,15 +238,15 @@ class ConditionState(SyncState):
             notified.append(self._waiter(self.waiting.pop(), now, self._arrivals))
         return notified
 
-    def notify_instead(self, former: _ConditionWaiter, now: int) -> Waiter | None:
+    def notify_instead(self, former: Caller, now: int) -> Waiter | None:
         """Remove and return the thread that inherits the notification of `former`; None if none qualifies."""
         first = self.waiting.first
         if first is None or first.arrivals > former.arrivals:
             return None
         return self._waiter(self.waiting.pop(), now, former.arrivals)
 
-    def _waiter(self, caller: Waiter, since: int, arrivals: int) -> _ConditionWaiter:
-        return _ConditionWaiter(caller.node, caller.ticket, caller.owner, since, self.info.object, arrivals)
+    def _waiter(self, caller: Waiter, since: int, arrivals: int) -> Caller:
+        return Caller(caller.node, caller.ticket, caller.owner, since, 0, self.info.object, arrivals)
 
     def cancel(self, node: int, ticket: int, now: int) -> list[Reply]:
         """Return no replies, because the lock handles cancellations for its conditions."""

@@ -1,18 +1,12 @@
 """The wait queue on which every synchronization object is built.
 
-A queue contains the threads that are waiting for one object, and decides which of them is next.  It also
-removes cancelled calls, and the threads of workers and nodes that departed.
-
-A queue consists of lines, and each line is served first come, first served.  Most objects have a single line.
-A *fair* queue (locks, and the writers of a readers-writer lock) has one line for each node, in the order in
-which the nodes began to wait.  A released lock goes to the next waiter on the *same* node, because the pages
-that it protects are there, but at most `LOCAL_HANDOVERS` times in a row while other nodes are waiting.  Then
-the line of that node moves to the end, and the first line is served.  In a cluster of n nodes, the first
-thread of a line is overtaken by at most ``(n - 1) * (LOCAL_HANDOVERS + 1)`` other threads.
+A queue contains the threads that are waiting for one object, in the order of their arrival.  It also removes
+cancelled calls, and the threads of workers and nodes that departed.  ``records.c`` has the *fair* queues of
+locks, in which nodes take turns.
 """
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from itertools import filterfalse
 
 import msgspec
 
@@ -68,117 +62,58 @@ class Waiter(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=True):
 
 
 class WaitQueue[W: Waiter]:
-    """Threads that are waiting for one object.
+    """Threads that are waiting for one object."""
 
-    Parameters
-    ----------
-    fair
-        True if nodes take turns.  Otherwise, the queue is served strictly in order of arrival.
-    """
-
-    __slots__ = ("_fair", "_handovers", "_lines")
-
-    def __init__(self, fair: bool = False) -> None:
-        self._fair = fair
-        #: Waiters by node (or all under key 0), starting with the next line.  No line is empty.
-        self._lines: dict[int, deque[W]] = {}
-        #: Number of handovers within the current node since the lock arrived there.
-        self._handovers = 0
-
-    def __bool__(self) -> bool:
-        return bool(self._lines)
+    def __init__(self) -> None:
+        self._waiters: list[W] = []
 
     def __len__(self) -> int:
-        return sum(map(len, self._lines.values()))
+        return len(self._waiters)
 
     def __iter__(self) -> Iterator[W]:
-        """Iterate over the waiters line by line, starting with the line that is served next."""
-        return (waiter for line in self._lines.values() for waiter in line)
+        return iter(self._waiters)
 
     @property
     def first(self) -> W | None:
-        """The waiter at the head of the next line; None if the queue is empty."""
+        """The waiter at the head; None if the queue is empty."""
         return next(iter(self), None)
 
     def add(self, waiter: W) -> None:
-        """Append a waiter to its line."""
-        key = waiter.node if self._fair else 0
-        line = self._lines.get(key)
-        if line is None:
-            self._lines[key] = deque((waiter,))
-        else:
-            line.append(waiter)
+        """Queue a waiter."""
+        self._waiters.append(waiter)
 
-    def pop(self, last_node: int = NO_NODE) -> W:
-        """Remove and return the waiter whose turn it is; the queue must not be empty.
+    def pop(self) -> W:
+        """Remove and return the first waiter."""
+        return self._waiters.pop(0)
 
-        `last_node` is the node whose thread last had the lock.  A fair queue prefers waiters on that node.
-        """
-        lines = self._lines
-        key, line = last_node, lines.get(last_node)
-        if line is not None and (self._handovers < LOCAL_HANDOVERS or len(lines) == 1):
-            self._handovers += 1
-        else:
-            if line is not None:
-                # This node has used up its handovers: move its line behind all others.
-                lines[key] = lines.pop(key)
-            key, line = next(iter(lines.items()))
-            self._handovers = 0
-        waiter = line.popleft()
-        if not line:
-            del lines[key]
-        return waiter
+    def remove_if(self, matches: Callable[[W], bool]) -> list[W]:
+        """Remove and return the waiters that match."""
+        removed = list(filter(matches, self._waiters))
+        if removed:
+            self._waiters = list(filterfalse(matches, self._waiters))
+        return removed
 
     def clear(self) -> list[W]:
         """Remove and return all waiters."""
-        waiters = list(self)
-        self._lines = {}
-        return waiters
+        return self.remove_if(lambda _: True)
 
     def remove(self, node: int, ticket: int) -> W | None:
         """Remove and return the waiter of a call; None if the call is not waiting here."""
-        removed = self._remove(node, lambda waiter: waiter.ticket == ticket and waiter.node == node)
+        removed = self.remove_if(lambda waiter: waiter.ticket == ticket and waiter.node == node)
         return removed[0] if removed else None
 
     def remove_departed(self, departure: Departure) -> list[W]:
         """Remove and return the threads of workers that departed."""
-        return self._remove(departure.node, lambda waiter: departure.includes(waiter.node, waiter.owner[0]))
-
-    def _remove(self, node: int, matches: Callable[[W], bool]) -> list[W]:
-        key = node if self._fair else 0
-        line = self._lines.get(key, ())
-        removed = [waiter for waiter in line if matches(waiter)]
-        if removed:
-            left = deque(waiter for waiter in line if not matches(waiter))
-            if left:
-                self._lines[key] = left
-            else:
-                del self._lines[key]
-        return removed
+        return self.remove_if(lambda waiter: departure.includes(waiter.node, waiter.owner[0]))
 
     def save(self) -> tuple[int, list[W]]:
-        """Return the arguments for `restore`."""
-        return self._handovers, list(self) if self._lines else []
+        """Return the arguments for `restore`.  Only a fair queue counts handovers."""
+        return 0, list(self)
 
     def restore(self, handovers: int, waiters: list[W]) -> None:
-        """Make the queue equal to a saved one."""
-        self._handovers, self._lines = handovers, {}
+        """Make an empty queue equal to a saved one."""
         for waiter in waiters:
             self.add(waiter)
-
-    # -- turns of nodes (fair queues) --------------------------------------------------------------------
-
-    def reset_handovers(self) -> None:
-        """Reset the handover count after a thread has taken the lock while it was free."""
-        self._handovers = 0
-
-    def has_other_nodes(self, node: int) -> bool:
-        """Whether a thread on any node other than `node` is waiting."""
-        return len(self._lines) > (node in self._lines)
-
-    def remove_node(self, node: int) -> None:
-        """Remove all waiters of a node."""
-        self._lines.pop(node, None)
 
 
 def parties(waiters: Iterable[Waiter]) -> tuple[Party, ...]:

@@ -17,6 +17,7 @@ from typing import ClassVar
 from dsm.base.types import SyncObject
 from dsm.errors import Status
 from dsm.protocol.sync.queue import NO_NODE, Departure, Owner, Party, Waiter, WaitQueue
+from dsm.protocol.sync.records import Caller, CallerQueue, new_record
 from dsm.protocol.sync.state import Description, Reply, SyncState
 from dsm.protocol.wire.calls import Op
 
@@ -32,11 +33,12 @@ class RWLockState(SyncState):
         "_died": bool,
         "_cause": int,
     }
+    WAITER = Waiter | Caller
 
     def __init__(self, info: SyncObject) -> None:
         #: No thread is waiting while the lock is free.
         self._waiting_readers: WaitQueue[Waiter] = WaitQueue()
-        self._waiting_writers: WaitQueue[Waiter] = WaitQueue(fair=True)
+        self._waiting_writers = CallerQueue(new_record(), is_fair=True)
         super().__init__(
             info,
             {Op.RW_READ: self._read, Op.RW_WRITE: self._write, Op.RW_RELEASE: self._release},
@@ -64,7 +66,7 @@ class RWLockState(SyncState):
     def _write(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         return self._acquire(caller, self._waiting_writers)
 
-    def _acquire(self, caller: Waiter, queue: WaitQueue[Waiter]) -> list[Reply]:
+    def _acquire(self, caller: Waiter, queue: WaitQueue[Waiter] | CallerQueue) -> list[Reply]:
         """Reply OK, OWNER_DIED (with exclusive access), or USAGE if the thread is already a holder."""
         if self._is_writer(caller) or (caller.node, caller.owner) in self._readers:
             return [self.reply(caller, Status.USAGE)]

@@ -324,7 +324,7 @@ class Lock(RobustLock):
     """A cluster-wide mutual exclusion lock, owned by one thread at a time; `Node.lock` returns it.
 
     It is not reentrant: a thread that acquires it twice gets an error, not a deadlock.  Threads that have
-    waited for a millisecond get it in turn (`dsm.protocol.sync.queue` explains the order).
+    waited for a millisecond get it in turn (``records.c`` explains the order).
 
     It is robust: if the owner's process dies, the next waiter gets `OwnerDiedError` *and holds
     the lock*.  That thread checks and repairs the data, and calls `consistent`; then it releases the lock, or

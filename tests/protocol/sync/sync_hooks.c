@@ -1,4 +1,4 @@
-/* fast_sync.c and cell.h for test_delegation.py, with callbacks in place of slots and links. */
+/* fast_sync.c, records.c and cell.h for test_delegation.py, with callbacks in place of slots and links. */
 #include "manager/sync/fast_sync.c"
 
 static void (*on_wake)(uint32_t worker, uint32_t slot, uint32_t status, uint64_t result);
@@ -17,6 +17,7 @@ void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header
 }
 
 uint64_t dsm_now(void) { return 0; }
+void dsm_die(const char *message) { abort(); }
 void dsm_futex_wake(_Atomic uint32_t *word) { abort(); }
 void *dsm_map_file(int fd, uint64_t bytes, bool writable) { abort(); }
 

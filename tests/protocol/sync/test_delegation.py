@@ -52,11 +52,12 @@ TIMEOUT_TICKS = 2
 
 
 def compile_hooks(folder, right="", wrong=""):
-    for name in ("manager/sync/fast_sync.c", "common/cell.h"):
+    for name in ("manager/sync/fast_sync.c", "manager/sync/records.c", "common/cell.h"):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text((NATIVE / name).read_text().replace(right, wrong))
     source, built = Path(__file__).with_name("sync_hooks.c"), folder / "hooks.so"
-    subprocess.run(["gcc", "-shared", "-fPIC", f"-I{folder}", f"-I{NATIVE}", source, "-o", built], check=True)
+    flags = "-shared", "-fPIC", f"-I{folder}", f"-I{NATIVE}"
+    subprocess.run(["gcc", *flags, source, folder / "manager/sync/records.c", "-o", built], check=True)
     return ctypes.CDLL(str(built))
 
 
@@ -388,7 +389,7 @@ def test_a_deliberate_bug_is_found(hooks, monkeypatch, tmp_path, bug):
 
 
 @pytest.mark.parametrize(
-    "field", [{"count": 256}, {"flags": 1}, {"length": 6}, {"region": 8}, {"request": 0}, {"value": 2}]
+    "field", [{"count": 256}, {"flags": 1}, {"length": 6}, {"region": 8}, {"request": 0}]
 )
 def test_c_leaves_unusual_calls_to_python(hooks, field):
     home = Node(0, hooks)
@@ -427,13 +428,11 @@ def test_c_leaves_the_operations_of_other_kinds_to_python(hooks, target):
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["home", "elsewhere"])
-def test_python_takes_the_calls_that_do_not_fit_into_a_record(hooks, number):
+def test_a_record_takes_any_number_of_calls(hooks, number):
     node = Node(number, hooks)
     node.call(Op.SEMAPHORE_ACQUIRE, SEMAPHORE, 0, 1, 3)
     for worker in range(1, 100):
         event = struct.pack("8Q", worker, SLOT, Op.SEMAPHORE_ACQUIRE, SEMAPHORE, 1, 1, 0, 0)
-        handled = node.offer(hooks.offer_event, event)
-        assert handled == (worker < _native.lib.DSM_CALLERS)
-        if not handled:
-            node.call(Op.SEMAPHORE_ACQUIRE, SEMAPHORE, worker, 1, 1)
+        assert node.offer(hooks.offer_event, event)
+    node.sync.delegation.reclaim(SEMAPHORE)
     assert [call.worker for call in node.sync.calls.waiting.values()] == list(range(100))

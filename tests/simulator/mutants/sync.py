@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from dsm.protocol.sync.barrier import BarrierState
-from dsm.protocol.sync.event import EventState
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.sync.lock import ConditionState, LockState
+from dsm.protocol.sync.records import RecordState
 from dsm.protocol.sync.rwlock import RWLockState
-from dsm.protocol.sync.semaphore import SemaphoreState
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.wire.calls import Op
 from simulator.deaths import RANK_PARTS, MortalNode, WorkerDied
@@ -71,25 +70,25 @@ def readers_forgotten(serve, lock, now):
     return serve(lock, now)
 
 
-@objects(breaks=SemaphoreState._release)
-def one_unit_too_many(release, semaphore, caller, a, b):
+@objects(breaks=RecordState._apply)
+def one_unit_too_many(apply, semaphore, op, *call):
     """A release adds one unit too many."""
-    semaphore._free += 1
-    return release(semaphore, caller, a, b)
+    semaphore.record.value += op == Op.SEMAPHORE_RELEASE
+    return apply(semaphore, op, *call)
 
 
-@objects(breaks=EventState._set)
-def set_without_waking(set_event, event, caller, a, b):
+@objects(breaks=RecordState._apply)
+def set_without_waking(apply, event, op, *call):
     """Setting an event wakes no waiting thread."""
-    event._is_set = True
-    return [event.reply(caller)]
+    replies = apply(event, op, *call)
+    return replies[-1:] if op == Op.EVENT_SET else replies
 
 
-@objects(breaks=EventState._wait)
-def set_from_the_start(wait, event, caller, a, b):
+@objects(breaks=RecordState._apply)
+def set_from_the_start(apply, event, op, *call):
     """A thread does not wait for an event."""
-    event._is_set = True
-    return wait(event, caller, a, b)
+    event.record.value |= op == Op.EVENT_WAIT
+    return apply(event, op, *call)
 
 
 @objects(breaks=ConditionState.notify)
@@ -106,7 +105,7 @@ def notified_twice(notify, condition, count, now):
 def silent_death(depart, lock, departure):
     """The next holder of a lock does not learn that the last one died."""
     replies = depart(lock, departure)
-    lock._died = False
+    lock.record.has_died = False
     return [type(each)(each.node, each.ticket) for each in replies]
 
 
@@ -116,17 +115,17 @@ def lock_kept_by_the_dead(depart, lock, departure):
     return []
 
 
-@deaths(breaks=LockState._release)
-def released_as_if_consistent(release, lock, caller, a, b):
+@deaths(breaks=RecordState._apply)
+def released_as_if_consistent(apply, lock, op, caller, a, b):
     """The lock forgets that its data was left inconsistent."""
-    return release(lock, caller, a, 0)
+    return apply(lock, op, caller, a, 0 if op == Op.LOCK_RELEASE else b)
 
 
 @deaths(breaks=LockState._acquire)
 def told_without_a_death(acquire, lock, caller, a, b):
     """A thread learns of a dead holder although no worker has died."""
-    if lock._owner is None:
-        lock._died = True
+    if not lock._holders:
+        lock.record.has_died = True
     return acquire(lock, caller, a, b)
 
 
