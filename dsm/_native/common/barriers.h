@@ -39,6 +39,9 @@ struct dsm_tree {
   uint32_t children, child[8];
   uint32_t first[9];         /* where the parties of each child begin, and where those of the last one end */
   uint32_t arrived;          /* one bit for each child */
+  uint32_t unsent;           /* messages that are due: an ARRIVE, or the PROCEEDs for the last children */
+  _Bool has_completed;       /* a round, since dsm_tree_advance */
+  _Bool has_times;           /* its messages end with vector times */
   struct dsm_seated *seated; /* for this node's own parties */
   uint64_t *times, *indices; /* for all parties of the subtree */
   uint8_t *values;           /* see values.h; there is room for `times` before them */
@@ -53,14 +56,6 @@ struct dsm_tree {
   struct dsm_nodes *party_nodes;
   struct dsm_delivery *deliveries; /* there is room for as many after `values` */
   uint32_t delivery_count, delivery_room;
-};
-
-/* An ARRIVE or a PROCEED.  Its payload has a word for each of `count` parties, then values, then deliveries. */
-struct dsm_tree_message {
-  _Bool is_arrival;
-  uint32_t peer; /* the sender, or the receiver */
-  uint64_t round;
-  uint32_t count, value_bytes, delivery_bytes;
 };
 
 /* Returns 1 if the thread must post DSM_OP_GATHERED, and -ENOENT if it must make an ordinary call instead. */
@@ -101,12 +96,12 @@ uint32_t dsm_local_barrier_close(struct dsm_local_barriers *all, uint32_t object
                                  uint32_t room);
 int dsm_tree_gather(struct dsm_tree *tree);
 void dsm_tree_released(struct dsm_tree *tree);
-int dsm_tree_combine(struct dsm_tree *tree, uint64_t now);
-/* After dsm_tree_combine or a PROCEED: describe the message for a route, and return its payload. */
-const uint8_t *dsm_tree_compose(struct dsm_tree *tree, uint32_t route, struct dsm_tree_message *out);
-/* -EPROTO if the tree does not expect this message. */
-int dsm_tree_receive(struct dsm_tree *tree, const struct dsm_tree_message *message, const uint8_t *payload,
-                     uint64_t now);
+/* Take an ARRIVE or a PROCEED.  Returns where its vector time begins, or -EPROTO if the tree does not expect it. */
+int dsm_tree_receive(struct dsm_tree *tree, uint32_t sender, const void *header, const uint8_t *payload, uint64_t now);
+/* Call this after either of these.  If it returns true, the round is complete: acquire, and then restart. */
+_Bool dsm_tree_advance(struct dsm_tree *tree, uint64_t now);
+/* Then send the messages that are due.  This fills in the next one's header and receiver, and returns its payload. */
+const uint8_t *dsm_tree_next_message(struct dsm_tree *tree, void *header, uint32_t *receiver);
 void dsm_tree_restart(struct dsm_tree *tree);
 /* Make each round begin with a release of the update protocol. */
 void dsm_barriers_set_updates(struct dsm_barriers *barriers, struct dsm_updates *updates);

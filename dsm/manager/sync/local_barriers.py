@@ -1,17 +1,22 @@
 """The manager's side of tree barriers in C: ``local_barrier.c`` and ``tree_barrier.c``."""
 
+import time
+from collections.abc import Iterator
 from itertools import accumulate
 from typing import NamedTuple
 
 from dsm._native import SLOTS, check, ffi, lib
 from dsm.base.limits import MAX_NODES, MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
+from dsm.errors import WireError
+from dsm.manager.sync.ordering import decode_time
 from dsm.manager.sync.round_buffers import BufferPlace, RoundBuffers, values_in
 from dsm.protocol.coherence.page_table.copysets import node_set
 from dsm.protocol.coherence.updates.node import Updates
 from dsm.protocol.sync.barrier_tree import Branch
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.calls import HAS_VALUES
+from dsm.protocol.wire.header import HEADER_BYTES, Fields, pack, unpack
 
 #: What a thread posts when it has filled a local barrier (shared.h).
 OP_GATHERED = 4
@@ -31,22 +36,6 @@ class SeatedThread(NamedTuple):
     token: int
     since: int
     value: bytes
-
-
-class TreeMessage(NamedTuple):
-    """An ARRIVE or a PROCEED, as in ``struct dsm_tree_message``."""
-
-    is_arrival: bool
-    peer: int
-    round: int
-    count: int  # type: ignore[assignment]
-    value_bytes: int
-    delivery_bytes: int
-
-    @property
-    def values_end(self) -> int:
-        """Where the deliveries or the vector time begin in the payload."""
-        return self.count * _PARTY_BYTES + self.value_bytes
 
 
 class LocalBarriers:
@@ -77,17 +66,13 @@ class LocalBarrier:
         self, local_barriers: LocalBarriers, node: int, info: SyncObject, loan: int, branch: Branch
     ) -> None:
         self.info, self.loan, self.branch = info, loan, branch
-        #: The joined vector times of the nodes in the subtree that have arrived.
+        #: The joined vector times of the nodes that are known to have arrived.
         self.time: Time = ()
         self._local_barriers = local_barriers
         tree = self._tree = ffi.new("struct dsm_tree *")
-        tree.local_barriers, tree.object, tree.parties, tree.loan = (
-            local_barriers.shared,
-            info.object,
-            info.value,
-            loan,
-        )
-        tree.node, tree.parent = node, branch.parent
+        shared = tree.local_barriers = local_barriers.shared
+        tree.object, tree.parties, tree.loan = info.object, info.value, loan
+        tree.node, tree.parent, tree.has_times = node, branch.parent, branch.is_fenced
         tree.first = list(accumulate((branch.quota, *branch.children.values())))
         tree.children, tree.child = len(branch.children), list(branch.children)
         tree.seated = self._seated = ffi.new("struct dsm_seated[]", branch.quota)
@@ -101,7 +86,6 @@ class LocalBarrier:
         tree.values = self._payload + branch.total * _PARTY_BYTES
         tree.stage = lib.DSM_GATHERING if branch.quota else lib.DSM_RELEASED
         kinds = bytes(branch.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
-        shared = local_barriers.shared
         lib.dsm_local_barrier_open(shared, info.object, branch.quota, kinds, branch.is_local, *place)
         self._serve(not branch.is_fenced)
 
@@ -154,20 +138,25 @@ class LocalBarrier:
         """Record that the memory release after `gather` is complete."""
         lib.dsm_tree_released(self._tree)
 
-    def receive(self, message: TreeMessage, payload: bytes, now: int) -> bool:
-        """Record an ARRIVE or a PROCEED; return False if it is invalid."""
-        return not lib.dsm_tree_receive(self._tree, [message], payload, now)
+    def receive(self, sender: int, fields: Fields, payload: bytes) -> Time | None:
+        """Record an ARRIVE or a PROCEED.  Return its vector time, or None if the message is invalid."""
+        header = pack(*fields._replace(length=len(payload))[2:])
+        end = lib.dsm_tree_receive(self._tree, sender, header, payload, time.monotonic_ns())
+        try:
+            return None if end < 0 else decode_time(memoryview(payload)[end:])
+        except WireError:
+            return None
 
-    def combine(self, now: int) -> bool:
-        """Return True if the subtree has arrived, once in each round.  At the root, this completes it."""
-        return bool(lib.dsm_tree_combine(self._tree, now))
+    def advance(self) -> bool:
+        """Continue after `set_released` or `receive`; return True if that completes the round."""
+        return bool(lib.dsm_tree_advance(self._tree, time.monotonic_ns()))
 
-    def compose(self, route: int) -> tuple[TreeMessage, bytes]:
-        """Return the ARRIVE for the parent or the PROCEED for a child, and its payload."""
-        out = ffi.new("struct dsm_tree_message *")
-        payload = lib.dsm_tree_compose(self._tree, route, out)
-        message = TreeMessage(*(getattr(out, name) for name in TreeMessage._fields))
-        return message, bytes(ffi.buffer(payload, message.values_end + message.delivery_bytes))
+    def messages(self) -> Iterator[tuple[int, Fields, bytes]]:
+        """Yield the receivers, headers and payloads of the messages that are due after `advance`."""
+        header, node = ffi.new("uint8_t[]", HEADER_BYTES), ffi.new("uint32_t *")
+        while payload := lib.dsm_tree_next_message(self._tree, header, node):
+            fields = unpack(ffi.buffer(header))
+            yield node[0], fields, bytes(ffi.buffer(payload, fields.length))
 
     def completed_values(self) -> bytes:
         """Return the values of the last completed round."""

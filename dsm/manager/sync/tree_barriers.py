@@ -2,9 +2,8 @@
 
 When the same workers keep arriving at a barrier, its home lends it by sending each of their nodes a branch
 (`dsm.protocol.sync.barrier_tree`).  A tree barrier can only complete rounds.  For anything else, a node
-closes its local barrier and
-*resubmits* the waiting threads as ordinary calls.  Any call makes the home recall the loan, so
-`dsm.protocol.sync.barrier` alone decides when a barrier breaks or recovers.
+closes its local barrier and *resubmits* the waiting threads as ordinary calls.  Any call makes the home
+recall the loan, so `dsm.protocol.sync.barrier` alone decides when a barrier breaks or recovers.
 
 The home is the root of the tree, so it knows which round was the last to complete.  A recall therefore takes
 effect without waiting for other nodes, which may be stopped.
@@ -24,10 +23,10 @@ from dsm.base.types import SyncObject
 from dsm.errors import WireError
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.sync.calls import SlotCall
-from dsm.manager.sync.local_barriers import LOCAL_BARRIERS, LocalBarrier, LocalBarriers, TreeMessage
-from dsm.manager.sync.ordering import Ordering, decode_time, encode_time
+from dsm.manager.sync.local_barriers import LOCAL_BARRIERS, LocalBarrier, LocalBarriers
+from dsm.manager.sync.ordering import Ordering, encode_time
 from dsm.protocol.sync.barrier import BarrierState
-from dsm.protocol.sync.barrier_tree import Branch, Route, add_routes, make_branches
+from dsm.protocol.sync.barrier_tree import Branch, add_routes, make_branches
 from dsm.protocol.sync.queue import NO_NODE, Party
 from dsm.protocol.sync.state import Description
 from dsm.protocol.vector_time import Time, join
@@ -40,19 +39,19 @@ _RESET_DELAY_S = 1.0
 #: The same for a cancellation.  It must be answered before its node withdraws the call.
 _CANCEL_DELAY_S = 0.1
 
-#: A flag of ARRIVE and PROCEED: deliveries follow the values, instead of a vector time.
-_HAS_DELIVERIES = 1
-_ARRIVE, _PROCEED = int(SyncKind.ARRIVE), int(SyncKind.PROCEED)
 _decode_branch = msgspec.msgpack.Decoder(Branch).decode
 
 
 class _Received(NamedTuple):
     """An ARRIVE or a PROCEED from another node."""
 
-    loan: int
-    message: TreeMessage
+    sender: int
+    fields: Fields
     payload: bytes
-    time: Time
+
+    @property
+    def loan(self) -> int:
+        return self.fields.page
 
 
 @dataclass(eq=False, repr=False)
@@ -334,15 +333,11 @@ class TreeBarriers:
             self._advance(local_barrier, self._ordering.time)
 
     def _receive_round(self, node: int, fields: Fields, payload: memoryview) -> None:
-        kind, number, count, round = fields.kind, fields.region, fields.count, fields.value
-        message = TreeMessage(kind == _ARRIVE, node, round, count, fields.request, 0)
-        if message.values_end > len(payload):
-            raise WireError(f"malformed message for barrier {number}: {count} parties, {len(payload)} bytes")
-        rest = payload[message.values_end :]
-        if fields.flags & _HAS_DELIVERIES:
-            message, rest = message._replace(delivery_bytes=len(rest)), rest[:0]
-        if not self._take(number, _Received(fields.page, message, bytes(payload), decode_time(rest))):
-            raise WireError(f"unexpected {SyncKind(kind).name} for round {round} of barrier {number}")
+        if not self._take(fields.region, _Received(node, fields, bytes(payload))):
+            name = SyncKind(fields.kind).name
+            raise WireError(
+                f"malformed or unexpected {name} for round {fields.value} of barrier {fields.region}"
+            )
 
     def _take(self, number: int, received: _Received) -> bool:
         """Apply a message, keep it until its branch arrives, or drop it if it is stale; False if invalid."""
@@ -355,27 +350,24 @@ class TreeBarriers:
         local_barrier = self._open.get(number)
         if local_barrier is None or local_barrier.loan != received.loan:
             return True
-        if not local_barrier.receive(received.message, received.payload, time.monotonic_ns()):
-            return False
-        if received.message.is_arrival:
-            self._advance(local_barrier, received.time)
-        else:
-            self._proceed(local_barrier, received.time)
-        return True
+        if (arrived := local_barrier.receive(*received)) is not None:
+            self._advance(local_barrier, arrived)
+        return arrived is not None
 
     def _advance(self, local_barrier: LocalBarrier, arrived: Time) -> None:
-        local_barrier.time = join(local_barrier.time, arrived)
-        if not local_barrier.combine(time.monotonic_ns()):
-            return
-        if local_barrier.branch.parent == NO_NODE:
-            self._ordering.times.join(local_barrier.info.object, local_barrier.time)
-            self._proceed(local_barrier, self._ordering.times.of(local_barrier.info.object))
-        else:
-            self._pass_on(local_barrier, Route.PARENT, local_barrier.time)
+        branch, number = local_barrier.branch, local_barrier.info.object
+        upto = local_barrier.time = join(local_barrier.time, arrived)
+        is_complete = local_barrier.advance()
+        if is_complete and branch.parent == NO_NODE:
+            self._ordering.times.join(number, upto)
+            upto = self._ordering.times.of(number)
+        for node, it, payload in local_barrier.messages():
+            payload += encode_time(upto) if branch.is_fenced else b""
+            self._send(node, it.kind, number, it.count, it.request, it.page, it.value, payload, it.flags)
+        if is_complete:
+            self._proceed(local_barrier, upto)
 
     def _proceed(self, local_barrier: LocalBarrier, target: Time) -> None:
-        for position in range(len(local_barrier.branch.children)):
-            self._pass_on(local_barrier, Route.CHILD + position, target)
         if target and local_barrier.branch.is_fenced and local_barrier.branch.quota:
             self._ordering.acquire(target, partial(self._acquired, local_barrier))
         else:
@@ -385,14 +377,6 @@ class TreeBarriers:
         if self._open.get(local_barrier.info.object) is local_barrier:
             for worker, slot, index in local_barrier.restart():
                 self._wake(worker << SLOT_BITS | slot, 0, index)
-
-    def _pass_on(self, local_barrier: LocalBarrier, route: int, upto: Time) -> None:
-        it, payload = local_barrier.compose(route)
-        if local_barrier.branch.is_fenced:
-            payload += encode_time(upto)
-        kind, flags = _ARRIVE if it.is_arrival else _PROCEED, _HAS_DELIVERIES if it.delivery_bytes else 0
-        number, loan = local_barrier.info.object, local_barrier.loan
-        self._send(it.peer, kind, number, it.count, it.value_bytes, loan, it.round, payload, flags)
 
     # -- status --------------------------------------------------------------------------------------------
 

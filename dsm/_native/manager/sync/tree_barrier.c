@@ -20,7 +20,7 @@
 #include <sys/mman.h>
 
 enum { ARRIVE = 13, PROCEED = 14 }; /* dsm/protocol/wire/calls.py */
-#define HAS_DELIVERIES 1u           /* tree_barriers.py */
+#define HAS_DELIVERIES 1u           /* a flag: they follow the values, instead of a vector time */
 
 struct dsm_barriers {
   struct dsm_path path;
@@ -108,11 +108,13 @@ static void complete_round(struct dsm_tree *tree, uint32_t value_bytes) {
   tree->round++;
   tree->arrived = 0;
   tree->stage = DSM_ACQUIRING;
+  tree->unsent = tree->children;
+  tree->has_completed = true;
   if (tree->updates) end_counted_round(tree);
 }
 
-int dsm_tree_combine(struct dsm_tree *tree, uint64_t now) {
-  if (tree->stage != DSM_RELEASED || tree->arrived != (1u << tree->children) - 1) return 0;
+/* The subtree has arrived. */
+static void combine(struct dsm_tree *tree, uint64_t now) {
   uint32_t total = tree->first[tree->children];
   if (tree->parent < 0) {
     number_parties(tree, total);
@@ -120,8 +122,15 @@ int dsm_tree_combine(struct dsm_tree *tree, uint64_t now) {
   } else {
     for (uint32_t i = 0; i < total; i++) tree->times[i] = tree->times[i] < now ? now - tree->times[i] : 0;
     tree->stage = DSM_REPORTED;
+    tree->unsent = 1;
   }
-  return 1;
+}
+
+bool dsm_tree_advance(struct dsm_tree *tree, uint64_t now) {
+  if (tree->stage == DSM_RELEASED && tree->arrived == (1u << tree->children) - 1) combine(tree, now);
+  bool has_completed = tree->has_completed;
+  tree->has_completed = false;
+  return has_completed;
 }
 
 void dsm_tree_restart(struct dsm_tree *tree) {
@@ -130,30 +139,39 @@ void dsm_tree_restart(struct dsm_tree *tree) {
   dsm_local_barrier_restart(tree->local_barriers, tree->object);
 }
 
-/* ---- messages ---- */
+/* ---- messages: a word for each of `count` parties, `request` bytes of values, and the rest ---- */
 
-const uint8_t *dsm_tree_compose(struct dsm_tree *tree, uint32_t route, struct dsm_tree_message *out) {
-  const uint64_t *words = tree->times;
-  if (route == DSM_TO_PARENT) {
-    *out = (struct dsm_tree_message){
-        true, (uint32_t)tree->parent, tree->round, tree->first[tree->children], tree->gathered_bytes, 0};
-  } else {
-    uint32_t child = route - DSM_TO_CHILD, count = tree->first[child + 1] - tree->first[child];
-    *out = (struct dsm_tree_message){false, tree->child[child], tree->round - 1, count, tree->completed_bytes, 0};
-    words = tree->indices + tree->first[child];
-  }
-  out->delivery_bytes = copy_deliveries(tree, route, tree->values + out->value_bytes);
-  return memcpy(tree->values - out->count * sizeof *words, words, out->count * sizeof *words);
+const uint8_t *dsm_tree_next_message(struct dsm_tree *tree, void *out, uint32_t *receiver) {
+  if (!tree->unsent) return NULL;
+  bool is_arrival = tree->stage == DSM_REPORTED;
+  uint32_t child = tree->children - tree->unsent--, first = is_arrival ? 0 : tree->first[child];
+  uint32_t count = tree->first[is_arrival ? tree->children : child + 1] - first;
+  uint32_t values = is_arrival ? tree->gathered_bytes : tree->completed_bytes, words = count * sizeof(uint64_t);
+  uint32_t rest = copy_deliveries(tree, is_arrival ? DSM_TO_PARENT : DSM_TO_CHILD + child, tree->values + values);
+  *receiver = is_arrival ? (uint32_t)tree->parent : tree->child[child];
+  const struct dsm_header header = {.family = DSM_FAMILY_SYNC,
+                                    .kind = is_arrival ? ARRIVE : PROCEED,
+                                    .flags = rest ? HAS_DELIVERIES : 0,
+                                    .node = tree->node,
+                                    .length = words + values + rest,
+                                    .region = tree->object,
+                                    .count = count,
+                                    .request = values,
+                                    .page = tree->loan,
+                                    .value = tree->round - !is_arrival};
+  memcpy(out, &header, sizeof header);
+  return memcpy(tree->values - words, is_arrival ? tree->times : tree->indices + first, words);
 }
 
-static int arrive(struct dsm_tree *tree, const struct dsm_tree_message *message, const uint8_t *ages, uint64_t now) {
-  uint32_t child = 0, count = message->count;
-  while (child < tree->children && tree->child[child] != message->peer) child++;
+static int arrive(struct dsm_tree *tree, uint32_t sender, const struct dsm_header *header, const uint8_t *ages,
+                  uint64_t now) {
+  uint32_t child = 0, count = header->count, value_bytes = header->request;
+  while (child < tree->children && tree->child[child] != sender) child++;
   if (child == tree->children || tree->arrived >> child & 1) return -EPROTO;
   if (count != tree->first[child + 1] - tree->first[child]) return -EPROTO;
-  if (message->value_bytes > tree->values_room - tree->gathered_bytes) return -EPROTO;
-  memcpy(tree->values + tree->gathered_bytes, ages + count * sizeof(uint64_t), message->value_bytes);
-  tree->gathered_bytes += message->value_bytes;
+  if (value_bytes > tree->values_room - tree->gathered_bytes) return -EPROTO;
+  memcpy(tree->values + tree->gathered_bytes, ages + count * sizeof(uint64_t), value_bytes);
+  tree->gathered_bytes += value_bytes;
   uint64_t *times = tree->times + tree->first[child];
   memcpy(times, ages, count * sizeof *times);
   for (uint32_t i = 0; i < count; i++) times[i] = times[i] < now ? now - times[i] : 0;
@@ -161,64 +179,46 @@ static int arrive(struct dsm_tree *tree, const struct dsm_tree_message *message,
   return 0;
 }
 
-static int proceed(struct dsm_tree *tree, const struct dsm_tree_message *message, const uint8_t *indices) {
-  uint32_t count = message->count;
-  if (tree->stage != DSM_REPORTED || message->peer != (uint32_t)tree->parent) return -EPROTO;
-  if (count != tree->first[tree->children] || message->value_bytes > tree->values_room) return -EPROTO;
+static int proceed(struct dsm_tree *tree, uint32_t sender, const struct dsm_header *header, const uint8_t *indices) {
+  uint32_t count = header->count, value_bytes = header->request;
+  if (tree->stage != DSM_REPORTED || sender != (uint32_t)tree->parent) return -EPROTO;
+  if (count != tree->first[tree->children] || value_bytes > tree->values_room) return -EPROTO;
   memcpy(tree->indices, indices, count * sizeof *tree->indices);
   for (uint32_t i = 0; i < count; i++) {
     if (tree->indices[i] >= tree->parties) return -EPROTO;
   }
-  memcpy(tree->values, indices + count * sizeof(uint64_t), message->value_bytes);
-  complete_round(tree, message->value_bytes);
+  memcpy(tree->values, indices + count * sizeof(uint64_t), value_bytes);
+  complete_round(tree, value_bytes);
   return 0;
 }
 
-int dsm_tree_receive(struct dsm_tree *tree, const struct dsm_tree_message *message, const uint8_t *payload,
-                     uint64_t now) {
-  uint32_t before = tree->delivery_count;
-  const uint8_t *deliveries = payload + message->count * sizeof(uint64_t) + message->value_bytes;
-  if (message->round != tree->round || add_deliveries(tree, deliveries, message->delivery_bytes) < 0) return -EPROTO;
-  int result = message->is_arrival ? arrive(tree, message, payload, now) : proceed(tree, message, payload);
+int dsm_tree_receive(struct dsm_tree *tree, uint32_t sender, const void *raw, const uint8_t *payload, uint64_t now) {
+  struct dsm_header it;
+  memcpy(&it, raw, sizeof it);
+  uint64_t end = it.count * sizeof(uint64_t) + it.request;
+  if (it.length < end || it.value != tree->round) return -EPROTO;
+  if (it.length > end && it.flags != (tree->has_times ? 0 : HAS_DELIVERIES)) return -EPROTO;
+  uint32_t before = tree->delivery_count, rest = tree->has_times ? 0 : it.length - (uint32_t)end;
+  if (add_deliveries(tree, payload + end, rest) < 0) return -EPROTO;
+  int result = it.kind == ARRIVE ? arrive(tree, sender, &it, payload, now) : proceed(tree, sender, &it, payload);
   if (result < 0) tree->delivery_count = before;
-  return result;
+  return result < 0 ? result : (int)end + (int)rest;
 }
 
 /* ---- the fast path ---- */
 
-static void send_message(struct dsm_path *path, struct dsm_tree *tree, uint32_t route) {
-  struct dsm_tree_message it;
-  const uint8_t *payload = dsm_tree_compose(tree, route, &it);
-  const struct dsm_header header = {.family = DSM_FAMILY_SYNC,
-                                    .kind = it.is_arrival ? ARRIVE : PROCEED,
-                                    .flags = it.delivery_bytes ? HAS_DELIVERIES : 0,
-                                    .node = tree->node,
-                                    .length = it.count * sizeof(uint64_t) + it.value_bytes + it.delivery_bytes,
-                                    .region = tree->object,
-                                    .count = it.count,
-                                    .request = it.value_bytes,
-                                    .page = tree->loan,
-                                    .value = it.round};
-  dsm_path_send(path, it.peer, &header, payload);
-}
-
-static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {
-  for (uint32_t i = 0; i < tree->children; i++) send_message(path, tree, DSM_TO_CHILD + i);
+static void advance(struct dsm_path *path, struct dsm_tree *tree, uint64_t now) {
+  bool is_complete = dsm_tree_advance(tree, now);
+  struct dsm_header header;
+  uint32_t node;
+  for (const uint8_t *it; (it = dsm_tree_next_message(tree, &header, &node));) dsm_path_send(path, node, &header, it);
+  if (!is_complete) return;
   dsm_tree_restart(tree);
   uint32_t flags = tree->completed_bytes ? DSM_HAS_VALUES : 0;
   /* The update protocol withholds these answers until the round's updates have arrived (rounds.c). */
   for (uint32_t i = 0; i < tree->first[0]; i++) {
     uint16_t waiter = tree->seated[i].waiter;
     dsm_complete(path->control_block, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, tree->indices[i] | flags);
-  }
-}
-
-static void advance(struct dsm_path *path, struct dsm_tree *tree) {
-  if (!dsm_tree_combine(tree, dsm_now())) return;
-  if (tree->parent < 0) {
-    let_proceed(path, tree);
-  } else {
-    send_message(path, tree, DSM_TO_PARENT);
   }
 }
 
@@ -229,7 +229,7 @@ static struct dsm_tree *find_tree(struct dsm_path *path, uint64_t object) {
 
 static void released(struct dsm_path *path, struct dsm_tree *tree) {
   dsm_tree_released(tree);
-  advance(path, tree);
+  advance(path, tree, dsm_now());
 }
 
 static void release_updates(struct dsm_barriers *barriers, struct dsm_tree *tree) {
@@ -273,17 +273,9 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
                        const uint8_t *payload) {
   if (header->family != DSM_FAMILY_SYNC || (header->kind != ARRIVE && header->kind != PROCEED)) return false;
   struct dsm_tree *tree = find_tree(path, header->region);
-  if (!tree || header->page != tree->loan) return false;
-  uint64_t end = header->count * sizeof(uint64_t) + header->request;
-  if (header->length < end || (header->length > end && header->flags != HAS_DELIVERIES)) return false;
-  const struct dsm_tree_message message = {header->kind == ARRIVE, sender,          header->value,
-                                           header->count,          header->request, header->length - (uint32_t)end};
-  if (dsm_tree_receive(tree, &message, payload, message.is_arrival ? dsm_now() : 0) < 0) return false;
-  if (message.is_arrival) {
-    advance(path, tree);
-  } else {
-    let_proceed(path, tree);
-  }
+  uint64_t now = dsm_now();
+  if (!tree || header->page != tree->loan || dsm_tree_receive(tree, sender, header, payload, now) < 0) return false;
+  advance(path, tree, now);
   return true;
 }
 
