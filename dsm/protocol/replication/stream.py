@@ -2,8 +2,8 @@
 
 The caller numbers its calls in a `CallStream`, and repeats the unacknowledged ones for a new leader.  The
 receiver keeps each answer in an `AnswerLog`, which it replicates together with the call's changes, until the
-caller has confirmed it.  So a new leader answers a repeated call without executing it again.  Synchronization
-needs no such log: its backups execute the calls too, and so compute the same replies.
+caller has confirmed it.  So a new leader answers a repeated call without executing it again.  The backups of
+synchronization objects execute the calls too, and so fill their logs themselves.
 
 A stream is used in one of two ways:
 
@@ -89,7 +89,7 @@ class AnswerLog[Answer]:
     ``on_change(caller, serial)`` is called after an answer was added or removed, so that it is replicated.
     """
 
-    def __init__(self, on_change: Callable[[int, int], None]) -> None:
+    def __init__(self, on_change: Callable[[int, int], None] = lambda caller, serial: None) -> None:
         self._on_change = on_change
         self._kept: defaultdict[int, OrderedDict[int, Answer]] = defaultdict(OrderedDict)
 

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from dsm.base.types import SyncObject
+from dsm.protocol.replication.stream import AnswerLog
 from dsm.protocol.sync.forgetting import decode_numbers, forget
 from dsm.protocol.sync.home import SavedHome, SyncHome
 from dsm.protocol.sync.state import Reply
@@ -79,12 +80,10 @@ class _Caller(msgspec.Struct, array_like=True):
 
     executed: int = 0
     replied: int = 0
-    #: The latest replies, without gaps.  The last one has the serial number `replied`.
-    unacknowledged: list[NumberedReply] = []
 
 
 _decode = msgspec.msgpack.Decoder(
-    tuple[SavedHome, tuple[dict[int, Time], Time], dict[int, _Caller], frozenset[int]]
+    tuple[SavedHome, tuple[dict[int, Time], Time], dict[int, _Caller], list[NumberedReply], frozenset[int]]
 ).decode
 
 
@@ -96,6 +95,7 @@ class SyncMachine:
         self.times = times
         home.start_replication()
         self._callers: dict[int, _Caller] = {}
+        self._replies: AnswerLog[NumberedReply] = AnswerLog()
         self._dead: frozenset[int] = frozenset()
         self._handlers: dict[type, Callable[[Any, int], list[Reply]]] = {
             HomeCall: self._call,
@@ -110,13 +110,15 @@ class SyncMachine:
         for start in range(0, len(states) or 1, PIECE_OBJECTS):
             some = states[start : start + PIECE_OBJECTS]
             their_times = {info.object: times[info.object] for info, _ in some if info.object in times}
-            piece = (some, *ranks), (their_times, for_all), self._callers, self._dead
+            piece = (some, *ranks), (their_times, for_all), self._callers, self.unacknowledged(), self._dead
             pieces.append(msgspec.msgpack.encode(piece))
         return pieces
 
     def restore(self, piece: bytes) -> None:
         """Load the next piece from `save` into a new machine."""
-        home, times, self._callers, self._dead = _decode(piece)
+        home, times, self._callers, replies, self._dead = _decode(piece)
+        for it in replies:
+            self._replies.restore(it.reply.node, it.serial, it)
         self.home.restore(home)
         self.times.restore(*times)
 
@@ -126,7 +128,7 @@ class SyncMachine:
 
     def unacknowledged(self) -> list[NumberedReply]:
         """Return the replies that their nodes may not have received."""
-        return [reply for caller in self._callers.values() for reply in caller.unacknowledged]
+        return [reply for _, reply in self._replies.items()]
 
     def execute(self, given: Input, now: int) -> list[NumberedReply]:
         """Execute one input, and return the replies that are due."""
@@ -136,7 +138,7 @@ class SyncMachine:
                 caller = self._caller(reply.node)
                 caller.replied += 1
                 due.append(NumberedReply(reply, caller.replied, caller.executed))
-                caller.unacknowledged.append(due[-1])
+                self._replies.keep(reply.node, caller.replied, due[-1])
         return due
 
     def _caller(self, node: int) -> _Caller:
@@ -161,16 +163,15 @@ class SyncMachine:
                 kind, call.object, node, call.ticket, owner, call.a, call.b, now, call.value
             )
         if call.serial:
-            caller = self._caller(node)
-            caller.executed = call.serial
-            forgotten = caller.replied - len(caller.unacknowledged)
-            del caller.unacknowledged[: max(0, call.received - forgotten)]
+            self._caller(node).executed = call.serial
+            self._replies.forget_below(node, call.received + 1)
         return replies
 
     def _casualties(self, casualties: Casualties, now: int) -> list[Reply]:
         replies = []
         for node in sorted(casualties.nodes - self._dead):
             self._callers.pop(node, None)
+            self._replies.remove_caller(node)
             replies += self.home.remove_node(node, now)
         self._dead |= casualties.nodes
         replies += self.home.set_missing_ranks(casualties.missing_ranks)
