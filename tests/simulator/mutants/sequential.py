@@ -173,7 +173,7 @@ mutant.in_c(
 
 mutant.in_c(
     "forgotten-reader", "The directory does not add a reader to the copyset", (),
-    "(asked->flags & WRITE ? enter_writer : enter_reader)", "if (asked->flags & WRITE) enter_writer",
+    "(asked->flags & WRITE ? dsm_enter_writer : enter_reader)", "if (asked->flags & WRITE) dsm_enter_writer",
 )  # fmt: skip
 
 
@@ -224,7 +224,7 @@ mutant.in_c(
 
 mutant.in_c(
     "claimed-twice", "Two nodes get a page as untouched", (9,),
-    "enter_writer(region, run);", "",
+    "dsm_enter_writer(region, run);", "",
 )  # fmt: skip
 
 

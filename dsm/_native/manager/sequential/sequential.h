@@ -273,6 +273,8 @@ void dsm_sequential_add(struct dsm_sequential *protocol, struct dsm_sequential_r
 /* Forget a region and its unfinished work. */
 void dsm_sequential_drop(struct dsm_sequential *protocol, struct dsm_sequential_region *region);
 void dsm_sequential_free(struct dsm_sequential *protocol);
+/* In the directory, make the node that has asked for some pages their owner and only holder. */
+void dsm_enter_writer(struct dsm_sequential_region *region, const struct dsm_page_message *asked);
 
 /* ---- events: set `now` first, and call dsm_sequential_advance afterwards ---- */
 

@@ -33,7 +33,7 @@ static void enter_reader(region_t *region, const message_t *asked) {
   dsm_sets_assign(region->copysets, region->pages, asked->page, end_of(asked), &copyset);
 }
 
-static void enter_writer(region_t *region, const message_t *asked) {
+void dsm_enter_writer(region_t *region, const message_t *asked) {
   nodes_t copyset = {0};
   add_node(&copyset, asked->node);
   dsm_sets_assign(region->copysets, region->pages, asked->page, end_of(asked), &copyset);
@@ -91,7 +91,7 @@ static bool stalls(protocol_t *protocol, const transaction_t *transaction, uint3
 static void complete(protocol_t *protocol, region_t *region, transaction_t *transaction) {
   const message_t *asked = &transaction->asked;
   if (stalls(protocol, transaction, asked->node)) return;
-  (asked->flags & WRITE ? enter_writer : enter_reader)(region, asked);
+  (asked->flags & WRITE ? dsm_enter_writer : enter_reader)(region, asked);
   if (!stalls(protocol, transaction, owner_of(region, asked))) dsm_end_transaction(protocol, region, transaction);
 }
 
@@ -149,7 +149,7 @@ void dsm_take_confirm(protocol_t *protocol, region_t *region, const message_t *p
 /* The first claim of a page is final (ordering rule 9). */
 static void grant_untouched(protocol_t *protocol, region_t *region, const message_t *run) {
   enter_saver(region, run);
-  enter_writer(region, run);
+  dsm_enter_writer(region, run);
   tell(protocol, region, run->node, derived(run, GRANT, WRITE | FRESH | (run->kind == AHEAD ? SPECULATIVE : 0)));
 }
 

@@ -84,8 +84,7 @@ class SequentialRegion(SingleWriterRegion):
 
     def _claim(self, page: int, count: int) -> None:
         """Let workers write to untouched pages."""
-        self.table.owners[page : page + count] = self.node + 1
-        self.table.copysets.assign(page, count, 1 << self.node)
+        lib.dsm_enter_writer(self.native, [{"page": page, "count": count, "node": self.node}])
         self.table.states[page : page + count] = State.EXCLUSIVE
         self.effects.append(Raise(self.number, page, count, int(Level.WRITE)))
 
