@@ -117,7 +117,7 @@ class ReplicatedHomes:
                 self._copies[company].execute(given, now)
             elif company in self._arriving:
                 self._arriving[company][1].append((given, now))
-        except (msgspec.MsgspecError, ValueError, InternalError) as error:
+        except (msgspec.MsgspecError, ValueError, OverflowError, InternalError) as error:
             raise WireError(f"invalid change to the objects of company {company}: {error}") from None
 
     def _add_piece(self, company: int, piece: _SnapshotPiece) -> None:
