@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from dsm.manager.sync.delegation import Delegation
 from dsm.manager.sync.router import Sync
-from dsm.protocol.sync.cached_lock import CachedLocks
+from dsm.protocol.sync.cached_lock import CachedLock
 
 
 class Edit(NamedTuple):
@@ -27,9 +27,11 @@ locks = {
     "dead-worker-waits": Edit((46,), _ALL, "", Sync, "remove_worker"),
     "dead-node-waits": Edit((46,), _ALL, "", Sync, "remove_node"),
     "place-shared": Edit((46,), "former != number", "False", Delegation, "_take_place"),
-    "cell-release-forgotten": Edit((47,), "since, True", "since, False", CachedLocks, "resume"),
-    "cell-hides-death": Edit((47,), "lock.died or", "", CachedLocks, "is_plain"),
-    "cell-open-during-return": Edit((47,), "or lock.is_returning", "", CachedLocks, "is_plain"),
+    "cell-release-forgotten": Edit(
+        (47,), "needs_release = True", "needs_release = False", CachedLock, "resume"
+    ),
+    "cell-hides-death": Edit((47,), "self.record.has_died or", "", CachedLock, "is_plain"),
+    "cell-open-during-return": Edit((47,), "or self.is_returning", "", CachedLock, "is_plain"),
     "time-dropped": Edit((48,), "not self._ordering.is_unused", "False", Delegation, "delegate"),
     "cell-of-another-lock": Edit((), "tag = number / DSM_CELLS", "tag = 0"),
     "endless-turn": Edit((), "queue->handovers++;", ""),

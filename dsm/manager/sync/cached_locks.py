@@ -11,12 +11,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec.structs import replace
+
 from dsm.base.types import SyncObject
 from dsm.errors import Status
 from dsm.manager.sync.calls import NO_TICKET, PendingCalls, Stage
 from dsm.manager.sync.ordering import Ordering
 from dsm.protocol.sync.cached_lock import CachedLocks
-from dsm.protocol.sync.queue import Party, Waiter, parties
+from dsm.protocol.sync.queue import Waiter
 from dsm.protocol.sync.state import Description, Reply
 from dsm.protocol.wire.calls import Op, SyncKind
 
@@ -53,15 +55,14 @@ class Lending:
 
     def serve(self, op: int, number: int, ticket: int, worker: int, a: int, b: int) -> bool:
         """Serve a call for a lock that is lent to this node; return False if its home must serve it."""
-        locks = self.locks
-        now = time.monotonic_ns()
+        lock, now = self.locks[number], time.monotonic_ns()
         if op == _ACQUIRE:
-            self._deliver(locks.acquire(number, ticket, (worker, a), now))
+            self._deliver(lock.acquire(ticket, (worker, a), now))
         elif op == _RELEASE:
-            self._deliver(locks.release(number, ticket, (worker, a), b == 1, now))
+            self._deliver(lock.release(ticket, (worker, a), b == 1, now))
         elif op == _CANCEL:
             pass  # too late: the thread got the lock
-        elif locks.owner(number) == (worker, a):  # an operation on a condition
+        elif lock.owner == (worker, a):  # an operation on a condition
             self._return(number)
             return False
         else:
@@ -94,19 +95,19 @@ class Lending:
         """Return a lock to its home, after the memory release that its holders deferred."""
         if not self.locks.recall(number):
             return
-        if self.locks.needs_release(number):
+        if self.locks[number].needs_release:
             self._ordering.release_now(partial(self._return, number))
         else:
             self._return(number)
 
     def _return(self, number: int) -> None:
         """Send a lock to its home, followed by the calls that are waiting for it."""
-        lock = self.locks.remove(number)
+        lock = self.locks.pop(number, None)
         if lock is None:  # its home died
             return
-        worker, token = lock.owner
+        worker, token = lock.owner or (0, 0)
         self._calls.set_stage([waiter.ticket for waiter in lock.waiting], Stage.UNSENT)
-        self._request(_RETURN, number, NO_TICKET, worker, token, lock.word)
+        self._request(_RETURN, number, NO_TICKET, worker, token, lock.returned_word())
         for waiter in lock.waiting:
             self._calls.set_stage([waiter.ticket], Stage.SENT)
             self._request(_ACQUIRE, number, waiter.ticket, *waiter.owner, 0)
@@ -121,21 +122,15 @@ class Lending:
         This node may exit once its last worker has left.  If it still had a lock then, the home would assume
         that the lock's owner had died.
         """
-        for number in self.locks:
-            if self.locks.owner(number) is None:
-                self.recall(number)
+        for number in [number for number, lock in self.locks.items() if lock.owner is None]:
+            self.recall(number)
 
     def return_all(self) -> None:
         """Return every lock, because no lock stays lent in a cluster with replicas."""
-        for number in self.locks:
+        for number in list(self.locks):
             self.recall(number)
 
     def describe(self, known: Mapping[int, SyncObject]) -> Iterator[Description]:
         """Describe the locks that are lent to this node, because their homes do not know who holds them."""
-        for number in self.locks:
-            owner, since, waiting, died = self.locks.state(number)
-            holder = Party(self._node, *owner, since) if owner is not None else None
-            info = known[number]
-            yield Description(
-                number, info.kind, info.name, holder, parties(waiting), damaged=died, lent=self._node
-            )
+        for number, lock in self.locks.items():
+            yield replace(lock.describe(), name=known[number].name, lent=self._node)

@@ -129,7 +129,7 @@ class Delegation:
         owner = self._owner
         is_held = lib.dsm_records_swap_cell(self._path, number, state, owner) == lib.DSM_CELL_HELD
         if self._cells.pop(number):
-            self._lent.resume(number, (owner.worker, owner.a) if is_held else None, owner.since)
+            self._lent[number].resume((owner.worker, owner.a) if is_held else None, owner.since)
 
     def _read_record(self, number: int) -> None:
         lib.dsm_records_set(self._path, number, ffi.NULL)
@@ -164,25 +164,26 @@ class Delegation:
             self._evict(former)
 
     def _open_cell(self, number: int) -> None:
-        owner, since, waiting, _ = self._lent.state(number)
-        if waiting:  # new threads wait at the cell, so that the queue drains
+        lock = self._lent[number]
+        holder = lock.holders.first
+        if lock.waiting:  # new threads wait at the cell, so that the queue drains
             state = lib.DSM_CELL_BUSY
         elif (
-            not self._lent.is_plain(number)
+            not lock.is_plain()
             or self._calls.for_object(number)
             or (self._ordering.updates and not self._ordering.updates.may_acquire)
-            or (owner is not None and owner[1] > _MAX_CELL_TOKEN)
+            or (holder is not None and holder.owner[1] > _MAX_CELL_TOKEN)
         ):
             self._evict(number)
             return
-        elif owner is None:
+        elif holder is None:
             state = lib.DSM_CELL_FREE
         else:
             state = lib.DSM_CELL_HELD
         self._take_place(number)
-        self._owner[0] = (self._node, 0, owner[0], owner[1], 0, since) if owner else ()
+        self._owner[0] = records.native_caller(holder)[0] if holder else ()
         lib.dsm_records_swap_cell(self._path, number, state, self._owner)
-        self._cells[number] = not waiting
+        self._cells[number] = not lock.waiting
 
     def _write_record(self, number: int) -> None:
         info, calls = self._eligible[number], self._calls.for_object(number)

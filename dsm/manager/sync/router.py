@@ -548,7 +548,7 @@ class Sync:
             lost = {home for home in homes if not self.replicas.survives(home)}
         for number, info in self.objects.items():
             if info.home in lost:
-                self.lending.locks.remove(number)
+                self.lending.locks.pop(number, None)
         if self._is_replicated:
             self.replicas.remove_node(node)
         else:

@@ -1,8 +1,8 @@
 """Locks that are lent to this node, so that its threads can share them without messages to the home.
 
-This module tracks the holder of each cached lock, and the threads of this node that are waiting for it.  The
-home lends a lock in the same reply that grants it to a thread (`dsm.protocol.sync.lock`).  While the lock is
-lent, the home knows only which node has the lock.
+The home lends a lock in the same reply that grants it to a thread (`dsm.protocol.sync.lock`).  While the lock
+is lent, the home knows only which node has it.  That node passes it among its own threads with the home's
+steps.
 
 *Deferred releases.*  Before a thread releases a lock at its home, its node performs a memory release: it
 sends its writes to other nodes and waits for the acknowledgements.  A thread that releases a cached lock
@@ -34,175 +34,110 @@ waiting, the node reports the death to the home when it returns the lock.  If th
 releases are lost, so the home treats this as the death of the owner.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
-import msgspec
-
-from dsm.errors import InternalError, Status
-from dsm.protocol.sync.queue import Departure, Owner, Waiter, WaitQueue
+from dsm.base.types import SyncObject
+from dsm.errors import InternalError
+from dsm.protocol.sync.lock import LockState
+from dsm.protocol.sync.queue import Departure, Owner, Waiter
 from dsm.protocol.sync.state import Reply
-from dsm.protocol.wire.calls import Returned, returned_word
+from dsm.protocol.wire.calls import Op, Returned, returned_word
 
 
-class ReturnedLock(msgspec.Struct, frozen=True, gc=False):
-    """A lock on its way back to its home."""
+class CachedLock(LockState):
+    """One lock that is lent to `node`.  While it is free, threads wait only if it is being returned."""
 
-    object: int
-    #: The thread that holds it; (0, 0) if it is free.
-    owner: Owner
-    #: Operand b of the RETURN message (`dsm.protocol.wire.calls.returned_word`).
-    word: int
-    #: Threads of this node that are waiting for the lock, and must now request it from the home.
-    waiting: tuple[Waiter, ...]
-
-
-class _CachedLock:
-    """State of one cached lock."""
-
-    __slots__ = ("cause", "died", "is_returning", "needs_release", "owner", "since", "waiting")
-
-    def __init__(self, owner: Owner | None, since: int) -> None:
-        #: None while the lock is free.  No thread is waiting then, unless the lock is being returned.
-        self.owner = owner
-        self.since = since
-        self.waiting: WaitQueue[Waiter] = WaitQueue()
-        #: True if a memory release was deferred.
+    def __init__(self, number: int, node: int) -> None:
+        super().__init__(SyncObject(number, "lock", "", node), lambda _: False, lambda: False)
+        self.operations = {}  # unused, and its bound methods would keep a returned lock alive
+        self._node = node
+        #: True if this node must perform a deferred memory release before it returns the lock.
         self.needs_release = False
-        #: True while the deferred memory release is in progress, after which the lock is returned.
+        #: True while that memory release is in progress.
         self.is_returning = False
-        #: True if the next holder must get OWNER_DIED with `cause`.
-        self.died = False
-        self.cause = 0
+
+    @property
+    def owner(self) -> Owner | None:
+        """The thread that holds the lock."""
+        holder = self.holders.first
+        return holder.owner if holder else None
+
+    def acquire(self, ticket: int, owner: Owner, now: int) -> list[Reply]:
+        """Handle LOCK_ACQUIRE."""
+        caller = Waiter(self._node, ticket, owner, now)
+        if self.is_returning:
+            self.waiting.add(caller)
+            return []
+        return self._apply(Op.LOCK_ACQUIRE, caller, 0, 0)
+
+    def release(self, ticket: int, owner: Owner, inconsistent: bool, now: int) -> list[Reply]:
+        """Handle LOCK_RELEASE, and defer the memory release."""
+        caller = Waiter(self._node, ticket, owner, now)
+        self.needs_release |= self._is_owner(caller)
+        return self._apply(Op.LOCK_RELEASE, caller, 0, int(inconsistent))
+
+    def is_plain(self) -> bool:
+        """Whether the lock is staying here and has no death to report."""
+        return not (self.record.has_died or self.is_returning)
+
+    def resume(self, owner: Owner | None, since: int) -> None:
+        """Continue after workers have passed the lock on by themselves, deferring their memory releases."""
+        self.needs_release = True
+        self.holders.clear()
+        if owner is not None:
+            self.holders.add(Waiter(self._node, 0, owner, since))
+
+    def returned_word(self) -> int:
+        """Return operand b of the RETURN message."""
+        what = (Returned.HELD if self.holders else 0) | (Returned.DIED if self.record.has_died else 0)
+        return returned_word(what, self.record.value)
 
 
-class CachedLocks:
-    """The locks that are lent to one node.
-
-    Parameters
-    ----------
-    node
-        Number of this node.
-    """
+class CachedLocks(dict[int, CachedLock]):
+    """The locks that are lent to `node`, by number."""
 
     def __init__(self, node: int) -> None:
         self._node = node
-        self._locks: dict[int, _CachedLock] = {}
-
-    def __contains__(self, number: int) -> bool:
-        return number in self._locks
-
-    def __iter__(self) -> Iterator[int]:
-        """Iterate over the numbers of the locks.  Locks may be removed during the iteration."""
-        return iter(list(self._locks))
 
     def add(self, number: int, owner: Owner | None, waiting: Iterable[Waiter], now: int) -> None:
         """Add a newly cached lock that `owner` holds; `owner` is None if the granted call was withdrawn.
 
         `waiting` lists this node's other calls for the lock.  The home has dropped them from its queue.
         """
-        if number in self._locks:
+        if number in self:
             raise InternalError(f"lock {number} was lent twice")
-        self._locks[number] = lock = _CachedLock(owner, now)
+        self[number] = lock = CachedLock(number, self._node)
+        if owner is not None:
+            lock.holders.add(Waiter(self._node, 0, owner, now))
         for waiter in waiting:
             lock.waiting.add(waiter)
 
-    def owner(self, number: int) -> Owner | None:
-        """Return the thread that holds a cached lock."""
-        return self._locks[number].owner
-
-    def needs_release(self, number: int) -> bool:
-        """Whether this node must perform a memory release before it returns the lock."""
-        return self._locks[number].needs_release
-
-    def acquire(self, number: int, ticket: int, owner: Owner, now: int) -> list[Reply]:
-        """Handle LOCK_ACQUIRE as the home would."""
-        lock = self._locks[number]
-        if lock.owner == owner:
-            return [self._reply(number, ticket, Status.USAGE)]
-        lock.waiting.add(Waiter(self._node, ticket, owner, now))
-        return [] if lock.owner is not None else self._pass_on(number, lock, now)
-
-    def release(self, number: int, ticket: int, owner: Owner, inconsistent: bool, now: int) -> list[Reply]:
-        """Handle LOCK_RELEASE as the home would, and defer the memory release."""
-        lock = self._locks[number]
-        if lock.owner != owner:
-            return [self._reply(number, ticket, Status.NOT_OWNER)]
-        lock.died = inconsistent
-        lock.needs_release = True
-        return [*self._pass_on(number, lock, now), self._reply(number, ticket)]
-
     def cancel(self, number: int, ticket: int) -> bool:
         """Remove a call that is waiting for a cached lock; return False if it is not waiting here."""
-        lock = self._locks.get(number)
-        return lock is not None and lock.waiting.remove(self._node, ticket) is not None
+        return number in self and self[number].waiting.remove(self._node, ticket) is not None
 
     def remove_waiters(self, worker: int) -> None:
         """Remove the waiting calls of a worker that departed."""
-        departure = Departure(self._node, worker, True, 0, 0)
-        for lock in self._locks.values():
-            lock.waiting.remove_departed(departure)
+        for lock in self.values():
+            lock.waiting.remove_departed(Departure(self._node, worker, True, 0, 0))
 
     def remove_worker(self, worker: int, cause: int, now: int) -> list[Reply]:
         """Remove a worker that departed, and pass on its locks.  Its writes are in this node's frames."""
-        self.remove_waiters(worker)
-        replies: list[Reply] = []
-        for number, lock in self._locks.items():
-            if lock.owner is not None and lock.owner[0] == worker:
-                lock.died, lock.cause = True, cause
-                lock.needs_release = True
-                replies += self._pass_on(number, lock, now)
+        replies = []
+        for lock in self.values():
+            lock.needs_release |= lock.owner is not None and lock.owner[0] == worker
+            replies += lock.depart(Departure(self._node, worker, True, cause, now))
         return replies
 
     def recall(self, number: int) -> bool:
         """Prepare to hand a lock back; return False if it is not lent here or is already on its way back.
 
-        The caller must then call `remove`: after a memory release if `needs_release` is true, and otherwise
+        The caller must then remove it: after a memory release if `needs_release` is true, and otherwise
         immediately.
         """
-        lock = self._locks.get(number)
+        lock = self.get(number)
         if lock is None or lock.is_returning:
             return False
         # If a thread holds the lock, it will release it at the home, which includes a memory release.
-        lock.needs_release = lock.needs_release and lock.owner is None
-        lock.is_returning = lock.needs_release
+        lock.is_returning = lock.needs_release = lock.needs_release and not lock.holders
         return True
-
-    def remove(self, number: int) -> ReturnedLock | None:
-        """Remove a lock and return the state to send to its home; None if the home has died."""
-        lock = self._locks.pop(number, None)
-        if lock is None:
-            return None
-        what = (Returned.HELD if lock.owner is not None else 0) | (Returned.DIED if lock.died else 0)
-        return ReturnedLock(
-            number, lock.owner or (0, 0), returned_word(what, lock.cause), tuple(lock.waiting)
-        )
-
-    def state(self, number: int) -> tuple[Owner | None, int, tuple[Waiter, ...], bool]:
-        """Return a lock's owner, when it got the lock, the waiters, and whether an owner died."""
-        lock = self._locks[number]
-        return lock.owner, lock.since, tuple(lock.waiting), lock.died
-
-    def is_plain(self, number: int) -> bool:
-        """Whether a lock is staying here and has no death to report."""
-        lock = self._locks[number]
-        return not (lock.died or lock.is_returning)
-
-    def resume(self, number: int, owner: Owner | None, since: int) -> None:
-        """Continue after workers have passed a lock on by themselves, deferring their memory releases."""
-        lock = self._locks[number]
-        lock.owner, lock.since, lock.needs_release = owner, since, True
-
-    def _pass_on(self, number: int, lock: _CachedLock, now: int) -> list[Reply]:
-        """Grant a lock to the next waiter, or leave it free."""
-        if not lock.waiting or lock.is_returning:
-            lock.owner = None
-            return []
-        waiter = lock.waiting.pop()
-        lock.owner, lock.since = waiter.owner, now
-        if lock.died:
-            lock.died = False
-            return [self._reply(number, waiter.ticket, Status.OWNER_DIED, lock.cause)]
-        return [self._reply(number, waiter.ticket)]
-
-    def _reply(self, number: int, ticket: int, status: int = 0, result: int = 0) -> Reply:
-        return Reply(self._node, ticket, status, result, number)

@@ -94,7 +94,7 @@ class LockState(RecordState):
         if condition is None or not self._is_owner(caller):
             return [self.reply(caller, Status.USAGE if condition is None else Status.NOT_OWNER)]
         condition.add(caller)
-        self._holders.clear()
+        self.holders.clear()
         return self._serve(caller.since)
 
     def _notify(self, caller: Waiter, a: int, b: int) -> list[Reply]:
@@ -133,10 +133,10 @@ class LockState(RecordState):
         """Remove workers.  Pass the lock on if one of them held it, or if it was lent to a node that died."""
         for condition in self.conditions.values():
             condition.waiting.remove_departed(departure)
-        self._redirect_notifications(self._waiting.remove_departed(departure), departure.now)
+        self._redirect_notifications(self.waiting.remove_departed(departure), departure.now)
         if departure.worker is None and departure.node == self._lent_to:
             self._lent_to = NO_NODE
-        elif not self._holders.remove_departed(departure):
+        elif not self.holders.remove_departed(departure):
             return []
         self.record.has_died, self.record.value = True, departure.cause
         return self._serve(departure.now)
@@ -151,9 +151,9 @@ class LockState(RecordState):
 
     def _add_notified(self, waiter: Waiter) -> None:
         """Queue a notified thread for the lock, which another thread holds."""
-        if not self._holders:
+        if not self.holders:
             raise InternalError(f"cannot queue a notified thread for lock {self.info.name!r}: it is free")
-        self._waiting.add(waiter)
+        self.waiting.add(waiter)
 
     # -- lending -----------------------------------------------------------------------------------------
 
@@ -162,8 +162,8 @@ class LockState(RecordState):
         replies, node = super()._replies(), self.record.last_node
         if self.record.has_earned_loan and self._may_lend(node):
             self._lent_to, self._is_recalled = node, False
-            self._holders.clear()
-            self._waiting.clear()  # the node knows which of its calls have no reply, and queues them itself
+            self.holders.clear()
+            self.waiting.clear()  # the node knows which of its calls have no reply, and queues them itself
             replies[0] = replace(replies[0], lent=True)
         return replies
 
@@ -173,7 +173,7 @@ class LockState(RecordState):
             # The node sent this call before it received the grant, and will queue the call itself when the
             # lock arrives.
             return []
-        self._waiting.add(caller)
+        self.waiting.add(caller)
         if self._is_recalled:
             return []
         self._is_recalled = True
@@ -189,7 +189,7 @@ class LockState(RecordState):
             self.record.value = cause
         self.record.waiting.handovers = 0
         if what & Returned.HELD:
-            self._holders.add(caller)
+            self.holders.add(caller)
         else:
             self.record.has_died = bool(what & Returned.DIED)
         return self._serve(caller.since)
@@ -199,11 +199,11 @@ class LockState(RecordState):
     @property
     def is_idle(self) -> bool:
         """Whether the lock is free and at home, and has no conditions or death to report."""
-        return self._lent_to == NO_NODE and not (self._holders or self.record.has_died or self.conditions)
+        return self._lent_to == NO_NODE and not (self.holders or self.record.has_died or self.conditions)
 
     def describe(self) -> Description:
         """Describe the lock.  Waiters are grouped by node, starting with the node whose turn is next."""
-        (holder,) = parties(self._holders) or (None,)
+        (holder,) = parties(self.holders) or (None,)
         return self._describe(holder=holder, damaged=self.record.has_died, lent=self._lent_to)
 
 

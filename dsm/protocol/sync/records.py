@@ -108,10 +108,10 @@ class RecordState(SyncState):
 
     def __init__(self, info: SyncObject, operations: Mapping[int, Handler] = {}) -> None:
         self.record = new_record(KINDS[info.kind])
-        self._waiting = CallerQueue(self.record, is_fair=info.kind == "lock")
-        self._holders = CallerQueue(self.record, "holders")
+        self.waiting = CallerQueue(self.record, is_fair=info.kind == "lock")
+        self.holders = CallerQueue(self.record, "holders")
         steps = {op: partial(self._apply, op) for op in _OPERATIONS[info.kind]}
-        super().__init__(info, {**steps, **operations}, self._waiting)
+        super().__init__(info, {**steps, **operations}, self.waiting)
 
     def prepare(self) -> bool:
         """Give the record what the next steps need to know; return False if they must run in Python."""
@@ -137,17 +137,17 @@ class RecordState(SyncState):
     @property
     def _saved_record(self) -> tuple[int, bool, int, int, list[Caller]]:
         it = self.record
-        return it.value, it.has_died, it.last_node, it.streak, list(self._holders)
+        return it.value, it.has_died, it.last_node, it.streak, list(self.holders)
 
     @_saved_record.setter
     def _saved_record(self, saved: tuple[int, bool, int, int, list[Caller]]) -> None:
         it = self.record
         it.value, it.has_died, it.last_node, it.streak, holders = saved
-        self._holders.restore(0, holders)
+        self.holders.restore(0, holders)
 
     def describe(self) -> Description:
         """Describe the object with its word, its flag or its free units."""
-        return self._describe(value=to_signed(self.record.value), holders=parties(self._holders))
+        return self._describe(value=to_signed(self.record.value), holders=parties(self.holders))
 
 
 class AtomicState(RecordState):
@@ -172,5 +172,5 @@ class SemaphoreState(RecordState):
     def depart(self, departure: Departure) -> list[Reply]:
         """Remove workers and free their units."""
         super().depart(departure)
-        self.record.value += sum(share.b for share in self._holders.remove_departed(departure))
+        self.record.value += sum(share.b for share in self.holders.remove_departed(departure))
         return self._serve(departure.now)

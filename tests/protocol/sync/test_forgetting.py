@@ -19,7 +19,7 @@ MUTANTS = {
     "opening does not wait": (SyncNames, "_defer", lambda *_: False),
     "closing does not wait": (Sync, "flush", lambda sync, home, then: then()),
     "loans are not returned": (Sync, "wind_down", lambda *_: set()),
-    "deaths are forgotten": (LockState, "is_idle", property(lambda lock: not lock._holders)),
+    "deaths are forgotten": (LockState, "is_idle", property(lambda lock: not lock.holders)),
 }
 
 

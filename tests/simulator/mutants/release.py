@@ -149,7 +149,7 @@ def lent_twice(recall_for, lock, caller):
     """The home grants a lock that is lent to another node."""
     if caller.node == lock._lent_to:
         return recall_for(lock, caller)
-    lock._holders.clear()
+    lock.holders.clear()
     return lock._apply(Op.LOCK_ACQUIRE, caller, 0, 0)
 
 

@@ -124,7 +124,7 @@ def released_as_if_consistent(apply, lock, op, caller, a, b):
 @deaths(breaks=LockState._acquire)
 def told_without_a_death(acquire, lock, caller, a, b):
     """A thread learns of a dead holder although no worker has died."""
-    if not lock._holders:
+    if not lock.holders:
         lock.record.has_died = True
     return acquire(lock, caller, a, b)
 

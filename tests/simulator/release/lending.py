@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from dsm.errors import Status
 from dsm.protocol.coherence.messages import Released
-from dsm.protocol.sync.cached_lock import CachedLocks, ReturnedLock
+from dsm.protocol.sync.cached_lock import CachedLock, CachedLocks
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.sync.queue import Waiter
 from dsm.protocol.sync.state import Reply
@@ -81,9 +81,9 @@ class LendingNode(TimedNode):
             super()._send(pending, time)
             return
         if call.kind == _ACQUIRE:
-            replies = self.lent.acquire(number, pending.waiter, owner, self.world.now)
+            replies = self.lent[number].acquire(pending.waiter, owner, self.world.now)
         else:
-            replies = self.lent.release(number, pending.waiter, owner, False, self.world.now)
+            replies = self.lent[number].release(pending.waiter, owner, False, self.world.now)
             if replies[-1].status == _NOT_OWNER:
                 raise Violation(f"node {self.number}: {owner} releases lock {number}, which it does not hold")
             self._clocks[number] = joined(self._clocks[number], pending.clock)
@@ -171,7 +171,7 @@ class LendingNode(TimedNode):
         """Return a recalled lock, after its deferred release if there is one."""
         if not self.lent.recall(number):
             return
-        if self.lent.needs_release(number):
+        if self.lent[number].needs_release:
             self.release_deferred(number)
         else:
             self.return_lock(number)
@@ -193,28 +193,28 @@ class LendingNode(TimedNode):
 
     def return_lock(self, number: int) -> None:
         """Send a lock home, followed by the calls that wait for it."""
-        returned = self.lent.remove(number)
+        returned = self.lent.pop(number, None)
         if returned is None:
             return
         self.world.note(What.SYNC, self.number, number, 0, 0, f"lock {number} leaves node {self.number}")
         clock = self._clocks.pop(number)
-        held = bool(returned_of(returned.word)[0] & Returned.HELD)
+        held = bool(returned_of(returned.returned_word())[0] & Returned.HELD)
         # If a thread still holds the lock, its own release will carry the clock.
         self._send_return(returned, self.engine.fence.time, () if held else clock)
         for waiter in returned.waiting:
             if number in self.lent:  # this node is the home, and has lent the lock to the first waiter
-                replies = self.lent.acquire(number, waiter.ticket, waiter.owner, self.world.now)
+                replies = self.lent[number].acquire(waiter.ticket, waiter.owner, self.world.now)
                 self._complete_all(replies)
                 continue
             call = RemoteCall(_ACQUIRE, number, self.number, waiter.ticket, waiter.owner, waiter.owner[1])
             self._unanswered[waiter.ticket] = call
             self.send_timestamped(self.objects[number].home, TimestampedCall(call, None, False))
 
-    def _send_return(self, returned: ReturnedLock, time: Time, clock: Clock) -> None:
-        number, owner = returned.object, returned.owner
+    def _send_return(self, returned: CachedLock, time: Time, clock: Clock) -> None:
+        number, owner = returned.info.object, returned.owner or (0, 0)
         home = self.objects[number].home
         if home not in self.closed:
-            call = RemoteCall(_RETURN, number, self.number, 0, owner, owner[1], returned.word)
+            call = RemoteCall(_RETURN, number, self.number, 0, owner, owner[1], returned.returned_word())
             self.send_timestamped(home, TimestampedCall(call, Timestamp(time, clock), False))
 
     # -- deaths ------------------------------------------------------------------------------------------
@@ -227,19 +227,19 @@ class LendingNode(TimedNode):
     def _report_death(self, worker: SimulatedWorker, time: Time) -> None:
         cause = cause_word(Cause.DIED, self.number, worker.number)
         for number in self.lent:
-            owner = self.lent.owner(number)
+            owner = self.lent[number].owner
             if owner is not None and owner[0] == worker.number:
                 for thread in worker.threads:
                     self._clocks[number] = joined(self._clocks[number], self.clocks.release(thread.number))
         self._complete_all(self.lent.remove_worker(worker.number, cause, self.world.now))
         super()._report_death(worker, time)
-        for number in self.lent:
-            if self.lent.owner(number) is None:
+        for number in list(self.lent):
+            if self.lent[number].owner is None:
                 self.recalled(number)
 
     def lost(self, number: int) -> None:
         """Learn that node 0 has declared a node dead."""
-        for lock in self.lent:
+        for lock in list(self.lent):
             if self.objects[lock].home == number:
-                self.lent.remove(lock)
+                self.lent.pop(lock, None)
         super().lost(number)
