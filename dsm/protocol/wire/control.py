@@ -8,7 +8,7 @@ On the local socket, a request is one SOCK_SEQPACKET datagram, `Call`.  The answ
 with the same number.  It carries the file descriptors that the request's docstring lists in brackets.
 """
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
@@ -469,21 +469,21 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     withheld: str = ""
 
 
-_encoder = msgspec.msgpack.Encoder()
+encode = msgspec.msgpack.Encoder().encode
 _answer_decoder = msgspec.msgpack.Decoder(Answer)
 
 
-def encode(message: Any) -> bytes:
-    """Return `message` as MessagePack."""
-    return _encoder.encode(message)
+def decode_with[T](decoder: msgspec.msgpack.Decoder[T], data: bytes | memoryview) -> T:
+    """Decode a message.  Raises `msgspec.MsgspecError`, and nothing else, if it is malformed."""
+    try:
+        return decoder.decode(data)
+    except (UnicodeDecodeError, RecursionError) as error:  # invalid UTF-8, or nested too deeply
+        raise msgspec.DecodeError(str(error)) from None
 
 
 def decode_call(data: bytes) -> Call:
     """Decode a request.  Raises `msgspec.MsgspecError` if it is malformed."""
-    try:
-        return msgspec.msgpack.decode(data, type=Call)  # building a decoder at import would delay workers
-    except (UnicodeDecodeError, RecursionError) as error:  # invalid UTF-8, or nested too deeply
-        raise msgspec.DecodeError(str(error)) from None
+    return decode_with(msgspec.msgpack.Decoder(Call), data)  # building it at import would delay workers
 
 
 def number_of(data: bytes) -> int | None:
@@ -497,7 +497,4 @@ def number_of(data: bytes) -> int | None:
 
 def decode_answer(data: bytes) -> Answer:
     """Decode an answer.  Raises `msgspec.MsgspecError` if it is malformed."""
-    try:
-        return _answer_decoder.decode(data)
-    except (UnicodeDecodeError, RecursionError) as error:
-        raise msgspec.DecodeError(str(error)) from None
+    return decode_with(_answer_decoder, data)

@@ -8,8 +8,6 @@ All integers are little-endian::
 
 `length` is the number of payload bytes that follow, and `node` is the requester.  In the sync family,
 `region` is the object.  Only C writes and reads `round` (``dsm/_native/manager/updates/rounds.c``).
-
-These functions run several times for every page fault that Python handles, so `check` is a single expression.
 """
 
 import struct
@@ -101,9 +99,9 @@ LENGTH_LIMITS: dict[int, int] = {
 }
 
 _pack = _HEADER.pack
-_limit = LENGTH_LIMITS.get
 _METADATA = int(Family.METADATA)
 _COHERENCE = int(Family.COHERENCE)
+_SAME_VERSION = "Install the same version of dsm on every host"
 
 
 def pack(
@@ -139,13 +137,29 @@ def check(fields: Fields) -> None:
         The header has the wrong magic, another version, an unknown family or kind, a payload length that is
         too large for its kind, or an invalid node number.
     """
-    if (
-        fields.magic != MAGIC
-        or fields.version != VERSION
-        or fields.length > _limit(fields.family << 8 | fields.kind, -1)
-        or (fields.node >= MAX_NODES and fields.family != _METADATA)
-    ):
-        raise WireError(_reason(fields))
+    family, kind, length = fields.family, fields.kind, fields.length
+    if fields.magic != MAGIC:
+        raise WireError(
+            f"received bytes that are not a dsm message: they start with {fields.magic:#06x}, not "
+            f"{MAGIC:#06x}. Check that the address belongs to a dsm node"
+        )
+    if fields.version != VERSION:
+        raise WireError(
+            f"the other node speaks version {fields.version} of the dsm protocol, but this node speaks "
+            f"version {VERSION}. {_SAME_VERSION}"
+        )
+    limit = LENGTH_LIMITS.get(family << 8 | kind)
+    if limit is None:
+        raise WireError(f"received an unknown message: family {family}, kind {kind}. {_SAME_VERSION}")
+    if length > limit:
+        raise WireError(
+            f"received a message of family {family}, kind {kind} with {length} payload bytes, but at most "
+            f"{limit} are allowed. {_SAME_VERSION}"
+        )
+    if fields.node >= MAX_NODES and family != _METADATA:
+        raise WireError(
+            f"received a message about node {fields.node}, but node numbers are below {MAX_NODES}"
+        )
 
 
 def pack_coherence(message: Message, epoch: int, length: int = 0) -> bytes:
@@ -179,31 +193,3 @@ def unpack_coherence(fields: Fields) -> Message:
         fields.flags,
         fields.value,
     )
-
-
-def _reason(fields: Fields) -> str:
-    """Explain why `check` refuses a header."""
-    magic, version, family, kind = fields.magic, fields.version, fields.family, fields.kind
-    node, length = fields.node, fields.length
-    if magic != MAGIC:
-        return (
-            f"received bytes that are not a dsm message: they start with {magic:#06x}, not {MAGIC:#06x}. "
-            "Check that the address belongs to a dsm node"
-        )
-    if version != VERSION:
-        return (
-            f"the other node speaks version {version} of the dsm protocol, but this node speaks version "
-            f"{VERSION}. Install the same version of dsm on every host"
-        )
-    limit = _limit(family << 8 | kind)
-    if limit is None:
-        return (
-            f"received an unknown message: family {family}, kind {kind}. Install the same version of dsm on "
-            "every host"
-        )
-    if length > limit:
-        return (
-            f"received a message of family {family}, kind {kind} with {length} payload bytes, but at most "
-            f"{limit} are allowed. Install the same version of dsm on every host"
-        )
-    return f"received a message about node {node}, but node numbers are below {MAX_NODES}"

@@ -35,6 +35,7 @@ from dsm.protocol.wire.control import (
     RegionReady,
     RegionsRetired,
     WorkerCount,
+    decode_with,
 )
 from dsm.protocol.wire.files import FileAnswer, FileQuestion
 from dsm.protocol.wire.memory import mapped_leases
@@ -377,26 +378,16 @@ class CoordinatorAnswer(msgspec.Struct, frozen=True):
 encode = msgspec.msgpack.Encoder().encode
 #: The type of each kind's payload, or None if it has no payload.
 PAYLOADS: dict[int, object] = {
+    **dict.fromkeys(MetaKind),
     MetaKind.JOIN: Join,
     MetaKind.WELCOME: Welcome,
-    MetaKind.READY: None,
     MetaKind.MEMBERS: Members,
     MetaKind.ASK: WorkerQuestion,
     MetaKind.REPLY: CoordinatorAnswer,
     MetaKind.REGION_ADD: RegionInfo,
-    MetaKind.REGION_DROP: None,
     MetaKind.PACKED_DROP: RetiredRegion,
-    MetaKind.VACATE: None,
     MetaKind.SYNC_ADD: SyncObject,
-    MetaKind.ACKNOWLEDGE: None,
-    MetaKind.LEAVE: None,
-    MetaKind.LOST: None,
     MetaKind.RANKS: Ranks,
-    MetaKind.SYNC_DROP: None,
-    MetaKind.CANVASS: None,
-    MetaKind.SUPPORT: None,
-    MetaKind.HEARTBEAT: None,
-    MetaKind.ASK_STATUS: None,
     MetaKind.STATUS: NodeStatus,
     MetaKind.ASK_PAGES: PageTableQuestion,
     MetaKind.PAGES: PageTablePart,
@@ -405,13 +396,11 @@ PAYLOADS: dict[int, object] = {
     MetaKind.ASK_ACTION: NodeAction,
     MetaKind.ACTION: Administered | Failed,
     MetaKind.MEMORY_SOURCE: MemorySource,
-    MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,
     MetaKind.HEAP: PoolReply,
     MetaKind.ASK_FILE: FileQuestion,
     MetaKind.FILE: FileAnswer,
     MetaKind.CHANGES: MemberChanges,
-    MetaKind.MEMORY_SHARERS: None,
     MetaKind.HINT: SharingHint,
     MetaKind.UPDATE_PROFILE: ProfileUpdate,
     MetaKind.PROFILE: ProfileText,
@@ -422,7 +411,6 @@ PAYLOADS: dict[int, object] = {
     MetaKind.ASK_BLOCKER: PageTableQuestion,
     MetaKind.BLOCKER: int,
     MetaKind.CHECK: ChangeBatch,
-    MetaKind.CHECKED: None,
     MetaKind.ASK_RACES: RaceQuestion,
     MetaKind.RACES: RaceReport,
 }
@@ -459,7 +447,4 @@ def decode(kind: int, payload: memoryview) -> object:
         The payload does not match the type for this kind of message.
     """
     decoder = _decoder(kind)
-    try:
-        return None if decoder is None else decoder.decode(payload)
-    except (UnicodeDecodeError, RecursionError) as error:  # text that is not UTF-8, or nested too deeply
-        raise msgspec.DecodeError(str(error)) from None
+    return None if decoder is None else decode_with(decoder, payload)
