@@ -11,7 +11,7 @@ from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.races.places import WritePlaces
 from dsm.protocol.coherence.rows.base import Batch, Pieces
-from dsm.protocol.races.recorder import BATCH_BLOCKS, BLOCK_BYTES, CHANGE, ChangeRecorder
+from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, ChangeRecorder
 
 
 class ChangeFinder:
@@ -24,10 +24,9 @@ class ChangeFinder:
         self._release = release
         self._recorder = recorder
         self._places = places
+        self.begin_release, self.end_release = places.begin_release, places.end_release
         #: Regions whose creator is writing their first contents.  That happens before all other accesses.
         self._filling: set[int] = set()
-        #: Room for the changes that C finds.
-        self._room = ffi.new("struct dsm_change[]", BATCH_BLOCKS)
         self._taken_region, self._taken = ffi.new("uint32_t *"), ffi.new("struct dsm_change **")
         pages.events.on_dropped.subscribe(self._filling.discard)
 
@@ -58,28 +57,16 @@ class ChangeFinder:
                 lib.dsm_place_changes(first[0], count, table, frames.page_size.bit_length() - 1)
                 self._record(number[0], first[0], count)
 
-    def begin_release(self) -> int:
-        """Return the number of a release that begins."""
-        return self._places.begin_release()
-
-    def end_release(self, number: int) -> None:
-        """Forget the lines that cannot have made any later change."""
-        self._places.end_release(number)
-
     def stored(self, batch: Batch, pieces: Pieces) -> None:
         """Record all bytes of pieces that were stored by remote access, which has no twins."""
         assert batch.waiter is not None
         places = self._places.of_remote_store(batch.waiter >> SLOT_BITS)
-        room = self._room_for(len(batch.data) // BLOCK_BYTES + 2 * len(pieces))
+        blocks = len(batch.data) // BLOCK_BYTES + 2 * len(pieces)
+        room = ffi.from_buffer("struct dsm_change[]", np.empty(blocks, CHANGE))
         count = lib.dsm_changes_in_rows(
             ffi.from_buffer("struct dsm_piece[]", pieces), len(pieces), places, room
         )
         self._record(batch.region, room, count)
-
-    def _room_for(self, blocks: int) -> Any:
-        if blocks <= BATCH_BLOCKS:
-            return self._room
-        return ffi.from_buffer("struct dsm_change[]", np.empty(blocks, CHANGE))
 
     def _record(self, region: int, room: Any, count: int) -> None:
         if count and region not in self._filling:

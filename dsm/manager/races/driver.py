@@ -9,11 +9,11 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.peers.link import Link
 from dsm.manager.races.changes import ChangeFinder
-from dsm.manager.races.history import WriteHistory
 from dsm.manager.races.places import WritePlaces
 from dsm.protocol.coherence.rows.service import RowService
 from dsm.protocol.races.checker import Checker
 from dsm.protocol.races.findings import Findings, describe
+from dsm.protocol.races.history import WriteHistory
 from dsm.protocol.races.recorder import ChangeRecorder
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.races import ChangeBatch, RaceReport

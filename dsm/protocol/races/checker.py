@@ -9,51 +9,21 @@ No node waits for the result, so the checker collects batches in a backlog, and 
 
 from collections import defaultdict
 from collections.abc import Callable, Collection
-from typing import NamedTuple, Protocol
-
-import numpy as np
-import numpy.typing as npt
+from typing import NamedTuple
 
 from dsm.base.types import RegionInfo
 from dsm.errors import WireError
+from dsm.protocol.races.history import NodeChanges, WriteHistory
 from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, blocks_and_places
-from dsm.protocol.vector_time import Time, join
+from dsm.protocol.vector_time import join
 from dsm.protocol.wire.races import Author, ChangeBatch, Places
 
-_AUTHOR = [("places", "<u4"), ("node", "<u2"), ("is_addition", "<u2")]
-#: ``struct dsm_conflict``.
-CONFLICT = np.dtype(
-    [
-        ("block", "<u4"),
-        ("first", "<u2"),
-        ("last", "<u2"),
-        ("earlier", _AUTHOR),
-        ("later", _AUTHOR),
-        ("mask", "<u8", 64),
-    ]
-)
 #: The backlog is full at either limit.
 _BACKLOG_BATCHES, _BACKLOG_BYTES = 256, 8 << 20
 #: It is also due whenever the highest interval passes a multiple of this.  Nodes that synchronize see that
 #: in the same step, so they check in parallel instead of waiting for each other in turn.
 _PERIOD_INTERVALS = 64
 _END_OF_TIME = (1 << 63) - 1
-
-
-class NodeChanges(NamedTuple):
-    """A `ChangeBatch` in the backlog."""
-
-    node: int
-    time: Time
-    is_addition: bool
-    changes: bytes
-
-
-class History(Protocol):
-    """The last write to each byte of a region."""
-
-    def add(self, batches: list[NodeChanges]) -> npt.NDArray[np.void]:
-        """Record changes in order, and return a `CONFLICT` for each one that races with the last writes."""
 
 
 class Conflict(NamedTuple):
@@ -67,10 +37,10 @@ class Conflict(NamedTuple):
 class Checker:
     """Checks this node's parts of all regions.  `dead` is the engine's set of dead nodes."""
 
-    def __init__(self, new_history: Callable[[RegionInfo], History], dead: Collection[int]) -> None:
+    def __init__(self, new_history: Callable[[RegionInfo], WriteHistory], dead: Collection[int]) -> None:
         self._new_history = new_history
         self._dead = dead
-        self._histories: dict[int, History] = {}
+        self._histories: dict[int, WriteHistory] = {}
         #: Node -> its sets of places, by number.
         self._places: defaultdict[int, dict[int, Places]] = defaultdict(dict)
         #: Region -> its description and its unchecked batches, in order of arrival.

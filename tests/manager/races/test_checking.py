@@ -9,11 +9,11 @@ from dsm._native import ffi, lib
 from dsm.base.dtypes import encode_dtype
 from dsm.base.types import ArrayLayout, RegionInfo, RegionOptions
 from dsm.errors import WireError
-from dsm.manager.races.history import WriteHistory
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Released
-from dsm.protocol.races.checker import Checker, Conflict, NodeChanges
+from dsm.protocol.races.checker import Checker, Conflict
 from dsm.protocol.races.findings import describe
+from dsm.protocol.races.history import NodeChanges, WriteHistory
 from dsm.protocol.races.recorder import BATCH_BLOCKS, CHANGE, ChangeRecorder
 from dsm.protocol.wire.races import Author, ChangeBatch
 

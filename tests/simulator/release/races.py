@@ -15,10 +15,10 @@ import numpy as np
 
 from dsm._native import ffi, lib
 from dsm.errors import Status
-from dsm.manager.races.history import WriteHistory
 from dsm.protocol.coherence.messages import RowAnswer, RowRequest
 from dsm.protocol.coherence.rows.base import LOAD, PIECE, SERVED, STORE, Batch, RowError
 from dsm.protocol.races.checker import Checker
+from dsm.protocol.races.history import WriteHistory
 from dsm.protocol.races.recorder import BLOCK_BYTES, CHANGE, ChangeRecorder
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.wire.calls import Op

@@ -1,6 +1,7 @@
 """The memory in which a checker keeps the last write to each byte (``races/history.c``)."""
 
 import weakref
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -8,12 +9,34 @@ import numpy.typing as npt
 from dsm._native import ffi, lib, words
 from dsm.base.types import RegionInfo
 from dsm.protocol.coherence.page_table import sparse
-from dsm.protocol.races.checker import CONFLICT, NodeChanges
 from dsm.protocol.races.recorder import BLOCK_BYTES
+from dsm.protocol.vector_time import Time
+
+_AUTHOR = [("places", "<u4"), ("node", "<u2"), ("is_addition", "<u2")]
+#: ``struct dsm_conflict``.
+CONFLICT = np.dtype(
+    [
+        ("block", "<u4"),
+        ("first", "<u2"),
+        ("last", "<u2"),
+        ("earlier", _AUTHOR),
+        ("later", _AUTHOR),
+        ("mask", "<u8", 64),
+    ]
+)
+
+
+class NodeChanges(NamedTuple):
+    """A `ChangeBatch` in the backlog."""
+
+    node: int
+    time: Time
+    is_addition: bool
+    changes: bytes
 
 
 class WriteHistory:
-    """The `History` of a region.  Blocks that were never changed need no memory."""
+    """The last write to each byte of a region.  Blocks that were never changed need no memory."""
 
     def __init__(self, info: RegionInfo) -> None:
         blocks = sparse.zeros(info.size // BLOCK_BYTES, np.int64)
@@ -21,7 +44,7 @@ class WriteHistory:
         weakref.finalize(self, _free, blocks).atexit = False
 
     def add(self, batches: list[NodeChanges]) -> npt.NDArray[np.void]:
-        """Record changes, and return their conflicts; raise `MemoryError` if there is no room."""
+        """Record changes in order; return a `CONFLICT` for each race, or raise `MemoryError`."""
         arrays = [  # C has pointers to them
             (ffi.from_buffer("struct dsm_change[]", it.changes), ffi.new("uint64_t[]", it.time))
             for it in batches
