@@ -156,10 +156,6 @@ class Ordering:
 
     # -- payloads ------------------------------------------------------------------------------------------
 
-    def call_payload(self) -> bytes:
-        """Return the payload of a call to another node: the time of this node."""
-        return encode_time(self._fence.time)
-
     def reply_payload(self, node: int, time: Time) -> bytes:
         """Return the payload of a reply; empty if `node` has already acquired the object's vector time."""
         return b"" if covers(self._acquired.of(node), time) else encode_time(time)

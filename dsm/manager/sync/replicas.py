@@ -115,7 +115,7 @@ class SyncReplicas:
         elif call.kind == SyncKind.FORGET:
             payload += encode_time(call.time)
         elif call.time:
-            payload += self._ordering.call_payload()
+            payload += encode_time(self._ordering.time)
         payload, flags = append_values(payload, NUMBERED, call.value)
         self._send(leader, call.kind, call.object, call.worker, call.ticket, call.a, call.b, payload, flags)
 

@@ -15,7 +15,6 @@ otherwise with one message and one reply.  Other modules do the rest:
 """
 
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 
@@ -127,9 +126,8 @@ class Sync:
         #: Unanswered FORGETs by ticket.
         self._forgets: dict[int, Forget] = {}
         self.delegation = Delegation(node, self.objects, self.home, self.lending.locks, self.calls, ordering)
-        #: Number of one-way calls that are still waiting for a memory release, by the object that they
-        #: release.
-        self._unsent_releases: Counter[int] = Counter()
+        #: The object of each one-way call that is still waiting for a memory release.
+        self._unsent_releases: list[int] = []
         replicator = replicator or Replicator(node, lambda *_: None, lambda *_: None)
         replicator.on_enabled.append(self._start_replication)
         self._is_replicated = False
@@ -333,21 +331,19 @@ class Sync:
             return
         send = partial(self._request, op, number, NO_TICKET, worker, a, b)
         if op in RELEASING:
-            self._unsent_releases[number] += 1
+            self._unsent_releases.append(number)
             is_deferred = partial(self.lending.defers_release, op, number)
             self.ordering.release(worker, partial(self._send_release, number, send), is_deferred)
         else:
             self.ordering.in_order(worker, send)
 
     def _send_release(self, number: int, send: Callable[[], None]) -> None:
-        self._unsent_releases[number] -= 1
-        if not self._unsent_releases[number]:
-            del self._unsent_releases[number]
+        self._unsent_releases.remove(number)
         send()
 
     def unsent_releases(self) -> tuple[int, ...]:
         """Return the objects that were released here but whose homes have not been told yet."""
-        return tuple(sorted(self._unsent_releases))
+        return tuple(sorted(set(self._unsent_releases)))
 
     def cancel(self, waiter: int, number: int = 0) -> bool:
         """Cancel the call that a slot is waiting for; return False if the slot has no call.
@@ -412,7 +408,7 @@ class Sync:
         elif home == self.node:
             self._serve(op, number, home, ticket, worker, a, b, time_here, value)
         elif self.reach(home) is not None:
-            payload = b"" if relaxed else self.ordering.call_payload()
+            payload = encode_time(time_here)
             sent = NO_TICKET if op == _NOTIFY else ticket  # its thread has checked that it holds the lock
             self._send(home, op, number, worker, sent, a, b, *append_values(payload, 0, value))
             if sent != ticket:
@@ -534,7 +530,7 @@ class Sync:
         now = time.monotonic_ns()
         self._deliver(self.home.remove_worker(self.node, worker, now, died=died, rank=rank))
         for home in homes - {self.node}:
-            self._send(home, _REMOVE_WORKER, 0, worker, 0, rank, died, self.ordering.call_payload())
+            self._send(home, _REMOVE_WORKER, 0, worker, 0, rank, died, encode_time(self.ordering.time))
         self.lending.return_free()
 
     def remove_node(self, node: int) -> None:

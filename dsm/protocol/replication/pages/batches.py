@@ -147,15 +147,13 @@ class Batcher:
 
     def _copy_next(self) -> None:
         engine = self._engine
-        if not self._parts:
-            self._commit()
-        elif self._backup_stores.replicator.is_congested(engine.node):
+        if self._parts and self._backup_stores.replicator.is_congested(engine.node):
             engine.effects.append(WhenSafe(engine.node, self._copy_part))
         else:
             self._copy_part()
 
     def _copy_part(self) -> None:
-        if not self._parts:  # their region was destroyed
+        if not self._parts:  # all are copied, or their region was destroyed
             self._commit()
             return
         region, pages = self._parts.popleft()
