@@ -98,7 +98,7 @@ int dsm_tree_gather(struct dsm_tree *tree);
 void dsm_tree_released(struct dsm_tree *tree);
 /* Take an ARRIVE or a PROCEED.  Returns where its vector time begins, or -EPROTO if the tree does not expect it. */
 int dsm_tree_receive(struct dsm_tree *tree, uint32_t sender, const void *header, const uint8_t *payload, uint64_t now);
-/* Call this after either of these.  If it returns true, the round is complete: acquire, and then restart. */
+/* Call this after a release or a message.  If it returns true, the round is complete: acquire, and then restart. */
 _Bool dsm_tree_advance(struct dsm_tree *tree, uint64_t now);
 /* Then send the messages that are due.  This fills in the next one's header and receiver, and returns its payload. */
 const uint8_t *dsm_tree_next_message(struct dsm_tree *tree, void *header, uint32_t *receiver);

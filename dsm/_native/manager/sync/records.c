@@ -118,7 +118,7 @@ static void pass_on(record_t *lock, uint64_t now) {
   if (!lock->holders.count && lock->waiting.count) grant(lock, dsm_fair_take(&lock->waiting, lock->last_node), now);
 }
 
-/* Operand b says that the thread is in a tight loop. */
+/* Operand b is 1 if the thread is in a tight loop. */
 static bool acquire_lock(record_t *lock, const caller_t *caller, bool can_lend) {
   if (dsm_holds_lock(lock, caller)) {
     reply(lock, *caller, DSM_STATUS_USAGE, 0);

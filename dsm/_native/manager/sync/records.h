@@ -59,7 +59,7 @@ struct dsm_caller dsm_fair_take(struct dsm_callers *queue, int32_t last_node);
 
 /* The kind of record on which dsm_record_apply performs an operation. */
 enum dsm_record_kind dsm_kind_of(uint64_t op);
-/* Perform the caller's operation.  If it would earn a loan although the caller cannot lend, return false instead. */
+/* Perform the caller's operation.  Without `can_lend`, return false instead if it would earn a loan. */
 _Bool dsm_record_apply(struct dsm_record *record, const struct dsm_caller *caller, _Bool can_lend);
 /* Serve the waiters for which a lock or a semaphore has room, after Python has changed its lists. */
 void dsm_record_serve(struct dsm_record *record, uint64_t now);
