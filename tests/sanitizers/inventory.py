@@ -43,7 +43,7 @@ NO_PEER_BYTES = {
     """,
     "it frees memory at the end": """
         *:dsm_control_block_remove *:dsm_allowance_free *:dsm_page_driver_free *:dsm_records_free
-        *:dsm_barriers_free *:dsm_update_driver_free *:dsm_updates_free *:free_messages *:dsm_free_twins
+        *:dsm_barriers_free *:dsm_update_driver_free *:dsm_updates_free *:dsm_free_twins
         *:dsm_sequential_free *:dsm_record_free_lists
     """,
 }

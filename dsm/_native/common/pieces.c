@@ -161,7 +161,7 @@ static const struct {
 
 int dsm_pieces_add(const struct dsm_piece *pieces, uint64_t count, uint64_t frames, const char *data,
                    const char *types) {
-  for (size_t i = 0; i < sizeof loops / sizeof *loops; i++) {
+  for (size_t i = 0; i < LENGTH(loops); i++) {
     if (strcmp(types, loops[i].types) != 0) continue;
     loops[i].add(pieces, count, frames, data);
     return true;

@@ -10,8 +10,6 @@
 
 #include <stdlib.h>
 
-#define CAPACITY(allowance) (sizeof(allowance)->opened / sizeof *(allowance)->opened)
-
 struct allowance_path {
   struct dsm_path path;
   struct dsm_allowance allowance;
@@ -32,7 +30,7 @@ void dsm_allowance_renew(void *path, int64_t room, int64_t margin) {
 }
 
 bool dsm_allowance_take(struct dsm_allowance *allowance, uint32_t region, uint64_t section, uint64_t bytes) {
-  if (dsm_allowance_left(allowance) < (int64_t)bytes || allowance->count == CAPACITY(allowance)) return false;
+  if (dsm_allowance_left(allowance) < (int64_t)bytes || allowance->count == LENGTH(allowance->opened)) return false;
   allowance->bytes -= (int64_t)bytes;
   allowance->opened[allowance->count][0] = region;
   allowance->opened[allowance->count++][1] = section;
@@ -43,7 +41,7 @@ bool dsm_allowance_take(struct dsm_allowance *allowance, uint32_t region, uint64
 static uint64_t on_pass(struct dsm_path *path) {
   const struct dsm_allowance *allowance = dsm_allowance_of(path);
   if (!allowance->is_valid) return 0;
-  if (dsm_allowance_left(allowance) < allowance->low || allowance->count >= CAPACITY(allowance) / 2)
+  if (dsm_allowance_left(allowance) < allowance->low || allowance->count >= LENGTH(allowance->opened) / 2)
     dsm_path_alert(path);
   return 0;
 }

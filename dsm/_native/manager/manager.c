@@ -504,7 +504,7 @@ int dsm_worker_statistics(struct dsm_control_block *control_block, uint32_t work
   _Atomic uint64_t *const counters[] = {&from->faults_read,     &from->faults_write, &from->faults_local,
                                         &from->mprotects,       &from->merges,       &from->poisoned,
                                         &from->expired_late_ns, &from->fault_ns,     &from->latency_sum_ns};
-  const uint32_t named = sizeof counters / sizeof counters[0];
+  const uint32_t named = LENGTH(counters);
   uint32_t count = 0;
   for (; count < named && count < max; count++) out[count] = load_relaxed(counters[count]);
   for (; count < named + DSM_BUCKETS && count < max; count++) out[count] = load_relaxed(&from->latency[count - named]);

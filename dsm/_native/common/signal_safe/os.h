@@ -86,8 +86,7 @@ SIGNAL_SAFE bool dsm_populate(void *start, uint64_t bytes, bool is_untouched);
 /* Map the first `bytes` of a shared file, with dsm_exclude.  NULL with errno on failure. */
 void *dsm_map_file(int fd, uint64_t bytes, bool writable);
 
-/* For ranges of a file as small as this, a page fault costs less than asking the kernel which parts are holes. */
-#define DSM_FEW_BYTES (UINT64_C(16) << 10)
+#define LENGTH(array) (sizeof(array) / sizeof *(array))
 
 static inline uint64_t dsm_min(uint64_t a, uint64_t b) { return a < b ? a : b; }
 static inline uint64_t dsm_max(uint64_t a, uint64_t b) { return a > b ? a : b; }

@@ -52,7 +52,7 @@ struct call {
   uint32_t count;
 };
 
-#define END_OF(array) ((array) + sizeof(array) / sizeof *(array))
+#define END_OF(array) ((array) + LENGTH(array))
 #define EACH_STREAM(it, call)                                                              \
   for (stream_t *it = (call)->record->streams; it < END_OF((call)->record->streams); it++) \
     if (it->end && it->write == (call)->miss.write)

@@ -3,12 +3,10 @@
 #define DSM_ROLES_H
 
 #include "common/shared.h"
-#include "common/signal_safe/os.h"
+#include "manager/lists.h"
 #include "manager/nodes.h"
 #include "manager/sequential/sequential.h"
 #include "shim.h"
-
-#include <stdlib.h>
 
 /* As in dsm/protocol/coherence: messages.py, states.py and table.py. */
 enum { GET = 1, AHEAD, FETCH, INVALIDATE, INVALIDATED, DATA, GRANT, CONFIRM, DECLINE };
@@ -20,33 +18,6 @@ enum { ILLEGAL = 255, LOST_WITH = 1 << 14 };
 typedef struct dsm_sequential protocol_t;
 typedef struct dsm_sequential_region region_t;
 typedef struct dsm_page_message message_t;
-
-/* ---- lists ---- */
-
-#define LENGTH(array) (sizeof(array) / sizeof *(array))
-#define EACH(it, list) for (__typeof__(*(list).at) *it = (list).at; it != (list).at + (list).count; it++)
-/* Make room for one more element, and return it.  Pointers to the others become invalid. */
-#define APPEND(list) \
-  ((list).at = grown((list).at, (list).count, &(list).room, sizeof *(list).at), &(list).at[(list).count++])
-/* Remove an element of an array, and keep the order of the others. */
-#define REMOVE(array, count, element) \
-  memmove((element), (element) + 1, (size_t)((array) + --(count) - (element)) * sizeof *(array))
-#define REMOVE_IF(it, list, condition)             \
-  do {                                             \
-    uint32_t kept = 0;                             \
-    EACH(it, list) {                               \
-      if (!(condition)) (list).at[kept++] = *(it); \
-    }                                              \
-    (list).count = kept;                           \
-  } while (0)
-
-static inline void *grown(void *elements, uint32_t count, uint32_t *room, size_t size) {
-  if (count < *room) return elements;
-  *room = 2 * count + 16;
-  elements = realloc(elements, *room * size);
-  if (!elements) dsm_die("dsm: cannot record the transfer of a page: the manager is out of memory\n");
-  return elements;
-}
 
 /* ---- regions and pages ---- */
 

@@ -13,11 +13,11 @@
 /* ---- saving changed pages ---- */
 
 uint32_t dsm_take_unsaved(updates_t *updates, uint32_t *number, int64_t *pages, uint32_t room) {
-  struct list *runs = &updates->release.unsaved;
+  runs_t *runs = &updates->release.unsaved;
   const region_t *region = NULL;
   uint32_t count = 0;
   while (runs->count && count < (region ? dsm_min(room, region->placement->chunk_pages) : room)) {
-    struct run *run = ITEM(*runs, struct run, runs->count - 1);
+    struct run *run = &runs->at[runs->count - 1];
     if (region && run->region != region) break;
     uint64_t page = --run->end;
     if (has_copy(run->region, page) && !is_lost(run->region, page)) {

@@ -10,8 +10,8 @@
 _Static_assert(DSM_PIECE_BYTES == DSM_BLOCK, "a piece must be within one block");
 
 static struct dsm_change *add_change(updates_t *updates, const region_t *region) {
-  *ADD(updates->found.regions, uint32_t) = region->number;
-  return ADD(updates->found.changes, struct dsm_change);
+  *APPEND(updates->found.regions) = region->number;
+  return APPEND(updates->found.changes);
 }
 
 void dsm_note_entry(updates_t *updates, const region_t *region, const uint8_t *entry) {
@@ -51,8 +51,8 @@ void dsm_store_pieces(updates_t *updates, region_t *region, const struct dsm_pie
 uint64_t dsm_take_changes(updates_t *updates, uint32_t *number, struct dsm_change **changes) {
   __auto_type found = &updates->found;
   if (found->taken == found->changes.count) return found->taken = found->changes.count = found->regions.count = 0;
-  const uint32_t *regions = ITEM(found->regions, uint32_t, found->taken);
-  struct dsm_change *first = *changes = ITEM(found->changes, struct dsm_change, found->taken);
+  const uint32_t *regions = &found->regions.at[found->taken];
+  struct dsm_change *first = *changes = &found->changes.at[found->taken];
   uint32_t count = 1, most = found->changes.count - found->taken;
   while (count < most && regions[count] == *regions && first[count].block > first[count - 1].block) count++;
   found->taken += count;

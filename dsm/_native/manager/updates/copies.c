@@ -1,7 +1,6 @@
 /* A node's own copies: its workers' access to them, their twins, and the first step of unsubscribing. */
 #include "manager/updates/state.h"
 
-#include <stdlib.h>
 #include <sys/mman.h>
 
 /* ---- access ---- */
@@ -57,8 +56,8 @@ void dsm_grant(updates_t *updates, struct run run) {
 /* ---- memory for the twins of regions that have many ---- */
 
 /* A page fault for each twin would cost as much as ten comparisons, so they share slabs, which can be huge pages.
- * `open` lists the slabs that have room.  A slab is returned to the system when its last twin ends, unless no other one
- * has room.  `bytes` counts whole slabs, because their free blocks take memory too. */
+ * `pool` lists the slabs that have room.  A slab is returned to the system when its last twin ends, unless no other one
+ * has room.  `twin_bytes` counts whole slabs, because their free blocks take memory too. */
 
 /* The first block of a slab. */
 struct twin_slab {
@@ -82,14 +81,15 @@ static struct twin_slab *map_slab(void) {
 }
 
 /* Returns DSM_BLOCK bytes, or NULL. */
-static uint8_t *take_block(struct list *open, bool may_grow, uint64_t *bytes) {
+static uint8_t *take_block(updates_t *updates, bool may_grow) {
+  __auto_type open = &updates->release.pool;
   if (!open->count) {
     struct twin_slab *added = may_grow ? map_slab() : NULL;
     if (!added) return NULL;
-    *bytes += DSM_SLAB_BYTES;
-    *ADD(*open, struct twin_slab *) = added;
+    updates->status.counts.twin_bytes += DSM_SLAB_BYTES;
+    *APPEND(*open) = added;
   }
-  struct twin_slab *slab = *ITEM(*open, struct twin_slab *, open->count - 1);
+  struct twin_slab *slab = open->at[open->count - 1];
   uint8_t *block = slab->free ? slab->free : (uint8_t *)slab + (size_t)slab->next_new++ * DSM_BLOCK;
   if (slab->free) memcpy(&slab->free, block, sizeof slab->free);
   slab->used++;
@@ -97,17 +97,16 @@ static uint8_t *take_block(struct list *open, bool may_grow, uint64_t *bytes) {
   return block;
 }
 
-static void return_block(struct list *open, uint8_t *block, uint64_t *bytes) {
+static void return_block(updates_t *updates, uint8_t *block) {
+  __auto_type open = &updates->release.pool;
   struct twin_slab *slab = (void *)(block - (uintptr_t)block % DSM_SLAB_BYTES);
-  if (is_full(slab)) *ADD(*open, struct twin_slab *) = slab;
+  if (is_full(slab)) *APPEND(*open) = slab;
   memcpy(block, &slab->free, sizeof slab->free);
   slab->free = block;
   if (--slab->used || open->count == 1) return;
-  struct twin_slab **at = ITEM(*open, struct twin_slab *, open->count - 1);
-  while (*at != slab) at--;
-  REMOVE_ITEM(*open, at);
+  REMOVE_IF(it, *open, *it == slab);
   munmap(slab, DSM_SLAB_BYTES);
-  *bytes -= DSM_SLAB_BYTES;
+  updates->status.counts.twin_bytes -= DSM_SLAB_BYTES;
 }
 
 /* ---- twins ---- */
@@ -122,21 +121,20 @@ void dsm_make_twin(updates_t *updates, region_t *region, uint64_t page) {
   bool may_pool = region->twin_count >= POOLED_TWINS && page_bytes(region) == DSM_BLOCK;
   bool may_grow =
       !region->is_gated || (region->twin_count >= POOLED_GATED_TWINS && !(region->paths_off & DSM_PATH_HUGE_PAGES));
-  uint64_t *total = &updates->status.counts.twin_bytes;
-  uint8_t *pooled = may_pool ? take_block(&updates->release.pool, may_grow, total) : NULL;
+  uint8_t *pooled = may_pool ? take_block(updates, may_grow) : NULL;
   *twin = (struct dsm_twin){region, page, pooled ? pooled : dsm_allocate(page_bytes(region)), .idle = 1,
                             .is_pooled = pooled};
   updates->host.load(region, page << region->page_shift, twin->bytes, page_bytes(region));
-  *ADD(updates->release.twins, struct dsm_twin *) = twin;
+  *APPEND(updates->release.twins) = twin;
   updates->release.has_new_twins = true;
-  if (!pooled) *total += page_bytes(region);
+  if (!pooled) updates->status.counts.twin_bytes += page_bytes(region);
   region->twin_count++;
 }
 
 void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
   struct dsm_twin *twin = region->copies[page].twin;
   if (twin->is_pooled) {
-    return_block(&updates->release.pool, twin->bytes, &updates->status.counts.twin_bytes);
+    return_block(updates, twin->bytes);
   } else {
     free(twin->bytes);
     updates->status.counts.twin_bytes -= page_bytes(region);
@@ -147,13 +145,12 @@ void dsm_end_twin(updates_t *updates, region_t *region, uint64_t page) {
 }
 
 void dsm_free_twins(updates_t *updates) {
-  EACH(struct dsm_twin *, twin, updates->release.twins) {
-    if ((*twin)->is_pooled) return_block(&updates->release.pool, (*twin)->bytes, &updates->status.counts.twin_bytes);
+  EACH(twin, updates->release.twins) {
+    if ((*twin)->is_pooled) return_block(updates, (*twin)->bytes);
     if (!(*twin)->is_pooled) free((*twin)->bytes);
     free(*twin);
   }
-  EACH(struct twin_slab *, slab, updates->release.pool) munmap(*slab, DSM_SLAB_BYTES);
-  free(updates->release.pool.items);
+  EACH(slab, updates->release.pool) munmap(*slab, DSM_SLAB_BYTES);
 }
 
 bool dsm_differs(const struct dsm_twin *twin) {

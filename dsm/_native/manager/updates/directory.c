@@ -42,7 +42,7 @@ static void store_entry(struct run run, const struct entry *entry) {
 static bool has_several(const nodes_t *nodes) { return next_node(nodes, next_node(nodes, 0) + 1) < DSM_NODES; }
 
 static void postpone(updates_t *updates, struct input in) {
-  *ADD(updates->postponed, struct message) = (struct message){in.sender, *in.header, NULL};
+  *APPEND(updates->postponed) = (struct message){in.sender, *in.header, NULL};
   updates->recovery.awaits_epoch |= updates->host.is_uninformed(updates);
 }
 
@@ -116,7 +116,7 @@ static void admit(updates_t *updates, struct run run, uint32_t node, uint8_t fla
   flags &= FOR_WRITING | MOVES;
   header_t header = dsm_about(MEMBERS, flags | (is_untouched ? IS_UNTOUCHED : IS_JOIN), run, node);
   header.request = ++updates->serial;
-  if (!is_untouched) *ADD(updates->joins, struct join) = (struct join){run, node, entry.owner, flags};
+  if (!is_untouched) *APPEND(updates->joins) = (struct join){run, node, entry.owner, flags};
   if (!is_untouched && flags & FOR_WRITING && node != updates->node)
     run.region->read_ahead->other_writers |= UINT64_C(1) << node % 64;
   publish(updates, run, header, &entry);
@@ -155,7 +155,7 @@ void dsm_on_join(updates_t *updates, struct input in) {
 }
 
 static bool has_joins(const updates_t *updates, struct run run) {
-  EACH(struct join, join, updates->joins) {
+  EACH(join, updates->joins) {
     if (overlaps(join->run, run)) return true;
   }
   return false;
@@ -217,11 +217,7 @@ void dsm_resume_postponed(updates_t *updates) {
   updates->recovery.awaits_epoch = updates->host.is_uninformed(updates);
   for (uint32_t before = 0; before != updates->postponed.count;) { /* a departure can end a reset */
     before = updates->postponed.count;
-    updates->postponed.count = 0;
-    for (struct message *it = updates->postponed.items; it < ITEM(updates->postponed, struct message, before); it++) {
-      if (!resume(updates, it->sender, &it->header))
-        *ITEM(updates->postponed, struct message, updates->postponed.count++) = *it;
-    }
+    REMOVE_IF(it, updates->postponed, resume(updates, it->sender, &it->header));
   }
 }
 
@@ -237,9 +233,9 @@ void dsm_on_request(updates_t *updates, struct input in) {
 }
 
 void dsm_on_joined(updates_t *updates, struct input in) {
-  EACH(struct join, join, updates->joins) {
+  EACH(join, updates->joins) {
     if (join->node != in.sender || join->owner != in.header->node || !overlaps(join->run, in.run)) continue;
-    REMOVE_ITEM(updates->joins, join);
+    REMOVE(updates->joins.at, updates->joins.count, join);
     dsm_resume_postponed(updates);
     return;
   }
@@ -249,7 +245,7 @@ void dsm_on_joined(updates_t *updates, struct input in) {
 
 /* Remove the nodes that are still joining, and shorten the run so that they are the same for all its pages. */
 static void exclude_joining(const updates_t *updates, struct run *run, nodes_t *nodes) {
-  EACH(struct join, join, updates->joins) {
+  EACH(join, updates->joins) {
     if (!overlaps(join->run, *run)) continue;
     uint64_t end = join->run.page > run->page ? join->run.page : join->run.end;
     if (end < run->end) run->end = end;
@@ -289,10 +285,10 @@ void dsm_remove_dead(updates_t *updates, struct run run) {
 
 void dsm_restart_joins(updates_t *updates) {
   for (uint32_t i = updates->joins.count; i--;) {
-    struct join join = *ITEM(updates->joins, struct join, i);
+    struct join join = updates->joins.at[i];
     bool is_alive = !has_node(&updates->dead, join.node);
     if (is_alive && !has_node(&updates->dead, join.owner)) continue;
-    REMOVE_ITEM(updates->joins, ITEM(updates->joins, struct join, i));
+    REMOVE(updates->joins.at, updates->joins.count, &updates->joins.at[i]);
     for (struct run part; is_alive && join.run.page < join.run.end; join.run.page = part.end) {
       part = leading_part(join.run);
       admit(updates, part, join.node, join.flags);

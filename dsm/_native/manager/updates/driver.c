@@ -9,8 +9,6 @@
 #include "manager/predictor/read_ahead.h"
 #include "manager/updates/unlocks.h"
 
-#include <stdlib.h>
-
 #define CONGESTED_BYTES (UINT64_C(1) << 20) /* in a link's queue */
 #define SHARING_NS 1000000 /* how long a message waits to share a packet; a packet costs as much as a fault */
 #define RECHECK_NS 1000000 /* a worker that has only locked a page reports no end of that */
@@ -22,7 +20,7 @@ struct dsm_update_driver {
   updates_t *updates;
   uint32_t epoch; /* as of the latest pass; before that, Python may be between two deaths of one epoch */
   struct unlocks unlocks;
-  struct list withheld; /* worker * DSM_SLOTS + slot */
+  LIST(uint32_t) withheld; /* worker * DSM_SLOTS + slot */
 };
 
 static struct dsm_update_driver *driver_of(updates_t *updates) { return updates->host.context; }
@@ -209,12 +207,12 @@ static bool on_answer(struct dsm_path *path, uint32_t worker, uint32_t slot) {
   struct dsm_update_driver *driver = (struct dsm_update_driver *)path;
   driver->updates->status.acquires++;
   if (dsm_may_acquire(driver->updates)) return false;
-  *ADD(driver->withheld, uint32_t) = worker * DSM_SLOTS + slot;
+  *APPEND(driver->withheld) = worker * DSM_SLOTS + slot;
   return true;
 }
 
 static bool has_dropped_much(const updates_t *updates) {
-  EACH(region_t *, it, updates->regions) {
+  EACH(it, updates->regions) {
     if ((*it)->dropped << (*it)->page_shift >= DROPPED_BYTES) return true;
   }
   return false;
@@ -228,7 +226,7 @@ static uint64_t on_pass(struct dsm_path *path) {
   if (updates->status.released != updates->release.requested) dsm_path_hurry(path);
   uint64_t now = dsm_now(), deadline = dsm_advance_unlocks(&driver->unlocks, now);
   if (driver->withheld.count && dsm_may_acquire(updates)) {
-    EACH(uint32_t, it, driver->withheld) dsm_answer_again(path->control_block, *it / DSM_SLOTS, *it % DSM_SLOTS);
+    EACH(it, driver->withheld) dsm_answer_again(path->control_block, *it / DSM_SLOTS, *it % DSM_SLOTS);
     driver->withheld.count = 0;
   }
   if ((updates->status.has_news && updates->status.is_watched) || updates->status.has_raced) dsm_path_alert(path);
@@ -260,7 +258,7 @@ struct dsm_update_driver *dsm_update_driver_new(uint32_t node, struct dsm_links 
 
 void dsm_update_driver_free(struct dsm_update_driver *driver) {
   dsm_updates_free(driver->updates);
-  free(driver->withheld.items);
+  free(driver->withheld.at);
   free(driver);
 }
 

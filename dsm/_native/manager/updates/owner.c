@@ -9,10 +9,10 @@
 #define BYTES_AT_ONCE 262144 /* then the link sends them, so that the receiver works at the same time */
 
 static struct transfer *transfer_of(updates_t *updates, const header_t *header, struct run run) {
-  EACH(struct transfer, it, updates->transfers) {
+  EACH(it, updates->transfers) {
     if (it->serial == header->request && overlaps(it->run, run)) return it;
   }
-  struct transfer *added = ADD(updates->transfers, struct transfer);
+  struct transfer *added = APPEND(updates->transfers);
   *added = (struct transfer){.run = run, .serial = header->request, .node = header->node, .time = UINT64_MAX};
   return added;
 }
@@ -121,7 +121,7 @@ enum dsm_progress dsm_advance_transfers(updates_t *updates) {
   if (dsm_is_behind(updates)) return progress;
   uint32_t kept = 0;
   uint64_t sent = 0;
-  EACH(struct transfer, it, updates->transfers) {
+  EACH(it, updates->transfers) {
     if (has_node(&updates->dead, it->node) ||
         has_node(&updates->dead, dsm_directory_of(it->run.region->placement, it->run.page)))
       continue;
@@ -135,7 +135,7 @@ enum dsm_progress dsm_advance_transfers(updates_t *updates) {
       sent += send_pages(updates, it);
       continue;
     }
-    memmove(ITEM(updates->transfers, struct transfer, kept++), it, sizeof *it);
+    updates->transfers.at[kept++] = *it;
   }
   updates->transfers.count = kept;
   return progress;
@@ -143,12 +143,12 @@ enum dsm_progress dsm_advance_transfers(updates_t *updates) {
 
 int dsm_blocker_of(const updates_t *updates, const region_t *region, uint64_t page) {
   const struct run run = {(region_t *)region, page, page + 1};
-  EACH(struct transfer, it, updates->transfers) {
+  EACH(it, updates->transfers) {
     if (!overlaps(it->run, run)) continue;
     nodes_t missing = missing_markers(updates, it);
     return (int)(is_empty(&missing) ? updates->node : next_node(&missing, 0));
   }
-  EACH(struct join, it, updates->joins) {
+  EACH(it, updates->joins) {
     if (overlaps(it->run, run)) return (int)it->owner;
   }
   uint32_t directory = dsm_directory_of(region->placement, page);

@@ -1,8 +1,6 @@
 /* Stores the changes that other nodes send, in the frames and in their twins, and acknowledges them. */
 #include "manager/updates/state.h"
 
-#include <stdlib.h>
-
 /* If compiled code stores parts of elements, a race for one element drops a part.  So Python reports the first race. */
 static bool reports_races(const region_t *region, uint64_t page) {
   struct dsm_widths widths = widths_of(region, page);
@@ -79,7 +77,7 @@ void dsm_on_update(updates_t *updates, struct input in) {
       dsm_count_update(updates, region, page, sizeof prefix + bytes, in);
     } else {
       uint8_t *copy = memcpy(dsm_allocate(bytes), entry, bytes);
-      *ADD(updates->early_changes, struct early_change) =
+      *APPEND(updates->early_changes) =
           (struct early_change){region, in.sender, in.header->request, prefix.width, stamp, copy};
       updates->peers[in.sender].early++;
     }
@@ -95,10 +93,10 @@ void dsm_on_update(updates_t *updates, struct input in) {
 
 void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner, const header_t *data) {
   uint32_t kept = 0;
-  EACH(struct early_change, it, updates->early_changes) {
+  EACH(it, updates->early_changes) {
     uint64_t page = page_of_block(it->region, dsm_entry_block(it->entry));
     if (!overlaps(run, (struct run){it->region, page, page + 1})) {
-      *ITEM(updates->early_changes, struct early_change, kept++) = *it;
+      updates->early_changes.at[kept++] = *it;
       continue;
     }
     /* Ordering rule 63: the pages have their owner's earlier changes, those of the rounds that it has passed, and

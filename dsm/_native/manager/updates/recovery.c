@@ -108,7 +108,8 @@ static void begin_revoking(updates_t *updates, struct run run) {
 }
 
 /* Returns true if the run needs no further attention. */
-static bool check_revoked(updates_t *updates, struct run run) {
+static bool advance_revoking(updates_t *updates, struct run run) {
+  begin_revoking(updates, run);
   bool is_done = true;
   for (uint64_t page = run.page; page < run.end; page++) {
     const copy_t *copy = &run.region->copies[page];
@@ -124,13 +125,8 @@ static bool check_revoked(updates_t *updates, struct run run) {
 }
 
 enum dsm_progress dsm_advance_recovery(updates_t *updates) {
-  uint32_t kept = 0;
   updates->recovery.is_revoking = false;
-  EACH(struct run, run, updates->recovery.runs) {
-    begin_revoking(updates, *run);
-    if (!check_revoked(updates, *run)) *ITEM(updates->recovery.runs, struct run, kept++) = *run;
-  }
-  updates->recovery.runs.count = kept;
+  REMOVE_IF(run, updates->recovery.runs, advance_revoking(updates, *run));
   return updates->recovery.is_revoking ? DSM_AWAITS_WORKERS : DSM_IDLE;
 }
 

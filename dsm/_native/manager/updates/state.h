@@ -23,6 +23,7 @@
 
 #include "common/shared.h"
 #include "manager/diffs/diff.h"
+#include "manager/lists.h"
 #include "manager/nodes.h"
 #include "manager/paths.h"
 #include "manager/updates/updates.h"
@@ -87,24 +88,14 @@ struct run {
   region_t *region;
   uint64_t page, end;
 };
-
-/* A growing array.  The macros take its element type. */
-struct list {
-  void *items;
-  uint32_t count, room;
-};
-void *dsm_list_add(struct list *list, size_t size);
-void dsm_list_remove(struct list *list, void *item, size_t size);
-#define ADD(list, type) ((type *)dsm_list_add(&(list), sizeof(type)))
-#define REMOVE_ITEM(list, item) dsm_list_remove(&(list), item, sizeof *(item))
-#define ITEM(list, type, index) ((type *)(list).items + (index))
-#define EACH(type, item, list) for (type *item = (list).items; item != ITEM(list, type, (list).count); item++)
+typedef LIST(struct run) runs_t;
 
 struct message {
   uint32_t sender;
   header_t header;
   uint8_t *payload; /* owned */
 };
+typedef LIST(struct message) messages_t;
 
 /* The payload of MEMBERS, without the words that are zero in both sets. */
 struct members {
@@ -190,28 +181,29 @@ struct dsm_updates {
   uint32_t node;
   uint64_t time; /* a Lamport clock, which every message carries */
   nodes_t dead;
-  struct list regions; /* pointers, by ascending number */
-  struct list inbox;   /* messages from this node to itself, and those that it holds back while it is behind */
+  LIST(region_t *) regions; /* by ascending number */
+  messages_t inbox;         /* messages from this node to itself, and those that it holds back while it is behind */
   struct peer peers[DSM_NODES];
   uint8_t buffer[PAYLOAD_BYTES];
 
-  struct list leaving; /* runs that may have pages with DSM_IS_LEAVING */
+  runs_t leaving;      /* runs that may have pages with DSM_IS_LEAVING */
   struct run revoking; /* collects adjacent pages for one revocation */
   uint32_t revoking_level;
 
-  struct list joins, postponed; /* the directory's joins in flight, and the messages that wait for them */
+  LIST(struct join) joins; /* the directory's joins in flight ... */
+  messages_t postponed;    /* ... and the messages that wait for them */
   uint32_t serial;
-  struct list transfers;
-  struct list questions, answers;
+  LIST(struct transfer) transfers;
+  LIST(struct exchange) questions, answers;
 
-  struct list early_changes;
+  LIST(struct early_change) early_changes;
   struct logged_change *log;
   uint32_t logged;
 
   struct {
-    struct list twins;           /* pointers */
-    struct list pool;            /* the slabs of twins that have room (copies.c) */
-    struct list unsaved;         /* with replicas: the runs that the started release has changed */
+    LIST(struct dsm_twin *) twins;
+    LIST(struct twin_slab *) pool; /* the slabs of twins that have room (copies.c) */
+    runs_t unsaved;                /* with replicas: the runs that the started release has changed */
     bool has_new_twins;          /* since the latest release began; `twins` is then unsorted */
     uint64_t requested, started; /* tickets */
     bool needs_acks, is_counted; /* of the requested release, and of the started one */
@@ -238,13 +230,14 @@ struct dsm_updates {
 
   struct {
     nodes_t unasked, awaited; /* directories */
-    struct list runs;         /* with pages to which workers must still lose some access */
+    runs_t runs;              /* with pages to which workers must still lose some access */
     bool is_revoking;         /* they have yet to lose it, also to pages without pins */
     bool awaits_epoch;        /* the directory has postponed a message until it is informed */
   } recovery;
 
   struct {
-    struct list changes, regions;   /* struct dsm_change, and the number of each one's region */
+    LIST(struct dsm_change) changes;
+    LIST(uint32_t) regions;         /* the number of each one's region */
     uint32_t taken;                 /* those at the start that Python has got */
     uint64_t values[DSM_BLOCK / 8]; /* room for the bytes that are being stored */
   } found;
@@ -316,11 +309,9 @@ static inline uint64_t settled_time(const updates_t *updates) {
 
 /* Ends the process if memory runs out.  The cluster recovers from that, but not from a lost change. */
 void *dsm_allocate(size_t bytes);
-/* The position in `regions` of the first region whose number is at least `number`. */
-region_t **dsm_region_position(const updates_t *updates, uint64_t number);
 region_t *dsm_update_region(const updates_t *updates, uint64_t number);
 /* Add a page to a list of runs. */
-void dsm_extend_runs(struct list *runs, region_t *region, uint64_t page);
+void dsm_extend_runs(runs_t *runs, region_t *region, uint64_t page);
 bool dsm_prepare(updates_t *updates, struct run run);
 /* Return whether the node has charged memory for a run, after trying to. */
 bool dsm_has_memory(updates_t *updates, struct run run, bool with_twins);

@@ -408,12 +408,7 @@ static bool leave(updates_t *updates, struct run run, enum dsm_progress *progres
 
 enum dsm_progress dsm_advance_leaving(updates_t *updates) {
   enum dsm_progress progress = DSM_IDLE;
-  if (updates->status.is_paused) return progress;
-  uint32_t kept = 0;
-  EACH(struct run, run, updates->leaving) {
-    if (!leave(updates, *run, &progress)) *ITEM(updates->leaving, struct run, kept++) = *run;
-  }
-  updates->leaving.count = kept;
+  if (!updates->status.is_paused) REMOVE_IF(run, updates->leaving, leave(updates, *run, &progress));
   return progress;
 }
 

@@ -19,7 +19,6 @@
 #define FREE_FAILURES 2                   /* a few long tasks among short ones do not end the attempts */
 #define MOST_FAILURES (FREE_FAILURES + 6) /* only one unlock in 64 is then delayed */
 
-#define TENURES(unlocks) (sizeof(unlocks)->tenures / sizeof *(unlocks)->tenures)
 #define EACH_DELAYED(it, unlocks)                                                                                    \
   for (struct dsm_event *it = dsm_path_parked((unlocks)->path, NULL); it; it = dsm_path_parked((unlocks)->path, it)) \
     if (dsm_is_call(it) && it->ip & DSM_IS_DELAYED)
@@ -42,7 +41,7 @@ static void measure_trip(struct unlocks *unlocks, uint64_t now) {
 /* ---- tenures ---- */
 
 static struct tenure *place_of(struct unlocks *unlocks, const struct dsm_event *call) {
-  return &unlocks->tenures[(call->object + 8 * call->worker) % TENURES(unlocks)];
+  return &unlocks->tenures[(call->object + 8 * call->worker) % LENGTH(unlocks->tenures)];
 }
 
 /* Note an unlock.  Returns its tenure if the thread certainly holds the lock; otherwise NULL. */
@@ -56,7 +55,7 @@ static struct tenure *note_unlock(struct unlocks *unlocks, const struct dsm_even
 
 /* The home lets the threads of one node pass a lock among themselves several times, so they get short tenures. */
 static uint64_t tenure_ns(const struct unlocks *unlocks, uint64_t lock) {
-  for (const struct tenure *it = unlocks->tenures; it < unlocks->tenures + TENURES(unlocks); it++) {
+  for (const struct tenure *it = unlocks->tenures; it < unlocks->tenures + LENGTH(unlocks->tenures); it++) {
     if (it->lock == lock && it->is_locked) return handover_ns(unlocks) / 2;
   }
   return TENURE_HANDOVERS * handover_ns(unlocks);

@@ -31,7 +31,7 @@ _Static_assert(2 * UNITS(2 << 20) <= UINT16_MAX, "the counters must reach twice 
 /* The updates that make a copy dormant, in blocks and by its `uses`.  Each is at most four times the previous one, so
  * that the wasted updates stay proportional to the used ones. */
 static const uint16_t PATIENCE[] = {0, 2, 8, 32, 128, 512};
-#define MOST_USES (sizeof PATIENCE / sizeof *PATIENCE - 1)
+#define MOST_USES (LENGTH(PATIENCE) - 1)
 
 static void add_cost(uint16_t *total, uint64_t cost) { *total = (uint16_t)dsm_min(*total + cost, UINT16_MAX); }
 
@@ -99,33 +99,27 @@ void dsm_count_update(updates_t *updates, region_t *region, uint64_t page, uint6
 
 static void ask(updates_t *updates, uint32_t node, enum kind kind, struct run run, uint32_t writer) {
   if (has_node(&updates->dead, node)) return;
-  *ADD(updates->questions, struct exchange) = (struct exchange){run, kind, node, writer};
+  *APPEND(updates->questions) = (struct exchange){run, kind, node, writer};
   dsm_send(updates, node, dsm_about(kind, 0, run, writer), NULL, 0);
 }
 
 static bool awaits_answer(const updates_t *updates, enum kind kind, uint32_t writer) {
-  EACH(struct exchange, it, updates->questions) {
+  EACH(it, updates->questions) {
     if (it->kind == kind && it->writer == writer) return true;
   }
   return false;
 }
 
 static void note_answer(updates_t *updates, enum kind kind, struct input in) {
-  EACH(struct exchange, it, updates->questions) {
+  EACH(it, updates->questions) {
     if (it->kind != kind || it->node != in.sender || it->writer != in.header->node || !overlaps(it->run, in.run))
       continue;
-    REMOVE_ITEM(updates->questions, it);
+    REMOVE(updates->questions.at, updates->questions.count, it);
     return;
   }
 }
 
-void dsm_forget_questions(updates_t *updates, uint32_t node) {
-  uint32_t kept = 0;
-  EACH(struct exchange, it, updates->questions) {
-    if (it->node != node) *ITEM(updates->questions, struct exchange, kept++) = *it;
-  }
-  updates->questions.count = kept;
-}
+void dsm_forget_questions(updates_t *updates, uint32_t node) { REMOVE_IF(it, updates->questions, it->node == node); }
 
 /* ---- displacement: the writer ---- */
 
@@ -160,7 +154,7 @@ enum dsm_progress dsm_advance_displacement(updates_t *updates) {
   struct run run = {0};
   for (uint64_t end = dsm_min(release->sampled + TWINS_AT_ONCE, release->end); release->sampled < end;
        release->sampled++) {
-    const struct dsm_twin *twin = *ITEM(release->twins, struct dsm_twin *, release->sampled);
+    const struct dsm_twin *twin = release->twins.at[release->sampled];
     if (!displaces(updates, twin)) continue;
     if (run.region != twin->region || run.end != twin->page || chunk_end(run.region, run.page, UINT64_MAX) == run.end) {
       displace(updates, run);
@@ -185,7 +179,7 @@ void dsm_on_displace(updates_t *updates, struct input in) {
   }
   remove_node(&others, in.sender);
   EACH_NODE(node, &others) ask(updates, node, YIELD, in.run, in.sender);
-  *ADD(updates->answers, struct exchange) = (struct exchange){in.run, DISPLACED, in.sender, in.sender};
+  *APPEND(updates->answers) = (struct exchange){in.run, DISPLACED, in.sender, in.sender};
 }
 
 void dsm_on_yielded(updates_t *updates, struct input in) { note_answer(updates, YIELD, in); }
@@ -208,7 +202,7 @@ void dsm_note_return(updates_t *updates, copy_t *copy) {
 
 void dsm_on_yield(updates_t *updates, struct input in) {
   for (uint64_t page = in.run.page; page < in.run.end; page++) yield_page(updates, in.run.region, page);
-  *ADD(updates->answers, struct exchange) = (struct exchange){in.run, YIELDED, in.sender, in.header->node};
+  *APPEND(updates->answers) = (struct exchange){in.run, YIELDED, in.sender, in.header->node};
 }
 
 static bool awaits_workers(const updates_t *updates, struct run run) {
@@ -220,15 +214,13 @@ static bool awaits_workers(const updates_t *updates, struct run run) {
 }
 
 /* YIELDED never waits for this node's own release.  Two nodes that displace each other would deadlock. */
+static bool try_answer(updates_t *updates, const struct exchange *it, bool is_revoking) {
+  if (it->kind == YIELDED ? is_revoking && awaits_workers(updates, it->run) : awaits_answer(updates, YIELD, it->writer))
+    return false;
+  dsm_send(updates, it->node, dsm_about(it->kind, 0, it->run, it->writer), NULL, 0);
+  return true;
+}
+
 void dsm_send_answers(updates_t *updates, bool is_revoking) {
-  uint32_t kept = 0;
-  EACH(struct exchange, it, updates->answers) {
-    if (it->kind == YIELDED ? is_revoking && awaits_workers(updates, it->run)
-                            : awaits_answer(updates, YIELD, it->writer)) {
-      *ITEM(updates->answers, struct exchange, kept++) = *it;
-    } else {
-      dsm_send(updates, it->node, dsm_about(it->kind, 0, it->run, it->writer), NULL, 0);
-    }
-  }
-  updates->answers.count = kept;
+  REMOVE_IF(it, updates->answers, try_answer(updates, it, is_revoking));
 }

@@ -1,14 +1,7 @@
 /* The entry points of the update protocol: adding regions, checking and dispatching messages, and deaths. */
 #include "manager/updates/state.h"
 
-#include <stdlib.h>
-
 #define TOLERATED_WASTE 512 /* comparisons of blocks; they cost about as much as one revocation */
-
-static void free_messages(struct list *messages) {
-  EACH(struct message, it, *messages) free(it->payload);
-  free(messages->items);
-}
 
 updates_t *dsm_updates_new(uint32_t node, const struct dsm_update_host *host, uint32_t *round) {
   updates_t *updates = calloc(1, sizeof *updates);
@@ -22,15 +15,14 @@ updates_t *dsm_updates_new(uint32_t node, const struct dsm_update_host *host, ui
 
 void dsm_updates_free(updates_t *updates) {
   dsm_free_twins(updates);
-  EACH(struct early_change, it, updates->early_changes) free(it->entry);
-  free_messages(&updates->inbox);
-  free_messages(&updates->postponed);
-  struct list *lists[] = {&updates->regions,         &updates->leaving,       &updates->joins,
-                          &updates->transfers,       &updates->early_changes, &updates->release.twins,
-                          &updates->recovery.runs,   &updates->found.changes, &updates->found.regions,
-                          &updates->release.unsaved, &updates->questions,     &updates->answers};
-  for (size_t i = 0; i < sizeof lists / sizeof *lists; i++) free(lists[i]->items);
-  free(updates->log);
+  EACH(it, updates->early_changes) free(it->entry);
+  EACH(it, updates->inbox) free(it->payload);
+  void *arrays[] = {
+      updates->regions.at,       updates->inbox.at,         updates->leaving.at,       updates->joins.at,
+      updates->postponed.at,     updates->transfers.at,     updates->questions.at,     updates->answers.at,
+      updates->early_changes.at, updates->release.twins.at, updates->release.pool.at,  updates->release.unsaved.at,
+      updates->recovery.runs.at, updates->found.changes.at, updates->found.regions.at, updates->log};
+  for (size_t i = 0; i < LENGTH(arrays); i++) free(arrays[i]);
   free(updates);
 }
 
@@ -50,49 +42,41 @@ int dsm_updates_add(updates_t *updates, region_t *region) {
     free_sets(region);
     return -ENOMEM;
   }
-  region_t **at = ADD(updates->regions, region_t *);
-  for (; at != updates->regions.items && at[-1]->number > region->number; at--) *at = at[-1];
+  region_t **at = APPEND(updates->regions);
+  for (; at != updates->regions.at && at[-1]->number > region->number; at--) *at = at[-1];
   *at = region;
   return 0;
 }
 
-/* Each item of the list begins with a struct run. */
-static void remove_runs(struct list *list, size_t size, const region_t *region) {
-  for (uint32_t i = list->count; i--;) {
-    struct run *run = (void *)((char *)list->items + i * size);
-    if (run->region == region) dsm_list_remove(list, run, size);
-  }
-}
-
-static void remove_messages(struct list *messages, const region_t *region) {
+static void remove_messages(messages_t *messages, const region_t *region) {
   for (uint32_t i = messages->count; i--;) {
-    struct message *message = ITEM(*messages, struct message, i);
+    struct message *message = &messages->at[i];
     if (!message->header.count || message->header.region != region->number) continue;
     free(message->payload);
-    REMOVE_ITEM(*messages, message);
+    REMOVE(messages->at, messages->count, message);
   }
 }
 
 void dsm_forget_requests(updates_t *updates, region_t *region) {
   dsm_settle_early_changes(updates, (struct run){region, 0, region->pages}, 0, NULL);
-  remove_runs(&updates->joins, sizeof(struct join), region);
-  remove_runs(&updates->answers, sizeof(struct exchange), region);
-  remove_runs(&updates->questions, sizeof(struct exchange), region);
-  remove_runs(&updates->transfers, sizeof(struct transfer), region);
+  REMOVE_IF(it, updates->joins, it->run.region == region);
+  REMOVE_IF(it, updates->answers, it->run.region == region);
+  REMOVE_IF(it, updates->questions, it->run.region == region);
+  REMOVE_IF(it, updates->transfers, it->run.region == region);
   remove_messages(&updates->postponed, region);
   remove_messages(&updates->inbox, region);
 }
 
 void dsm_updates_drop(updates_t *updates, region_t *region) {
-  EACH(struct dsm_twin *, twin, updates->release.twins) {
+  EACH(twin, updates->release.twins) {
     if ((*twin)->region == region && (*twin)->bytes) dsm_end_twin(updates, region, (*twin)->page);
   }
   dsm_flush_revocation(updates);
   dsm_forget_requests(updates, region);
-  remove_runs(&updates->leaving, sizeof(struct run), region);
-  remove_runs(&updates->recovery.runs, sizeof(struct run), region);
-  remove_runs(&updates->release.unsaved, sizeof(struct run), region);
-  REMOVE_ITEM(updates->regions, dsm_region_position(updates, region->number));
+  REMOVE_IF(it, updates->leaving, it->region == region);
+  REMOVE_IF(it, updates->recovery.runs, it->region == region);
+  REMOVE_IF(it, updates->release.unsaved, it->region == region);
+  REMOVE_IF(it, updates->regions, *it == region);
   free_sets(region);
 }
 
@@ -144,7 +128,7 @@ static bool has_valid_payload(const region_t *region, const header_t *header, co
 }
 
 static bool is_valid(const updates_t *updates, uint32_t sender, const header_t *header, const uint8_t *payload) {
-  if (header->kind >= sizeof KINDS / sizeof *KINDS || !KINDS[header->kind].handle) return false;
+  if (header->kind >= LENGTH(KINDS) || !KINDS[header->kind].handle) return false;
   if (sender >= DSM_NODES || header->node >= DSM_NODES || header->length > PAYLOAD_BYTES) return false;
   if (header->value > UINT64_MAX / DSM_NODES / 2) return false;
   if (header->kind == UPDATE) return dsm_is_valid_update(updates, payload, header->length);
@@ -187,13 +171,13 @@ static bool must_wait(const updates_t *updates, const header_t *header) {
 }
 
 bool dsm_has_mail(const updates_t *updates) {
-  return updates->inbox.count && !must_wait(updates, &ITEM(updates->inbox, struct message, 0)->header);
+  return updates->inbox.count && !must_wait(updates, &updates->inbox.at->header);
 }
 
 static void drain_inbox(updates_t *updates) {
   uint32_t done = 0;
   while (done < updates->inbox.count) {
-    struct message message = *ITEM(updates->inbox, struct message, done);
+    struct message message = updates->inbox.at[done];
     if (must_wait(updates, &message.header)) break;
     dispatch(updates, message.sender, &message.header, message.payload);
     free(message.payload);
@@ -201,8 +185,7 @@ static void drain_inbox(updates_t *updates) {
   }
   if (!done) return;
   updates->inbox.count -= done;
-  memmove(updates->inbox.items, ITEM(updates->inbox, struct message, done),
-          updates->inbox.count * sizeof(struct message));
+  memmove(updates->inbox.at, updates->inbox.at + done, updates->inbox.count * sizeof *updates->inbox.at);
 }
 
 int dsm_updates_receive(updates_t *updates, uint32_t sender, const void *bytes, const uint8_t *payload) {
@@ -219,18 +202,16 @@ int dsm_updates_receive(updates_t *updates, uint32_t sender, const void *bytes, 
   return 0;
 }
 
-static enum dsm_progress most(enum dsm_progress a, enum dsm_progress b) { return a > b ? a : b; }
-
 enum dsm_progress dsm_updates_advance(updates_t *updates) {
   drain_inbox(updates);
   if (updates->recovery.awaits_epoch && !updates->host.is_uninformed(updates)) dsm_resume_postponed(updates);
   dsm_flush_revocation(updates);
   enum dsm_progress progress = dsm_advance_recovery(updates);
-  progress = most(progress, dsm_advance_transfers(updates));
+  progress = dsm_max(progress, dsm_advance_transfers(updates));
   enum dsm_progress leaving = dsm_advance_leaving(updates);
   dsm_send_answers(updates, leaving == DSM_AWAITS_WORKERS);
-  progress = most(progress, leaving);
-  progress = most(progress, dsm_advance_release(updates));
+  progress = dsm_max(progress, leaving);
+  progress = dsm_max(progress, dsm_advance_release(updates));
   dsm_flush_revocation(updates);
   return dsm_has_mail(updates) ? DSM_HAS_MORE : progress;
 }

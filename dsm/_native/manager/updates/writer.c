@@ -9,12 +9,10 @@
  */
 #include "manager/updates/state.h"
 
-#include <stdlib.h>
-
 /* A twin ends after this many releases without a change, indexed by the page's `rewrites`.  The numbers can be high,
  * because a comparison costs a hundredth of a fault. */
 static const uint16_t IDLE_RELEASES[] = {4, 16, 64, 256};
-#define MOST_REWRITES (sizeof IDLE_RELEASES / sizeof *IDLE_RELEASES - 1)
+#define MOST_REWRITES (LENGTH(IDLE_RELEASES) - 1)
 
 #define SLICE_ENTRIES 512   /* that can be in `slice` */
 #define SLICE_BLOCKS 1024   /* compared for one slice, so that the manager stays responsive */
@@ -29,18 +27,16 @@ static int by_place(const void *left, const void *right) {
   return (a->page > b->page) - (a->page < b->page);
 }
 
+static bool free_if_ended(struct dsm_twin *twin) {
+  if (twin->bytes) return false;
+  free(twin);
+  return true;
+}
+
 static void tidy_twins(updates_t *updates) {
-  struct list *twins = &updates->release.twins;
-  uint32_t kept = 0;
-  EACH(struct dsm_twin *, twin, *twins) {
-    if ((*twin)->bytes) {
-      *ITEM(*twins, struct dsm_twin *, kept++) = *twin;
-    } else {
-      free(*twin);
-    }
-  }
-  twins->count = kept;
-  if (updates->release.has_new_twins && kept) qsort(twins->items, kept, sizeof(struct dsm_twin *), by_place);
+  __auto_type twins = &updates->release.twins;
+  REMOVE_IF(twin, *twins, free_if_ended(*twin));
+  if (updates->release.has_new_twins && twins->count) qsort(twins->at, twins->count, sizeof *twins->at, by_place);
   updates->release.has_new_twins = false;
 }
 
@@ -91,7 +87,7 @@ static struct dsm_block block_of(const struct dsm_twin *twin, uint32_t index) {
 /* The block that will be compared after this one, for prefetching. */
 static struct dsm_block next_block(const updates_t *updates, const struct dsm_twin *twin, uint32_t index) {
   if (index + 1 < page_bytes(twin->region) / DSM_BLOCK) return block_of(twin, index + 1);
-  struct dsm_twin *const *at = ITEM(updates->release.twins, struct dsm_twin *, updates->release.next);
+  struct dsm_twin *const *at = &updates->release.twins.at[updates->release.next];
   uint32_t left = updates->release.end - updates->release.next - 1;
   if (left >= 2) __builtin_prefetch(at[2]);
   return left && at[1]->bytes ? block_of(at[1], 0) : block_of(twin, index);
@@ -130,7 +126,7 @@ static bool fill_slice(updates_t *updates, struct slice *slice) {
   uint64_t full = PAYLOAD_BYTES - sizeof(struct entry_prefix) - dsm_entry_max();
   for (uint32_t blocks = 0; release->next < release->end && blocks < SLICE_BLOCKS; blocks++) {
     if (slice->count == SLICE_ENTRIES || slice->starts[slice->count] > full) break;
-    struct dsm_twin *twin = *ITEM(release->twins, struct dsm_twin *, release->next);
+    struct dsm_twin *twin = release->twins.at[release->next];
     if (twin->bytes) {
       if (!(twin->region->copies[twin->page].flags & DSM_IS_WRITER)) return false;
       if (!release->block) twin->is_final = is_final(updates, twin);
@@ -276,7 +272,7 @@ static uint64_t digest_twin(const struct dsm_twin *twin) {
 
 uint64_t dsm_digest_changes(const updates_t *updates) {
   uint64_t digest = 0, blocks = 0;
-  EACH(struct dsm_twin *, twin, updates->release.twins) {
+  EACH(twin, updates->release.twins) {
     if (!(*twin)->bytes || (*twin)->idle > IDLE_RELEASES[0]) continue;
     if (dsm_differs(*twin)) digest = 3 * digest + digest_twin(*twin);
     if ((blocks += page_bytes((*twin)->region) / DSM_BLOCK) >= DIGESTED_BLOCKS) break;

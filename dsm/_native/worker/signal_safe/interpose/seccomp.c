@@ -77,7 +77,7 @@ static int install(uint32_t first, uint32_t last) {
       RETURN(SECCOMP_RET_TRAP | TRAP_MARK),
       RETURN(SECCOMP_RET_ALLOW),
   };
-  struct sock_fprog program = {.len = sizeof code / sizeof code[0], .filter = code};
+  struct sock_fprog program = {.len = LENGTH(code), .filter = code};
   if (prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) != 0) return -errno;
   /* Without SPEC_ALLOW, older kernels would slow the whole process down with a mitigation for Spectre. */
   uint32_t flags = SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_SPEC_ALLOW;
