@@ -13,7 +13,6 @@ Some methods run for every page fault: `ControlBlock.wait`, `ControlBlock.comple
 
 import errno
 import os
-import struct
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import dsm._native._shim as _shim
@@ -55,8 +54,6 @@ COUNTERS = (
     "fault_ns", "latency_sum_ns",
 )  # fmt: skip
 
-#: The start of a `struct dsm_sample`, its size, and the number of samples in a worker's control block.
-_SAMPLE_HEAD, _SAMPLE_BYTES, _SAMPLES = struct.Struct("QIII"), 4096, 16
 _NOTHING: list[Any] = []
 
 _ADVICE = {
@@ -280,16 +277,12 @@ class ControlBlock:
 
         Each sample consists of the region, the page, whether it was a write, and a stack for `stack_lines`.
         """
-        out = ffi.new("char[]", _SAMPLES * _SAMPLE_BYTES)
-        count = check(
-            lib.dsm_worker_samples(self._control_block, worker, until_ns, out, _SAMPLES), "read samples"
-        )
-        data, samples = ffi.buffer(out), []
-        for at in range(0, count * _SAMPLE_BYTES, _SAMPLE_BYTES):
-            page, region, write, words = _SAMPLE_HEAD.unpack_from(data, at)
-            stack = at + _SAMPLE_HEAD.size
-            samples.append((region, page, bool(write), data[stack : stack + 4 * words]))
-        return samples
+        out = ffi.new("struct dsm_sample[]", lib.DSM_SAMPLES)
+        count = check(lib.dsm_worker_samples(self._control_block, worker, until_ns, out), "read samples")
+        return [
+            (it.region, it.page, bool(it.is_write), ffi.buffer(it.stack)[: 4 * it.words])
+            for it in out[0:count]
+        ]
 
     def step(self, worker: int) -> int | None:
         """Return the latest value that a worker has assigned to `Node.step`."""

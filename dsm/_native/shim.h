@@ -33,7 +33,7 @@ int dsm_control_block_remove(struct dsm_control_block *control_block, uint32_t w
 
 /* The arguments and results of a wait. */
 struct dsm_wait {
-  uint64_t *events; /* for each: worker, slot, op, object, a, b, c, ip; for DSM_OP_DONE, a is commands_done */
+  void *events;     /* struct dsm_event (paths.h), which Python reads as words */
   uint32_t *ready;  /* for each: a descriptor, and its epoll events or, for a link, the DSM_LINK_ bits of links.h */
   uint32_t max_events, max_ready;
   uint32_t ready_count;
@@ -76,9 +76,6 @@ int dsm_worker_statistics(struct dsm_control_block *control_block, uint32_t work
 /* The threads that are waiting: slot, op, object, a, b, c, kernel thread id, and since when.  Returns their number.
  * Use this only for display: slots may change while they are copied. */
 int dsm_worker_waits(struct dsm_control_block *control_block, uint32_t worker, uint64_t *out, uint32_t max_slots);
-/* Move a worker's samples to `out`, and have it sample its faults until the given time.  Returns their number. */
-int dsm_worker_samples(struct dsm_control_block *control_block, uint32_t worker, uint64_t until, void *out,
-                       uint32_t max_samples);
 
 /* ---- the manager: links to other nodes (links.c) ---------------------------------------------------- */
 

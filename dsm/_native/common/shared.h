@@ -256,11 +256,6 @@ struct dsm_local_barriers {
   _Alignas(64) uint8_t round_buffers[DSM_ROUND_BUFFERS_BYTES]; /* only the used bytes take memory */
 };
 
-/* ---- samples: faults with their source lines (samples.c) ---- */
-
-#define DSM_SAMPLES 16
-_Static_assert(sizeof(struct dsm_sample) == 4096, "Python reads samples of this size");
-
 /* ---- the write log: source lines for the race check (write_log.c) ---- */
 
 #define DSM_LOGGED_STACKS 251
@@ -351,6 +346,11 @@ struct dsm_worker_control_block {
   struct dsm_wait_log log;
   _Alignas(64) struct dsm_write_log writes;
 };
+
+SIGNAL_SAFE static inline void dsm_free_slot_of(struct dsm_worker_control_block *control_block, uint32_t slot) {
+  store_release(&control_block->slots[slot].state, DSM_SLOT_FREE);
+  atomic_fetch_and(&control_block->used[slot / 64], ~(UINT64_C(1) << slot % 64));
+}
 
 /* Make the service thread look for commands. */
 SIGNAL_SAFE static inline void dsm_nudge(struct dsm_worker_control_block *control_block, int nudge_fd) {

@@ -10,6 +10,7 @@
 
 enum {
   DSM_STACK_WORDS = 1019,
+  DSM_SAMPLES = 16, /* of faults, in a worker's control block */
   DSM_SITES = 256,
   DSM_SITE_SAMPLES = 61, /* a prime, so that strided pages and rounds use all buckets */
   DSM_RECENT_PAGES = 4,
@@ -120,6 +121,9 @@ struct dsm_control_block;
  * turned off. */
 _Bool dsm_log_drain(struct dsm_control_block *control_block, uint32_t worker, const struct dsm_log_options *options,
                     struct dsm_wait_log *out);
+/* Move a worker's samples to `out`, and have it sample its faults until the given time.  Returns their number. */
+int dsm_worker_samples(struct dsm_control_block *control_block, uint32_t worker, uint64_t until,
+                       struct dsm_sample *out);
 /* False if the worker has not assigned node.step. */
 _Bool dsm_worker_step(struct dsm_control_block *control_block, uint32_t worker, int64_t *step);
 void dsm_totals_add(struct dsm_totals *to, const struct dsm_totals *from);

@@ -3,7 +3,7 @@
 
 bool dsm_log_drain(struct dsm_control_block *control_block, uint32_t worker, const struct dsm_log_options *options,
                    struct dsm_wait_log *out) {
-  struct dsm_worker_control_block *from = dsm_control_block_member(control_block, worker)->control_block;
+  struct dsm_worker_control_block *from = dsm_control_block_worker(control_block, worker);
   if (!from) return false;
   struct dsm_wait_log *log = &from->log;
   bool is_in_use = atomic_exchange(&from->log_locked, 1); /* forever, if the worker was killed */
@@ -23,21 +23,19 @@ bool dsm_log_drain(struct dsm_control_block *control_block, uint32_t worker, con
 }
 
 bool dsm_worker_step(struct dsm_control_block *control_block, uint32_t worker, int64_t *step) {
-  struct dsm_worker_control_block *from = dsm_control_block_member(control_block, worker)->control_block;
+  struct dsm_worker_control_block *from = dsm_control_block_worker(control_block, worker);
   if (!from || !load_acquire(&from->has_step)) return false;
   *step = load_relaxed(&from->step);
   return true;
 }
 
-int dsm_worker_samples(struct dsm_control_block *control_block, uint32_t worker, uint64_t until, void *out,
-                       uint32_t max_samples) {
-  if (worker >= DSM_WORKERS || !dsm_control_block_member(control_block, worker)->control_block) return -ENOENT;
-  struct dsm_worker_control_block *from = dsm_control_block_member(control_block, worker)->control_block;
+int dsm_worker_samples(struct dsm_control_block *control_block, uint32_t worker, uint64_t until,
+                       struct dsm_sample *out) {
+  struct dsm_worker_control_block *from = dsm_control_block_worker(control_block, worker);
+  if (!from) return -ENOENT;
   store_relaxed(&from->sample_until, until);
   if (atomic_exchange(&from->samples_locked, 1)) return 0;
-  uint64_t count = from->samples_seen;
-  if (count > DSM_SAMPLES) count = DSM_SAMPLES;
-  if (count > max_samples) count = max_samples;
+  uint64_t count = dsm_min(from->samples_seen, DSM_SAMPLES);
   memcpy(out, from->samples, count * sizeof *from->samples);
   from->samples_seen = 0;
   store_release(&from->samples_locked, 0);

@@ -137,12 +137,16 @@ struct dsm_member *dsm_control_block_member(struct dsm_control_block *control_bl
   return &control_block->members[worker];
 }
 
+struct dsm_worker_control_block *dsm_control_block_worker(struct dsm_control_block *control_block, uint32_t worker) {
+  return worker < DSM_WORKERS ? control_block->members[worker].control_block : NULL;
+}
+
 struct dsm_node_control_block *dsm_control_block_node(struct dsm_control_block *control_block) {
   return control_block->node;
 }
 
 struct dsm_row_area *dsm_row_area(struct dsm_control_block *control_block, uint32_t worker) {
-  struct dsm_worker_control_block *block = worker < DSM_WORKERS ? control_block->members[worker].control_block : NULL;
+  struct dsm_worker_control_block *block = dsm_control_block_worker(control_block, worker);
   return block ? &block->rows : NULL;
 }
 
@@ -154,29 +158,21 @@ struct dsm_write_log *dsm_write_log_open(struct dsm_control_block *control_block
 
 /* ---- waiting ---- */
 
-static void free_slot(struct dsm_worker_control_block *control_block, uint32_t slot) {
-  store_release(&control_block->slots[slot].state, DSM_SLOT_FREE);
-  atomic_fetch_and(&control_block->used[slot / 64], ~(UINT64_C(1) << slot % 64));
-}
-
 /* Report one slot, and free it if no thread waits for an answer. */
-static void report_slot(struct dsm_worker_control_block *control_block, uint32_t worker, uint32_t slot,
-                        uint64_t *event) {
-  struct dsm_slot *from = &control_block->slots[slot];
-  const uint64_t values[8] = {worker, slot, from->op, from->object, from->a, from->b, from->c, from->ip};
-  memcpy(event, values, sizeof values);
-  if (from->op == DSM_OP_GATHERED || from->op & DSM_OP_NO_REPLY) free_slot(control_block, slot);
+static struct dsm_event report_slot(struct dsm_worker_control_block *control_block, uint32_t worker, uint32_t slot) {
+  const struct dsm_slot *from = &control_block->slots[slot];
+  const struct dsm_event event = {worker, slot, from->op, from->object, from->a, from->b, from->c, from->ip};
+  if (from->op == DSM_OP_GATHERED || from->op & DSM_OP_NO_REPLY) dsm_free_slot_of(control_block, slot);
+  return event;
 }
 
-static uint32_t collect_worker(struct dsm_member *member, uint32_t worker, uint64_t *events, uint32_t room) {
+static uint32_t collect_worker(struct dsm_member *member, uint32_t worker, struct dsm_event *events, uint32_t room) {
   struct dsm_worker_control_block *control_block = member->control_block;
   uint32_t found = 0;
   uint64_t done = load_acquire(&control_block->commands_done);
   if (done != member->done_seen && found < room) {
-    const uint64_t values[8] = {worker, 0, DSM_OP_DONE, 0, done, 0, 0, 0};
-    memcpy(events, values, sizeof values);
+    events[found++] = (struct dsm_event){.worker = worker, .op = DSM_OP_DONE, .a = done};
     member->done_seen = done;
-    found++;
   }
   for (uint32_t word = 0; word < DSM_SLOTS / 64; word++) {
     uint64_t bits = load_acquire(&control_block->pending[word]);
@@ -184,26 +180,24 @@ static uint32_t collect_worker(struct dsm_member *member, uint32_t worker, uint6
       uint32_t bit = (uint32_t)__builtin_ctzll(bits);
       bits &= bits - 1;
       atomic_fetch_and(&control_block->pending[word], ~(UINT64_C(1) << bit));
-      report_slot(control_block, worker, word * 64 + bit, events + 8 * (size_t)found++);
+      events[found++] = report_slot(control_block, worker, word * 64 + bit);
     }
   }
   return found;
 }
 
 /* Report what was posted since the last call.  Events that do not fit are reported by the next call. */
-static uint32_t collect(struct dsm_control_block *control_block, uint64_t *events, uint32_t room) {
+static uint32_t collect(struct dsm_control_block *control_block, struct dsm_event *events, uint32_t room) {
   uint32_t doorbell = load_ordered(&control_block->node->doorbell);
   if (doorbell == control_block->doorbell_seen && !control_block->unfinished) return 0;
   control_block->doorbell_seen = doorbell;
   uint32_t found = 0;
   for (uint32_t i = 0; i < control_block->count && found < room; i++) {
     uint32_t worker = control_block->numbers[(control_block->first + i) % control_block->count];
-    found += collect_worker(&control_block->members[worker], worker, events + 8 * (size_t)found, room - found);
+    found += collect_worker(&control_block->members[worker], worker, events + found, room - found);
   }
-  for (uint32_t i = 0; i < found; i++) {
-    uint64_t op = events[8 * (size_t)i + 2];
-    control_block->sync_count += op == DSM_OP_GATHERED || op >= DSM_OP_SYNC;
-  }
+  for (uint32_t i = 0; i < found; i++)
+    control_block->sync_count += events[i].op == DSM_OP_GATHERED || events[i].op >= DSM_OP_SYNC;
   control_block->first++; /* so that no worker is always the last one */
   control_block->unfinished = found == room;
   return found;
@@ -357,10 +351,10 @@ static int serve(struct dsm_control_block *control_block, struct dsm_wait *wait,
   if (!found || is_due) { /* usually, no system call delays a fault */
     count = transfer_ready(control_block, ready, wait->max_ready, sleeps && !found);
     if (count < 0 && !found) return count;
-    found += collect(control_block, wait->events + 8 * (size_t)found, room - found);
+    found += collect(control_block, (struct dsm_event *)wait->events + found, room - found);
   }
   if (found || count > 0) end_pause(control_block, found ? GOT_EVENT : GOT_MESSAGE);
-  found = dsm_offer_events(&control_block->paths, (struct dsm_event *)wait->events, found);
+  found = dsm_offer_events(&control_block->paths, wait->events, found);
   for (int i = 0; i < count; i++) {
     struct dsm_link *link = link_of(control_block, ready[i].data.fd);
     if (link) ready[i].events |= dsm_offer_messages(&control_block->paths, link);
@@ -410,7 +404,7 @@ int dsm_control_block_continue(struct dsm_control_block *control_block, struct d
   control_block->paths.has_records &= wait->wants_advice;
   control_block->paths.to_python = false;
   if (result < 0 && result != -EINTR) return result;
-  return (int)dsm_unpark(&control_block->paths, (struct dsm_event *)wait->events, result < 0 ? 0 : (uint32_t)result);
+  return (int)dsm_unpark(&control_block->paths, wait->events, result < 0 ? 0 : (uint32_t)result);
 }
 
 int dsm_control_block_wait(struct dsm_control_block *control_block, struct dsm_wait *wait, int epoll_fd,
@@ -421,7 +415,7 @@ int dsm_control_block_wait(struct dsm_control_block *control_block, struct dsm_w
   if (epoll_fd < 0) {
     static struct dsm_paths none = {.to_python = true};
     uint32_t found = collect(control_block, wait->events, wait->max_events);
-    return (int)dsm_offer_events(&none, (struct dsm_event *)wait->events, found);
+    return (int)dsm_offer_events(&none, wait->events, found);
   }
   int result = use_epoll(control_block, epoll_fd);
   if (result < 0) return result;
@@ -435,8 +429,8 @@ int dsm_control_block_wait(struct dsm_control_block *control_block, struct dsm_w
 /* ---- answering ---- */
 
 static struct dsm_slot *slot_of(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot) {
-  if (worker >= DSM_WORKERS || slot >= DSM_SLOTS || !control_block->members[worker].control_block) return NULL;
-  return &control_block->members[worker].control_block->slots[slot];
+  struct dsm_worker_control_block *block = dsm_control_block_worker(control_block, worker);
+  return block && slot < DSM_SLOTS ? &block->slots[slot] : NULL;
 }
 
 static void wake(struct dsm_control_block *control_block, struct dsm_slot *slot) {
@@ -499,8 +493,8 @@ void dsm_take_uses(struct dsm_control_block *control_block, void (*found)(void *
 /* ---- status ---- */
 
 int dsm_worker_statistics(struct dsm_control_block *control_block, uint32_t worker, uint64_t *out, uint32_t max) {
-  if (worker >= DSM_WORKERS || !control_block->members[worker].control_block) return -ENOENT;
-  struct dsm_worker_control_block *from = control_block->members[worker].control_block;
+  struct dsm_worker_control_block *from = dsm_control_block_worker(control_block, worker);
+  if (!from) return -ENOENT;
   _Atomic uint64_t *const counters[] = {&from->faults_read,     &from->faults_write, &from->faults_local,
                                         &from->mprotects,       &from->merges,       &from->poisoned,
                                         &from->expired_late_ns, &from->fault_ns,     &from->latency_sum_ns};
@@ -512,8 +506,8 @@ int dsm_worker_statistics(struct dsm_control_block *control_block, uint32_t work
 }
 
 int dsm_worker_waits(struct dsm_control_block *control_block, uint32_t worker, uint64_t *out, uint32_t max_slots) {
-  if (worker >= DSM_WORKERS || !control_block->members[worker].control_block) return -ENOENT;
-  struct dsm_worker_control_block *from = control_block->members[worker].control_block;
+  struct dsm_worker_control_block *from = dsm_control_block_worker(control_block, worker);
+  if (!from) return -ENOENT;
   uint32_t found = 0;
   for (uint32_t i = 0; i < DSM_SLOTS && found < max_slots; i++) {
     struct dsm_slot *slot = &from->slots[i];

@@ -13,6 +13,8 @@ struct dsm_member {
 };
 
 struct dsm_member *dsm_control_block_member(struct dsm_control_block *control_block, uint32_t worker);
+/* NULL if there is no such worker. */
+struct dsm_worker_control_block *dsm_control_block_worker(struct dsm_control_block *control_block, uint32_t worker);
 struct dsm_node_control_block *dsm_control_block_node(struct dsm_control_block *control_block);
 
 #endif

@@ -288,7 +288,7 @@ static bool fault(struct dsm_page_driver *driver, const struct dsm_event *event)
 static bool announce(struct dsm_page_driver *driver, const struct dsm_event *event) {
   if (event->a >= event->b || event->b > DSM_ANNOUNCED_RUNS) return false;
   const struct dsm_page_run *runs =
-      dsm_control_block_member(driver->hooks.control_block, (uint32_t)event->worker)->control_block->announced;
+      dsm_control_block_worker(driver->hooks.control_block, (uint32_t)event->worker)->announced;
   const struct dsm_announcement announcement = {.waiter = event->worker << SLOT_BITS | event->slot,
                                                 .worker = event->worker,
                                                 .region = event->object,

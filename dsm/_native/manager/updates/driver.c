@@ -108,7 +108,7 @@ static region_t *region_of(const updates_t *updates, const struct dsm_event *eve
  * shifted parts of one view, so for a read, an earlier view counts if it is only a little larger. */
 static struct dsm_view_bytes view_of(struct dsm_update_driver *driver, const struct dsm_event *fault, uint64_t offset) {
   const struct dsm_worker_control_block *worker =
-      dsm_control_block_member(driver->path.control_block, (uint32_t)fault->worker)->control_block;
+      dsm_control_block_worker(driver->path.control_block, (uint32_t)fault->worker);
   if (load_relaxed(&worker->selects_elements)) return (struct dsm_view_bytes){0};
   uint64_t address = fault->c, start = address, end = address;
   for (uint32_t age = 1, made = load_relaxed(&worker->views_made); age <= DSM_VIEWS; age++) {

@@ -37,10 +37,7 @@ SIGNAL_SAFE int dsm_slot_take(uint32_t *status) {
   return slot;
 }
 
-SIGNAL_SAFE void dsm_slot_free(uint32_t slot) {
-  store_release(&dsm_worker.control_block->slots[slot].state, DSM_SLOT_FREE);
-  atomic_fetch_and(&dsm_worker.control_block->used[slot / 64], ~(UINT64_C(1) << slot % 64));
-}
+SIGNAL_SAFE void dsm_slot_free(uint32_t slot) { dsm_free_slot_of(dsm_worker.control_block, slot); }
 
 /* See dsm_control_block_wait for the manager's side. */
 SIGNAL_SAFE void dsm_ring(void) {
