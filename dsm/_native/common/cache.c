@@ -47,15 +47,19 @@ struct file {
   _Atomic uint64_t words[]; /* the number of blocks on each class's stack; the outbox; the stacks */
 };
 
+struct size_class {
+  uint32_t stack;    /* where its stack begins in `words` */
+  uint32_t capacity; /* the most blocks that `put` keeps; there is room for another batch */
+  uint32_t batch;
+};
+
 struct dsm_cache {
   struct file *file;
   _Atomic uint32_t locked;
   uint32_t classes;
-  uint32_t steps;     /* entries of class_of_step */
-  uint32_t *stack;    /* by class: where its stack begins in `words` */
-  uint32_t *capacity; /* by class: the most blocks that `put` keeps; there is room for another batch */
-  uint32_t *batch;
-  uint8_t class_of_step[];
+  uint32_t steps;         /* entries of class_of_step */
+  uint8_t *class_of_step; /* follows by_class */
+  struct size_class by_class[];
 };
 
 static uint32_t outbox_blocks(const uint32_t *batches, uint32_t classes) {
@@ -72,21 +76,12 @@ uint64_t dsm_cache_bytes(const uint32_t *capacities, const uint32_t *batches, ui
 
 struct dsm_cache *dsm_cache_new(void *file, const uint8_t *class_of_step, uint32_t steps, const uint32_t *capacities,
                                 const uint32_t *batches, uint32_t classes) {
-  size_t table = classes * sizeof(uint32_t), padded_steps = (steps + 3) / 4 * 4;
-  struct dsm_cache *cache = calloc(1, sizeof *cache + padded_steps + 3 * table);
+  struct dsm_cache *cache = malloc(sizeof *cache + classes * sizeof(struct size_class) + steps);
   if (!cache) return NULL;
-  cache->file = file;
-  cache->classes = classes;
-  cache->steps = steps;
-  memcpy(cache->class_of_step, class_of_step, steps);
-  cache->stack = (uint32_t *)(void *)(cache->class_of_step + padded_steps);
-  cache->capacity = cache->stack + classes;
-  cache->batch = cache->capacity + classes;
-  memcpy(cache->capacity, capacities, table);
-  memcpy(cache->batch, batches, table);
-  uint32_t next = classes + outbox_blocks(batches, classes);
-  for (uint32_t cls = 0; cls < classes; cls++) {
-    cache->stack[cls] = next;
+  *cache = (struct dsm_cache){.file = file, .classes = classes, .steps = steps};
+  cache->class_of_step = memcpy(cache->by_class + classes, class_of_step, steps);
+  for (uint32_t cls = 0, next = classes + outbox_blocks(batches, classes); cls < classes; cls++) {
+    cache->by_class[cls] = (struct size_class){next, capacities[cls], batches[cls]};
     next += capacities[cls] + batches[cls];
   }
   return cache;
@@ -114,7 +109,7 @@ uint64_t dsm_cache_take_class(struct dsm_cache *cache, uint32_t cls, uint64_t nb
   struct file *file = cache->file;
   uint64_t blocks = load_relaxed(&file->words[cls]);
   if (blocks) {
-    address = load_relaxed(&file->words[cache->stack[cls] + blocks - 1]);
+    address = load_relaxed(&file->words[cache->by_class[cls].stack + blocks - 1]);
     add(&file->allocations, 1);
     add(&file->bytes_allocated, nbytes);
     store_release(&file->words[cls], blocks - 1);
@@ -129,9 +124,9 @@ int dsm_cache_put(struct dsm_cache *cache, uint64_t address, uint64_t nbytes, ui
   dsm_spin_lock(&cache->locked);
   struct file *file = cache->file;
   uint64_t blocks = load_relaxed(&file->words[cls]);
-  int fits = blocks < cache->capacity[cls];
+  int fits = blocks < cache->by_class[cls].capacity;
   if (fits) {
-    store_relaxed(&file->words[cache->stack[cls] + blocks], address);
+    store_relaxed(&file->words[cache->by_class[cls].stack + blocks], address);
     store_release(&file->words[cls], blocks + 1);
     add(&file->frees, 1);
     add(&file->bytes_freed, nbytes);
@@ -160,8 +155,8 @@ int dsm_cache_fill(struct dsm_cache *cache, uint32_t cls, const uint64_t *addres
   /* A caller that was interrupted repeats the call.  Push the batch only once. */
   int done = number <= load_relaxed(&file->filled);
   uint64_t blocks = load_relaxed(&file->words[cls]);
-  if (!done && blocks + n <= cache->capacity[cls] + cache->batch[cls]) {
-    _Atomic uint64_t *top = &file->words[cache->stack[cls] + blocks];
+  if (!done && blocks + n <= cache->by_class[cls].capacity + cache->by_class[cls].batch) {
+    _Atomic uint64_t *top = &file->words[cache->by_class[cls].stack + blocks];
     for (uint32_t i = 0; i < n; i++) store_relaxed(&top[i], addresses[i]);
     store_release(&file->words[cls], blocks + n);
     store_release(&file->filled, number);
@@ -176,10 +171,10 @@ uint32_t dsm_cache_spill(struct dsm_cache *cache, uint32_t cls) {
   dsm_spin_lock(&cache->locked);
   struct file *file = cache->file;
   uint64_t leaving = load_relaxed(&file->leaving), blocks = load_relaxed(&file->words[cls]);
-  uint32_t n = blocks < cache->batch[cls] ? (uint32_t)blocks : cache->batch[cls];
+  uint32_t n = blocks < cache->by_class[cls].batch ? (uint32_t)blocks : cache->by_class[cls].batch;
   if (leaving & 0xffff) n = 0; /* the outbox is occupied */
   if (n) {
-    const _Atomic uint64_t *top = &file->words[cache->stack[cls] + blocks];
+    const _Atomic uint64_t *top = &file->words[cache->by_class[cls].stack + blocks];
     for (uint32_t i = 0; i < n; i++) store_relaxed(&outbox(cache)[i], load_relaxed(top - 1 - i));
     /* The manager accepts each number once.  Choose it under the lock, so that no two callers choose the same one. */
     store_release(&file->leaving, ((leaving >> 16) + 1) << 16 | n);
@@ -240,15 +235,15 @@ void dsm_cache_counters(struct dsm_cache *cache, uint64_t *out) {
 
 int dsm_cache_stack(struct dsm_cache *cache, uint32_t cls, uint64_t *out) {
   uint64_t blocks = load_acquire(&cache->file->words[cls]);
-  if (blocks > cache->capacity[cls] + cache->batch[cls]) return -EBADMSG;
-  for (uint64_t i = 0; i < blocks; i++) out[i] = load_relaxed(&cache->file->words[cache->stack[cls] + i]);
+  if (blocks > cache->by_class[cls].capacity + cache->by_class[cls].batch) return -EBADMSG;
+  for (uint64_t i = 0; i < blocks; i++) out[i] = load_relaxed(&cache->file->words[cache->by_class[cls].stack + i]);
   return (int)blocks;
 }
 
 int dsm_cache_outbox(struct dsm_cache *cache, uint64_t *number, uint64_t *out) {
   uint64_t leaving = load_acquire(&cache->file->leaving), blocks = leaving & 0xffff;
   *number = leaving >> 16;
-  if (blocks > cache->stack[0] - cache->classes) return -EBADMSG;
+  if (blocks > cache->by_class[0].stack - cache->classes) return -EBADMSG;
   for (uint64_t i = 0; i < blocks; i++) out[i] = load_relaxed(&outbox(cache)[i]);
   return (int)blocks;
 }
