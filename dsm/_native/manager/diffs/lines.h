@@ -8,7 +8,6 @@
 struct dsm_changes {
   _Alignas(64) uint8_t snapshot[DSM_BLOCK]; /* valid only in the changed lines */
   uint64_t masks[DSM_WORDS];
-  uint64_t present; /* a bit for each changed line */
   uint32_t bytes;   /* the number of changed bytes */
 };
 
@@ -16,17 +15,13 @@ typedef uint64_t dsm_take_t(const uint8_t *frame, uint8_t *twin, uint8_t *snapsh
 
 __attribute__((always_inline)) static inline void dsm_take_lines_with(dsm_take_t *take, struct dsm_block at,
                                                                       struct dsm_block next, struct dsm_changes *out) {
-  uint64_t present = 0;
   uint32_t bytes = 0;
   for (uint32_t i = 0; i < DSM_WORDS; i++) {
     __builtin_prefetch(next.frame + 64 * i, 0, 2);
     __builtin_prefetch(next.twin + 64 * i, 0, 2);
     uint64_t mask = out->masks[i] = take(at.frame + 64 * i, at.twin + 64 * i, out->snapshot + 64 * i);
-    if (!mask) continue;
-    present |= UINT64_C(1) << i;
-    bytes += (uint32_t)__builtin_popcountll(mask);
+    if (mask) bytes += (uint32_t)__builtin_popcountll(mask);
   }
-  out->present = present;
   out->bytes = bytes;
 }
 

@@ -44,6 +44,17 @@ static inline uint32_t dsm_run(uint64_t word) { return ~word ? (uint32_t)__built
 /* Clear the lowest `count` bits, 1 to 64. */
 static inline uint64_t dsm_above(uint64_t word, uint32_t count) { return count == 64 ? 0 : word & UINT64_MAX << count; }
 
+/* A word with 1 in each byte that is not zero. */
+static inline uint64_t dsm_nonzero_bytes(uint64_t word) {
+  const uint64_t low = UINT64_C(0x7f7f7f7f7f7f7f7f);
+  return (((word & low) + low) | word) >> 7 & UINT64_C(0x0101010101010101);
+}
+
+/* Return a mask of the bytes of `word` that are not zero. */
+static inline uint64_t dsm_nonzero(uint64_t word) {
+  return dsm_nonzero_bytes(word) * UINT64_C(0x0102040810204080) >> 56;
+}
+
 /* The processor's own prefetching stops at the end of a page.  A prefetch never faults. */
 static inline void dsm_prefetch_next_block(const uint8_t *at) {
   __builtin_prefetch((const void *)((uintptr_t)at + DSM_BLOCK));
@@ -78,13 +89,6 @@ static inline uint64_t dsm_differing(const uint8_t *frame, const uint8_t *twin) 
   return ~same;
 }
 #else
-/* Return a mask of the bytes of `word` that are not zero. */
-static inline uint64_t dsm_nonzero(uint64_t word) {
-  word |= word >> 4 & UINT64_C(0x0f0f0f0f0f0f0f0f);
-  word |= word >> 2 & UINT64_C(0x0303030303030303);
-  word = (word | word >> 1) & UINT64_C(0x0101010101010101);
-  return word * UINT64_C(0x0102040810204080) >> 56;
-}
 
 static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot) {
   uint64_t now[8], old[8], different = 0;

@@ -22,23 +22,16 @@ void dsm_place_changes(struct dsm_change *changes, uint64_t count, const uint16_
     it->places = places[it->block >> (page_shift - DSM_BLOCK_SHIFT)];
 }
 
-#define EACH_BYTE UINT64_C(0x0101010101010101)
-
-/* A word with 1 in each byte that is not 0. */
-static uint64_t nonzero_bytes(uint64_t word) {
-  return (((word & 0x7f * EACH_BYTE) + 0x7f * EACH_BYTE) | word) >> 7 & EACH_BYTE;
-}
-
 /* Store the bytes of `value` that have a bit in `bits`.  Returns the bits of those that differed from the twin.
  * Comparing and storing are one atomic step, or a worker's write between them would vanish without a trace. */
 static uint8_t replace_bytes(uint64_t *frame, uint64_t twin, uint64_t value, uint8_t bits) {
-  uint64_t chosen = nonzero_bytes(bits * EACH_BYTE & UINT64_C(0x8040201008040201)) * 0xff;
+  uint64_t chosen = dsm_nonzero_bytes(bits * UINT64_C(0x0101010101010101) & UINT64_C(0x8040201008040201)) * 0xff;
   uint64_t old = __atomic_load_n(frame, __ATOMIC_RELAXED);
   value &= chosen;
   while (!__atomic_compare_exchange_n(frame, &old, (old & ~chosen) | value, true, __ATOMIC_RELAXED, __ATOMIC_RELAXED)) {
   }
   uint64_t overwritten = (old ^ twin) & chosen;
-  return overwritten ? (uint8_t)(nonzero_bytes(overwritten) * UINT64_C(0x0102040810204080) >> 56) : 0;
+  return overwritten ? (uint8_t)dsm_nonzero(overwritten) : 0;
 }
 
 /* An atomic step waits for all earlier loads and stores, so the loop avoids both misses and other stores. */
