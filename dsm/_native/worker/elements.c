@@ -39,8 +39,6 @@ static struct dsm_view_abi abi;
 static function_t *originals[DSM_VIEW_FUNCTIONS];
 static setter_t *set_original_dtype;
 
-static void *word_at(const void *object, uint64_t offset) { return *(void *const *)((const char *)object + offset); }
-
 /* False after an exception. */
 static bool report(void *view) {
   bool is_memoryview = word_at(view, abi.type_at) == abi.memoryview_type;

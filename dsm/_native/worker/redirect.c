@@ -57,9 +57,7 @@ static uint32_t count_symbols(const struct dl_phdr_info *library) {
   if (!gnu) return plain ? plain[1] : 0;
   uint32_t bucket_count = gnu[0], first = gnu[1], bloom_words = gnu[2], last = 0;
   const uint32_t *buckets = gnu + 4 + 2 * bloom_words, *chains = buckets + bucket_count;
-  for (uint32_t i = 0; i < bucket_count; i++) {
-    if (buckets[i] > last) last = buckets[i];
-  }
+  for (uint32_t i = 0; i < bucket_count; i++) last = (uint32_t)dsm_max(last, buckets[i]);
   if (last < first) return first;
   while (!(chains[last - first] & 1)) last++;
   return last + 1;

@@ -145,10 +145,8 @@ static uint64_t expire(struct dsm_region *region, uint64_t time) {
       continue;
     }
     uint64_t end = page + 1, earliest = expiry;
-    while (end < region->pages && (expiry = expiry_of(region, end)) && expiry <= time) {
-      if (expiry < earliest) earliest = expiry;
-      end++;
-    }
+    for (; end < region->pages && (expiry = expiry_of(region, end)) && expiry <= time; end++)
+      earliest = dsm_min(earliest, expiry);
     /* A page whose expiry was extended stays mapped, and the loop finds it again. */
     reduce_access(region, page, end - page, time);
     uint64_t now = dsm_now(), deadline = earliest + region->expiry_guard_ns;

@@ -17,8 +17,6 @@
 
 static struct dsm_subscript_abi abi;
 
-static void *word_at(const void *object, uint64_t offset) { return *(void *const *)((const char *)object + offset); }
-
 static void *divided_type, *load_divided;
 
 enum index_kind { FANCY = 1, DIVIDED = 2, SLICE = 4 };

@@ -205,6 +205,11 @@ static inline bool dsm_worker_runs(void) {
   return load_ordered(&dsm_worker.started) && !load_ordered(&dsm_worker.ended);
 }
 
+/* A field of one of Python's or numpy's structs. */
+SIGNAL_SAFE static inline void *word_at(const void *object, uint64_t offset) {
+  return *(void *const *)((const char *)object + offset);
+}
+
 /* ---- globals.c ---- */
 
 /* The lock for start, stop, map and close.  It also blocks every signal. */

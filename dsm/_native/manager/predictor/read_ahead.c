@@ -148,8 +148,7 @@ static bool is_next(const struct call *call, stream_t *stream) {
   uint64_t first = stream->low >> call->record->page_shift, last = stream->high >> call->record->page_shift;
   /* A first write can open a whole block.  Taken for a stride, that would claim blocks all over other nodes' parts. */
   bool skips_far = stream->write ? !call->miss.was_here : stream->kind == DSM_GUESS_MIXED;
-  uint64_t skipped = skips_far ? call->record->chunk_pages : 0;
-  if (skipped < SKIPPED_PAGES) skipped = SKIPPED_PAGES;
+  uint64_t skipped = dsm_max(skips_far ? call->record->chunk_pages : 0, SKIPPED_PAGES);
   if (call->page <= first || call->page < last + !stream->write || call->page > stream->end + skipped) return false;
   uint64_t next = stream->end;
   while (next < call->page && has_access(call, next)) next++;
@@ -250,8 +249,7 @@ static void guess_rows(struct call *call, const stream_t *stream) {
 
 static void move_down(const struct call *call, stream_t *stream, uint64_t distance) {
   stream->low = dsm_min(stream->low + distance, call->miss.offset);
-  stream->high += distance;
-  if (stream->high < call->miss.offset) stream->high = call->miss.offset;
+  stream->high = dsm_max(stream->high + distance, call->miss.offset);
   stream->start = stream->low >> call->record->page_shift;
   stream->end = dsm_min((stream->high >> call->record->page_shift) + 1, call->record->pages);
 }

@@ -22,10 +22,7 @@ SIGNAL_SAFE static void note(uint64_t time) {
 
 SIGNAL_SAFE static uint64_t first_expiry(struct dsm_region *region, uint64_t page, uint64_t end) {
   uint64_t first = DSM_NEVER;
-  for (; page < end; page++) {
-    uint64_t time = load_ordered(&region->expiries[page]);
-    if (time < first) first = time;
-  }
+  for (; page < end; page++) first = dsm_min(first, load_ordered(&region->expiries[page]));
   return first;
 }
 

@@ -169,19 +169,17 @@ SIGNAL_SAFE static enum outcome map_page(struct dsm_region *region, uint64_t pag
   return NO_MAPS;
 }
 
-SIGNAL_SAFE static void fail(const struct fault *fault, uint32_t status, uint32_t peer) {
+SIGNAL_SAFE static void fail(const struct fault *fault, uint32_t need, uint32_t status, uint32_t peer) {
   abandon_copy();
-  dsm_poison(fault->region, fault->address, fault->need, status, peer, fault->context);
+  dsm_poison(fault->region, fault->address, need, status, peer, fault->context);
 }
 
 SIGNAL_SAFE static void finish(const struct fault *fault, enum outcome outcome) {
-  if (outcome == RETIRED) fail(fault, DSM_STATUS_CLOSED, 0);
-  if (outcome == CLOSED) fail(fault, load_relaxed(&fault->region->status), 0);
-  if (outcome != NO_MAPS) return;
-  abandon_copy();
+  if (outcome == RETIRED) fail(fault, fault->need, DSM_STATUS_CLOSED, 0);
+  if (outcome == CLOSED) fail(fault, fault->need, load_relaxed(&fault->region->status), 0);
   /* The kernel refused to map the page, although its applied byte may claim that it is mapped.  DSM_NONE poisons the
    * page in any case. */
-  dsm_poison(fault->region, fault->address, DSM_NONE, DSM_STATUS_LIMIT, 0, fault->context);
+  if (outcome == NO_MAPS) fail(fault, DSM_NONE, DSM_STATUS_LIMIT, 0);
 }
 
 /* ---- asking for the page ---- */
@@ -200,7 +198,7 @@ SIGNAL_SAFE static void count_fault(uint32_t need, uint64_t ns) {
 SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   uint32_t peer = 0, error = dsm_thread_error(&peer);
   if (error) { /* this thread has an exception pending, so its results are void: do not fetch pages for it */
-    fail(fault, error, peer);
+    fail(fault, fault->need, error, peer);
     return;
   }
   uint64_t start = dsm_now(), result;
@@ -208,7 +206,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   uint32_t status = load_ordered(&dsm_worker.lost) ? DSM_STATUS_NODE_LOST : 0;
   int slot = status ? -1 : dsm_slot_take(&status);
   if (slot < 0) {
-    fail(fault, status, 0);
+    fail(fault, fault->need, status, 0);
     return;
   }
   const uint64_t abc[3] = {fault->page, (uint64_t)&escape, fault->address}; /* the second identifies the thread */
@@ -235,7 +233,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
     dsm_report_use(fault->region, fault->page, fault->page + 1, fault->need == DSM_WRITE);
   }
   if (status) {
-    fail(fault, status, (uint32_t)result);
+    fail(fault, fault->need, status, (uint32_t)result);
   } else {
     finish(fault, outcome);
   }
@@ -246,8 +244,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
 SIGNAL_SAFE static void serve_fault(const struct fault *fault) {
   uint32_t refusal = fault->need == DSM_WRITE ? load_relaxed(&fault->region->refusal) : 0;
   if (refusal) { /* the level may be DSM_WRITE because of another worker, so DSM_NONE forces the poison */
-    abandon_copy();
-    dsm_poison(fault->region, fault->address, DSM_NONE, refusal, 0, fault->context);
+    fail(fault, DSM_NONE, refusal, 0);
     return;
   }
   enum outcome outcome = map_page(fault->region, fault->page, fault->need);

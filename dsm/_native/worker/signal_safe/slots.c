@@ -185,14 +185,14 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t time
   if (expects_quick_peers()) spin_ns *= PEER_SPIN_FACTOR;
   if (!load_relaxed(&slot->since)) store_relaxed(&slot->since, start); /* unless dsm_call_wait was called before */
   if (start - load_relaxed(&slot->since) >= SLICE_NS) spin_ns = 0;     /* a long wait must not poll in every slice */
-  if (timeout_ns >= 0 && (uint64_t)timeout_ns < spin_ns) spin_ns = (uint64_t)timeout_ns;
-  for (uint64_t now = start; dsm_poll_again(&now, start + spin_ns);) {
+  uint64_t limit_ns = timeout_ns < 0 ? UINT64_MAX : (uint64_t)timeout_ns;
+  for (uint64_t now = start; dsm_poll_again(&now, start + dsm_min(spin_ns, limit_ns));) {
     if (is_over(slot, generation, status, result)) return 1;
   }
   for (;;) {
-    uint64_t waited = dsm_now() - start, slice = SLICE_NS;
-    if (timeout_ns >= 0 && waited >= (uint64_t)timeout_ns) return 0;
-    if (timeout_ns >= 0 && (uint64_t)timeout_ns - waited < slice) slice = (uint64_t)timeout_ns - waited;
+    uint64_t waited = dsm_now() - start;
+    if (waited >= limit_ns) return 0;
+    uint64_t slice = dsm_min(limit_ns - waited, SLICE_NS);
     store_ordered(&slot->sleeping, 1);
     fence_ordered();
     int woken = sleep_at(slot, slice);

@@ -141,10 +141,7 @@ int64_t dsm_region_poison_count(uint64_t address) {
 SIGNAL_SAFE static void restore_later(struct dsm_region *region, uint64_t first, uint64_t end) {
   uint64_t old = load_relaxed(&region->unrestored), new;
   do {
-    uint64_t low = old & UINT32_MAX, high = old >> 32;
-    if (!old || first < low) low = first;
-    if (end > high) high = end;
-    new = low | high << 32;
+    new = (old ? dsm_min(old & UINT32_MAX, first) : first) | dsm_max(old >> 32, end) << 32;
   } while (!atomic_compare_exchange_weak(&region->unrestored, &old, new));
 }
 
@@ -326,9 +323,7 @@ SIGNAL_SAFE static void lengthen_run(struct run *run, const struct error *error,
   for (uint32_t i = 0; i < error->runs; i++) {
     const struct run *old = &error->run[i];
     if (old->region != run->region || old->end != run->first) continue;
-    uint64_t length = 2 * (old->end - old->first);
-    if (length > LONGEST_RUN) length = LONGEST_RUN;
-    run->end = last - run->first < length ? last : run->first + length;
+    run->end = dsm_min(run->first + dsm_min(2 * (old->end - old->first), LONGEST_RUN), last);
   }
 }
 

@@ -279,8 +279,7 @@ SIGNAL_SAFE static int64_t move_piece(struct transfer *transfer, struct iovec pi
 }
 
 SIGNAL_SAFE static int64_t move_pieces(struct transfer *transfer) {
-  uint64_t room = dsm_min(transfer->piece, transfer->total);
-  if (room < PIECE_BYTES) room = PIECE_BYTES;
+  uint64_t room = dsm_max(dsm_min(transfer->piece, transfer->total), PIECE_BYTES);
   struct iovec piece = {.iov_base = take_bounce(room)};
   int64_t count = -ENOMEM;
   if (piece.iov_base != MAP_FAILED) {

@@ -80,13 +80,11 @@ SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page,
  * run grows by at most `most_bytes` in each direction. */
 SIGNAL_SAFE static void lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t wanted,
                                         uint64_t most_bytes, uint64_t now) {
-  uint64_t page = *first, most = ((most_bytes - 1) >> region->page_shift) + 1;
-  if (most > NEIGHBOUR_PAGES) most = NEIGHBOUR_PAGES;
+  uint64_t page = *first, most = dsm_min(((most_bytes - 1) >> region->page_shift) + 1, NEIGHBOUR_PAGES);
   uint8_t probe = wanted >> DSM_PROBE_SHIFT;
   if (probe) most = UINT64_C(1) << (probe - 1);
   uint64_t low = page - (probe ? page % most : reach_back(region, page, wanted, most));
-  uint64_t high = (probe ? low : page) + most;
-  if (high > region->pages) high = region->pages;
+  uint64_t high = dsm_min((probe ? low : page) + most, region->pages);
   for (uint64_t count; (count = join_next(region, *end - 1, 1, high - *end, wanted, now));) *end += count;
   for (uint64_t count; (count = join_next(region, *first, UINT64_MAX, *first - low, wanted, now));) *first -= count;
 }

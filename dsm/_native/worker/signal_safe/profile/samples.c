@@ -16,11 +16,9 @@ static struct dsm_frame_layout layout; /* all zero until dsm_samples_hook */
 
 void dsm_samples_hook(const struct dsm_frame_layout *found) { layout = *found; }
 
-SIGNAL_SAFE static char *pointer_at(const char *object, uint32_t offset) { return *(char *const *)(object + offset); }
-
 SIGNAL_SAFE static char *innermost_frame(void) {
   char *at = layout.code_type && !dsm_python.Py_IsFinalizing() ? dsm_python.PyGILState_GetThisThreadState() : NULL;
-  return at ? pointer_at(at, layout.frame) : NULL;
+  return at ? word_at(at, layout.frame) : NULL;
 }
 
 SIGNAL_SAFE static bool contains(const uint32_t *text, uint32_t length, const char *part) {
@@ -42,12 +40,12 @@ SIGNAL_SAFE static bool is_library(const uint32_t *file, uint32_t length) {
 SIGNAL_SAFE void dsm_record_stack(struct dsm_sample *sample) {
   uint32_t used = 0;
   char *frame = innermost_frame(), *inner_file = NULL;
-  for (uint32_t depth = 0; frame && depth < MAX_DEPTH; depth++, frame = pointer_at(frame, layout.previous)) {
-    char *code = (char *)((uintptr_t)pointer_at(frame, layout.code) & ~TAG_BITS);
-    if (!code || pointer_at(code, layout.type) != layout.code_type) continue; /* marks a call from C */
-    char *file = pointer_at(code, layout.file);
+  for (uint32_t depth = 0; frame && depth < MAX_DEPTH; depth++, frame = word_at(frame, layout.previous)) {
+    char *code = (char *)((uintptr_t)word_at(frame, layout.code) & ~TAG_BITS);
+    if (!code || word_at(code, layout.type) != layout.code_type) continue; /* marks a call from C */
+    char *file = word_at(code, layout.file);
     if (file == inner_file) continue; /* only the innermost line of a file is ever chosen */
-    int offset = (int)(pointer_at(frame, layout.instruction) - (code + layout.bytecode));
+    int offset = (int)((char *)word_at(frame, layout.instruction) - (code + layout.bytecode));
     int line = dsm_python.PyCode_Addr2Line(code, offset);
     if (line <= 0) continue; /* no source line, as in the "<shim>" frame with which Python marks a call from C */
     inner_file = file;
@@ -72,8 +70,8 @@ SIGNAL_SAFE uint64_t dsm_hash_sample(const struct dsm_sample *sample) {
 SIGNAL_SAFE uint64_t dsm_hash_stack(void) {
   uint64_t hash = 0;
   char *frame = innermost_frame();
-  for (uint32_t depth = 0; frame && depth < MAX_DEPTH; depth++, frame = pointer_at(frame, layout.previous)) {
-    hash = (hash + (uintptr_t)pointer_at(frame, layout.instruction)) * UINT64_C(0x9e3779b97f4a7c15);
+  for (uint32_t depth = 0; frame && depth < MAX_DEPTH; depth++, frame = word_at(frame, layout.previous)) {
+    hash = (hash + (uintptr_t)word_at(frame, layout.instruction)) * UINT64_C(0x9e3779b97f4a7c15);
   }
   return hash;
 }
