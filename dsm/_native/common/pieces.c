@@ -3,9 +3,6 @@
 #include "common/signal_safe/os.h"
 #include "shim.h"
 
-#include <stdbool.h>
-#include <string.h>
-
 #define LINE_BYTES 64
 #define PREFETCH_DISTANCE 8 /* in pieces */
 #define WALK_PIECES 16      /* prefetches of different pages in a row let their page table walks overlap */

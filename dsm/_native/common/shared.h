@@ -51,10 +51,6 @@
 #include "common/waits.h"
 #include "shim.h"
 
-#include <stdatomic.h>
-#include <stddef.h>
-#include <stdint.h>
-
 #define DSM_SLOTS 256         /* threads of a worker that can wait at the same time */
 #define DSM_WORKERS 256       /* workers of a node */
 #define DSM_PLANNABLE_RUNS 64 /* of an announcement; a plan could learn more, but would cost more than it saves */

@@ -16,7 +16,6 @@
 #include "common/signal_safe/os.h"
 #include "manager/tls.h"
 
-#include <stddef.h>
 #include <stdlib.h>
 #include <sys/epoll.h>
 #include <sys/sendfile.h>

@@ -15,14 +15,10 @@
  *
  * Python passes in the addresses of the interpreter's functions, so this file needs no headers of Python or numpy.
  */
-#include <errno.h>
 #include <pthread.h>
 #include <search.h>
 #include <semaphore.h>
-#include <stdbool.h>
 #include <stdlib.h>
-#include <string.h>
-#include <time.h>
 
 #include "common/signal_safe/os.h"
 #include "shim.h"

@@ -8,7 +8,6 @@
 #include "worker/worker.h"
 
 #include <stdlib.h>
-#include <time.h>
 
 #define SLOW_BATCH_ITEMS 65536    /* if the manager must add with numpy; more would delay its other work */
 #define STORE_BATCH_ITEMS 1048576 /* more could expire on a slow link */

@@ -15,7 +15,6 @@
 
 #include <poll.h>
 #include <sys/prctl.h>
-#include <time.h>
 
 #define STACK_BYTES (256 * 1024) /* it must also hold the thread-local data of all libraries */
 #define SECOND UINT64_C(1000000000)

@@ -21,9 +21,6 @@
 #include "common/signal_safe/os.h"
 #include "shim.h"
 
-#include <stdbool.h>
-#include <stddef.h>
-
 #define WINDOW_BYTES (UINT64_C(4) << 20)
 #define TAKEN_BYTES (UINT64_C(1) << 20) /* a window for writing, unless it is untouched: it may take others' pages */
 #define SHARED_BYTES 131072             /* a window that other nodes also write to */
