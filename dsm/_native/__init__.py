@@ -87,24 +87,13 @@ def words(array: npt.NDArray[np.int64]) -> Any:
     return ffi.from_buffer("uint64_t[]", array)
 
 
-def node_control_block_bytes() -> int:
-    """Return the size of a node control block's file."""
-    return int(lib.dsm_node_control_block_bytes())
-
-
-def wanted_bytes(pages: int, expires: bool) -> int:
-    """Return the size of a wanted table's file.  With `expires`, it has room for expiry times."""
-    return int(lib.dsm_wanted_bytes(pages, expires))
-
-
-def slab_flags_at(pages: int, expires: bool) -> int:
-    """Return where a wanted table's file has a flag for each slab that may have a huge page."""
-    return int(lib.dsm_slab_flags_at(pages, expires))
-
-
-def worker_control_block_bytes() -> int:
-    """Return the size of a worker control block's file."""
-    return int(lib.dsm_worker_control_block_bytes())
+#: The sizes of the control blocks' files.
+node_control_block_bytes: Callable[[], int] = lib.dsm_node_control_block_bytes
+worker_control_block_bytes: Callable[[], int] = lib.dsm_worker_control_block_bytes
+#: The size of a wanted table's file, given its pages and whether it needs room for expiry times.
+wanted_bytes: Callable[[int, bool], int] = lib.dsm_wanted_bytes
+#: Where that file has a flag for each slab that may have a huge page.
+slab_flags_at: Callable[[int, bool], int] = lib.dsm_slab_flags_at
 
 
 # ---- the manager -----------------------------------------------------------------------------------
@@ -303,7 +292,7 @@ def stack_lines(stack: bytes) -> list[tuple[str, int]]:
 class Tables:
     """A region's access tables: its wanted table, and the applied table of each worker."""
 
-    __slots__ = ("_awaited", "_c_lower", "_c_lower_runs", "_c_raise", "_tables", "pages", "region")
+    __slots__ = ("_awaited", "_c_lower", "_c_raise", "_tables", "pages", "region")
 
     def __init__(
         self, control_block: ControlBlock, region: int, pages: int, wanted_fd: int, expires: bool = False
@@ -316,7 +305,6 @@ class Tables:
         self._awaited = ffi.new("uint64_t[]", 2 * 256)
         self._c_raise = lib.dsm_raise
         self._c_lower = lib.dsm_lower
-        self._c_lower_runs = lib.dsm_lower_runs
 
     @property
     def native(self) -> Any:
@@ -364,10 +352,9 @@ class Tables:
 
     def lower_runs(self, runs: npt.NDArray[np.int64], level: int) -> list[tuple[int, int]]:
         """Lower many runs of pages, given as rows (page, count).  Returns the same as `lower`."""
-        count = self._c_lower_runs(self._tables, words(runs), len(runs), level, self._awaited)
-        if count == 0:
-            return []
-        check(count, f"revoke access to {len(runs)} runs of pages of region {self.region}")
+        count = lib.dsm_lower_runs(self._tables, words(runs), len(runs), level, self._awaited)
+        if count < 0:
+            check(count, f"revoke access to {len(runs)} runs of pages of region {self.region}")
         return self._sequences(count)
 
     def count_moved(self, nbytes: int, is_requested: bool = True) -> None:
