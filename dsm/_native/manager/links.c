@@ -39,7 +39,6 @@ struct dsm_part {
 };
 
 struct dsm_pending_message {
-  struct dsm_pending_message *next;
   int node;
   struct dsm_header header;
   char payload[];
@@ -70,8 +69,8 @@ uint32_t *dsm_links_round(struct dsm_links *links) { return &links->round; }
 void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch) { links->epoch = epoch; }
 
 void dsm_links_clear(struct dsm_links *links) {
-  for (struct dsm_pending_message *pending_message; (pending_message = links->pending_messages); free(pending_message))
-    links->pending_messages = pending_message->next;
+  EACH(it, links->pending) free(*it);
+  free(links->pending.at);
   free(links->by_node);
   free(links->by_fd);
 }
@@ -80,32 +79,26 @@ void dsm_links_clear(struct dsm_links *links) {
 
 void dsm_links_add_pending_message(struct dsm_links *links, int node, const struct dsm_header *header,
                                    const void *payload) {
-  struct dsm_pending_message *pending_message = malloc(sizeof *pending_message + header->length),
-                             **at = &links->pending_messages;
-  if (!pending_message) abort(); /* the cluster recovers from a dead node, but not from a dropped message */
-  *pending_message = (struct dsm_pending_message){.node = node, .header = *header};
-  if (header->length) memcpy(pending_message->payload, payload, header->length);
-  while (*at) at = &(*at)->next;
-  *at = pending_message;
+  struct dsm_pending_message *message = malloc(sizeof *message + header->length);
+  if (!message) abort(); /* the cluster recovers from a dead node, but not from a dropped message */
+  *message = (struct dsm_pending_message){.node = node, .header = *header};
+  if (header->length) memcpy(message->payload, payload, header->length);
+  *APPEND(links->pending) = message;
 }
 
 int dsm_links_pending_message_node(const struct dsm_links *links) {
-  return links->pending_messages ? links->pending_messages->node : -1;
+  return links->pending.count ? links->pending.at[0]->node : -1;
 }
 
 void dsm_links_settle_pending_messages(struct dsm_links *links, int node) {
   struct dsm_link *link = links->by_node[node];
-  for (struct dsm_pending_message **at = &links->pending_messages, *pending_message; (pending_message = *at);) {
-    if (pending_message->node != node) {
-      at = &pending_message->next;
-      continue;
-    }
-    if (link)
-      dsm_link_send(link, (const char *)&pending_message->header, pending_message->payload,
-                    pending_message->header.length);
-    *at = pending_message->next;
-    free(pending_message);
+  EACH(it, links->pending) {
+    if ((*it)->node != node) continue;
+    if (link) dsm_link_send(link, (const char *)&(*it)->header, (*it)->payload, (*it)->header.length);
+    free(*it);
+    *it = NULL;
   }
+  REMOVE_IF(it, links->pending, !*it);
 }
 
 /* ---- opening and closing ---- */
@@ -263,7 +256,6 @@ void dsm_link_extend(struct dsm_link *link, const char *memory, uint64_t bytes) 
   struct dsm_part *part = append(link, 0);
   if (!part) return;
   part->data = (const void *)memory;
-  part->fd = -1;
   part->bytes = bytes;
   part->cost += bytes;
   link->unread += bytes;

@@ -2,6 +2,7 @@
 #ifndef DSM_LINKS_H
 #define DSM_LINKS_H
 
+#include "manager/lists.h"
 #include "manager/paths.h"
 #include "shim.h"
 
@@ -25,7 +26,7 @@ struct dsm_links {
   struct dsm_link **by_node, **by_fd;           /* NULL where there is no link */
   struct dsm_link *unflushed;                   /* a list of the links that may have new output */
   uint64_t flush_at;                            /* when output that is not urgent must leave, or 0 */
-  struct dsm_pending_message *pending_messages; /* oldest first */
+  LIST(struct dsm_pending_message *) pending;   /* oldest first */
   uint64_t max_unread;                          /* a link fails if its queue needs more memory */
   uint32_t too_long[DSM_FAMILIES][256];         /* by family and kind: the shortest invalid payload */
 };
