@@ -213,16 +213,8 @@ static bool runs_are_valid(const uint8_t *body, uint32_t length) {
   return sizeof count + count * sizeof(struct run) + bytes == length;
 }
 
-static bool mask_is_valid(const uint8_t *body, uint32_t length) {
-  if (length <= MASK_BYTES) return false;
-  return MASK_BYTES + dsm_mask_bits(body) == length;
-}
-
 static void read_word_mask(const uint8_t *body, uint64_t *mask) {
-  for (uint32_t i = 0; i < DSM_WORDS; i++) {
-    uint64_t bits = body[i] * UINT64_C(0x0101010101010101) & UINT64_C(0x8040201008040201); /* bit b in byte b */
-    mask[i] = ((bits + UINT64_C(0x7f7f7f7f7f7f7f7f)) >> 7 & UINT64_C(0x0101010101010101)) * 0xff;
-  }
+  for (uint32_t i = 0; i < DSM_WORDS; i++) mask[i] = dsm_spread(body[i]);
 }
 
 static bool words_are_valid(const uint8_t *body, uint32_t length) {
@@ -235,7 +227,7 @@ static bool words_are_valid(const uint8_t *body, uint32_t length) {
 static bool body_is_valid(uint32_t encoding, const uint8_t *body, uint32_t length) {
   switch (encoding) {
     case RUNS: return runs_are_valid(body, length);
-    case MASK: return mask_is_valid(body, length);
+    case MASK: return length > MASK_BYTES && MASK_BYTES + dsm_mask_bits(body) == length;
     case FULL: return length == DSM_BLOCK;
     case DENSE: return length == MASK_BYTES + DSM_BLOCK;
     case WORDS: return words_are_valid(body, length);

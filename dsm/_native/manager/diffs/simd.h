@@ -44,15 +44,16 @@ static inline uint32_t dsm_run(uint64_t word) { return ~word ? (uint32_t)__built
 /* Clear the lowest `count` bits, 1 to 64. */
 static inline uint64_t dsm_above(uint64_t word, uint32_t count) { return count == 64 ? 0 : word & UINT64_MAX << count; }
 
-/* A word with 1 in each byte that is not zero. */
-static inline uint64_t dsm_nonzero_bytes(uint64_t word) {
-  const uint64_t low = UINT64_C(0x7f7f7f7f7f7f7f7f);
-  return (((word & low) + low) | word) >> 7 & UINT64_C(0x0101010101010101);
-}
-
 /* Return a mask of the bytes of `word` that are not zero. */
 static inline uint64_t dsm_nonzero(uint64_t word) {
-  return dsm_nonzero_bytes(word) * UINT64_C(0x0102040810204080) >> 56;
+  const uint64_t low = UINT64_C(0x7f7f7f7f7f7f7f7f);
+  return ((((word & low) + low) | word) >> 7 & UINT64_C(0x0101010101010101)) * UINT64_C(0x0102040810204080) >> 56;
+}
+
+/* Turn each of 8 bits into a byte that is 0 or 0xff. */
+static inline uint64_t dsm_spread(uint8_t mask) {
+  uint64_t bits = mask * UINT64_C(0x0101010101010101) & UINT64_C(0x8040201008040201); /* bit b in byte b */
+  return ((bits + UINT64_C(0x7f7f7f7f7f7f7f7f)) >> 7 & UINT64_C(0x0101010101010101)) * 0xff;
 }
 
 /* The processor's own prefetching stops at the end of a page.  A prefetch never faults. */

@@ -25,13 +25,12 @@ void dsm_place_changes(struct dsm_change *changes, uint64_t count, const uint16_
 /* Store the bytes of `value` that have a bit in `bits`.  Returns the bits of those that differed from the twin.
  * Comparing and storing are one atomic step, or a worker's write between them would vanish without a trace. */
 static uint8_t replace_bytes(uint64_t *frame, uint64_t twin, uint64_t value, uint8_t bits) {
-  uint64_t chosen = dsm_nonzero_bytes(bits * UINT64_C(0x0101010101010101) & UINT64_C(0x8040201008040201)) * 0xff;
+  uint64_t chosen = dsm_spread(bits);
   uint64_t old = __atomic_load_n(frame, __ATOMIC_RELAXED);
   value &= chosen;
   while (!__atomic_compare_exchange_n(frame, &old, (old & ~chosen) | value, true, __ATOMIC_RELAXED, __ATOMIC_RELAXED)) {
   }
-  uint64_t overwritten = (old ^ twin) & chosen;
-  return overwritten ? (uint8_t)dsm_nonzero(overwritten) : 0;
+  return (uint8_t)dsm_nonzero((old ^ twin) & chosen);
 }
 
 /* An atomic step waits for all earlier loads and stores, so the loop avoids both misses and other stores. */
