@@ -11,6 +11,7 @@
     type *at;             \
     uint32_t count, room; \
   }
+
 #define EACH(it, list) for (__typeof__(*(list).at) *it = (list).at; it != (list).at + (list).count; it++)
 /* Make room for one more element, and return it.  Pointers to the others become invalid. */
 #define APPEND(list) \

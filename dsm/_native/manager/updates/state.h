@@ -366,8 +366,6 @@ handler_t dsm_on_displace, dsm_on_yield, dsm_on_yielded, dsm_on_displaced;
 /* Look for rewritten pages among the twins of the started release. */
 enum dsm_progress dsm_advance_displacement(updates_t *updates);
 bool dsm_is_displacing(const updates_t *updates);
-/* Stop waiting for a dead node's answers. */
-void dsm_forget_questions(updates_t *updates, uint32_t node);
 /* `is_revoking`: workers still have access to some page that this node is leaving. */
 void dsm_send_answers(updates_t *updates, bool is_revoking);
 

@@ -119,8 +119,6 @@ static void note_answer(updates_t *updates, enum kind kind, struct input in) {
   }
 }
 
-void dsm_forget_questions(updates_t *updates, uint32_t node) { REMOVE_IF(it, updates->questions, it->node == node); }
-
 /* ---- displacement: the writer ---- */
 
 static bool is_rewritten(const struct dsm_twin *twin) {

@@ -221,7 +221,7 @@ enum dsm_progress dsm_updates_advance(updates_t *updates) {
 void dsm_updates_mark_dead(updates_t *updates, uint32_t node) {
   add_node(&updates->dead, node);
   remove_node(&updates->status.awaited, node);
-  dsm_forget_questions(updates, node);
+  REMOVE_IF(it, updates->questions, it->node == node);
   dsm_check_round(updates);
   updates->status.has_news = true;
 }
