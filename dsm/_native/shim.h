@@ -33,8 +33,8 @@ int dsm_control_block_remove(struct dsm_control_block *control_block, uint32_t w
 
 /* The arguments and results of a wait. */
 struct dsm_wait {
-  void *events;     /* struct dsm_event (paths.h), which Python reads as words */
-  uint32_t *ready;  /* for each: a descriptor, and its epoll events or, for a link, the DSM_LINK_ bits of links.h */
+  void *events;    /* struct dsm_event (paths.h), which Python reads as words */
+  uint32_t *ready; /* for each: a descriptor, and its epoll events or, for a link, the DSM_LINK_ bits of links.h */
   uint32_t max_events, max_ready;
   uint32_t ready_count;
   uint32_t has_records;  /* Python must take the pages back from the fast path */

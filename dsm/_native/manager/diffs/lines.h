@@ -8,7 +8,7 @@
 struct dsm_changes {
   _Alignas(64) uint8_t snapshot[DSM_BLOCK]; /* valid only in the changed lines */
   uint64_t masks[DSM_WORDS];
-  uint32_t bytes;   /* the number of changed bytes */
+  uint32_t bytes; /* the number of changed bytes */
 };
 
 typedef uint64_t dsm_take_t(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot);

@@ -204,9 +204,9 @@ struct dsm_updates {
     LIST(struct dsm_twin *) twins;
     LIST(struct twin_slab *) pool; /* the slabs of twins that have room (copies.c) */
     runs_t unsaved;                /* with replicas: the runs that the started release has changed */
-    bool has_new_twins;          /* since the latest release began; `twins` is then unsorted */
-    uint64_t requested, started; /* tickets */
-    bool needs_acks, is_counted; /* of the requested release, and of the started one */
+    bool has_new_twins;            /* since the latest release began; `twins` is then unsorted */
+    uint64_t requested, started;   /* tickets */
+    bool needs_acks, is_counted;   /* of the requested release, and of the started one */
     bool is_comparing;
     uint64_t wasted;           /* comparisons of idle blocks, since a release last ended their twins */
     bool ends_twins;           /* of the started release */
