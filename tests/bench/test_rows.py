@@ -188,6 +188,7 @@ def small_rows(unbuilt_clone):
 
 
 @pytest.mark.parametrize("name", MEASURED)
+@pytest.mark.timeout(300)  # it computes for up to a minute
 def test_every_row_can_be_measured_in_an_unbuilt_clone(name, small_rows):
     if name == "dashboard":
         pytest.importorskip("aiohttp")

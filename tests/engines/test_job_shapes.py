@@ -191,8 +191,11 @@ def test_slurm_keeps_the_node_for_a_late_rank_in_a_user_namespace(hosts):
 import dsm, os, time
 if {RANK} < 2:
     dsm.attach().atomic("count").fetch_add(1)
+    os.mkdir("counted%d" % {RANK})
 else:
-    time.sleep(4)  # the first rank of each host has finished by then
+    while not (os.path.exists("counted0") and os.path.exists("counted1")):
+        time.sleep(0.05)
+    time.sleep(3)  # a node that did not wait for this rank would end meanwhile
     os.write(1, b"%d\\n" % dsm.attach().atomic("count").load())
 """)
     said = run(slurm, hosts, f"srun -N 2 -n 4 --distribution cyclic {CONTAINER} late.py")

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import subprocess
 
+import pytest
+
 from dsm._native import _shim
 from helpers.c_source import FILES, HEADERS, NATIVE
 
 
+@pytest.mark.timeout(300)  # it computes for up to a minute
 def test_every_file_compiles_without_a_warning(tmp_path):
     flags = ["-std=c11", "-O2", "-Wall", "-Wextra", "-Werror", "-Wshadow", "-Wvla", "-c", "-D_GNU_SOURCE"]
     subprocess.run(["gcc", *flags, f"-I{NATIVE}", *FILES], check=True, cwd=tmp_path)

@@ -101,6 +101,7 @@ def steady_step(nodes):
 
 
 @pytest.mark.parametrize("nodes", [64, 256])
+@pytest.mark.timeout(300)  # it computes for up to a minute
 def test_a_steady_step_sends_one_message_to_each_neighbour_besides_the_barrier(nodes):
     traffic, tree = steady_step(nodes)
     for node in range(nodes):

@@ -3,6 +3,7 @@
 import itertools
 import re
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -90,7 +91,8 @@ def programs(draw):
     return "\n".join(script), "\n".join(library)
 
 
-def test_a_script_gets_the_serial_result_and_only_writes_are_refused(run, tmp_path):
+@pytest.mark.parametrize("part", range(3))
+def test_a_script_gets_the_serial_result_and_only_writes_are_refused(run, tmp_path, part):
     found = []
 
     @settings(max_examples=settings.default.max_examples * 3, derandomize=True, database=None)
@@ -99,6 +101,7 @@ def test_a_script_gets_the_serial_result_and_only_writes_are_refused(run, tmp_pa
         found.append(program)
 
     collect()
+    found = found[part::3]
     for number, (script, library) in enumerate(found):
         (tmp_path / f"program{number}.py").write_text(script.replace("LIB", f"lib{number}"))
         (tmp_path / f"lib{number}.py").write_text(library)

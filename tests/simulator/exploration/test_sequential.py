@@ -75,6 +75,7 @@ def test_no_interleaving_of_a_small_case_breaks_an_invariant(case):
 
 
 @pytest.mark.parametrize("case", LARGER_CASES, ids=str)
+@pytest.mark.timeout(300)  # it computes for up to a minute
 def test_no_interleaving_of_a_larger_case_breaks_an_invariant(case):
     assert explore(SequentialWorld(case)) > 3000
 
