@@ -83,7 +83,7 @@ class CachedLock(LockState):
     def resume(self, owner: Owner | None, since: int) -> None:
         """Continue after workers have passed the lock on by themselves, deferring their memory releases."""
         self.needs_release = True
-        self.holders.clear()
+        self.holders.discard()
         if owner is not None:
             self.holders.add(Waiter(self._node, 0, owner, since))
 

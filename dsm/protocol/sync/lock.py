@@ -94,7 +94,7 @@ class LockState(RecordState):
         if condition is None or not self._is_owner(caller):
             return [self.reply(caller, Status.USAGE if condition is None else Status.NOT_OWNER)]
         condition.add(caller)
-        self.holders.clear()
+        self.holders.discard()
         return self._serve(caller.since)
 
     def _notify(self, caller: Waiter, a: int, b: int) -> list[Reply]:
@@ -162,8 +162,8 @@ class LockState(RecordState):
         replies, node = super()._replies(), self.record.last_node
         if self.record.has_earned_loan and self._may_lend(node):
             self._lent_to, self._is_recalled = node, False
-            self.holders.clear()
-            self.waiting.clear()  # the node knows which of its calls have no reply, and queues them itself
+            self.holders.discard()
+            self.waiting.discard()  # the node knows which of its calls have no reply, and queues them itself
             replies[0] = replace(replies[0], lent=True)
         return replies
 

@@ -47,8 +47,9 @@ class Caller(Waiter, frozen=True, gc=False):
 
 def native_caller(it: Waiter) -> list[tuple[int, ...]]:
     """Return a waiter as an argument of type ``struct dsm_caller *``."""
-    b, *notification = (it.b, it.condition, it.arrivals) if isinstance(it, Caller) else (0,)
-    return [(it.node, it.ticket, *it.owner, b, it.since, *notification)]
+    if isinstance(it, Caller):
+        return [(it.node, it.ticket, *it.owner, it.b, it.since, it.condition, it.arrivals)]
+    return [(it.node, it.ticket, *it.owner, 0, it.since)]
 
 
 def new_record(kind: int = lib.DSM_RECORD_NONE) -> Any:
@@ -75,7 +76,7 @@ class CallerQueue(WaitQueue[Caller]):
         return int(self.native.count)
 
     def __iter__(self) -> Iterator[Caller]:
-        return iter([Caller.of(it) for it in items(self.native)])
+        return iter([Caller.of(it) for it in items(self.native)])  # a copy, because the C list may move
 
     def add(self, waiter: Waiter) -> None:
         """Queue a waiter."""
@@ -89,6 +90,10 @@ class CallerQueue(WaitQueue[Caller]):
         """Remove and return the waiters that match."""
         found = [at for at, it in enumerate(self) if matches(it)]
         return [Caller.of(lib.dsm_callers_take(self.native, at)) for at in reversed(found)][::-1]
+
+    def discard(self) -> None:
+        """Remove all waiters without reading them."""
+        self.native.count = 0
 
     def save(self) -> tuple[int, list[Caller]]:
         """Return the arguments for `restore`."""
