@@ -45,9 +45,9 @@ _Static_assert(sizeof(struct run) == 4, "the format of a payload");
 
 #define MASK_BYTES (DSM_BLOCK / 8)
 #define WORD_MASK_BYTES (MASK_BYTES / 8)
-#define MOST_RUNS 127    /* with more runs, the mask is shorter */
-#define DENSE_BYTES 3072 /* packing them and unpacking them takes longer than sending the others too ... */
-#define FEW_RUNS 8       /* ... unless they are in so few runs */
+#define MOST_RUNS 127     /* with more runs, the mask is shorter */
+#define DENSE_BYTES 3072  /* packing them and unpacking them takes longer than sending the others too ... */
+#define FEW_RUNS 8        /* ... unless they are in so few runs */
 #define OMITTED_BYTES 512 /* saving fewer is not worth the receiver's work to complete the elements */
 
 _Static_assert(DSM_ENTRY_BYTES == sizeof(struct entry) + MASK_BYTES + DSM_BLOCK, "the largest entry");
