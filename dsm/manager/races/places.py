@@ -46,8 +46,9 @@ class _Access:
 
     #: The number of its place.
     number: int
-    #: The first release that begins after the worker has synchronized, and after it has lost the access.
+    #: The first release that begins after the worker has synchronized.
     old_from: int | None = None
+    #: The first release that begins after the worker has lost the access.
     until: int | None = None
 
 

@@ -1,4 +1,4 @@
-"""The objects whose steps are in C (``records.c``), and the simplest ones: atomics, events and semaphores.
+"""Atomics, events, semaphores and the base of locks.  Their state is a *record* of ``records.c``.
 
 An atomic is a 64-bit integer.  It is linearizable because its home executes one operation at a time.
 
@@ -33,7 +33,7 @@ class Caller(Waiter, frozen=True, gc=False):
     """A ``struct dsm_caller``."""
 
     b: int = 0
-    #: For a thread that was notified, or is waiting for it: the number of the condition.
+    #: The number of the condition for which the thread is waiting, or which has notified it.
     condition: int = 0
     #: `ConditionState._arrivals` when such a thread began to wait or, once it has been notified, when the
     #: notification was sent.
@@ -119,7 +119,7 @@ class RecordState(SyncState):
         super().__init__(info, {**steps, **operations}, self.waiting)
 
     def prepare(self) -> bool:
-        """Give the record what the next steps need to know; return False if they must run in Python."""
+        """Copy Python's settings into the record; return False if the fast path may not use it."""
         return True
 
     def _apply(self, op: int, caller: Waiter, a: int, b: int) -> list[Reply]:
