@@ -31,6 +31,7 @@ HEADERS = (
     "manager/sequential/sequential.h",
     "manager/predictor/read_ahead.h",
     "manager/predictor/predictor.h",
+    "manager/commands.h",
     "manager/sequential/page_driver.h",
     "manager/allowance.h",
     "manager/tls.h",
@@ -43,6 +44,12 @@ HEADERS = (
     "common/races.h",
     "manager/updates/updates.h",
 )
+#: The inline functions that Python calls.  cffi cannot read their definitions.
+_INLINE = (
+    "_Bool dsm_call_releases(uint32_t op, uint64_t c);"
+    "_Bool dsm_call_acquires(uint32_t op, uint64_t c);"
+    "_Bool dsm_call_blocks(uint32_t op);"
+)
 #: Python functions that C calls.
 _CALLBACKS = (
     'extern "Python" _Bool dsm_prepare_frames(struct dsm_update_region *, uint64_t, uint64_t, _Bool);'
@@ -54,7 +61,7 @@ def declarations() -> str:
     """Return the text of `HEADERS` without comments and preprocessor lines, which cffi cannot read."""
     text = "".join((HERE / name).read_text() for name in HEADERS)
     text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
-    return re.sub(r"^#.*$", "", text, flags=re.MULTILINE) + _CALLBACKS
+    return re.sub(r"^#.*$", "", text, flags=re.MULTILINE) + _INLINE + _CALLBACKS
 
 
 def link_time_flags() -> list[str]:

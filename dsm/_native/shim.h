@@ -8,6 +8,7 @@
 #define DSM_SHIM_H
 
 #include "common/barriers.h"
+#include "common/calls.h"
 #include "manager/sync/records.h"
 
 #include <stdint.h>
@@ -79,6 +80,14 @@ int dsm_worker_waits(struct dsm_control_block *control_block, uint32_t worker, u
 
 /* ---- the manager: links to other nodes (links.c) ---------------------------------------------------- */
 
+/* What a valid header may contain.  dsm/protocol/wire/header.py fills this in. */
+struct dsm_header_limits {
+  uint32_t version, nodes;
+  uint32_t too_long[16][256]; /* by family and kind: the shortest invalid payload; 0 for an unknown kind */
+};
+enum dsm_header_flaw { DSM_NO_FLAW, DSM_BAD_MAGIC, DSM_BAD_VERSION, DSM_BAD_KIND, DSM_BAD_LENGTH, DSM_BAD_NODE };
+enum dsm_header_flaw dsm_check_header(const struct dsm_header_limits *limits, const void *header);
+
 /* Python owns the memory of a link and of its buffer. */
 struct dsm_link {
   struct dsm_links *links; /* NULL: closed */
@@ -112,9 +121,7 @@ struct dsm_link {
 };
 
 uint32_t *dsm_links_round(struct dsm_links *links); /* which every message carries (rounds.c) */
-int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread);
-/* Accept messages of this kind. */
-int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint32_t max_length);
+int dsm_links_configure(struct dsm_links *links, const struct dsm_header_limits *limits, uint64_t max_unread);
 /* Set the epoch for the messages of fast paths. */
 void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch);
 /* A pending message is a fast path's message to a node without a link.  Returns the node of the oldest one, or -1. */

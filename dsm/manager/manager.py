@@ -121,12 +121,11 @@ class Manager:
         self._install_race_check(parts, release, regions, heaps.find_block)
         self.job, self.pages, self._store = job, pages, store
 
-        # These follow all features, which must know an epoch before its takeovers begin.  Also, the
-        # fast path for pages must see the revocations that the other features begin before a wait.
+        # These follow all features, which must know an epoch before its takeovers begin.
         members.on_group_config.subscribe(replicator.update)
         sessions.on_workers_changed.subscribe(self._check_empty)
         loop.before_wait.append(partial(core.inbox.route_pending_messages, members.reach))
-        pages.fast.start(loop)
+        pages.fast.start()
 
     def _install_race_check(
         self,

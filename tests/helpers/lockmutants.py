@@ -46,7 +46,7 @@ locks = {
     ),
     "result-dropped": Edit((), "0, header->value)", "0, 0)", uses="atomic"),
     "exchange-without-compare": Edit((), " && old == caller->a", "", uses="atomic"),
-    "dead-worker-gets-units": Edit((46,), _ALL, "", Sync, "_receive_remove_worker", "semaphore"),
+    "dead-worker-gets-units": Edit((46,), _ALL, "", Sync, "_serve_departure", "semaphore"),
     "one-grant-for-a-release": Edit(
         (), "while (semaphore->waiting", "if (semaphore->waiting", uses="semaphore"
     ),

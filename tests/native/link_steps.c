@@ -165,7 +165,8 @@ int main(int argc, char **argv) {
   struct dsm_path second = first;
   assert(argc == 2 && !dsm_control_block_add(control_block, 0, worker_fd, -1));
   assert(!dsm_control_block_add_path(control_block, &first) && !dsm_control_block_add_path(control_block, &second));
-  assert(!dsm_links_configure(links, 1, 4, UINT64_MAX) && !dsm_links_allow(links, 1, 0, LONGEST));
+  const struct dsm_header_limits limits = {.version = 1, .nodes = 4, .too_long[1][0] = LONGEST + 1};
+  assert(!dsm_links_configure(links, &limits, UINT64_MAX));
   dsm_links_set_epoch(links, EPOCH);
   stream_fd = memory_file(sizeof stream);
   empty_fd = memory_file(0);

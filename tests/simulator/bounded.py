@@ -273,13 +273,6 @@ class BoundedNode(SimulatedNode):
             link = self.network.link(self.number, effect.node)
             link.send_transfer(BoundedTransfer(link.sender, link.receiver, effect.message, home))
 
-    def header(self, transfer: Transfer) -> None:
-        """Receive into scratch memory, because workers may be reading the frames."""
-        if transfer.sender.number in self.closed:
-            return
-        message = transfer.message
-        self.world.note(What.HEADER, self.number, transfer.sender.number, 0, 0, message)
-
 
 #: Nanoseconds.  The shortest is less than some answers take, the longest more than a round.
 _STALENESS = (400_000, 1_000_000, 4_000_000, 20_000_000)

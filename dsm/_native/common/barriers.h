@@ -95,6 +95,8 @@ uint32_t dsm_local_barrier_list(struct dsm_local_barriers *all, uint32_t object,
 uint32_t dsm_local_barrier_close(struct dsm_local_barriers *all, uint32_t object, struct dsm_seated *out,
                                  uint32_t room);
 int dsm_tree_gather(struct dsm_tree *tree);
+/* Begin the round's release of the update protocol, and return its ticket. */
+uint64_t dsm_tree_release(const struct dsm_tree *tree, struct dsm_updates *updates);
 void dsm_tree_released(struct dsm_tree *tree);
 /* Take an ARRIVE or a PROCEED.  Returns where its vector time begins, or -EPROTO if the tree does not expect it. */
 int dsm_tree_receive(struct dsm_tree *tree, uint32_t sender, const void *header, const uint8_t *payload, uint64_t now);
@@ -103,6 +105,8 @@ _Bool dsm_tree_advance(struct dsm_tree *tree, uint64_t now);
 /* Then send the messages that are due.  This fills in the next one's header and receiver, and returns its payload. */
 const uint8_t *dsm_tree_next_message(struct dsm_tree *tree, void *header, uint32_t *receiver);
 void dsm_tree_restart(struct dsm_tree *tree);
+/* The answer to a seated thread, after its round. */
+uint64_t dsm_tree_result(const struct dsm_tree *tree, uint32_t seat);
 /* Make each round begin with a release of the update protocol. */
 void dsm_barriers_set_updates(struct dsm_barriers *barriers, struct dsm_updates *updates);
 struct dsm_barriers *dsm_barriers_new(int node_fd); /* NULL with errno on failure */

@@ -1,4 +1,7 @@
-/* The synchronization calls and the statuses that C knows.  tests/native/test_calls.py compares them with Python's. */
+/* The synchronization calls, and how they order memory accesses (dsm/protocol/wire/calls.py gives the reasons).
+ *
+ * Python calls the last three functions too.  tests/native/test_calls.py compares the numbers with Python's.
+ */
 #ifndef DSM_CALLS_H
 #define DSM_CALLS_H
 
@@ -52,5 +55,20 @@
    DSM_CALL(SEMAPHORE_ACQUIRE) | DSM_CALL(EVENT_WAIT) | DSM_CALL(CONDITION_WAIT))
 
 static inline bool dsm_is_among(uint32_t op, uint64_t calls) { return op < 64 && calls >> op & 1; }
+
+#define DSM_RELAXED 1u /* operand c of a call on an atomic that orders no memory accesses */
+
+/* True if the node must complete a memory release before it performs the call. */
+static inline bool dsm_call_releases(uint32_t op, uint64_t c) {
+  return c != DSM_RELAXED && dsm_is_among(op, DSM_RELEASING_CALLS);
+}
+
+/* True if the node must complete a memory acquire before it answers the call. */
+static inline bool dsm_call_acquires(uint32_t op, uint64_t c) {
+  return c != DSM_RELAXED && dsm_is_among(op, DSM_ACQUIRING_CALLS);
+}
+
+/* True if the call waits for other threads. */
+static inline bool dsm_call_blocks(uint32_t op) { return dsm_is_among(op, DSM_WAITING_CALLS); }
 
 #endif

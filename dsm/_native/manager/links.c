@@ -48,19 +48,12 @@ static void write_queue(struct dsm_link *link);
 
 /* ---- all links ---- */
 
-int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread) {
+int dsm_links_configure(struct dsm_links *links, const struct dsm_header_limits *limits, uint64_t max_unread) {
   if (links->by_node) return -EALREADY;
-  links->by_node = calloc(nodes, sizeof *links->by_node);
+  links->by_node = calloc(limits->nodes, sizeof *links->by_node);
   if (!links->by_node) return -ENOMEM;
-  links->version = version;
-  links->nodes = nodes;
+  links->limits = *limits;
   links->max_unread = max_unread;
-  return 0;
-}
-
-int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint32_t max_length) {
-  if (family >= DSM_FAMILIES || max_length == UINT32_MAX) return -EINVAL;
-  links->too_long[family][kind] = max_length + 1;
   return 0;
 }
 
@@ -137,7 +130,7 @@ void dsm_link_set_node(struct dsm_link *link, int node) {
   struct dsm_links *links = link->links;
   if (!links) return;
   if (link->node >= 0) links->by_node[link->node] = NULL;
-  link->node = (uint32_t)node < links->nodes ? node : -1;
+  link->node = (uint32_t)node < links->limits.nodes ? node : -1;
   if (link->node < 0) return;
   links->by_node[node] = link;
   dsm_links_settle_pending_messages(links, node); /* they are older than anything that Python will send */
@@ -409,21 +402,24 @@ uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events) {
   return link->queue || (!referenced && !link->is_awaited) ? 0 : DSM_LINK_DRAINED;
 }
 
-/* The same rules as `check` in dsm/protocol/wire/header.py, which produces the error message. */
-static bool is_valid(const struct dsm_links *links, const struct dsm_header *header) {
-  return header->magic == DSM_WIRE_MAGIC && header->version == links->version && header->family < DSM_FAMILIES &&
-         header->length < links->too_long[header->family][header->kind] &&
-         (header->node < links->nodes || header->family == DSM_FAMILY_METADATA);
+enum dsm_header_flaw dsm_check_header(const struct dsm_header_limits *limits, const void *header) {
+  struct dsm_header it;
+  memcpy(&it, header, sizeof it);
+  if (it.magic != DSM_WIRE_MAGIC) return DSM_BAD_MAGIC;
+  if (it.version != limits->version) return DSM_BAD_VERSION;
+  if (it.family >= LENGTH(limits->too_long) || !limits->too_long[it.family][it.kind]) return DSM_BAD_KIND;
+  if (it.length >= limits->too_long[it.family][it.kind]) return DSM_BAD_LENGTH;
+  return it.node < limits->nodes || it.family == DSM_FAMILY_METADATA ? DSM_NO_FLAW : DSM_BAD_NODE;
 }
 
 static bool peek_header(const struct dsm_link *link, struct dsm_header *header) {
   if (link->length || link->end - link->start < HEADER_BYTES) return false;
   memcpy(header, link->buffer + link->start, HEADER_BYTES);
-  if (!is_valid(link->links, header)) return false;
+  if (dsm_check_header(&link->links->limits, header)) return false;
   if (header->family != DSM_FAMILY_METADATA && link->links->write_events) add_relaxed(link->links->write_events, 1);
   if (link->node >= 0 && header->epoch > link->links->heard_epoch) link->links->heard_epoch = header->epoch;
-  uint32_t *round = &link->links->round; /* it wraps around, and 0 stands for none */
-  if (header->round && (!*round || (int32_t)(header->round - *round) > 0)) *round = header->round;
+  uint32_t *round = &link->links->round;
+  if (!*round || precedes(*round, header->round)) *round = header->round;
   return true;
 }
 
@@ -449,7 +445,8 @@ uint32_t dsm_link_cut(struct dsm_link *link) {
     news |= DSM_LINK_MESSAGES;
   }
   if (link->end - link->start < HEADER_BYTES) return news;
-  return is_valid(link->links, &header) && header.length <= DSM_INLINE_BYTES ? news : news | DSM_LINK_HEADER;
+  bool needs_python = dsm_check_header(&link->links->limits, &header) || header.length > DSM_INLINE_BYTES;
+  return needs_python ? news | DSM_LINK_HEADER : news;
 }
 
 void dsm_link_begin(struct dsm_link *link, uint32_t length) {

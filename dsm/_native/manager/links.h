@@ -7,7 +7,6 @@
 #include "shim.h"
 
 #define DSM_WIRE_MAGIC 0x5344u
-#define DSM_FAMILIES 16
 
 /* What Python must do for a link, in this order.  The bits differ from those of epoll. */
 #define DSM_LINK_RECEIVED 0x10000u /* the payload for dsm_link_sink is complete */
@@ -18,17 +17,17 @@
 
 /* All links of a node.  All zeros is a valid state without links. */
 struct dsm_links {
-  uint32_t version, epoch;
+  struct dsm_header_limits limits;
+  uint32_t epoch;
   uint32_t heard_epoch;                       /* the highest in any member's header so far */
   uint32_t round;                             /* the highest in any header so far */
   _Atomic uint64_t *write_events;             /* of the node's control block, or NULL */
-  uint32_t nodes, fds;                        /* lengths of the two tables */
+  uint32_t fds;                               /* the length of `by_fd` */
   struct dsm_link **by_node, **by_fd;         /* NULL where there is no link */
   struct dsm_link *unflushed;                 /* a list of the links that may have new output */
   uint64_t flush_at;                          /* when output that is not urgent must leave, or 0 */
   LIST(struct dsm_pending_message *) pending; /* oldest first */
   uint64_t max_unread;                        /* a link fails if its queue needs more memory */
-  uint32_t too_long[DSM_FAMILIES][256];       /* by family and kind: the shortest invalid payload */
 };
 
 void dsm_links_clear(struct dsm_links *links);

@@ -32,7 +32,7 @@ static inline void *grown(void *elements, uint32_t count, uint32_t *room, size_t
   if (count < *room) return elements;
   *room = 2 * count + 16;
   elements = realloc(elements, *room * size);
-  if (!elements) dsm_die("dsm: cannot record a transfer between nodes: the manager is out of memory\n");
+  if (!elements) dsm_die("dsm: cannot record a transfer or a call: the manager is out of memory\n");
   return elements;
 }
 

@@ -277,7 +277,7 @@ static bool has_own_processors(struct dsm_control_block *control_block, uint64_t
   if (now < control_block->affinity_checked + RECHECK_NS) return control_block->has_own_processors;
   control_block->affinity_checked = now;
   control_block->has_own_processors = false;
-  for (uint32_t node = 0; node < control_block->links.nodes; node++) {
+  for (uint32_t node = 0; node < control_block->links.limits.nodes; node++) {
     struct dsm_link *link = control_block->links.by_node[node];
     if (link && !(control_block->has_own_processors = runs_elsewhere(link))) break;
   }
@@ -449,7 +449,7 @@ void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint
   to->result = result;
   bool may_acquire = to->op >= DSM_OP_SYNC && to->op != DSM_OP_CANCEL && status != DSM_STATUS_CANCELLED;
   if ((to->is_withheld = may_acquire && dsm_offer_answer(&control_block->paths, worker, slot))) return;
-  if (!status && dsm_is_among(to->op, DSM_WAITING_CALLS)) dsm_offer_acquire(&control_block->paths, to->object);
+  if (!status && dsm_call_blocks(to->op)) dsm_offer_acquire(&control_block->paths, to->object);
   wake(control_block, to);
 }
 

@@ -9,19 +9,19 @@ bool dsm_is_call(const struct dsm_event *event) { return event->op == DSM_OP_GAT
 
 bool dsm_path_reaches(const struct dsm_path *path, uint32_t node) {
   const struct dsm_links *links = path->paths->links;
-  return node < links->nodes && links->by_node[node];
+  return node < links->limits.nodes && links->by_node[node];
 }
 
 static struct dsm_header completed(const struct dsm_links *links, struct dsm_header header) {
   header.magic = DSM_WIRE_MAGIC;
-  header.version = (uint8_t)links->version;
+  header.version = (uint8_t)links->limits.version;
   header.epoch = links->epoch;
   return header;
 }
 
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload) {
   struct dsm_links *links = path->paths->links;
-  if (node >= links->nodes) return;
+  if (node >= links->limits.nodes) return;
   struct dsm_header whole = completed(links, *header);
   if (dsm_path_reaches(path, node)) {
     dsm_link_send(links->by_node[node], (const char *)&whole, payload, whole.length);

@@ -26,6 +26,9 @@ struct dsm_header {
 };
 _Static_assert(sizeof(struct dsm_header) == 48 && __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "the layout on the wire");
 
+/* True if round `a` came before round `b`.  The numbers wrap around, and 0 stands for none. */
+static inline bool precedes(uint32_t a, uint32_t b) { return a && b && (int32_t)(b - a) > 0; }
+
 #define DSM_FAMILY_COHERENCE 1u
 #define DSM_FAMILY_SYNC 2u
 #define DSM_FAMILY_METADATA 3u
@@ -58,7 +61,7 @@ struct dsm_path {
   bool (*park)(struct dsm_path *path, struct dsm_event *event, bool is_new);
   /* Of the events that were collected together, those with DSM_OP_NO_REPLY come first. */
   bool (*event)(struct dsm_path *path, const struct dsm_event *event);
-  /* `sender` is the node at the other end of the link.  The header has passed the checks of header.py, but no others.
+  /* `sender` is the node at the other end of the link.  The header has passed dsm_check_header, but no other check.
    * The payload is not aligned, and is valid only during the call. */
   bool (*message)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload);
   /* A long payload has begun to arrive.  When it is complete, `message` gets the header again, with NULL as its

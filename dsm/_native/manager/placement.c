@@ -22,3 +22,15 @@ uint64_t dsm_request_end(const struct dsm_placement *placement, uint64_t page) {
   uint64_t run = page - page % placement->run_pages + placement->run_pages;
   return dsm_min(dsm_min(chunk, run), placement->pages);
 }
+
+const char *dsm_check_range(const struct dsm_placement *placement, uint64_t page, uint64_t count) {
+  if (!count || page >= placement->pages || count > placement->pages - page)
+    return "invalid range of pages {page}+{count} of {pages}";
+  return NULL;
+}
+
+const char *dsm_check_request(const struct dsm_placement *placement, uint64_t page, uint64_t count) {
+  const char *wrong = dsm_check_range(placement, page, count);
+  if (wrong || page + count <= dsm_request_end(placement, page)) return wrong;
+  return "pages {page}+{count} span more than one directory node or block";
+}

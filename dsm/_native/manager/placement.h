@@ -20,5 +20,9 @@ void dsm_members_of(const struct dsm_placement *placement, int64_t *pages, uint6
 uint32_t dsm_directory_of(const struct dsm_placement *placement, uint64_t page);
 /* The first page after `page` that cannot be part of the same request. */
 uint64_t dsm_request_end(const struct dsm_placement *placement, uint64_t page);
+/* Why a message cannot name these pages, or NULL.  Python fills in the text's fields. */
+const char *dsm_check_range(const struct dsm_placement *placement, uint64_t page, uint64_t count);
+/* The same for a message that must fit into one request. */
+const char *dsm_check_request(const struct dsm_placement *placement, uint64_t page, uint64_t count);
 
 #endif

@@ -71,7 +71,7 @@ int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t 
   bool is_timed = own && dsm_is_timing() && dsm_time_call(own->op, own->object, NULL);
   int outcome = dsm_slot_wait(slot, generation, timeout_ns, true, status, result);
   if (!own) return outcome;
-  if (dsm_is_timing()) dsm_timer_answered(outcome == 1 && !*status && dsm_is_among(own->op, DSM_WAITING_CALLS));
+  if (dsm_is_timing()) dsm_timer_answered(outcome == 1 && !*status && dsm_call_blocks(own->op));
   if (is_timed) dsm_timer_stop();
   return outcome;
 }

@@ -21,6 +21,8 @@ from dsm._native import (
     OP_FAULT_READ,
     OP_FAULT_WRITE,
     OP_NO_REPLY,
+    ffi,
+    lib,
 )
 from dsm.base.fast_paths import Obstacle
 from dsm.base.types import RegionInfo
@@ -28,10 +30,10 @@ from dsm.errors import LimitError, Status
 from dsm.manager.core import Core
 from dsm.manager.events import Event
 from dsm.manager.pages.fast_path import FastPages
-from dsm.manager.pages.payloads import Payloads, trimmed
+from dsm.manager.pages.payloads import Payloads
 from dsm.manager.pages.reclaimer import Reclaimer
 from dsm.manager.pages.updates import RACED, STALE, start_updates
-from dsm.manager.pages.waiters import NO_WAITER, SLOT_BITS, SLOT_MASK, Waiters
+from dsm.manager.pages.waiters import NO_WAITER, SLOT_BITS, Waiters
 from dsm.manager.storage import resources
 from dsm.manager.storage.access import WorkerAccess
 from dsm.manager.storage.backup_pages import BackupPages
@@ -157,7 +159,6 @@ class PageDriver:
         self._performing = False
         self._calls: dict[int, CallHandler] = {}
         self._past_invalidations = 0
-        self.pages_out = self.bytes_out = 0
         self._effects: dict[type, Callable[[Any], None]] = {
             Send: self._send,
             SendPages: self._send_pages,
@@ -389,10 +390,7 @@ class PageDriver:
 
     def poll_applied(self) -> None:
         """Tell the engine which woken threads have mapped their page, so that its hold time can start."""
-        steps = self.engine.steps
-        for waiter in steps.unmapped():
-            if not self._control_block.unapplied(waiter >> SLOT_BITS, waiter & SLOT_MASK):
-                steps.mapped(waiter, time.monotonic_ns())
+        lib.dsm_start_holds(self.engine.steps.native, self._control_block.native)
 
     # -- effects -----------------------------------------------------------------------------------------
 
@@ -439,11 +437,9 @@ class PageDriver:
         frames = self.frames.get(message.region)
         if link is None or frames is None or frames.failed:
             return
-        self.pages_out += message.count
-        self.bytes_out += len(payload)
-        if message.count == 1:
-            payload = trimmed(payload)
-        link.send(pack_coherence(message, self.epoch, len(payload)), payload)
+        pages = ffi.from_buffer("uint8_t[]", payload)
+        length = lib.dsm_prepare_payload(self.engine.steps.native, message.count, pages, len(pages))
+        link.send(pack_coherence(message, self.epoch, length), payload[:length])
         link.flush()
 
     def _lower(self, effect: Lower) -> None:

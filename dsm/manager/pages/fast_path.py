@@ -11,8 +11,6 @@ from dsm.manager.storage.access import WorkerAccess
 from dsm.manager.storage.frames import RECLAIM_BYTES
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Discard
-from dsm.protocol.coherence.steps import elements
-from dsm.system.loop import Loop
 
 
 class FastPages:
@@ -37,19 +35,18 @@ class FastPages:
         paths: FastPaths,
     ) -> None:
         self._engine = engine
-        self._access = access
         self._links = links
         self._perform = perform
         self._paths = paths
         self._driver: Any = None
         #: The `struct dsm_page_records`.
-        self.records = ffi.new("struct dsm_page_records *", {"reclaim_bytes": RECLAIM_BYTES})
+        self.records = ffi.new("struct dsm_page_records *", (access.commands, RECLAIM_BYTES))
         #: False if fast paths are turned off.
         self.is_on = paths.enabled
         #: How often Python has given advice.
         self.advice_count = 0
 
-    def start(self, loop: Loop) -> None:
+    def start(self) -> None:
         """Let C serve pages while the loop waits, unless fast paths are turned off."""
         if self.is_on:
             driver = lib.dsm_page_driver_new(self._engine.predictor.native, self.records)
@@ -58,10 +55,6 @@ class FastPages:
             self._driver = ffi.gc(driver, lib.dsm_page_driver_free)
             self._paths.add(self._driver)
             self._paths.control_block.register_handover(self._take_back, self._advise)
-            loop.before_wait.append(self._before_wait)
-
-    def _before_wait(self) -> None:
-        self.records.python_lowers = self._access.is_revoking
 
     def _advise(self) -> bool:
         """Let the predictor read what C has collected; return True if the wait may continue."""
@@ -74,11 +67,9 @@ class FastPages:
         """Continue the I/O that C has begun (ordering rule 40), and make the decisions that it has left."""
         records = self.records
         lib.dsm_page_driver_stop(self._driver)
-        for it in elements(records.commands):
-            self._access.await_command(it.token, it.worker, it.sequence)
         for link in self._links.values() if records.payloads else ():
             link.adopt_payload()
         self._engine.effects += [Discard(*entry) for entry in records.discards[0 : records.discard_count]]
-        records.commands.count = records.payloads = records.discard_count = 0
+        records.payloads = records.discard_count = 0
         self._engine.run(self._engine.predictor.stop, time.monotonic_ns())
         self._perform()

@@ -1,7 +1,7 @@
-"""Receives page messages that arrive in parts because they do not fit into one socket read.
+"""Stores the payloads of page messages in their frames (``sequential/payloads.c``).
 
-The payload goes straight from the socket into the frames of its pages.  If these are unallocated, the link
-writes it to their file, which saves a fault per page.
+A long payload arrives in parts, and goes straight from the socket into the frames.  If these are unallocated,
+the link writes it to their file, which saves a fault per page.
 
 If some of the pages are invalidated in the meantime, the rest of the payload goes to scratch memory, and only
 the pages that are still wanted are copied from there to their frames (ordering rule 1).
@@ -14,20 +14,7 @@ from dsm.manager.peers.link import Link
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import Message
-
-
-def trimmed(page: bytes | memoryview) -> bytes | memoryview:
-    """Omit the blocks of zeros at the end of a small page."""
-    if len(page) > lib.DSM_MAX_TRIMMED_BYTES:
-        return page
-    return page[: lib.dsm_trimmed_length(ffi.from_buffer("uint8_t[]", page), len(page))]
-
-
-def padded(payload: memoryview, size: int) -> memoryview:
-    """Restore the trailing zeros of a small page."""
-    if len(payload) < size <= lib.DSM_MAX_TRIMMED_BYTES:
-        return memoryview(payload.tobytes().ljust(size, b"\0"))
-    return payload
+from dsm.protocol.coherence.steps import to_native
 
 
 class _Payload(msgspec.Struct, eq=False):
@@ -58,13 +45,23 @@ class Payloads:
         #: The incomplete payload on each link.
         self.arriving: dict[Link, _Payload] = {}
 
+    def store(self, message: Message, payload: bytearray | memoryview, skipped: int = 0) -> None:
+        """Write the pages that are still wanted into their frames, except for the first `skipped` bytes."""
+        if frames := self._frames.get(message.region):
+            for run in self._engine.wanted_runs(message):
+                frames.view(*run)  # restores shed frames, and reserves space on disk
+            protocol, region = self._engine.steps.native, self._engine.regions[message.region].native
+            data = ffi.from_buffer("uint8_t[]", payload)
+            fd = frames.file_of(message.page, message.count)
+            lib.dsm_store_payload(protocol, region, fd, to_native(message), data, len(data), skipped)
+
     def begin(self, link: Link, message: Message, length: int) -> None:
         """Tell the link where the payload of `message` belongs."""
         frames = self._frames.get(message.region)
         payload = self.arriving[link] = _Payload(message)
         if frames is None:
             link.sink(None)
-        elif not frames.live and self._engine.accepts(message):
+        elif self._engine.accepts(message):
             payload.in_frames = True
             target = frames.view(message.page, message.count)
             fd = frames.direct_fd if frames.is_unallocated(message.page + message.count - 1) else -1
@@ -82,19 +79,9 @@ class Payloads:
     def finish(self, link: Link) -> Message:
         """Copy the pages that are still wanted from scratch memory to their frames; return the message."""
         payload = self.arriving.pop(link)
-        message, scratch = payload.message, payload.scratch
-        frames = self._frames.get(message.region)
-        if frames is None or scratch is None:
-            return message
-        size = frames.page_size
-        for page, count in self._engine.wanted_runs(message):
-            low = max((page - message.page) * size, payload.direct)
-            high = (page - message.page + count) * size
-            if frames.live:
-                frames.store(page, memoryview(scratch)[low:high])
-            elif low < high:
-                frames.view(message.page, message.count)[low:high] = memoryview(scratch)[low:high]
-        return message
+        if payload.scratch is not None:
+            self.store(payload.message, payload.scratch, payload.direct)
+        return payload.message
 
     def divert(self) -> None:
         """Send the rest of each payload to scratch memory if some of its pages are no longer wanted."""

@@ -27,12 +27,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 from dsm import _native
 from dsm._native import ControlBlock, ffi, lib
-from dsm.base.limits import MAX_NODES, MAX_UNREAD_BYTES, PEER_SILENCE_S
+from dsm.base.limits import MAX_UNREAD_BYTES, PEER_SILENCE_S
 from dsm.errors import InternalError, WireError
 from dsm.manager.events import Event
 from dsm.protocol.wire.address import show_address
-from dsm.protocol.wire.handshake import VERSION
-from dsm.protocol.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family, Fields, check, unpack
+from dsm.protocol.wire.header import HEADER_BYTES, HEADER_LIMITS, Family, Fields, check, unpack
 from dsm.system.loop import Loop
 from dsm.system.tls.policy import is_encrypted
 
@@ -98,10 +97,8 @@ class Inbox:
 
     def connect(self, control_block: ControlBlock) -> None:
         """Let the wait of `control_block` serve the links, and tell it which headers are valid."""
-        links = self.links = control_block.links
-        _native.check(lib.dsm_links_configure(links, VERSION, MAX_NODES, MAX_UNREAD_BYTES), "prepare links")
-        for key, limit in LENGTH_LIMITS.items():
-            _native.check(lib.dsm_links_allow(links, key >> 8, key & 0xFF, limit), "prepare links")
+        self.links = control_block.links
+        _native.check(lib.dsm_links_configure(self.links, HEADER_LIMITS, MAX_UNREAD_BYTES), "prepare links")
 
     def route_pending_messages(self, reach: Callable[[int], object]) -> None:
         """Open links for the messages that fast paths have sent without one, or drop these messages."""
@@ -289,8 +286,6 @@ class Link:
         check(fields)
         if self._node < 0 and fields.family != _METADATA:
             raise WireError(_NOT_JOINED)
-        if HEADER_BYTES + fields.length <= self._c.end - self._c.start:
-            raise InternalError(f"links.c refused a valid header: {fields}")
         lib.dsm_link_begin(self._c, fields.length)
         if fields.family == _COHERENCE:
             self._inbox.pages(self, fields)
@@ -317,8 +312,9 @@ class Link:
         Another call redirects the `missing` bytes.  Bytes that have already been stored stay where they are.
         If `target` maps the file `fd` from `offset` on, passing both makes the link write to the file.
         """
-        if target is not None and len(target) != self._arriving[7]:
-            raise InternalError(f"sink() was given {len(target)} bytes for a payload of {self._arriving[7]}")
+        length = self._arriving.length
+        if target is not None and len(target) != length:
+            raise InternalError(f"sink() was given {len(target)} bytes for a payload of {length}")
         self._sink = ffi.NULL if target is None else _from_buffer(target, require_writable=True)
         lib.dsm_link_sink(self._c, self._sink, fd, offset)
 

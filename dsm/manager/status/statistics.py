@@ -36,12 +36,12 @@ class StatisticsRequests:
         parts = self._parts
         pages, fast, evictor = parts.pages, parts.pages.fast.records, parts.residency.evictor
         updates, predictor = pages.updates.status.counts, pages.engine.predictor.native
-        traffic = parts.core.members.traffic()
+        sequential, traffic = pages.engine.steps.native, parts.core.members.traffic()
         values = {
-            "pages_in": parts.incoming.pages_in + fast.pages_in + updates.pages_in,
-            "pages_out": pages.pages_out + fast.pages_out + updates.pages_out,
-            "bytes_in": parts.incoming.bytes_in + fast.bytes_in + updates.bytes_in,
-            "bytes_out": pages.bytes_out + fast.bytes_out + updates.bytes_out,
+            "pages_in": sequential.pages_in + updates.pages_in,
+            "pages_out": sequential.pages_out + updates.pages_out,
+            "bytes_in": sequential.bytes_in + updates.bytes_in,
+            "bytes_out": sequential.bytes_out + updates.bytes_out,
             "messages_in": traffic.messages_in,
             "messages_out": traffic.messages_out,
             "message_bytes_in": traffic.bytes_in,

@@ -5,12 +5,15 @@ when they fault on it.  To revoke access, it lowers the level and waits until ev
 mapped the page has acknowledged the command or exited.
 """
 
-from collections import deque
 from collections.abc import Callable
 
-from dsm._native import ControlBlock, Tables
+from dsm._native import ControlBlock, Tables, ffi, lib
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.messages import Runs
+from dsm.protocol.coherence.steps import elements
+
+#: Acknowledges all commands of a worker.
+_LAST_SEQUENCE = (1 << 64) - 1
 
 
 class WorkerAccess:
@@ -21,7 +24,7 @@ class WorkerAccess:
     control_block
         The node's control block.
     lowered
-        Called with the token of each revocation when it is complete.
+        Called with the token of a revocation when it is complete, unless the fast path completes it.
     """
 
     def __init__(self, control_block: ControlBlock, lowered: Callable[[int], None]) -> None:
@@ -31,10 +34,8 @@ class WorkerAccess:
         self.tables: dict[int, Tables] = {}
         #: Worker -> the regions that it has mapped.
         self._mapped: dict[int, set[int]] = {}
-        #: Token of a revocation -> how many workers have yet to acknowledge it.
-        self._missing: dict[int, int] = {}
-        #: Worker -> (sequence, token) of the commands that it has yet to acknowledge, oldest first.
-        self._commanded: dict[int, deque[tuple[int, int]]] = {}
+        #: The `struct dsm_awaited_commands`.  The fast path for pages uses it too.
+        self.commands = ffi.gc(ffi.new("struct dsm_awaited_commands *"), lib.dsm_awaited_commands_free)
 
     # -- regions -----------------------------------------------------------------------------------------
 
@@ -78,8 +79,7 @@ class WorkerAccess:
         """Forget a worker that has exited.  Its pending revocations count as acknowledged."""
         for region in self._mapped.pop(worker, ()):
             self.tables[region].remove(worker)
-        for _, token in self._commanded.pop(worker, ()):
-            self._acknowledge(token)
+        self.acknowledged(worker, _LAST_SEQUENCE)
 
     # -- revocations -------------------------------------------------------------------------------------
 
@@ -99,36 +99,16 @@ class WorkerAccess:
         if not commands:
             self._lowered(token)
         for worker, sequence in commands:
-            self.await_command(token, worker, sequence)
-
-    def await_command(self, token: int, worker: int, sequence: int) -> None:
-        """Let a revocation wait for one more command."""
-        self._missing[token] = self._missing.get(token, 0) + 1
-        self._commanded.setdefault(worker, deque()).append((sequence, token))
+            lib.dsm_await_command(self.commands, token, worker, sequence)
 
     def acknowledged(self, worker: int, sequence: int) -> None:
         """Record that a worker has carried out the commands up to `sequence`."""
-        commands = self._commanded.get(worker)
-        while commands and commands[0][0] <= sequence:
-            self._acknowledge(commands.popleft()[1])
-
-    def _acknowledge(self, token: int) -> None:
-        missing = self._missing[token] - 1
-        if missing:
-            self._missing[token] = missing
-        else:
-            del self._missing[token]
+        while token := lib.dsm_acknowledge(self.commands, worker, sequence):
             self._lowered(token)
-
-    @property
-    def is_revoking(self) -> bool:
-        """True while a revocation is waiting for a worker."""
-        return bool(self._missing)
 
     def revoking(self) -> dict[int, tuple[int, ...]]:
         """Map the token of each pending revocation to the workers that have yet to acknowledge it."""
         found: dict[int, tuple[int, ...]] = {}
-        for worker, commands in self._commanded.items():
-            for _, token in commands:
-                found[token] = (*found.get(token, ()), worker)
+        for it in elements(self.commands):
+            found[it.token] = (*found.get(it.token, ()), it.worker)
         return found

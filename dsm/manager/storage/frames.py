@@ -162,6 +162,11 @@ class Frames:
             for at in covering(low, high)
         ]
 
+    def file_of(self, page: int, count: int) -> int:
+        """Return the descriptor of the file that has all these frames; -1 if there may be none."""
+        found = {fd for fd, _, _ in self.files(*self._bytes(page, count))}
+        return found.pop() if len(found) == 1 and not self.overflow_bytes else -1
+
     def is_hole(self, low: int, high: int) -> bool:
         """Return True if a range of bytes is known to have no data."""
         return all(is_hole(fd, start, end - start) for fd, start, end in self.files(low, high))

@@ -55,11 +55,11 @@ class Lending:
 
     def serve(self, op: int, number: int, ticket: int, worker: int, a: int, b: int) -> bool:
         """Serve a call for a lock that is lent to this node; return False if its home must serve it."""
-        lock, now = self.locks[number], time.monotonic_ns()
+        lock, caller = self.locks[number], Waiter(self._node, ticket, (worker, a), time.monotonic_ns())
         if op == _ACQUIRE:
-            self._deliver(lock.acquire(ticket, (worker, a), now))
+            self._deliver(lock.acquire(caller))
         elif op == _RELEASE:
-            self._deliver(lock.release(ticket, (worker, a), b == 1, now))
+            self._deliver(lock.release(caller, a, b))
         elif op == _CANCEL:
             pass  # too late: the thread got the lock
         elif lock.owner == (worker, a):  # an operation on a condition

@@ -15,7 +15,6 @@ from dsm.protocol.coherence.page_table.copysets import node_set
 from dsm.protocol.coherence.updates.node import Updates
 from dsm.protocol.sync.barrier_tree import Branch
 from dsm.protocol.vector_time import Time
-from dsm.protocol.wire.calls import HAS_VALUES
 from dsm.protocol.wire.header import HEADER_BYTES, Fields, pack, unpack
 
 #: What a thread posts when it has filled a local barrier (shared.h).
@@ -134,6 +133,10 @@ class LocalBarrier:
         """Return True if this node's threads have all arrived, once in each round."""
         return bool(lib.dsm_tree_gather(self._tree))
 
+    def begin_release(self, updates: Updates) -> int:
+        """Begin the round's release of the update protocol, and return its ticket."""
+        return int(lib.dsm_tree_release(self._tree, updates.native))
+
     def set_released(self) -> None:
         """Record that the memory release after `gather` is complete."""
         lib.dsm_tree_released(self._tree)
@@ -170,10 +173,8 @@ class LocalBarrier:
     def restart(self) -> list[tuple[int, int, int]]:
         """Start the next round; return the worker, slot and result of each thread to wake."""
         lib.dsm_tree_restart(self._tree)
-        flags = HAS_VALUES if self._tree.completed_bytes else 0
-        return [
-            (*divmod(seat.waiter, SLOTS), self._indices[i] | flags) for i, seat in enumerate(self._seated)
-        ]
+        seats = enumerate(self._seated)
+        return [(*divmod(seat.waiter, SLOTS), lib.dsm_tree_result(self._tree, at)) for at, seat in seats]
 
     def seated(self) -> list[SeatedThread]:
         """Return the waiting threads in order of arrival."""

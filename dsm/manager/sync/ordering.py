@@ -17,7 +17,9 @@ from dsm.errors import WireError
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.protocol.coherence.fence import Fence
 from dsm.protocol.coherence.updates.node import Updates
+from dsm.protocol.sync.home_calls import HomeCall
 from dsm.protocol.vector_time import ObjectTimes, PeerTimes, Time, covers
+from dsm.protocol.wire.calls import SyncKind
 
 _COUNT = struct.Struct("<H")
 #: Set in the count if the values are u64.  A busy node needs these after some weeks.
@@ -160,8 +162,8 @@ class Ordering:
         """Return the payload of a reply; empty if `node` has already acquired the object's vector time."""
         return b"" if covers(self._acquired.of(node), time) else encode_time(time)
 
-    def read_call(self, node: int, payload: memoryview) -> Time:
-        """Decode, record and return the vector time of the calling node.
+    def read_call(self, call: HomeCall, payload: memoryview) -> Time:
+        """Return the vector time of a call, and record that its node has acquired it.
 
         Raises
         ------
@@ -169,7 +171,8 @@ class Ordering:
             The payload is malformed.
         """
         time = decode_time(payload)
-        self._acquired.join(node, time)
+        if call.kind != SyncKind.FORGET:  # FORGET carries the time of a dropped object
+            self._acquired.join(call.node, time)
         return time
 
     def remove_node(self, node: int) -> None:

@@ -23,7 +23,8 @@ from dsm.manager.sync.ordering import Ordering, decode_time, encode_time
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.replication.stream import CallStream
 from dsm.protocol.sync.home import SyncHome
-from dsm.protocol.sync.machine import Casualties, HomeCall, NodeOutlived, NumberedReply, SyncMachine
+from dsm.protocol.sync.home_calls import HomeCall
+from dsm.protocol.sync.machine import Casualties, NodeOutlived, NumberedReply, SyncMachine
 from dsm.protocol.sync.replicated import ReplicatedHomes
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.vector_time import Time
@@ -119,17 +120,13 @@ class SyncReplicas:
         payload, flags = append_values(payload, NUMBERED, call.value)
         self._send(leader, call.kind, call.object, call.worker, call.ticket, call.a, call.b, payload, flags)
 
-    def receive_call(self, node: int, fields: Fields, payload: memoryview) -> None:
-        """Handle another node's call; raise `WireError` if it is invalid."""
-        kind, flags, number = fields.kind, fields.flags, fields.region
-        worker, ticket, a, b = fields.count, fields.request, fields.page, fields.value
-        company, call = self._node, HomeCall(node, kind, number, worker, ticket, a, b)
-        payload, call.value = split_values(payload, flags)
+    def receive_call(self, call: HomeCall, flags: int, payload: memoryview) -> None:
+        """Complete another node's call from its payload, and serve it; raise `WireError` if it is invalid."""
+        company = self._node
         if flags & NUMBERED:
             company, call.serial, call.received, payload = _split(payload)
-        if kind != SyncKind.CREATE:
-            is_acquired = kind != SyncKind.FORGET
-            call.time = self._ordering.read_call(node, payload) if is_acquired else decode_time(payload)
+        if call.kind != SyncKind.CREATE:
+            call.time = self._ordering.read_call(call, payload)
             self.serve(company, call)
             return
         try:
@@ -137,7 +134,7 @@ class SyncReplicas:
             check_object(info, company)
             self.serve(company, call)
         except (msgspec.MsgspecError, ValueError, InternalError) as error:
-            raise WireError(f"node {node} opened an invalid object: {error}") from None
+            raise WireError(f"node {call.node} opened an invalid object: {error}") from None
 
     def serve(self, company: int, call: HomeCall) -> None:
         """Execute a call as the company's leader."""

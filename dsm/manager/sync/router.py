@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from dsm._native import OP_NO_REPLY
+from dsm._native import OP_NO_REPLY, lib
 from dsm.base.limits import MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
 from dsm.errors import InternalError, Status, WireError
@@ -32,14 +32,14 @@ from dsm.manager.sync.ordering import Ordering, decode_time, encode_time
 from dsm.manager.sync.replicas import NUMBERED, SyncReplicas, check_object
 from dsm.manager.sync.tree_barriers import TreeBarriers
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.sync.forgetting import Forget, decode_numbers, forget
+from dsm.protocol.sync.forgetting import Forget, decode_numbers
 from dsm.protocol.sync.home import SyncHome
-from dsm.protocol.sync.machine import HomeCall
+from dsm.protocol.sync.home_calls import HomeCall, execute_call
 from dsm.protocol.sync.state import Description, Reply
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.calls import (
-    ACQUIRING,
     NO_RANK,
+    RELAXED,
     RELEASING,
     UNLOCKING,
     WITH_VALUE,
@@ -61,7 +61,7 @@ WITHDRAW_S = 0.5
 _SYNC = int(Family.SYNC)
 _OPS = frozenset(int(op) for op in Op if op >= Op.LOCK_ACQUIRE)
 _CANCEL, _REPLY, _REMOVE_WORKER = int(Op.CANCEL), int(SyncKind.REPLY), int(SyncKind.REMOVE_WORKER)
-_NOTIFY, _PROCEED, _FORGET = int(Op.CONDITION_NOTIFY), int(SyncKind.PROCEED), int(SyncKind.FORGET)
+_PROCEED, _FORGET = int(SyncKind.PROCEED), int(SyncKind.FORGET)
 _RECALL, _RETURN = int(SyncKind.RECALL), int(SyncKind.RETURN)
 #: Operand `a` of a REPLY that lends the lock.
 _LENT = 1
@@ -151,13 +151,12 @@ class Sync:
             self._resubmit,
         )
         self._handlers: dict[int, Callable[[int, Fields, memoryview], None]] = {
-            **dict.fromkeys((*_OPS, _RETURN), self._receive_call),
+            **dict.fromkeys((*_OPS, _RETURN, _REMOVE_WORKER, _FORGET), self._receive_call),
             **self.barriers.handlers,
             _REPLY: self._receive_reply,
-            _REMOVE_WORKER: self._receive_remove_worker,
             _RECALL: self._receive_recall,
-            _FORGET: self._receive_forget,
         }
+        self._servers = {_REMOVE_WORKER: self._serve_departure, _FORGET: self._serve_forget}
 
     def start(self, local_barriers: LocalBarriers) -> None:
         """Start using the node control block for barriers and their values."""
@@ -176,8 +175,7 @@ class Sync:
         self.delegation.stop()
         self.barriers.stop()
         self._is_replicated = True
-        calls = (*_OPS, _RETURN, _REMOVE_WORKER, _FORGET, SyncKind.CREATE)
-        self._handlers |= dict.fromkeys(calls, self._receive_replicated_call)
+        self._handlers[SyncKind.CREATE] = self._receive_call
         self._handlers |= dict.fromkeys((SyncKind.FLUSH, SyncKind.FLUSHED), self.replicas.receive_flush)
         self.replicas.start(self.home)
         self.lending.return_all()
@@ -242,29 +240,11 @@ class Sync:
 
     def forget(self, request: Forget) -> None:
         """Send a FORGET."""
-        home, ticket, value = request.home, self.calls.new_ticket(), request.encode()
+        ticket = self.calls.new_ticket()
         self._forgets[ticket] = request
-        if self._is_replicated:
-            call = HomeCall(self.node, _FORGET, 0, 0, ticket, 0, 0, request.time, value=value)
-            if not self.replicas.send(home, call):
-                self._forgets.pop(ticket).then(None)
-        elif home == self.node:
-            self._serve_forget(home, ticket, request.numbers, request.time)
-        elif self.reach(home) is not None:
-            payload = encode_time(request.time)
-            self._send(home, _FORGET, 0, 0, ticket, 0, 0, *append_values(payload, 0, value))
-        else:
+        call = HomeCall(self.node, _FORGET, 0, 0, ticket, 0, 0, request.time, value=request.encode())
+        if not self._call_home(request.home, call):
             self._forgets.pop(ticket).then(None)
-
-    def _serve_forget(self, node: int, ticket: int, numbers: tuple[int, ...], inherited: Time) -> None:
-        for number in numbers:
-            self.delegation.reclaim(number)
-            self.barriers.close(number)
-        replies = forget(self.home, self.ordering.times, node, ticket, numbers, inherited)
-        for number in numbers:
-            self.delegation.remove_object(number)
-            self.barriers.remove_object(number)
-        self._deliver(replies)
 
     def describe(self) -> list[Description]:
         """Describe the objects that this node serves."""
@@ -284,7 +264,7 @@ class Sync:
             self._wake(waiter, Status.CLOSED, 0)
             return
         self.delegation.reclaim(number)
-        call = SlotCall(waiter, number, worker, op, a, b, self.calls.age, c == 1)
+        call = SlotCall(waiter, number, worker, op, a, b, self.calls.age, c == RELAXED)
         if c == WITH_VALUE and self._local_barriers:
             call.value = self._local_barriers.value_of(worker)
         ticket = self.calls.add(call)
@@ -302,7 +282,7 @@ class Sync:
                     call.op, call.number, ticket, call.worker, call.a, call.b, call.relaxed, call.value
                 )
 
-        if call.op in RELEASING and not call.relaxed:
+        if lib.dsm_call_releases(call.op, call.relaxed):
             is_deferred = partial(self.lending.defers_release, call.op, call.number)
             self.ordering.release(call.worker, send, is_deferred)
         else:
@@ -384,7 +364,7 @@ class Sync:
         for call, result in self.calls.expire(self.timeout_ticks):
             self._wake(call.waiter, Status.PAGE_TIMEOUT, result)
 
-    # -- requests and replies ------------------------------------------------------------------------------
+    # -- requests ------------------------------------------------------------------------------------------
 
     def _request(
         self, op: int, number: int, ticket: int, worker: int, a: int, b: int, relaxed: bool = False,
@@ -399,45 +379,63 @@ class Sync:
             if op != _CANCEL:
                 self._finish(ticket, Status.CLOSED, 0)
             return
-        home = info.home
         time_here = () if relaxed else self.ordering.time
-        if self._is_replicated:
-            call = HomeCall(self.node, op, number, worker, ticket, a, b, time_here, value=value)
-            if not self.replicas.send(home, call):
-                self._finish_lost(ticket, home)
-        elif home == self.node:
-            self._serve(op, number, home, ticket, worker, a, b, time_here, value)
-        elif self.reach(home) is not None:
-            payload = encode_time(time_here)
-            sent = NO_TICKET if op == _NOTIFY else ticket  # its thread has checked that it holds the lock
-            self._send(home, op, number, worker, sent, a, b, *append_values(payload, 0, value))
-            if sent != ticket:
-                self._finish(ticket, Status.OK, 0)
-        else:
-            self._finish_lost(ticket, home)
+        call = HomeCall(self.node, op, number, worker, ticket, a, b, time_here, value=value)
+        if not self._call_home(info.home, call):
+            self._finish_lost(ticket, info.home)
 
-    def _serve(
-        self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int, time_there: Time,
-        value: bytes,
-    ) -> None:  # fmt: skip
-        """Perform an operation as the object's home; `time_there` is the caller's vector time."""
+    def _call_home(self, home: int, call: HomeCall) -> bool:
+        """Pass a call to a home, which may be this node; return False if the home is lost."""
+        if self._is_replicated:
+            return self.replicas.send(home, call)
+        if home == self.node:
+            self._servers.get(call.kind, self._serve)(call)
+        elif self.reach(home) is not None:
+            payload = append_values(encode_time(call.time), 0, call.value)
+            self._send(home, call.kind, call.object, call.worker, call.ticket, call.a, call.b, *payload)
+        else:
+            return False
+        return True
+
+    # -- this node as a home, without replicas --------------------------------------------------------------
+
+    def _serve(self, call: HomeCall) -> None:
+        number = call.object
         self.delegation.reclaim(number)
-        if time_there and (op in RELEASING or op == _RETURN) and self.home.state(number):
-            self.ordering.times.join(number, time_there)
 
         def execute() -> None:
-            now = time.monotonic_ns()
-            replies = self.home.request(op, number, node, ticket, (worker, a), a, b, now, value)
-            if op in _BARRIER_OPS:
+            replies = self._execute(call)
+            if call.kind in _BARRIER_OPS:
                 self.barriers.offer(number)
             self._deliver(replies)
 
-        if op in _BARRIER_OPS:
-            self.barriers.admit(op, number, b, execute)
-        elif op == _CANCEL:
+        if call.kind in _BARRIER_OPS:
+            self.barriers.admit(call.kind, number, call.b, execute)
+        elif call.kind == _CANCEL:
             self.barriers.admit_cancel(number, execute)
         else:
             execute()
+
+    def _serve_departure(self, call: HomeCall) -> None:
+        self.delegation.reclaim_all()
+        self.barriers.close_all()
+        self._deliver(self._execute(call))
+
+    def _serve_forget(self, call: HomeCall) -> None:
+        numbers = decode_numbers(call.value)
+        for number in numbers:
+            self.delegation.reclaim(number)
+            self.barriers.close(number)
+        replies = self._execute(call)
+        for number in numbers:
+            self.delegation.remove_object(number)
+            self.barriers.remove_object(number)
+        self._deliver(replies)
+
+    def _execute(self, call: HomeCall) -> list[Reply]:
+        return execute_call(self.home, self.ordering.times, call, time.monotonic_ns())
+
+    # -- replies -------------------------------------------------------------------------------------------
 
     def _deliver(self, replies: list[Reply]) -> None:
         """Send this home's replies to other nodes, and deliver local replies directly."""
@@ -473,7 +471,7 @@ class Sync:
             return
         if known is not None and known.stage is Stage.ACQUIRING:
             return  # the reply to a CANCEL sent while the result was in flight; the call is about to finish
-        if object_time and call is not None and call.op in ACQUIRING and not call.relaxed:
+        if object_time and call is not None and lib.dsm_call_acquires(call.op, call.relaxed):
             call.stage = Stage.ACQUIRING
             finish = partial(self._finish, ticket, status, result)
             self.ordering.acquire(object_time, finish, has_released=call.op in RELEASING)
@@ -519,18 +517,10 @@ class Sync:
     def _announce_removal(self, worker: int, rank: int, died: bool) -> None:
         self.delegation.reclaim_all()
         self.lending.remove_worker(worker, cause_word(Cause.DIED if died else Cause.LEFT, self.node, rank))
-        homes = set(self._homes)
-        if self._is_replicated:
-            for home in homes:
-                call = HomeCall(self.node, _REMOVE_WORKER, 0, worker, 0, rank, int(died), self.ordering.time)
-                self.replicas.send(home, call)
-            return
-        self.barriers.close_all()
-        self.ordering.times.join_all(self.ordering.time)
-        now = time.monotonic_ns()
-        self._deliver(self.home.remove_worker(self.node, worker, now, died=died, rank=rank))
-        for home in homes - {self.node}:
-            self._send(home, _REMOVE_WORKER, 0, worker, 0, rank, died, encode_time(self.ordering.time))
+        homes = list(self._homes) if self._is_replicated else [self.node, *self._homes - {self.node}]
+        for home in homes:
+            call = HomeCall(self.node, _REMOVE_WORKER, 0, worker, 0, rank, int(died), self.ordering.time)
+            self._call_home(home, call)
         self.lending.return_free()
 
     def remove_node(self, node: int) -> None:
@@ -574,20 +564,16 @@ class Sync:
         handler(link.node, fields, payload)
 
     def _receive_call(self, node: int, fields: Fields, payload: memoryview) -> None:
-        kind, flags, number = fields.kind, fields.flags, fields.region
-        worker, ticket, a, b = fields.count, fields.request, fields.page, fields.value
-        _check_worker(worker)
-        payload, value = split_values(payload, flags)
-        time_there = self.ordering.read_call(node, payload)
-        self._serve(kind, number, node, ticket, worker, a, b, time_there, value)
-
-    def _receive_forget(self, node: int, fields: Fields, payload: memoryview) -> None:
-        payload, value = split_values(payload, fields.flags)
-        self._serve_forget(node, fields.request, decode_numbers(value), decode_time(payload))
-
-    def _receive_replicated_call(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _check_worker(fields.count)
-        self.replicas.receive_call(node, fields, payload)
+        worker = fields.count
+        if worker >= MAX_WORKERS_PER_NODE:
+            raise WireError(f"invalid worker {worker}: the highest number is {MAX_WORKERS_PER_NODE - 1}")
+        call = HomeCall(node, fields.kind, fields.region, worker, fields.request, fields.page, fields.value)
+        payload, call.value = split_values(payload, fields.flags)
+        if self._is_replicated:
+            self.replicas.receive_call(call, fields.flags, payload)
+        else:
+            call.time = self.ordering.read_call(call, payload)
+            self._servers.get(call.kind, self._serve)(call)
 
     def _receive_reply(self, node: int, fields: Fields, payload: memoryview) -> None:
         flags, number, status = fields.flags, fields.region, fields.count
@@ -612,15 +598,6 @@ class Sync:
         self._reply(Reply(self.node, ticket, status, result, number, values=values), object_time)
         if self._is_replicated:  # the home may have lent a lock just before replication started
             self.lending.return_all()
-
-    def _receive_remove_worker(self, node: int, fields: Fields, payload: memoryview) -> None:
-        worker, rank, died = fields.count, fields.page, fields.value
-        _check_worker(worker)
-        self.delegation.reclaim_all()
-        self.ordering.times.join_all(self.ordering.read_call(node, payload))
-        self.barriers.close_all()
-        now = time.monotonic_ns()
-        self._deliver(self.home.remove_worker(node, worker, now, died=died != 0, rank=rank & NO_RANK))
 
     def _receive_recall(self, node: int, fields: Fields, payload: memoryview) -> None:
         number = fields.region
@@ -652,8 +629,3 @@ class Sync:
             link.send(header, payload or None)
             if kind == _PROCEED and self.ordering.is_needed:
                 link.flush()  # so that the child acquires while this node does
-
-
-def _check_worker(worker: int) -> None:
-    if worker >= MAX_WORKERS_PER_NODE:
-        raise WireError(f"invalid worker {worker}: the highest number is {MAX_WORKERS_PER_NODE - 1}")

@@ -322,10 +322,14 @@ class TreeBarriers:
         local_barrier = self._open.get(number)
         if local_barrier is None or not local_barrier.gather():
             return
-        updates = self._ordering.updates if local_barrier.branch.routes else None
-        release = updates.release_in_round if updates else self._ordering.release_now
-        then = partial(self._released, local_barrier)
-        self._ordering.after_calls(local_barrier.branch.workers, partial(release, then))
+        self._ordering.after_calls(local_barrier.branch.workers, partial(self._release, local_barrier))
+
+    def _release(self, local_barrier: LocalBarrier) -> None:
+        ordering, then = self._ordering, partial(self._released, local_barrier)
+        if ordering.updates and not ordering.is_needed:
+            ordering.updates.when_released(local_barrier.begin_release(ordering.updates), then)
+        else:
+            ordering.release_now(then)
 
     def _released(self, local_barrier: LocalBarrier) -> None:
         if self._open.get(local_barrier.info.object) is local_barrier:

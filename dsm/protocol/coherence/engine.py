@@ -264,8 +264,9 @@ class Engine(EngineBase):
         self._drain()
 
     def accepts(self, message: Message) -> bool:
-        """Return whether all pages of a DATA message are wanted and may be written to their frames."""
-        return self.wanted_runs(message) == [(message.page, message.count)]
+        """Return whether the payload of a DATA message may go straight into its frames."""
+        region = self.regions.get(message.region)
+        return isinstance(region, SequentialRegion) and region.accepts(message)
 
     def wanted_runs(self, message: Message) -> list[tuple[int, int]]:
         """Return the runs (page, count) of a DATA message that are still wanted."""

@@ -41,14 +41,14 @@ from dsm.errors import InternalError
 from dsm.protocol.sync.lock import LockState
 from dsm.protocol.sync.queue import Departure, Owner, Waiter
 from dsm.protocol.sync.state import Reply
-from dsm.protocol.wire.calls import Op, Returned, returned_word
+from dsm.protocol.wire.calls import Returned, returned_word
 
 
 class CachedLock(LockState):
     """One lock that is lent to `node`.  While it is free, threads wait only if it is being returned."""
 
     def __init__(self, number: int, node: int) -> None:
-        super().__init__(SyncObject(number, "lock", "", node), lambda _: False, lambda: False)
+        super().__init__(SyncObject(number, "lock", "", node))
         self.operations = {}  # unused, and its bound methods would keep a returned lock alive
         self._node = node
         #: True if this node must perform a deferred memory release before it returns the lock.
@@ -62,19 +62,17 @@ class CachedLock(LockState):
         holder = self.holders.first
         return holder.owner if holder else None
 
-    def acquire(self, ticket: int, owner: Owner, now: int) -> list[Reply]:
-        """Handle LOCK_ACQUIRE."""
-        caller = Waiter(self._node, ticket, owner, now)
+    def acquire(self, caller: Waiter, a: int = 0, b: int = 0) -> list[Reply]:
+        """Grant the lock, or queue the thread."""
         if self.is_returning:
             self.waiting.add(caller)
             return []
-        return self._apply(Op.LOCK_ACQUIRE, caller, 0, 0)
+        return super().acquire(caller)
 
-    def release(self, ticket: int, owner: Owner, inconsistent: bool, now: int) -> list[Reply]:
-        """Handle LOCK_RELEASE, and defer the memory release."""
-        caller = Waiter(self._node, ticket, owner, now)
-        self.needs_release |= self._is_owner(caller)
-        return self._apply(Op.LOCK_RELEASE, caller, 0, int(inconsistent))
+    def release(self, caller: Waiter, a: int = 0, b: int = 0) -> list[Reply]:
+        """Pass the lock on, and defer the memory release."""
+        self.needs_release |= self.is_owner(caller)
+        return super().release(caller, a, b)
 
     def is_plain(self) -> bool:
         """Whether the lock is staying here and has no death to report."""

@@ -55,12 +55,15 @@ class LockState(RecordState):
     SAVED: ClassVar = {**RecordState.SAVED, "_lent_to": int, "_is_recalled": bool}
 
     def __init__(
-        self, info: SyncObject, may_lend: Callable[[int], bool], has_fast_path: Callable[[], bool]
+        self,
+        info: SyncObject,
+        may_lend: Callable[[int], bool] = lambda node: False,
+        has_fast_path: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(
             info,
             {
-                Op.LOCK_ACQUIRE: self._acquire,
+                Op.LOCK_ACQUIRE: self.acquire,
                 Op.CONDITION_WAIT: self._wait,
                 Op.CONDITION_NOTIFY: self._notify,
                 SyncKind.RETURN: self._take_back,
@@ -83,15 +86,20 @@ class LockState(RecordState):
 
     # -- operations --------------------------------------------------------------------------------------
 
-    def _acquire(self, caller: Waiter, a: int, b: int) -> list[Reply]:
+    def acquire(self, caller: Waiter, a: int = 0, b: int = 0) -> list[Reply]:
+        """Grant the lock, or queue the thread."""
         if self._lent_to != NO_NODE:
             return self._recall_for(caller)
         return self._apply(Op.LOCK_ACQUIRE, caller, a, b)
 
+    def release(self, caller: Waiter, a: int = 0, b: int = 0) -> list[Reply]:
+        """Pass the lock on.  `b` is 1 if the data is still inconsistent."""
+        return self._apply(Op.LOCK_RELEASE, caller, a, b)
+
     def _wait(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Release the lock and wait for a notification on condition `b`."""
         condition = self._condition(b)
-        if condition is None or not self._is_owner(caller):
+        if condition is None or not self.is_owner(caller):
             return [self.reply(caller, Status.USAGE if condition is None else Status.NOT_OWNER)]
         condition.add(caller)
         self.holders.discard()
@@ -100,8 +108,10 @@ class LockState(RecordState):
     def _notify(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Notify a condition's waiters, and reply with how many were notified; `b` is a `notify_word`."""
         condition = self._condition(b)
-        if condition is None or not self._is_owner(caller):
-            return [self.reply(caller, Status.USAGE if condition is None else Status.NOT_OWNER)]
+        if condition is None:
+            return [self.reply(caller, Status.USAGE)]
+        if replies := self._apply(Op.CONDITION_NOTIFY, caller, a, b):
+            return replies
         notified = condition.notify(b >> CONDITION_BITS, caller.since)
         for waiter in notified:
             self._add_notified(waiter)
@@ -110,7 +120,8 @@ class LockState(RecordState):
     def _condition(self, b: int) -> ConditionState | None:
         return self.conditions.get(b & (1 << CONDITION_BITS) - 1)
 
-    def _is_owner(self, caller: Waiter) -> bool:
+    def is_owner(self, caller: Waiter) -> bool:
+        """Return whether a thread holds the lock."""
         return bool(lib.dsm_holds_lock(self.record, native_caller(caller)))
 
     # -- cancelled calls and departed workers ------------------------------------------------------------
@@ -195,6 +206,11 @@ class LockState(RecordState):
         return self._serve(caller.since)
 
     # -- state -------------------------------------------------------------------------------------------
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether the next owner will get OWNER_DIED."""
+        return bool(self.record.has_died)
 
     @property
     def is_idle(self) -> bool:

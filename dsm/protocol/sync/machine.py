@@ -11,39 +11,14 @@ from typing import Any
 
 import msgspec
 
-from dsm.base.types import SyncObject
 from dsm.protocol.replication.stream import AnswerLog
-from dsm.protocol.sync.forgetting import decode_numbers, forget
 from dsm.protocol.sync.home import SavedHome, SyncHome
+from dsm.protocol.sync.home_calls import HomeCall, execute_call
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.vector_time import ObjectTimes, Time
-from dsm.protocol.wire.calls import NO_RANK, RELEASING, SyncKind
 
 #: The number of objects in one piece of a snapshot.
 PIECE_OBJECTS = 2000
-
-
-class HomeCall(msgspec.Struct, array_like=True, tag=0, gc=False):
-    """A message from a node to the home of an object."""
-
-    node: int
-    #: An `Op`, or RETURN, REMOVE_WORKER, CREATE or FORGET.
-    kind: int
-    object: int
-    worker: int
-    ticket: int
-    a: int
-    b: int
-    #: The vector time of the calling node.
-    time: Time = ()
-    #: Position in the node's stream, starting at 1; 0 if it was sent before replication started.
-    serial: int = 0
-    #: How many replies the node has received.
-    received: int = 0
-    #: The object that CREATE creates.
-    created: SyncObject | None = None
-    #: The value that a BARRIER_WAIT brings, or the objects of a FORGET.
-    value: bytes = b""
 
 
 class Casualties(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -145,26 +120,10 @@ class SyncMachine:
         return self._callers.get(node) or self._callers.setdefault(node, _Caller())
 
     def _call(self, call: HomeCall, now: int) -> list[Reply]:
-        node, kind = call.node, call.kind
-        if call.created is not None:
-            self.home.create(call.created)
-            replies = [Reply(node, 0)]
-        elif kind == SyncKind.REMOVE_WORKER:
-            self.times.join_all(call.time)
-            replies = self.home.remove_worker(node, call.worker, now, died=call.b != 0, rank=call.a & NO_RANK)
-            replies.append(Reply(node, 0))
-        elif kind == SyncKind.FORGET:
-            replies = forget(self.home, self.times, node, call.ticket, decode_numbers(call.value), call.time)
-        else:
-            if call.time and (kind in RELEASING or kind == SyncKind.RETURN) and self.home.state(call.object):
-                self.times.join(call.object, call.time)
-            owner = call.worker, call.a
-            replies = self.home.request(
-                kind, call.object, node, call.ticket, owner, call.a, call.b, now, call.value
-            )
+        replies = execute_call(self.home, self.times, call, now)
         if call.serial:
-            self._caller(node).executed = call.serial
-            self._replies.forget_below(node, call.received + 1)
+            self._caller(call.node).executed = call.serial
+            self._replies.forget_below(call.node, call.received + 1)
         return replies
 
     def _casualties(self, casualties: Casualties, now: int) -> list[Reply]:

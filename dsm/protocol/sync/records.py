@@ -61,7 +61,7 @@ def new_record(kind: int = lib.DSM_RECORD_NONE) -> Any:
 
 def items(callers: Any) -> Any:
     """Return the entries of a ``struct dsm_callers``, which are valid until it changes."""
-    return callers.items[0 : callers.count] if callers.count else ()
+    return callers.at[0 : callers.count] if callers.count else ()
 
 
 class CallerQueue(WaitQueue[Caller]):

@@ -17,7 +17,8 @@ import msgspec
 from dsm.errors import InternalError, WireError
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.sync.home import SyncHome
-from dsm.protocol.sync.machine import HomeCall, Input, NumberedReply, SyncMachine
+from dsm.protocol.sync.home_calls import HomeCall
+from dsm.protocol.sync.machine import Input, NumberedReply, SyncMachine
 from dsm.protocol.sync.state import Description
 from dsm.protocol.vector_time import ObjectTimes
 from dsm.protocol.wire.companies import Topic

@@ -6,16 +6,19 @@ enter together.  After such a batch, one writer enters.  A reader that arrives w
 also wait.  So a reader waits for at most one writer, however many are queued.  A writer waits for the writers
 ahead of it, and for one batch of readers before each of them.
 
-*Death.*  A reader that dies has changed nothing, so its read lock is simply released.  When the thread that
-holds the lock exclusively dies or leaves, the next thread in turn gets OWNER_DIED and holds the lock
-*exclusively*, even if it asked to read: it can repair the data before any other thread sees it.  Later
-threads get OK, unless that thread also dies or releases the lock as *inconsistent*.
+*Death.*  A reader that dies has changed nothing, so its read lock is simply released.  The thread with
+exclusive access holds an ordinary lock, which reports its death (`dsm.protocol.sync.lock`).  The thread that
+gets OWNER_DIED has exclusive access even if it asked to read, so that it can repair the data before any other
+thread sees it.
 """
 
 from typing import ClassVar
 
+from msgspec.structs import replace
+
 from dsm.base.types import SyncObject
 from dsm.errors import Status
+from dsm.protocol.sync.lock import LockState
 from dsm.protocol.sync.queue import NO_NODE, Departure, Owner, Party, Waiter, WaitQueue
 from dsm.protocol.sync.records import Caller, CallerQueue, new_record
 from dsm.protocol.sync.state import Description, Reply, SyncState
@@ -26,12 +29,10 @@ class RWLockState(SyncState):
     """One readers-writer lock."""
 
     SAVED: ClassVar = {
-        "_writer": Waiter | None,
+        "_saved_exclusive": bytes,
         "_readers": dict[tuple[int, Owner], int],
         "_is_write_phase": bool,
         "_last_node": int,
-        "_died": bool,
-        "_cause": int,
     }
     WAITER = Waiter | Caller
 
@@ -45,8 +46,8 @@ class RWLockState(SyncState):
             self._waiting_readers,
             self._waiting_writers,
         )
-        #: The thread that holds the lock exclusively; None if there is none.
-        self._writer: Waiter | None = None
+        #: Held by the thread with exclusive access.  No thread waits in its queue.
+        self._exclusive = LockState(replace(info, kind="lock"))
         #: Threads that hold the lock for reading, by node and owner, with the time at which each acquired it.
         #: Empty while there is a writer.
         self._readers: dict[tuple[int, Owner], int] = {}
@@ -55,10 +56,6 @@ class RWLockState(SyncState):
         #: Node of the last writer.  Other writers on that node go first.  Reset to NO_NODE when the lock
         #: becomes free.
         self._last_node = NO_NODE
-        #: True if the next holder must get OWNER_DIED with `_cause`.  The cause is kept until another writer
-        #: dies.
-        self._died = False
-        self._cause = 0
 
     def _read(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         return self._acquire(caller, self._waiting_readers)
@@ -68,22 +65,18 @@ class RWLockState(SyncState):
 
     def _acquire(self, caller: Waiter, queue: WaitQueue[Waiter] | CallerQueue) -> list[Reply]:
         """Reply OK, OWNER_DIED (with exclusive access), or USAGE if the thread is already a holder."""
-        if self._is_writer(caller) or (caller.node, caller.owner) in self._readers:
+        if self._exclusive.is_owner(caller) or (caller.node, caller.owner) in self._readers:
             return [self.reply(caller, Status.USAGE)]
         queue.add(caller)
         return self._serve(caller.since)
 
     def _release(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Release the lock.  If the caller is a writer and `b` is 1, the data is still inconsistent."""
-        if self._is_writer(caller):
-            self._writer, self._died = None, b == 1
-        elif self._readers.pop((caller.node, caller.owner), None) is None:
-            return [self.reply(caller, Status.NOT_OWNER)]
-        return [*self._serve(caller.since), self.reply(caller)]
-
-    def _is_writer(self, caller: Waiter) -> bool:
-        writer = self._writer
-        return writer is not None and writer.owner == caller.owner and writer.node == caller.node
+        if self._readers.pop((caller.node, caller.owner), None) is None:
+            replies = self._exclusive.release(caller, a, b)
+        else:
+            replies = [self.reply(caller)]
+        return [*self._serve(caller.since), *replies]
 
     def _after_cancel(self, waiter: Waiter, now: int) -> list[Reply]:
         return self._serve(now)
@@ -93,47 +86,54 @@ class RWLockState(SyncState):
         super().depart(departure)
         for node, owner in [key for key in self._readers if departure.includes(key[0], key[1][0])]:
             del self._readers[node, owner]
-        writer = self._writer
-        if writer is not None and departure.includes(writer.node, writer.owner[0]):
-            self._writer, self._died, self._cause = None, True, departure.cause
+        self._exclusive.depart(departure)
         return self._serve(departure.now)
 
     @property
     def is_idle(self) -> bool:
         """Whether the lock is free, and has no death to report."""
-        return self._writer is None and not (self._readers or self._died)
+        return self._exclusive.is_idle and not self._readers
 
     def describe(self) -> Description:
         """Describe the lock with its writer or readers."""
+        exclusive = self._exclusive.describe()
         return self._describe(
-            holder=self._writer.party() if self._writer is not None else None,
-            damaged=self._died,
+            holder=exclusive.holder,
+            damaged=exclusive.damaged,
             holders=tuple(Party(node, *owner, since) for (node, owner), since in self._readers.items()),
             readers=len(self._waiting_readers),
         )
 
     def _serve(self, now: int) -> list[Reply]:
         """Grant the lock to the threads whose turn it is, unless they conflict with its holders."""
-        if self._writer is not None or (self._readers and self._waiting_writers):
+        if self._exclusive.holders or (self._readers and self._waiting_writers):
             return []
         if self._waiting_readers and (self._is_write_phase or not self._waiting_writers):
             self._is_write_phase = False
-            if self._died:
-                return [self._grant_exclusively(self._waiting_readers.pop(), now)]
+            if self._exclusive.is_damaged:
+                return self._grant_exclusively(self._waiting_readers.pop(), now)
             batch = self._waiting_readers.clear()
             self._readers.update({(waiter.node, waiter.owner): now for waiter in batch})
             return [self.reply(waiter) for waiter in batch]
         if self._waiting_writers:
             waiter = self._waiting_writers.pop(self._last_node)
             self._is_write_phase, self._last_node = True, waiter.node
-            return [self._grant_exclusively(waiter, now)]
+            return self._grant_exclusively(waiter, now)
         if not self._readers:
             self._last_node = NO_NODE
         return []
 
-    def _grant_exclusively(self, waiter: Waiter, now: int) -> Reply:
-        self._writer = Waiter(waiter.node, waiter.ticket, waiter.owner, now)
-        if self._died:
-            self._died = False
-            return self.reply(waiter, Status.OWNER_DIED, self._cause)
-        return self.reply(waiter)
+    def _grant_exclusively(self, waiter: Waiter, now: int) -> list[Reply]:
+        return self._exclusive.acquire(replace(waiter, since=now))
+
+    def close(self) -> list[Reply]:
+        """End every waiting call with CLOSED."""
+        return self._exclusive.close() + super().close()
+
+    @property
+    def _saved_exclusive(self) -> bytes:
+        return self._exclusive.save()
+
+    @_saved_exclusive.setter
+    def _saved_exclusive(self, saved: bytes) -> None:
+        self._exclusive.restore(saved)

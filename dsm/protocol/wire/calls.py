@@ -38,7 +38,7 @@ broken while a rank of the job has no process.
 
 A condition is part of its lock.  Its operations name the lock as their object, so that one vector time covers
 everything that threads write under the lock.  CONDITION_WAIT releases the lock and, like an acquire, ends
-when the thread holds the lock again.  After CANCELLED, the thread does not hold the lock.  Without replicas,
+when the thread holds the lock again.  After CANCELLED, the thread does not hold the lock.  On the fast path,
 CONDITION_NOTIFY does not wait for a home on another node, and its result is then 0.
 
 *Memory order.*  An operation in `RELEASING` is performed only after the writes of its node have reached all
@@ -76,6 +76,7 @@ home's reply.
 
 from enum import IntEnum, IntFlag
 
+from dsm._native import lib
 from dsm.base.limits import MAX_ROUND_BYTES
 from dsm.errors import WireError
 
@@ -118,28 +119,11 @@ class Op(IntEnum):
 
 
 #: The node performs a memory release before these operations.
-RELEASING = frozenset(
-    {
-        Op.LOCK_RELEASE, Op.RW_RELEASE, Op.BARRIER_WAIT, Op.BARRIER_RESET, Op.BARRIER_ABORT,
-        Op.SEMAPHORE_RELEASE, Op.EVENT_SET, Op.EVENT_CLEAR, Op.CONDITION_WAIT, Op.ATOMIC_STORE, Op.ATOMIC_ADD,
-        Op.ATOMIC_EXCHANGE, Op.ATOMIC_COMPARE_EXCHANGE,
-    }
-)  # fmt: skip
+RELEASING = frozenset(op for op in Op if lib.dsm_call_releases(op, 0))
 #: The node performs a memory acquire after these operations.
-ACQUIRING = frozenset(
-    {
-        Op.LOCK_ACQUIRE, Op.RW_READ, Op.RW_WRITE, Op.BARRIER_WAIT, Op.SEMAPHORE_ACQUIRE, Op.EVENT_IS_SET,
-        Op.EVENT_WAIT, Op.CONDITION_WAIT, Op.ATOMIC_LOAD, Op.ATOMIC_ADD, Op.ATOMIC_EXCHANGE,
-        Op.ATOMIC_COMPARE_EXCHANGE,
-    }
-)  # fmt: skip
+ACQUIRING = frozenset(op for op in Op if lib.dsm_call_acquires(op, 0))
 #: These operations wait for other threads, so the calling thread sets the timeout.
-WAITING = frozenset(
-    {
-        Op.LOCK_ACQUIRE, Op.RW_READ, Op.RW_WRITE, Op.BARRIER_WAIT, Op.SEMAPHORE_ACQUIRE, Op.EVENT_WAIT,
-        Op.CONDITION_WAIT,
-    }
-)  # fmt: skip
+WAITING = frozenset(op for op in Op if lib.dsm_call_blocks(op))
 #: After these operations, the thread holds a lock.
 LOCKING = frozenset({Op.LOCK_ACQUIRE, Op.RW_READ, Op.RW_WRITE, Op.CONDITION_WAIT})
 #: These operations are one-way calls, unless the cluster has replicas.
@@ -157,6 +141,8 @@ class Parties(IntEnum):
     PRESUMED_RANKS = 2
 
 
+#: Operand c of an operation on an atomic that neither releases nor acquires.
+RELAXED = 1
 #: The high bits of BARRIER_WAIT's result identify the round's list of absent ranks.  List 0 is empty.
 ABSENCES_SHIFT = 32
 #: Operand c of a BARRIER_WAIT that brings a value, and the bit in the result of a round with values.

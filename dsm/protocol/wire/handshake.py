@@ -31,7 +31,7 @@ from dsm.base.limits import MAX_NODES
 from dsm.errors import AuthenticationError, DSMError, InternalError, LimitError, WireError
 
 #: Version of all messages between nodes; increment it whenever their format or meaning changes.
-VERSION: Final = 21
+VERSION: Final = 22
 
 NONCE_BYTES: Final = 32
 CLUSTER_BYTES: Final = 16

@@ -15,6 +15,7 @@ from collections.abc import Buffer
 from enum import IntEnum
 from typing import NamedTuple
 
+from dsm._native import ffi, lib
 from dsm.base.limits import (
     MAX_CHANGE_BYTES,
     MAX_DATA_BYTES,
@@ -97,11 +98,24 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.UPDATES << 8 | kind: limit for kind, limit in updates.LENGTH_LIMITS.items()},
     Family.BACKUP_BATCHES << 8 | REPORT_KIND: MAX_REPORT_BYTES,
 }
+#: The `struct dsm_header_limits`, with which C checks every header.
+HEADER_LIMITS = ffi.new("struct dsm_header_limits *", (VERSION, MAX_NODES))
+for _key, _limit in LENGTH_LIMITS.items():
+    HEADER_LIMITS.too_long[_key >> 8][_key & 0xFF] = _limit + 1
 
 _pack = _HEADER.pack
-_METADATA = int(Family.METADATA)
 _COHERENCE = int(Family.COHERENCE)
 _SAME_VERSION = "Install the same version of dsm on every host"
+_FLAWS = {
+    lib.DSM_BAD_MAGIC: "received bytes that are not a dsm message: they start with {magic:#06x}, not "
+    f"{MAGIC:#06x}. Check that the address belongs to a dsm node",
+    lib.DSM_BAD_VERSION: "the other node speaks version {version} of the dsm protocol, but this node speaks "
+    f"version {VERSION}. {_SAME_VERSION}",
+    lib.DSM_BAD_KIND: "received an unknown message: family {family}, kind {kind}. " + _SAME_VERSION,
+    lib.DSM_BAD_LENGTH: "received a message of family {family}, kind {kind} with {length} payload bytes, but "
+    "at most {limit} are allowed. " + _SAME_VERSION,
+    lib.DSM_BAD_NODE: f"received a message about node {{node}}, but node numbers are below {MAX_NODES}",
+}
 
 
 def pack(
@@ -137,29 +151,9 @@ def check(fields: Fields) -> None:
         The header has the wrong magic, another version, an unknown family or kind, a payload length that is
         too large for its kind, or an invalid node number.
     """
-    family, kind, length = fields.family, fields.kind, fields.length
-    if fields.magic != MAGIC:
-        raise WireError(
-            f"received bytes that are not a dsm message: they start with {fields.magic:#06x}, not "
-            f"{MAGIC:#06x}. Check that the address belongs to a dsm node"
-        )
-    if fields.version != VERSION:
-        raise WireError(
-            f"the other node speaks version {fields.version} of the dsm protocol, but this node speaks "
-            f"version {VERSION}. {_SAME_VERSION}"
-        )
-    limit = LENGTH_LIMITS.get(family << 8 | kind)
-    if limit is None:
-        raise WireError(f"received an unknown message: family {family}, kind {kind}. {_SAME_VERSION}")
-    if length > limit:
-        raise WireError(
-            f"received a message of family {family}, kind {kind} with {length} payload bytes, but at most "
-            f"{limit} are allowed. {_SAME_VERSION}"
-        )
-    if fields.node >= MAX_NODES and family != _METADATA:
-        raise WireError(
-            f"received a message about node {fields.node}, but node numbers are below {MAX_NODES}"
-        )
+    if flaw := lib.dsm_check_header(HEADER_LIMITS, _pack(*fields)):
+        limit = LENGTH_LIMITS.get(fields.family << 8 | fields.kind)
+        raise WireError(_FLAWS[flaw].format(limit=limit, **fields._asdict()))
 
 
 def pack_coherence(message: Message, epoch: int, length: int = 0) -> bytes:

@@ -66,7 +66,7 @@ def test_a_truncated_message_is_never_delivered(length, keep):
     assert rig.lost == ["the peer closed the connection in the middle of a message"]
 
 
-def test_c_and_python_refuse_the_same_headers():
+def test_a_link_delivers_valid_headers_and_names_the_flaw_of_others():
     headers = [GET[:at] + bytes([n]) + GET[at + 1 :] for at in range(16) for n in (0, 3, 16, 63, 64, 255)]
     for key, limit in LENGTH_LIMITS.items():
         for node, length in [(0, limit + 1), (0xFFFF, 0)]:

@@ -6,7 +6,7 @@ from msgspec.msgpack import encode
 from dsm.base.types import SyncObject
 from dsm.errors import WireError
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.sync.machine import HomeCall
+from dsm.protocol.sync.home_calls import HomeCall
 from dsm.protocol.sync.replicated import ReplicatedHomes
 from dsm.protocol.wire.calls import Op, SyncKind
 

@@ -31,7 +31,7 @@ def test_the_header_has_the_documented_layout():
 
     assert len(data) == HEADER_BYTES == 48
     assert data == bytes.fromhex(
-        "4453 15 03 11 22 4433 88776655 07000000 ccbbaa99 02000000 05000000 00000000"
+        "4453 16 03 11 22 4433 88776655 07000000 ccbbaa99 02000000 05000000 00000000"
         "0807060504030201 0900000000000000"
     )
 

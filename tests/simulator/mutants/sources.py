@@ -20,7 +20,7 @@ from dsm._native import ffi, lib
 _NATIVE = Path(_native.__file__).parent
 _FOLDERS = ("updates", "sequential", "predictor")
 _FILES = sorted(it for folder in _FOLDERS for it in _NATIVE.glob(f"manager/{folder}/*.c"))
-_FILES = [it for it in _FILES if it.name not in ("driver.c", "page_driver.c", "unlocks.c")]
+_FILES = [it for it in _FILES if it.name not in ("driver.c", "page_driver.c", "payloads.c", "unlocks.c")]
 _FILES += [
     _NATIVE / it
     for it in (

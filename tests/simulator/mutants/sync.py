@@ -57,7 +57,7 @@ def lost_reply(complete, node, reply):
 @objects(breaks=RWLockState._read)
 def readers_beside_a_writer(read, lock, caller, a, b):
     """Threads may read while another one writes."""
-    if lock._writer is not None and not lock._is_writer(caller):
+    if lock._exclusive.holders and not lock._exclusive.is_owner(caller):
         lock._readers[caller.node, caller.owner] = caller.since
         return [lock.reply(caller)]
     return read(lock, caller, a, b)
@@ -121,7 +121,7 @@ def released_as_if_consistent(apply, lock, op, caller, a, b):
     return apply(lock, op, caller, a, 0 if op == Op.LOCK_RELEASE else b)
 
 
-@deaths(breaks=LockState._acquire)
+@deaths(breaks=LockState.acquire)
 def told_without_a_death(acquire, lock, caller, a, b):
     """A thread learns of a dead holder although no worker has died."""
     if not lock.holders:

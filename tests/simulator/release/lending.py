@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dsm.errors import Status
 from dsm.protocol.coherence.messages import Released
 from dsm.protocol.sync.cached_lock import CachedLock, CachedLocks
@@ -80,10 +82,11 @@ class LendingNode(TimedNode):
                 self._unanswered[pending.waiter] = remote
             super()._send(pending, time)
             return
+        caller = Waiter(self.number, pending.waiter, owner, self.world.now)
         if call.kind == _ACQUIRE:
-            replies = self.lent[number].acquire(pending.waiter, owner, self.world.now)
+            replies = self.lent[number].acquire(caller)
         else:
-            replies = self.lent[number].release(pending.waiter, owner, False, self.world.now)
+            replies = self.lent[number].release(caller)
             if replies[-1].status == _NOT_OWNER:
                 raise Violation(f"node {self.number}: {owner} releases lock {number}, which it does not hold")
             self._clocks[number] = joined(self._clocks[number], pending.clock)
@@ -203,7 +206,7 @@ class LendingNode(TimedNode):
         self._send_return(returned, self.engine.fence.time, () if held else clock)
         for waiter in returned.waiting:
             if number in self.lent:  # this node is the home, and has lent the lock to the first waiter
-                replies = self.lent[number].acquire(waiter.ticket, waiter.owner, self.world.now)
+                replies = self.lent[number].acquire(replace(waiter, since=self.world.now))
                 self._complete_all(replies)
                 continue
             call = RemoteCall(_ACQUIRE, number, self.number, waiter.ticket, waiter.owner, waiter.owner[1])

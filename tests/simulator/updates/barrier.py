@@ -101,7 +101,9 @@ class Barrier:
             return
         self._is_seated = True
         lib.dsm_round_begin(self._updates.native, node_set(self._parties))
-        self._updates.release_in_round(partial(self._released, self._loan))
+        self._updates.when_released(
+            lib.dsm_round_release(self._updates.native), partial(self._released, self._loan)
+        )
 
     def _released(self, loan):
         if self.branch and loan == self._loan:

@@ -19,6 +19,7 @@
  */
 #include "manager/predictor/read_ahead.h"
 #include "common/signal_safe/os.h"
+#include "manager/page_states.h"
 #include "shim.h"
 
 #define WINDOW_BYTES (UINT64_C(4) << 20)
@@ -34,8 +35,6 @@
 #define MANY_STRAYS 16   /* as many as there are streams */
 #define DENSE_FAULTS 16  /* in a chunk; its other pages then cost less together than the next few faults */
 #define DENSE_UPGRADES 8 /* the same for pages that the node can already read, which need no transfer */
-
-enum { SHARED = 1, EXCLUSIVE = 2, DORMANT = 9 }; /* states.py */
 
 typedef struct dsm_stream stream_t;
 typedef struct dsm_read_ahead record_t;

@@ -15,10 +15,8 @@ static bool is_for_requester(uint32_t kind) {
 
 static const char *check_fields(const region_t *region, const message_t *message) {
   uint32_t kind = message->kind;
-  if (!message->count || message->page >= region->pages || message->count > region->pages - message->page)
-    return "invalid range of pages {page}+{count} of {pages}";
-  if (end_of(message) > dsm_request_end(region->placement, message->page))
-    return "pages {page}+{count} span more than one directory node or block";
+  const char *wrong = dsm_check_request(region->placement, message->page, message->count);
+  if (wrong) return wrong;
   if (message->flags & ~(uint32_t)ALL_FLAGS) return "unknown flags {flags:#x}";
   if (is_bounded(region) && (kind == INVALIDATE || kind == INVALIDATED || (kind >= EVICT && kind <= KEEPER)))
     return "pages of a bounded region are never invalidated";

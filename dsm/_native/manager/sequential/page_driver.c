@@ -7,6 +7,7 @@
  */
 #include "manager/sequential/page_driver.h"
 #include "common/signal_safe/huge.h"
+#include "manager/commands.h"
 #include "manager/member.h"
 #include "manager/paths.h"
 #include "manager/predictor/predictor.h"
@@ -15,7 +16,6 @@
 #define SLOT_BITS 16 /* of a waiter, as in waiters.py */
 #define WORKER_OF(waiter) ((uint32_t)((waiter) >> SLOT_BITS))
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
-#define ZERO_BLOCK_BYTES 128
 #define SENDFILE_BYTES 131072 /* shorter payloads leave with other messages in one system call */
 #define SCAN_BYTES 262144     /* a run as long as this is probably part of a scan */
 
@@ -25,14 +25,9 @@ struct dsm_page_driver {
   struct dsm_predictor *predictor;
   struct dsm_page_records *records;
   bool (*perform_in_python)(protocol_t *protocol, const struct dsm_effect *effect);
-  void *commands;      /* the memory of that list, because Python may free the records first */
   uint32_t sync_count; /* the control block's, when the predictor last heard of a call */
   uint8_t copy[DSM_MAX_TRIMMED_BYTES];
 };
-
-static uint8_t *frame_of(const region_t *region, uint64_t page) {
-  return (uint8_t *)region->frames + page * region->page_size;
-}
 
 /* The first access through the map costs a page fault, so the file is faster unless the page keeps moving. */
 static bool prefers_map(const region_t *region, uint64_t page) {
@@ -56,12 +51,6 @@ static bool try_huge(const region_t *region, uint64_t page, uint64_t count) {
 }
 
 /* ---- effects ---- */
-
-uint32_t dsm_trimmed_length(const uint8_t *page, uint32_t length) {
-  static const uint8_t zeros[ZERO_BLOCK_BYTES];
-  while (length > sizeof zeros && !memcmp(page + length - sizeof zeros, zeros, sizeof zeros)) length -= sizeof zeros;
-  return length;
-}
 
 /* Copy a short payload if the workers are writing to its frames, or if the map would cost a page fault. */
 static const uint8_t *payload_of(struct dsm_page_driver *driver, const struct dsm_effect *effect, uint32_t length) {
@@ -91,27 +80,23 @@ static void send_message(struct dsm_page_driver *driver, const struct dsm_effect
                               .page = message->page,
                               .value = message->value};
   struct dsm_extent frames = {frame_of(region, message->page), -1, message->page * region->page_size};
-  if (header.length) driver->records->pages_out += message->count;
-  driver->records->bytes_out += header.length;
-  if (header.length > sizeof driver->copy) {
-    if (header.length >= SENDFILE_BYTES) frames.fd = region->send_fd;
-    dsm_path_send_frames(&driver->hooks, node, &header, frames);
+  bool is_long = header.length > sizeof driver->copy;
+  const uint8_t *payload = is_long ? frames.memory : payload_of(driver, effect, header.length);
+  if (header.length) header.length = dsm_prepare_payload(driver->protocol, message->count, payload, header.length);
+  if (!is_long) {
+    dsm_path_send(&driver->hooks, node, &header, payload);
     return;
   }
-  const uint8_t *payload = payload_of(driver, effect, header.length);
-  if (message->count == 1) header.length = dsm_trimmed_length(payload, header.length);
-  dsm_path_send(&driver->hooks, node, &header, payload);
+  if (header.length >= SENDFILE_BYTES) frames.fd = region->send_fd;
+  dsm_path_send_frames(&driver->hooks, node, &header, frames);
 }
 
 static bool lower_level(struct dsm_page_driver *driver, const region_t *region, const message_t *pages,
                         uint32_t level) {
   uint64_t awaited[2 * DSM_WORKERS];
   int workers = dsm_lower(region->tables, pages->page, pages->count, level, awaited);
-  for (int i = 0; i < workers; i++) {
-    *APPEND(driver->records->commands) =
-        (struct dsm_awaited_command){driver->protocol->last_token, awaited[2 * i], awaited[2 * i + 1]};
-  }
-  driver->commands = driver->records->commands.at;
+  for (int i = 0; i < workers; i++)
+    dsm_await_command(driver->records->commands, driver->protocol->last_token, awaited[2 * i], awaited[2 * i + 1]);
   return workers == 0;
 }
 
@@ -182,7 +167,7 @@ static bool can_perform(const struct dsm_page_driver *driver, const struct dsm_e
              can_send(driver, region, pages);
     case DSM_DO_FILL: return !region->has_fill;
     case DSM_DO_RAISE: return !is_closed(region, pages->page);
-    case DSM_DO_LOWER: return !has_replicas(region); /* Python must see the acknowledgement */
+    case DSM_DO_LOWER: return !has_replicas(region); /* Python must see it complete */
     default: return true;
   }
 }
@@ -226,40 +211,36 @@ static bool perform_effect(protocol_t *protocol, const struct dsm_effect *effect
 
 /* ---- workers ---- */
 
-/* Set the time, and start the hold times of the pages that woken threads have mapped.  After an alert, a thread may
- * seem to have done so only because Python has yet to wake it. */
-static protocol_t *begin_event(struct dsm_page_driver *driver) {
-  protocol_t *protocol = driver->protocol;
+void dsm_start_holds(protocol_t *protocol, struct dsm_control_block *control_block) {
   EACH(hold, protocol->holds) {
-    if (hold->state != DSM_HOLD_GRANTED || dsm_path_is_alerted(&driver->hooks)) continue;
-    uint64_t time = dsm_mapped_at(driver->hooks.control_block, WORKER_OF(hold->waiter), SLOT_OF(hold->waiter));
+    if (hold->state != DSM_HOLD_GRANTED) continue;
+    uint64_t time = dsm_mapped_at(control_block, WORKER_OF(hold->waiter), SLOT_OF(hold->waiter));
     if (time) dsm_start_hold(protocol, hold->waiter, time);
   }
+}
+
+/* After an alert, a thread may seem to have mapped its page only because Python has yet to wake it. */
+static protocol_t *begin_event(struct dsm_page_driver *driver) {
+  protocol_t *protocol = driver->protocol;
+  if (!dsm_path_is_alerted(&driver->hooks)) dsm_start_holds(protocol, driver->hooks.control_block);
   protocol->now = dsm_now();
   return protocol;
 }
 
-static bool is_commanded(const struct dsm_page_records *records, uint64_t token) {
-  EACH(it, records->commands) {
-    if (it->token == token) return true;
-  }
-  return false;
+/* Python completes its own revocations, and those whose pages may have to wait for a backup. */
+static bool can_complete(protocol_t *protocol, int64_t token) {
+  const struct dsm_revocation *revocation = dsm_revocation_of(protocol, (uint64_t)token);
+  return revocation && !has_replicas(find_region(protocol, revocation->asked.region));
 }
 
-/* One acknowledgement covers all earlier commands, so Python must get it if it is waiting for any. */
 static bool acknowledged(struct dsm_page_driver *driver, uint64_t worker, uint64_t sequence) {
-  struct dsm_page_records *records = driver->records;
-  if (records->python_lowers) return false;
-  for (uint32_t i = 0; i < records->commands.count;) {
-    const struct dsm_awaited_command command = records->commands.at[i];
-    if (command.worker != worker || command.sequence > sequence) {
-      i++;
-      continue;
-    }
-    REMOVE(records->commands.at, records->commands.count, &records->commands.at[i]);
-    if (is_commanded(records, command.token)) continue;
+  struct dsm_awaited_commands *commands = driver->records->commands;
+  EACH(it, *commands) {
+    if (dsm_is_acknowledged(it, worker, sequence) && !can_complete(driver->protocol, it->token)) return false;
+  }
+  for (int64_t token; (token = dsm_acknowledge(commands, worker, sequence));) {
     protocol_t *protocol = begin_event(driver);
-    dsm_finish_revocation(protocol, dsm_revocation_of(protocol, command.token));
+    dsm_finish_revocation(protocol, dsm_revocation_of(protocol, (uint64_t)token));
     dsm_sequential_advance(protocol);
   }
   return true;
@@ -345,21 +326,16 @@ static region_t *region_of(struct dsm_page_driver *driver, uint32_t sender, cons
                                                                                                             : NULL;
 }
 
-/* True if the whole payload of a DATA message belongs into frames that C can write. */
-static bool can_store(struct dsm_page_driver *driver, const region_t *region, const struct dsm_header *header) {
-  message_t message = message_of(header);
-  if (!dsm_open_run(driver->protocol, &message) || message.count != header->count || is_closed(region, message.page))
-    return false;
-  bool is_trimmed =
-      message.count == 1 && header->length < region->page_size && region->page_size <= sizeof driver->copy;
-  return is_trimmed || header->length == message.count * region->page_size;
+static bool can_store(const region_t *region, const struct dsm_header *header) {
+  return dsm_payload_fits(region, header->count, header->length) && !is_closed(region, header->page);
 }
 
 static struct dsm_extent on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header) {
   struct dsm_page_driver *driver = (struct dsm_page_driver *)hooks;
   const region_t *region = header->kind == DATA ? region_of(driver, sender, header) : NULL;
-  /* A worker may still be reading an expired copy, and the kernel could tear its words. */
-  if (!region || is_bounded(region) || !can_store(driver, region, header)) return (struct dsm_extent){.memory = NULL};
+  const message_t data = message_of(header);
+  if (!region || !can_store(region, header) || !dsm_accepts_payload(driver->protocol, region, &data))
+    return (struct dsm_extent){.memory = NULL};
   dsm_path_needs_take_back(hooks);
   driver->records->payloads++;
   struct dsm_extent sink = {frame_of(region, header->page), -1, header->page * region->page_size};
@@ -371,24 +347,13 @@ static struct dsm_extent on_header(struct dsm_path *hooks, uint32_t sender, cons
   return sink;
 }
 
-static uint8_t *pad(uint8_t *pages, size_t bytes, const uint8_t *payload, size_t length) {
-  memset(pages + length, 0, bytes - length);
-  return memcpy(pages, payload, length);
-}
-
-/* Like on_header, for a payload that has arrived whole. */
-static bool store_pages(struct dsm_page_driver *driver, const region_t *region, const struct dsm_header *header,
-                        const uint8_t *payload) {
-  if (!can_store(driver, region, header)) return false;
-  size_t bytes = header->count * region->page_size;
-  if (prefers_map(region, header->page) && !is_bounded(region)) {
-    pad(frame_of(region, header->page), bytes, payload, header->length);
-    return true;
-  }
-  if (header->length < bytes) payload = pad(driver->copy, bytes, payload, header->length);
-  if (!is_bounded(region))
-    return pwrite(region->frames_fd, payload, bytes, (off_t)(header->page * region->page_size)) == (ssize_t)bytes;
-  dsm_items_copy(frame_of(region, header->page), (char *)payload, bytes, true);
+/* Only Python knows the file of a frame that may be on disk. */
+static bool try_store(struct dsm_page_driver *driver, const region_t *region, const struct dsm_header *header,
+                      const uint8_t *payload) {
+  bool uses_map = prefers_map(region, header->page) || is_bounded(region);
+  if (!can_store(region, header) || (!uses_map && region->frames_fd < 0)) return false;
+  const message_t data = message_of(header);
+  dsm_store_payload(driver->protocol, region, uses_map ? -1 : region->frames_fd, &data, payload, header->length, 0);
   return true;
 }
 
@@ -401,11 +366,9 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
   /* The plan of a new step goes first, or its requests would be queued behind the pages for other nodes. */
   if (driver->predictor->plans.acquired) dsm_predictor_advance(driver->predictor, dsm_now());
   if (header->kind == DATA) {
-    if (payload && !store_pages(driver, region, header, payload)) return false;
+    if (payload && !try_store(driver, region, header, payload)) return false;
     records->payloads -= !payload;
-    records->pages_in += header->count;
-    records->bytes_in += header->count * region->page_size;
-    dsm_count_moved(region->tables, header->count * region->page_size, true);
+    dsm_count_arrival(driver->protocol, region, header->count);
   }
   records->requests_served += header->kind <= INVALIDATE;
   dsm_path_needs_take_back(hooks);
@@ -434,10 +397,7 @@ struct dsm_page_driver *dsm_page_driver_new(struct dsm_predictor *predictor, str
   return driver;
 }
 
-void dsm_page_driver_free(struct dsm_page_driver *driver) {
-  free(driver->commands);
-  free(driver);
-}
+void dsm_page_driver_free(struct dsm_page_driver *driver) { free(driver); }
 
 /* on_call misses the calls that follow an event for Python. */
 void dsm_page_driver_stop(struct dsm_page_driver *driver) {

@@ -178,3 +178,9 @@ void dsm_repeat_reads(protocol_t *protocol, const region_t *all_of) {
     protocol->retry_at = dsm_earlier(protocol->retry_at, retry_time(protocol, request));
   }
 }
+
+/* Under `bounded`, a worker may still be reading an expired copy, and the kernel could tear its words. */
+bool dsm_accepts_payload(protocol_t *protocol, const region_t *region, const message_t *data) {
+  message_t run = *data;
+  return !is_bounded(region) && dsm_open_run(protocol, &run) && run.count == data->count;
+}

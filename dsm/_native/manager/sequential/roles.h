@@ -5,15 +5,15 @@
 #include "common/shared.h"
 #include "manager/lists.h"
 #include "manager/nodes.h"
+#include "manager/page_states.h"
 #include "manager/sequential/sequential.h"
 #include "shim.h"
 
-/* As in dsm/protocol/coherence: messages.py, states.py and table.py. */
+/* As in dsm/protocol/coherence: messages.py and states.py. */
 enum { GET = 1, AHEAD, FETCH, INVALIDATE, INVALIDATED, DATA, GRANT, CONFIRM, DECLINE };
 enum { VOID = 10, LOCATE, PRESENT, ABSENT, LOST, EVICT = 23, PROBE, KEEPER };
 enum { WRITE = 1, HAVE = 2, FRESH = 4, SPECULATIVE = 8, MUST_CONFIRM = 16, ALL_FLAGS = 31 };
-enum { INVALID, SHARED, EXCLUSIVE, READING, WRITING, UPGRADING, READING_AHEAD, DOWNGRADING, INVALIDATING };
-enum { ILLEGAL = 255, LOST_WITH = 1 << 14 };
+enum { ILLEGAL = 255 };
 
 typedef struct dsm_sequential protocol_t;
 typedef struct dsm_sequential_region region_t;
@@ -35,6 +35,10 @@ static inline region_t *servable_region(const protocol_t *protocol, uint64_t num
 
 static inline bool is_bounded(const region_t *region) { return region->lifetime_ns; }
 static inline bool has_replicas(const region_t *region) { return region->savers; }
+
+static inline uint8_t *frame_of(const region_t *region, uint64_t page) {
+  return (uint8_t *)region->frames + page * region->page_size;
+}
 
 static inline bool is_missing(uint8_t state, bool write) { return state == INVALID || (write && state == SHARED); }
 

@@ -8,9 +8,10 @@
  *   holder.c         sends or drops this node's pages
  *   checks.c         rejects the messages that no correct node sends
  *   inbox.c          passes each message to its role, or to Python
+ *   payloads.c       stores the pages that arrive
  *   page_driver.c    connects all this to the manager's wait
  *
- * Only page_driver.c does I/O.  The others have two outputs.  The driver carries out an *effect* during the step.  A
+ * Only the last two do I/O.  The others have two outputs.  The driver carries out an *effect* during the step.  A
  * *decision* is a message for Python, and no further message is handled until Python has taken it.  Pins, evictions,
  * timeouts and deaths are Python's decisions.  Guesses come from the predictor, through struct dsm_sequential_hooks.
  */
@@ -259,6 +260,7 @@ struct dsm_sequential {
   uint64_t retry_at; /* when a request for a `bounded` copy may be overdue; 0: never */
   /* For error reports and statistics: */
   const char *error;
+  uint64_t pages_in, pages_out, bytes_in, bytes_out;
   uint64_t posted; /* the next message goes into `recent` at this number, modulo its length */
   struct dsm_page_message recent[64];
   uint16_t taken[DSM_PAGE_EVENTS]; /* a bit for each state in which the event has occurred */
@@ -329,6 +331,9 @@ uint64_t dsm_uniform_end(const struct dsm_sequential_region *region, uint64_t pa
 /* Shrink the pages of an answer to the first open run among them, and return that run's record.  NULL if none is open.
  */
 struct dsm_request *dsm_open_run(struct dsm_sequential *protocol, struct dsm_page_message *pages);
+/* True if the kernel may write the payload of DATA straight into its frames (ordering rule 1). */
+bool dsm_accepts_payload(struct dsm_sequential *protocol, const struct dsm_sequential_region *region,
+                         const struct dsm_page_message *data);
 /* These return NULL if they find nothing. */
 struct dsm_transaction *dsm_transaction_at(struct dsm_sequential *protocol, uint32_t region, uint64_t page);
 struct dsm_revocation *dsm_revocation_of(struct dsm_sequential *protocol, uint64_t token);
@@ -336,5 +341,21 @@ struct dsm_revocation *dsm_revocation_of(struct dsm_sequential *protocol, uint64
  * message, `sender` and `directory`. */
 const char *dsm_check_message(struct dsm_sequential *protocol, const struct dsm_sequential_region *region,
                               uint32_t sender, const struct dsm_page_message *message);
+
+/* ---- payloads ---- */
+
+/* A single page up to this size is sent without the blocks of zeros at its end. */
+enum { DSM_MAX_TRIMMED_BYTES = 16 << 10 };
+
+/* Count pages as sent, and return how many of their bytes to send. */
+uint32_t dsm_prepare_payload(struct dsm_sequential *protocol, uint32_t count, const uint8_t *pages, uint32_t bytes);
+/* True if `count` pages can have a payload of this length. */
+bool dsm_payload_fits(const struct dsm_sequential_region *region, uint32_t count, uint32_t length);
+/* Write the open runs of a payload that fits into their frames, except for its first `skipped` bytes.  `fd` is the file
+ * with these frames, or -1 to write through the map. */
+void dsm_store_payload(struct dsm_sequential *protocol, const struct dsm_sequential_region *region, int fd,
+                       const struct dsm_page_message *data, const uint8_t *payload, uint32_t length, uint32_t skipped);
+/* Count pages as received. */
+void dsm_count_arrival(struct dsm_sequential *protocol, const struct dsm_sequential_region *region, uint32_t count);
 
 #endif

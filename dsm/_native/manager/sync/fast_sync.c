@@ -5,6 +5,7 @@
  * which thread waits for each reply.
  */
 #include "common/cell.h"
+#include "manager/lists.h"
 #include "manager/paths.h"
 
 #include <stdlib.h>
@@ -60,19 +61,14 @@ static void watch_convoy(struct dsm_record *lock, struct dsm_caller *granted) {
   lock->convoy %= CONVOY_MOVES;
 }
 
-/* The queues of conditions stay in Python, so this only answers a notification that wakes no thread. */
-static bool notify(struct dsm_records *records, struct dsm_record *lock, const struct dsm_caller *caller) {
-  if (!lock->has_conditions || lock->has_sleepers || !dsm_holds_lock(lock, caller)) return false;
-  reply(records, lock, caller, 0, 0);
-  return true;
+static bool is_grant(const struct dsm_caller *reply) {
+  return reply->op != DSM_OP_LOCK_RELEASE && reply->op != DSM_OP_CONDITION_NOTIFY && !reply->status;
 }
 
 static bool serve(struct dsm_records *records, struct dsm_record *record, const struct dsm_caller *caller) {
-  if (caller->op == DSM_OP_CONDITION_NOTIFY) return notify(records, record, caller);
   if (!dsm_record_apply(record, caller, false)) return false;
-  for (uint32_t at = 0; at < record->replies.count; at++) {
-    struct dsm_caller *it = record->replies.items + at;
-    if (record->kind == DSM_RECORD_LOCK && it->op != DSM_OP_LOCK_RELEASE && !it->status) watch_convoy(record, it);
+  EACH(it, record->replies) {
+    if (record->kind == DSM_RECORD_LOCK && is_grant(it)) watch_convoy(record, it);
     reply(records, record, it, it->status, it->result);
   }
   return true;
@@ -80,8 +76,8 @@ static bool serve(struct dsm_records *records, struct dsm_record *record, const 
 
 /* A lock's release gets no reply. */
 static bool is_plain(const struct dsm_record *record, uint64_t op, bool wants_reply) {
-  if (op == DSM_OP_CONDITION_NOTIFY) return record->kind == DSM_RECORD_LOCK;
-  return dsm_kind_of(op) == record->kind && wants_reply == (op != DSM_OP_LOCK_RELEASE);
+  return dsm_kind_of(op) == record->kind &&
+         (op == DSM_OP_CONDITION_NOTIFY || wants_reply == (op != DSM_OP_LOCK_RELEASE));
 }
 
 /* ---- on other nodes ---- */
@@ -111,7 +107,7 @@ static bool forward(struct dsm_records *records, struct dsm_record *record, stru
 static bool receive_reply(struct dsm_records *records, struct dsm_record *record, const struct dsm_header *header) {
   if (header->kind != REPLY || header->count || header->page) return false; /* an error, or a loan */
   for (uint32_t at = 0; at < record->waiting.count; at++) {
-    if (record->waiting.items[at].ticket != header->request) continue;
+    if (record->waiting.at[at].ticket != header->request) continue;
     struct dsm_caller caller = dsm_callers_take(&record->waiting, at);
     reply(records, record, &caller, 0, header->value);
     return true;
@@ -136,7 +132,7 @@ static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
       .since = dsm_now(),
       .op = (uint32_t)op,
       .slot = (uint32_t)event->slot,
-      .is_relaxed = event->c == 1,
+      .is_relaxed = event->c == DSM_RELAXED,
   };
   return record->home == records->node ? serve(records, record, &caller) : forward(records, record, &caller);
 }

@@ -1,7 +1,7 @@
 /* The steps of locks, semaphores, events and atomics.  They do no I/O, and leave their replies in the record. */
 #include "manager/sync/records.h"
 #include "common/calls.h"
-#include "common/signal_safe/os.h"
+#include "manager/lists.h"
 
 #include <stdbool.h>
 #include <stdlib.h>
@@ -15,36 +15,24 @@ typedef struct dsm_callers callers_t;
 
 /* ---- lists of callers ---- */
 
-static void reserve(callers_t *list, uint32_t more) {
-  if (list->count + more <= list->room) return;
-  list->room = 2 * list->count + more;
-  list->items = realloc(list->items, list->room * sizeof *list->items);
-  if (!list->items) dsm_die("dsm: cannot queue a waiting thread: the manager is out of memory\n");
+static void insert(callers_t *list, uint32_t at, caller_t caller) {
+  (void)APPEND(*list);
+  memmove(list->at + at + 1, list->at + at, (list->count - at - 1) * sizeof caller);
+  list->at[at] = caller;
 }
 
-static void insert(callers_t *list, uint32_t at, const caller_t *caller) {
-  reserve(list, 1);
-  memmove(list->items + at + 1, list->items + at, (list->count++ - at) * sizeof *caller);
-  list->items[at] = *caller;
-}
-
-static void erase(callers_t *list, uint32_t at, uint32_t count) {
-  list->count -= count;
-  memmove(list->items + at, list->items + at + count, (list->count - at) * sizeof *list->items);
-}
-
-void dsm_callers_append(callers_t *list, const caller_t *caller) { insert(list, list->count, caller); }
+void dsm_callers_append(callers_t *list, const caller_t *caller) { insert(list, list->count, *caller); }
 
 caller_t dsm_callers_take(callers_t *list, uint32_t at) {
-  caller_t caller = list->items[at];
-  erase(list, at, 1);
+  caller_t caller = list->at[at];
+  REMOVE(list->at, list->count, list->at + at);
   return caller;
 }
 
 void dsm_record_free_lists(record_t *record) {
-  free(record->waiting.items);
-  free(record->holders.items);
-  free(record->replies.items);
+  free(record->waiting.at);
+  free(record->holders.at);
+  free(record->replies.at);
 }
 
 static void reply(record_t *record, caller_t caller, uint32_t status, uint64_t result) {
@@ -66,15 +54,15 @@ struct line {
 
 static struct line line_of(const callers_t *queue, uint32_t node) {
   uint32_t start = 0;
-  while (start < queue->count && queue->items[start].node != node) start++;
+  while (start < queue->count && queue->at[start].node != node) start++;
   uint32_t end = start;
-  while (end < queue->count && queue->items[end].node == node) end++;
+  while (end < queue->count && queue->at[end].node == node) end++;
   return (struct line){start, end - start};
 }
 
 void dsm_fair_add(callers_t *queue, const caller_t *caller) {
   struct line line = line_of(queue, caller->node);
-  insert(queue, line.start + line.length, caller);
+  insert(queue, line.start + line.length, *caller);
 }
 
 caller_t dsm_fair_take(callers_t *queue, int32_t last_node) {
@@ -83,10 +71,10 @@ caller_t dsm_fair_take(callers_t *queue, int32_t last_node) {
     queue->handovers++;
     return dsm_callers_take(queue, line.start);
   }
-  reserve(queue, line.length);
-  memcpy(queue->items + queue->count, queue->items + line.start, line.length * sizeof *queue->items);
-  queue->count += line.length;
-  erase(queue, line.start, line.length);
+  for (uint32_t left = line.length; left; left--) {
+    caller_t moved = dsm_callers_take(queue, line.start);
+    dsm_callers_append(queue, &moved);
+  }
   queue->handovers = 0;
   return dsm_callers_take(queue, 0);
 }
@@ -94,7 +82,7 @@ caller_t dsm_fair_take(callers_t *queue, int32_t last_node) {
 /* ---- locks ---- */
 
 bool dsm_holds_lock(const record_t *lock, const caller_t *caller) {
-  const caller_t *owner = lock->holders.items;
+  const caller_t *owner = lock->holders.at;
   return lock->holders.count && owner->node == caller->node && owner->worker == caller->worker && owner->a == caller->a;
 }
 
@@ -147,12 +135,19 @@ static bool release_lock(record_t *lock, const caller_t *caller, bool can_lend) 
   return true;
 }
 
+/* Python has the queues of the conditions, so it must move the threads that are waiting there. */
+static bool notify(record_t *lock, const caller_t *caller) {
+  bool is_owner = dsm_holds_lock(lock, caller);
+  if (is_owner && lock->has_sleepers) return false;
+  reply(lock, *caller, is_owner ? 0 : DSM_STATUS_NOT_OWNER, 0);
+  return true;
+}
+
 /* ---- semaphores: operand b is a number of units ---- */
 
 /* Returns NULL if the caller's worker holds no units. */
 static caller_t *share_of(const record_t *semaphore, const caller_t *caller) {
-  for (uint32_t at = 0; at < semaphore->holders.count; at++) {
-    caller_t *share = semaphore->holders.items + at;
+  EACH(share, semaphore->holders) {
     if (share->node == caller->node && share->worker == caller->worker) return share;
   }
   return NULL;
@@ -160,7 +155,7 @@ static caller_t *share_of(const record_t *semaphore, const caller_t *caller) {
 
 /* A thread that wants many units is not overtaken by one that wants few. */
 static void grant_units(record_t *semaphore, uint64_t now) {
-  while (semaphore->waiting.count && semaphore->waiting.items[0].b <= semaphore->value) {
+  while (semaphore->waiting.count && semaphore->waiting.at[0].b <= semaphore->value) {
     caller_t waiter = dsm_callers_take(&semaphore->waiting, 0), *share = share_of(semaphore, &waiter);
     semaphore->value -= waiter.b;
     if (share) {
@@ -191,7 +186,7 @@ static void release_units(record_t *semaphore, const caller_t *caller) {
   } else if (semaphore->is_bounded && held < caller->b) {
     reply(semaphore, *caller, DSM_STATUS_NOT_OWNER, held);
   } else {
-    if (share && !(share->b -= caller->b)) erase(&semaphore->holders, (uint32_t)(share - semaphore->holders.items), 1);
+    if (share && !(share->b -= caller->b)) REMOVE(semaphore->holders.at, semaphore->holders.count, share);
     semaphore->value += caller->b;
     grant_units(semaphore, caller->since);
     reply(semaphore, *caller, 0, 0);
@@ -209,7 +204,7 @@ static void apply_event(record_t *event, const caller_t *caller) {
   if (caller->op == DSM_OP_EVENT_CLEAR) event->value = 0;
   if (caller->op == DSM_OP_EVENT_SET) {
     event->value = 1;
-    for (uint32_t at = 0; at < event->waiting.count; at++) reply(event, event->waiting.items[at], 0, 0);
+    EACH(it, event->waiting) reply(event, *it, 0, 0);
     event->waiting.count = 0;
   }
   reply(event, *caller, 0, caller->op == DSM_OP_EVENT_IS_SET && event->value);
@@ -226,7 +221,7 @@ static void apply_atomic(record_t *atomic, const caller_t *caller) {
 /* ---- the entry points ---- */
 
 enum dsm_record_kind dsm_kind_of(uint64_t op) {
-  if (op == DSM_OP_LOCK_ACQUIRE || op == DSM_OP_LOCK_RELEASE) return DSM_RECORD_LOCK;
+  if (op == DSM_OP_LOCK_ACQUIRE || op == DSM_OP_LOCK_RELEASE || op == DSM_OP_CONDITION_NOTIFY) return DSM_RECORD_LOCK;
   if (op == DSM_OP_SEMAPHORE_ACQUIRE || op == DSM_OP_SEMAPHORE_RELEASE) return DSM_RECORD_SEMAPHORE;
   if (op >= DSM_OP_ATOMIC_LOAD && op <= DSM_OP_ATOMIC_COMPARE_EXCHANGE) return DSM_RECORD_ATOMIC;
   return op >= DSM_OP_EVENT_SET && op <= DSM_OP_EVENT_WAIT ? DSM_RECORD_EVENT : DSM_RECORD_NONE;
@@ -242,6 +237,7 @@ bool dsm_record_apply(record_t *record, const caller_t *caller, bool can_lend) {
   switch (caller->op) {
     case DSM_OP_LOCK_ACQUIRE: return acquire_lock(record, caller, can_lend);
     case DSM_OP_LOCK_RELEASE: return release_lock(record, caller, can_lend);
+    case DSM_OP_CONDITION_NOTIFY: return notify(record, caller);
     case DSM_OP_SEMAPHORE_ACQUIRE: acquire_units(record, caller); break;
     case DSM_OP_SEMAPHORE_RELEASE: release_units(record, caller); break;
     default: (record->kind == DSM_RECORD_EVENT ? apply_event : apply_atomic)(record, caller);

@@ -22,8 +22,8 @@ struct dsm_caller {
 };
 
 struct dsm_callers {
+  struct dsm_caller *at;
   uint32_t count, room;
-  struct dsm_caller *items;
   uint64_t handovers, most_handovers; /* in a fair queue: within one node, in a row */
 };
 
@@ -59,7 +59,8 @@ struct dsm_caller dsm_fair_take(struct dsm_callers *queue, int32_t last_node);
 
 /* The kind of record on which dsm_record_apply performs an operation. */
 enum dsm_record_kind dsm_kind_of(uint64_t op);
-/* Perform the caller's operation.  Without `can_lend`, return false instead if it would earn a loan. */
+/* Perform the caller's operation.  Return false instead if it would notify threads or, without `can_lend`, earn a loan.
+ */
 _Bool dsm_record_apply(struct dsm_record *record, const struct dsm_caller *caller, _Bool can_lend);
 /* Serve the waiters for which a lock or a semaphore has room, after Python has changed its lists. */
 void dsm_record_serve(struct dsm_record *record, uint64_t now);

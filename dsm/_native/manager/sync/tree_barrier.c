@@ -55,6 +55,10 @@ static uint32_t copy_deliveries(const struct dsm_tree *tree, uint32_t route, voi
   return bytes;
 }
 
+uint64_t dsm_tree_release(const struct dsm_tree *tree, struct dsm_updates *updates) {
+  return tree->updates ? dsm_round_release(updates) : dsm_release(updates);
+}
+
 void dsm_tree_released(struct dsm_tree *tree) {
   tree->stage = DSM_RELEASED;
   if (!tree->updates) return;
@@ -131,6 +135,10 @@ bool dsm_tree_advance(struct dsm_tree *tree, uint64_t now) {
   bool has_completed = tree->has_completed;
   tree->has_completed = false;
   return has_completed;
+}
+
+uint64_t dsm_tree_result(const struct dsm_tree *tree, uint32_t seat) {
+  return tree->indices[seat] | (tree->completed_bytes ? DSM_HAS_VALUES : 0);
 }
 
 void dsm_tree_restart(struct dsm_tree *tree) {
@@ -214,11 +222,10 @@ static void advance(struct dsm_path *path, struct dsm_tree *tree, uint64_t now) 
   for (const uint8_t *it; (it = dsm_tree_next_message(tree, &header, &node));) dsm_path_send(path, node, &header, it);
   if (!is_complete) return;
   dsm_tree_restart(tree);
-  uint32_t flags = tree->completed_bytes ? DSM_HAS_VALUES : 0;
   /* The update protocol withholds these answers until the round's updates have arrived (rounds.c). */
   for (uint32_t i = 0; i < tree->first[0]; i++) {
     uint16_t waiter = tree->seated[i].waiter;
-    dsm_complete(path->control_block, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, tree->indices[i] | flags);
+    dsm_complete(path->control_block, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, dsm_tree_result(tree, i));
   }
 }
 
@@ -234,8 +241,8 @@ static void released(struct dsm_path *path, struct dsm_tree *tree) {
 
 static void release_updates(struct dsm_barriers *barriers, struct dsm_tree *tree) {
   struct dsm_updates *updates = barriers->updates;
-  tree->ticket = !updates ? 0 : tree->updates ? dsm_round_release(updates) : dsm_release(updates);
-  if (updates && dsm_updates_status(updates)->released < tree->ticket) {
+  tree->ticket = updates ? dsm_tree_release(tree, updates) : 0;
+  if (updates && !dsm_is_released(updates, tree->ticket)) {
     barriers->has_tickets = true;
     return;
   }
@@ -245,12 +252,13 @@ static void release_updates(struct dsm_barriers *barriers, struct dsm_tree *tree
 
 static void continue_tickets(struct dsm_barriers *barriers) {
   barriers->has_tickets = false;
-  uint64_t complete = dsm_updates_status(barriers->updates)->released;
   for (uint32_t i = 0; i < DSM_LOCAL_BARRIERS; i++) {
     struct dsm_tree *tree = barriers->trees[i];
     if (!tree || !tree->ticket) continue;
-    barriers->has_tickets |= tree->ticket > complete;
-    if (tree->ticket > complete) continue;
+    if (!dsm_is_released(barriers->updates, tree->ticket)) {
+      barriers->has_tickets = true;
+      continue;
+    }
     tree->ticket = 0;
     released(&barriers->path, tree);
     dsm_path_ask_pass(&barriers->path);

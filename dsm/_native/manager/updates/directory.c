@@ -80,7 +80,7 @@ static void publish(updates_t *updates, struct run run, header_t header, const s
 }
 
 static void report_loss(updates_t *updates, uint32_t node, struct run run) {
-  dsm_send(updates, node, dsm_about(LOST, 0, run, run.region->owners[run.page] - LOST_OWNER), NULL, 0);
+  dsm_send(updates, node, dsm_about(LOST, 0, run, run.region->owners[run.page] - LOST_WITH), NULL, 0);
 }
 
 /* Choose a new owner among `candidates`, which have the contents.  A writer is likely to stay longer. */
@@ -271,7 +271,7 @@ void dsm_remove_dead(updates_t *updates, struct run run) {
     nodes_t holders = entry.subscribers;
     exclude_joining(updates, &part, &holders);
     if (is_empty(&holders)) {
-      store_entry(part, &(struct entry){.owner = LOST_OWNER + entry.owner - 1});
+      store_entry(part, &(struct entry){.owner = LOST_WITH + entry.owner - 1});
       review_resets(part);
       EACH_NODE(node, &entry.subscribers) report_loss(updates, node, part);
       continue;

@@ -164,16 +164,15 @@ static bool on_absorb(struct dsm_path *path, const struct dsm_event *event) {
   return true;
 }
 
-/* `ip` is the ticket of the call's release, unless the call is delayed.  `c` is 1 for a relaxed atomic, which needs no
- * release. */
+/* `ip` is the ticket of the call's release, unless the call is delayed. */
 static bool awaits_release(struct dsm_update_driver *driver, struct dsm_event *call, bool is_new) {
   updates_t *updates = driver->updates;
   if (is_new ? dsm_delay_unlock(&driver->unlocks, call, dsm_now()) : call->ip & DSM_IS_DELAYED) return true;
   if (is_new) dsm_path_hurry(&driver->path);
   if (is_new && call->op == DSM_OP_LOCK_ACQUIRE) dsm_release_early(updates);
-  if (!dsm_is_among((uint32_t)call->op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS) || call->c == 1) return false;
+  if (!dsm_call_releases((uint32_t)call->op & ~DSM_OP_NO_REPLY, call->c)) return false;
   if (is_new) call->ip = dsm_release(updates);
-  return updates->status.released < call->ip;
+  return !dsm_is_released(updates, call->ip);
 }
 
 static bool on_park(struct dsm_path *path, struct dsm_event *event, bool is_new) {

@@ -25,6 +25,7 @@
 #include "manager/diffs/diff.h"
 #include "manager/lists.h"
 #include "manager/nodes.h"
+#include "manager/page_states.h"
 #include "manager/paths.h"
 #include "manager/updates/updates.h"
 #include "shim.h"
@@ -67,9 +68,6 @@ enum {
 enum { AWAITS_RETRY = 1 };
 enum { IS_UNHURRIED = 2 }; /* no thread waits for this LEAVE, or for its MEMBERS */
 enum { WANTS_ACK = 1, ENDS_ROUND = 2 };
-
-enum state { INVALID = 0, SHARED = 1, EXCLUSIVE = 2, READING = 3, LEAVING = 8, DORMANT = 9 }; /* states.py */
-#define LOST_OWNER (1u << 14)                                                                 /* table.py */
 
 /* The lowest values of a copy's `uses`.  A higher one delays the test for unused copies (unused.c). */
 enum uses { GUESSED, NEEDED, NEEDED_AGAIN };
@@ -247,7 +245,7 @@ static inline uint64_t page_bytes(const region_t *region) { return UINT64_C(1) <
 static inline uint64_t page_of_block(const region_t *region, uint64_t block) {
   return block >> (region->page_shift - DSM_BLOCK_SHIFT);
 }
-static inline bool is_lost(const region_t *region, uint64_t page) { return region->owners[page] >= LOST_OWNER; }
+static inline bool is_lost(const region_t *region, uint64_t page) { return region->owners[page] >= LOST_WITH; }
 static inline bool has_copy(const region_t *region, uint64_t page) {
   return region->states[page] != INVALID && region->states[page] != READING;
 }
@@ -440,7 +438,5 @@ void dsm_settle_early_changes(updates_t *updates, struct run run, uint32_t owner
 
 handler_t dsm_on_ping, dsm_on_pong;
 void dsm_check_round(updates_t *updates);
-/* True if round `a` came before round `b`.  The numbers wrap around, and 0 stands for none. */
-static inline bool precedes(uint32_t a, uint32_t b) { return a && b && (int32_t)(b - a) > 0; }
 
 #endif

@@ -42,7 +42,7 @@ static void make_writable(updates_t *updates, struct batch *upgrades, uint64_t p
 }
 
 int dsm_lost_with(const region_t *region, uint64_t page, bool write) {
-  if (is_lost(region, page)) return region->owners[page] - LOST_OWNER;
+  if (is_lost(region, page)) return region->owners[page] - LOST_WITH;
   return write && region->copies[page].flags & DSM_IS_FROZEN ? (int)dsm_directory_of(region->placement, page) : -1;
 }
 
@@ -57,7 +57,7 @@ static void request(updates_t *updates, struct run run, uint8_t flags, enum uses
     enum state state = region->states[page];
     if (state == INVALID && has_node(&updates->dead, dsm_directory_of(region->placement, page)) &&
         !is_lost(region, page))
-      region->owners[page] = (uint16_t)(LOST_OWNER + dsm_directory_of(region->placement, page));
+      region->owners[page] = (uint16_t)(LOST_WITH + dsm_directory_of(region->placement, page));
     if (dsm_lost_with(region, page, flags & FOR_WRITING) >= 0) continue;
     if (copy->flags & DSM_AWAITS_DIRECTORY || (copy->flags & DSM_MUST_LEAVE && !has_access(region, page, false)))
       continue;
@@ -252,7 +252,7 @@ void dsm_lose(updates_t *updates, region_t *region, uint64_t page, uint32_t node
   bool had_copy = has_copy(region, page);
   forget_copy(updates, region, page);
   if (had_copy) dsm_lower_page(updates, region, page, DORMANT);
-  region->owners[page] = (uint16_t)(LOST_OWNER + node);
+  region->owners[page] = (uint16_t)(LOST_WITH + node);
 }
 
 void dsm_on_lost(updates_t *updates, struct input in) {

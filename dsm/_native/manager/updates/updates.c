@@ -135,8 +135,7 @@ static bool is_valid(const updates_t *updates, uint32_t sender, const header_t *
   enum direction direction = KINDS[header->kind].direction;
   const region_t *region = direction == NO_PAGES ? NULL : dsm_update_region(updates, header->region);
   if (!region) return true;
-  if (!header->count || header->page >= region->pages) return false;
-  if (header->count > chunk_end(region, header->page, region->pages) - header->page) return false;
+  if (dsm_check_request(region->placement, header->page, header->count)) return false;
   uint32_t directory = dsm_directory_of(region->placement, header->page);
   if ((direction == TO_DIRECTORY && directory != updates->node) || (direction == FROM_DIRECTORY && directory != sender))
     return false;

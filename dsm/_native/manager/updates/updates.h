@@ -172,6 +172,8 @@ int dsm_blocker_of(const struct dsm_updates *updates, const struct dsm_update_re
 
 /* Send all changes so far to their subscribers.  Returns a ticket for `released`. */
 uint64_t dsm_release(struct dsm_updates *updates);
+/* True if the release with this ticket is complete. */
+_Bool dsm_is_released(const struct dsm_updates *updates, uint64_t ticket);
 
 /* ---- the race check (checked.c) ---- */
 

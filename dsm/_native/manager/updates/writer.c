@@ -257,6 +257,8 @@ uint64_t dsm_request_release(updates_t *updates, bool needs_acks) {
 
 uint64_t dsm_release(updates_t *updates) { return dsm_request_release(updates, true); }
 
+bool dsm_is_released(const updates_t *updates, uint64_t ticket) { return updates->status.released >= ticket; }
+
 /* New twins are the expensive part of a release, because they may displace subscribers. */
 void dsm_release_early(updates_t *updates) {
   if (updates->release.has_new_twins) dsm_release(updates);

@@ -143,6 +143,10 @@ class SingleWriterRegion(RegionBase):
             run.count = answer.page + answer.count - run.page
         return runs
 
+    def accepts(self, data: Message) -> bool:
+        """Return whether a payload may go straight into its frames."""
+        return bool(lib.dsm_accepts_payload(self.steps.native, self.native, to_native(data)))
+
     def abandon(self, pages: Message) -> None:
         """Ignore late answers for these pages of a request.  The threads keep waiting."""
         lib.dsm_abandon_request(self.steps.native, self.native, to_native(pages))

@@ -115,13 +115,11 @@ class Updates:
 
     def release(self, then: Callable[[], None]) -> None:
         """Call `then` once all subscribers and backups have this node's changes so far."""
-        ticket = lib.dsm_release(self.native)
-        self._when(lambda: self.status.released >= ticket, then)
+        self.when_released(lib.dsm_release(self.native), then)
 
-    def release_in_round(self, then: Callable[[], None]) -> None:
-        """Like `release`, but let the counted round that has just begun replace the acknowledgements."""
-        ticket = lib.dsm_round_release(self.native)
-        self._when(lambda: self.status.released >= ticket, then)
+    def when_released(self, ticket: int, then: Callable[[], None]) -> None:
+        """Call `then` once the release with this ticket is complete."""
+        self._when(lambda: lib.dsm_is_released(self.native, ticket), then)
 
     def begin_counting(self) -> None:
         """Start a new series of counted rounds, as the root of their barrier."""

@@ -220,8 +220,9 @@ class UpdateRegion(RegionBase):
         """Return why a message of the family COHERENCE is invalid; None if it is valid."""
         if message.kind not in _KINDS:
             return "the region has release consistency"
-        if message.count < 1 or message.page + message.count > self.table.pages:
-            return f"invalid range of pages {message.page}+{message.count} of {self.table.pages}"
+        if wrong := lib.dsm_check_range(self.placement.native, message.page, message.count):
+            text: str = ffi.string(wrong).decode()
+            return text.format(page=message.page, count=message.count, pages=self.table.pages)
         return (
             None if message.node == sender else f"node {sender} has named node {message.node} as its sender"
         )

@@ -103,7 +103,7 @@ static uint32_t kind_of(uint32_t op) {
   if (op < DSM_OP_SYNC) return DSM_WAIT_TRANSFER;
   if (op == DSM_OP_BARRIER_WAIT) return DSM_WAIT_BARRIER;
   if (dsm_is_among(op, LOCKING_CALLS)) return DSM_WAIT_LOCK;
-  return dsm_is_among(op, DSM_WAITING_CALLS) ? DSM_WAIT_SIGNAL : DSM_WAIT_CALL;
+  return dsm_call_blocks(op) ? DSM_WAIT_SIGNAL : DSM_WAIT_CALL;
 }
 
 static struct dsm_region *recent_region(uint32_t number) {

@@ -176,13 +176,8 @@ static bool is_job_barrier(uint32_t op, uint32_t object) {
   return op == DSM_OP_BARRIER_WAIT && object == load_relaxed(&sampler.job_barrier);
 }
 
-static bool is_among(uint32_t op, uint64_t c, uint64_t calls) {
-  bool is_relaxed = op >= DSM_OP_ATOMIC_LOAD && op <= DSM_OP_ATOMIC_COMPARE_EXCHANGE && c;
-  return !is_relaxed && dsm_is_among(op, calls);
-}
-
 void dsm_sampler_before_call(uint32_t op, uint32_t object, uint64_t c) {
-  if (!is_among(op, c, DSM_RELEASING_CALLS)) return;
+  if (!dsm_call_releases(op, c)) return;
   sigset_t mask;
   dsm_block_signals(&mask);
   if (is_job_barrier(op, object)) {
@@ -194,12 +189,12 @@ void dsm_sampler_before_call(uint32_t op, uint32_t object, uint64_t c) {
 }
 
 void dsm_sampler_after_call(uint32_t op, uint32_t object, uint64_t c, bool has_succeeded) {
-  if (!is_among(op, c, DSM_RELEASING_CALLS | DSM_ACQUIRING_CALLS)) return;
+  if (!dsm_call_releases(op, c) && !dsm_call_acquires(op, c)) return;
   sigset_t mask;
   dsm_block_signals(&mask);
   if (is_job_barrier(op, object)) {
     dsm_segment_depart(has_succeeded && dsm_thread_id() == sampler.main_thread);
-  } else if (dsm_is_among(op, DSM_ACQUIRING_CALLS)) {
+  } else if (dsm_call_acquires(op, c)) {
     dsm_segment_acquire();
   }
   begin_segment();
