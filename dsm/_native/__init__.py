@@ -7,8 +7,8 @@ the headers in `build_shim.HEADERS` document each function that Python calls.
 The manager uses two classes, `ControlBlock` and `Tables`.  A process has at most one worker, so the worker's
 side is a set of functions.  `caches` wraps the functions for block caches.
 
-Some methods run for every page fault: `ControlBlock.wait`, `ControlBlock.complete`, `ControlBlock.unapplied`,
-`Tables.raise_` and `Tables.lower`.  They allocate nothing but their result, and leave all checks to C.
+Some methods run for every page fault: `ControlBlock.wait`, `ControlBlock.complete`, `Tables.raise_` and
+`Tables.lower`.  They allocate nothing but their result, and leave all checks to C.
 """
 
 import errno
@@ -128,7 +128,6 @@ class ControlBlock:
         "_advise",
         "_after_wait",
         "_c_complete",
-        "_c_unapplied",
         "_c_wait",
         "_control_block",
         "_events",
@@ -147,7 +146,6 @@ class ControlBlock:
         # Looked up once, because a lookup in `lib` takes almost as long as a call.
         self._c_wait = lib.dsm_control_block_wait
         self._c_complete = lib.dsm_complete
-        self._c_unapplied = lib.dsm_unapplied
         self._after_wait: Callable[[], None] | None = None
 
     @property
@@ -233,10 +231,6 @@ class ControlBlock:
     def set_refusal(self, number: int, text: str) -> None:
         """Store why an access got no memory, for `worker_refusal`."""
         lib.dsm_set_refusal(self._control_block, number, text.encode(errors="replace"))
-
-    def unapplied(self, worker: int, slot: int) -> bool:
-        """Return True until the thread at `slot` has mapped the page that it was granted."""
-        return bool(self._c_unapplied(self._control_block, worker, slot))
 
     def statistics(self, worker: int) -> tuple[dict[str, int], list[int]]:
         """Return the counters of a worker by name, and its histogram of fault latencies."""

@@ -112,7 +112,10 @@ class Bouncer:
         deadline = (
             time.monotonic() + 0.002
         )  # let the instruction use its page, as the hold time of a real manager does
-        while self.control_blocks[number].unapplied(worker, slot) and time.monotonic() < deadline:
+        while (
+            _native.lib.dsm_unapplied(self.control_blocks[number].native, worker, slot)
+            and time.monotonic() < deadline
+        ):
             os.sched_yield()
 
     def run(self, finished: Callable[[], bool]) -> None:

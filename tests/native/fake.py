@@ -301,7 +301,7 @@ class Manager:
         self.control_block.complete(*self.held.pop(0), status)
 
     def do_unapplied(self, worker: int, slot: int) -> bool:
-        return self.control_block.unapplied(worker, slot)
+        return _native.lib.dsm_unapplied(self.control_block.native, worker, slot)
 
     def do_toggle(self, number: int, rounds: int) -> int:
         """Grant and revoke a page many times.  Return how often it changed after its revocation."""

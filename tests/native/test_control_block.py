@@ -78,10 +78,10 @@ def test_a_worker_wakes_a_sleeping_manager_and_a_spinning_one(run):
                 assert events[0] == 0 and events[2:8] == [20, 1, 2, 3, 4, 0] and ready == []
                 timer.join()
                 control_block.complete(0, events[1], 1, 2**64 - 1)
-                assert control_block.unapplied(0, events[1])
+                assert _native.lib.dsm_unapplied(control_block.native, 0, events[1])
                 assert _native.call_wait(events[1], 0) == (1, 2**64 - 1)
                 _native.lib.dsm_call_end(events[1])
-                assert not control_block.unapplied(0, events[1])
+                assert not _native.lib.dsm_unapplied(control_block.native, 0, events[1])
     """
     )
 
@@ -179,7 +179,7 @@ def test_invalid_arguments_raise_an_error(run):
         fails(errno.EEXIST, tables.add, 0, fake.memfd("applied", 8))
         tables.remove(0); tables.remove(0)
         control_block.complete(7, 0, 0); control_block.complete(0, 999, 0); control_block.complete(0, 0, 0)
-        assert not control_block.unapplied(0, 0) and not control_block.unapplied(9, 0)
+        assert not any(_native.lib.dsm_unapplied(control_block.native, it, 0) for it in (0, 9))
         tables.close(); tables.close()
         control_block.remove(0)
         control_block.close(); control_block.close()

@@ -14,6 +14,7 @@ from dsm.base.types import RegionInfo
 from dsm.errors import UsageError, WireError
 from dsm.manager.metadata.options import check_options
 from dsm.protocol.coherence.messages import NO_REGION, Message
+from dsm.protocol.coherence.steps import check_sender
 from dsm.protocol.wire import membership as meta
 
 
@@ -21,7 +22,7 @@ def turn_message(message: Message, sender: int) -> str | None:
     """Return the reason why a message about turns from `sender` is invalid, or None if it is valid."""
     if message.region != NO_REGION:
         return f"it names region {message.region}"
-    return None if message.node == sender else f"node {sender} sent it on behalf of node {message.node}"
+    return check_sender(message, sender)
 
 
 def from_coordinator(body: object, node: int) -> None:

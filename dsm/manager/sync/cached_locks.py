@@ -62,7 +62,7 @@ class Lending:
             self._deliver(lock.release(caller, a, b))
         elif op == _CANCEL:
             pass  # too late: the thread got the lock
-        elif lock.owner == (worker, a):  # an operation on a condition
+        elif lock.is_owner(caller):  # an operation on a condition
             self._return(number)
             return False
         else:

@@ -282,7 +282,7 @@ class Sync:
                     call.op, call.number, ticket, call.worker, call.a, call.b, call.relaxed, call.value
                 )
 
-        if lib.dsm_call_releases(call.op, call.relaxed):
+        if lib.dsm_call_releases(call.op, RELAXED * call.relaxed):
             is_deferred = partial(self.lending.defers_release, call.op, call.number)
             self.ordering.release(call.worker, send, is_deferred)
         else:
@@ -471,7 +471,7 @@ class Sync:
             return
         if known is not None and known.stage is Stage.ACQUIRING:
             return  # the reply to a CANCEL sent while the result was in flight; the call is about to finish
-        if object_time and call is not None and lib.dsm_call_acquires(call.op, call.relaxed):
+        if object_time and call is not None and lib.dsm_call_acquires(call.op, RELAXED * call.relaxed):
             call.stage = Stage.ACQUIRING
             finish = partial(self._finish, ticket, status, result)
             self.ordering.acquire(object_time, finish, has_released=call.op in RELEASING)

@@ -172,6 +172,10 @@ class RegionBase(abc.ABC):
         """True while this node requests no pages.  Afterwards, a subclass must retry all waiting calls."""
         return False
 
+    def may_claim(self, info: RegionInfo) -> bool:
+        """Return whether this node may claim untouched pages.  With replicas, it must track writes."""
+        return info.members == (self.node,) and info.options.starts_as_zeros and not info.options.replicas
+
     def make_table(self, pages: int) -> PageTable:
         """Return a new page table."""
         return PageTable(pages)

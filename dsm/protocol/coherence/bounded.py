@@ -26,11 +26,14 @@ from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import Flag, Level, LowerRuns, Message, SendPages, SetExpiry
 from dsm.protocol.coherence.page_table import sparse
 from dsm.protocol.coherence.page_table.rows import Rows
-from dsm.protocol.coherence.page_table.states import WRITABLE, State
+from dsm.protocol.coherence.page_table.states import ILLEGAL, WRITABLE, State, next_states
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
 from dsm.protocol.coherence.runs import Pages, runs_of
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor, true_runs
 from dsm.protocol.coherence.sequential.region import SequentialRegion
+
+#: A page's state after its copy expires, by the state before; `ILLEGAL` if it has no copy.
+_AFTER_EXPIRY = np.array(next_states("expire"), np.uint8)
 
 
 class ExpiryTable(PageTable):
@@ -126,9 +129,7 @@ class BoundedRegion(SequentialRegion):
             return
         self.table.expiries[pages] = 1
         pages = pages[np.diff(pages, prepend=-1) > 0]
-        for run in runs_of(
-            pages[np.isin(self.table.states[pages], (State.SHARED, State.UPGRADING))]
-        ).tolist():
+        for run in runs_of(pages[_AFTER_EXPIRY[self.table.states[pages]] != ILLEGAL]).tolist():
             self.transition("expire", *run)
         token = self.engine.next_token(self)
         self._expiring[token] = then
@@ -157,12 +158,12 @@ class BoundedRegion(SequentialRegion):
         """Return what this node knows about these pages.  Expired copies count as absent."""
         rows = super().rows(page, count)
         left = self.table.expiries[page : page + count].astype(np.int64) - self.engine.now
-        state = rows["state"]
-        copies = (state == State.SHARED) | (state == State.UPGRADING)
+        after = _AFTER_EXPIRY[rows["state"]]
+        copies = after != ILLEGAL
         expired = copies & (left <= 0)
         rows["level"][expired] = 0
         rows["expiry"][copies & ~expired] = left[copies & ~expired]
-        rows["state"][expired] = np.where(state[expired] == State.SHARED, State.INVALID, State.WRITING)
+        rows["state"][expired] = after[expired]
         return rows
 
     def describe(self, page: int) -> str:

@@ -29,6 +29,12 @@ def to_native(message: Message) -> Any:
     return ffi.new("struct dsm_page_message *", astuple(message))
 
 
+def check_sender(message: Message, sender: int) -> str | None:
+    """Return why a message that must name its sender is invalid; None if it is valid."""
+    wrong = lib.dsm_check_sender(sender, to_native(message))
+    return str(ffi.string(wrong), "ascii").format(sender=sender, node=message.node) if wrong else None
+
+
 def elements(items: Any) -> list[Any]:
     """Return the elements of one of C's lists.  They are valid until the next step."""
     return list(items.at[0 : items.count]) if items.count else []

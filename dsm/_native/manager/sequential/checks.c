@@ -30,9 +30,14 @@ static bool is_due(protocol_t *protocol, const message_t *answer) {
   return transaction->asked.node == answer->node && transaction->source >= 0;
 }
 
+const char *dsm_check_sender(uint32_t sender, const message_t *message) {
+  return message->node == sender ? NULL : "node {sender} sent it on behalf of node {node}";
+}
+
 static const char *check_for_directory(protocol_t *protocol, const region_t *region, uint32_t sender,
                                        const message_t *message) {
-  if (message->node != sender) return "node {sender} sent it on behalf of node {node}";
+  const char *wrong = dsm_check_sender(sender, message);
+  if (wrong) return wrong;
   if (dsm_directory_of(region->placement, message->page) != protocol->node)
     return "the directory node of page {page} is node {directory}";
   if ((message->kind == INVALIDATED || message->kind == CONFIRM) && !is_due(protocol, message))

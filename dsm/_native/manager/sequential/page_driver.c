@@ -267,7 +267,7 @@ static bool fault(struct dsm_page_driver *driver, const struct dsm_event *event)
 
 /* The runs stay in the worker's control block.  Only Python can unmap it, and ends all announcements first. */
 static bool announce(struct dsm_page_driver *driver, const struct dsm_event *event) {
-  if (event->a >= event->b || event->b > DSM_ANNOUNCED_RUNS) return false;
+  if (!dsm_has_valid_runs(event) || event->a == event->b) return false;
   const struct dsm_page_run *runs =
       dsm_control_block_worker(driver->hooks.control_block, (uint32_t)event->worker)->announced;
   const struct dsm_announcement announcement = {.waiter = event->worker << SLOT_BITS | event->slot,

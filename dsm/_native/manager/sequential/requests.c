@@ -123,6 +123,12 @@ struct dsm_request *dsm_open_run(protocol_t *protocol, message_t *pages) {
   return first;
 }
 
+/* Under `bounded`, a worker may still be reading an expired copy, and the kernel could tear its words. */
+bool dsm_accepts_payload(protocol_t *protocol, const region_t *region, const message_t *data) {
+  message_t run = *data;
+  return !is_bounded(region) && dsm_open_run(protocol, &run) && run.count == data->count;
+}
+
 void dsm_close_run(protocol_t *protocol, struct dsm_request *request, const message_t *pages) {
   struct dsm_request rest = *request;
   rest.asked = part_of(&request->asked, end_of(pages), end_of(&request->asked));
@@ -177,10 +183,4 @@ void dsm_repeat_reads(protocol_t *protocol, const region_t *all_of) {
       dsm_repeat_read(protocol, region, request, &request->asked);
     protocol->retry_at = dsm_earlier(protocol->retry_at, retry_time(protocol, request));
   }
-}
-
-/* Under `bounded`, a worker may still be reading an expired copy, and the kernel could tear its words. */
-bool dsm_accepts_payload(protocol_t *protocol, const region_t *region, const message_t *data) {
-  message_t run = *data;
-  return !is_bounded(region) && dsm_open_run(protocol, &run) && run.count == data->count;
 }

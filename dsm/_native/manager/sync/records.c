@@ -135,10 +135,10 @@ static bool release_lock(record_t *lock, const caller_t *caller, bool can_lend) 
   return true;
 }
 
-/* Python has the queues of the conditions, so it must move the threads that are waiting there. */
+/* Python has the conditions.  So it must reject an unknown one, and move the threads that are waiting for one. */
 static bool notify(record_t *lock, const caller_t *caller) {
   bool is_owner = dsm_holds_lock(lock, caller);
-  if (is_owner && lock->has_sleepers) return false;
+  if (!lock->has_conditions || (is_owner && lock->has_sleepers)) return false;
   reply(lock, *caller, is_owner ? 0 : DSM_STATUS_NOT_OWNER, 0);
   return true;
 }

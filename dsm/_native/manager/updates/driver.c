@@ -98,7 +98,7 @@ static region_t *region_of(const updates_t *updates, const struct dsm_event *eve
   if (!region) return NULL;
   bool is_valid = is_fault
                       ? event->a < region->pages && dsm_lost_with(region, event->a, event->op == DSM_OP_FAULT_WRITE) < 0
-                      : event->a <= event->b && event->b <= DSM_ANNOUNCED_RUNS;
+                      : dsm_has_valid_runs(event);
   if (!is_valid || !region->is_gated) return is_valid ? region : NULL;
   /* Even a fault in an open section can need twins. */
   return dsm_admit_twins(region->tables, 0) && (!is_fault || dsm_admit_fault(region->tables, event->a)) ? region : NULL;

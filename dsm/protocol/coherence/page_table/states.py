@@ -10,7 +10,7 @@ from typing import Final
 from dsm._native import lib
 
 #: Marks a state for which an event has no entry.
-_ILLEGAL: Final = 255
+ILLEGAL: Final = 255
 
 
 class State(IntEnum):
@@ -82,7 +82,7 @@ EVENTS: Final = tuple(TRANSITIONS)
 
 def next_states(event: str) -> list[int]:
     """Return one row of the table, indexed by the state before."""
-    return [TRANSITIONS[event].get(state, _ILLEGAL) for state in State]
+    return [TRANSITIONS[event].get(state, ILLEGAL) for state in State]
 
 
 #: States in which a worker of this node may read, or write, without a request.

@@ -63,8 +63,8 @@ class SequentialRegion(SingleWriterRegion):
     # -- untouched pages ---------------------------------------------------------------------------------
 
     def _claim_if_alone(self, info: RegionInfo) -> None:
-        """Avoid faults if this node is the region's only member.  With replicas, it must track its writes."""
-        if info.members == (self.node,) and info.options.starts_as_zeros and not info.options.replicas:
+        """Avoid faults if this node is the region's only member."""
+        if self.may_claim(info):
             self.native.is_claiming = info.size > _CLAIM_ALL_BYTES
             if not self.native.is_claiming:
                 self._claim(0, info.pages)

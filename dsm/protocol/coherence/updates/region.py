@@ -18,6 +18,7 @@ from dsm.protocol.coherence.page_table.rows import LOST_OWNER, UNKNOWN, Rows
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.runs import Pages, runs_of
+from dsm.protocol.coherence.steps import check_sender
 from dsm.protocol.coherence.updates.node import Updates
 from dsm.protocol.coherence.updates.table import UpdateTable
 from dsm.protocol.coherence.updates.waits import UpdateWaits
@@ -65,8 +66,7 @@ class UpdateRegion(RegionBase):
         #: Number of a rehoming's request -> the nodes that have yet to answer it.
         self._asked: dict[int, set[int]] = {}
         self.handlers = {Kind.EVICT: self._unsubscribe, Kind.PROBE: self._answer, Kind.ABSENT: self._answered}
-        is_alone = info.members == (self.node,) and len(engine.nodes) <= 1
-        if is_alone and info.options.starts_as_zeros and not (engine.checks_races or info.options.replicas):
+        if self.may_claim(info) and len(engine.nodes) <= 1 and not engine.checks_races:
             pages = min(info.pages, _CLAIMED_BYTES // self.page_size)
             lib.dsm_obtain(updates.native, self.native, 0, pages, True)
             lib.dsm_updates_advance(updates.native)
@@ -223,9 +223,7 @@ class UpdateRegion(RegionBase):
         if wrong := lib.dsm_check_range(self.placement.native, message.page, message.count):
             text: str = ffi.string(wrong).decode()
             return text.format(page=message.page, count=message.count, pages=self.table.pages)
-        return (
-            None if message.node == sender else f"node {sender} has named node {message.node} as its sender"
-        )
+        return check_sender(message, sender)
 
     # -- deaths ------------------------------------------------------------------------------------------
 
