@@ -63,7 +63,7 @@ def check_timeout(timeout: Duration | None) -> float | None:
         return None
     # Numbers are on the hot path of locks.
     seconds = timeout if isinstance(timeout, (float, int)) else seconds_of(timeout, "timeout")
-    if not seconds >= 0:
+    if timeout is True or not seconds >= 0:  # in `threading`, `acquire(True)` waits without limit
         raise UsageError(
             f"timeout is {timeout!r}. Pass a non-negative number of seconds, text such as '250ms', or None"
         )

@@ -1241,7 +1241,7 @@ class Node(StoreCalls, ParallelCalls, Group):
         """
         known = self._lock_name(arguments.check_name(name, "the condition"))
         if lock is not None and not isinstance(lock, Lock):
-            raise UsageError(f"lock is a {type(lock).__name__}; pass a lock from node.lock(), or None")
+            raise UsageError(f"lock is {lock!r}, not a dsm.Lock. Pass one from node.lock(), or None")
         own = lock is None
         lock = self.lock(f"{CONDITION_LOCK}{known}") if lock is None else self.lock(lock.name, lock._timeout)
         return Condition(self.cluster, self._objects.condition(known, lock._opened), lock, own)

@@ -139,7 +139,7 @@ def test_conditions_share_a_lock(node):
 
 
 def test_an_invalid_lock_or_name_is_refused(node):
-    with pytest.raises(dsm.UsageError, match="lock is a str"):
+    with pytest.raises(dsm.UsageError, match=r"not a dsm\.Lock"):
         node.condition("wrong", "lock")
     with pytest.raises(dsm.UsageError, match="name of the condition"):
         node.condition("")

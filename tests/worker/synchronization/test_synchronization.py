@@ -82,7 +82,7 @@ def test_a_timeout_beyond_the_clock_s_range_means_no_timeout(node, timeout):
     node.barrier("long", parties=1, timeout=timeout)
 
 
-@pytest.mark.parametrize("timeout", [-1, float("nan"), "soon"])
+@pytest.mark.parametrize("timeout", [-1, float("nan"), "soon", True])
 def test_an_invalid_timeout_is_refused(node, timeout):
     with pytest.raises(dsm.UsageError, match="timeout"):
         node.lock("wrong").acquire(timeout=timeout)
