@@ -34,7 +34,7 @@ NO_PEER_BYTES = {
     """,
     "it orders the calls of this node's threads": """
         manager/updates/unlocks.c:* *:dsm_path_parked *:dsm_path_drop_parked *:dsm_path_wait_number
-        *:dsm_path_report_call *:dsm_digest_changes *:digest_twin *:dsm_worker_left
+        *:dsm_path_report_call *:dsm_digest_changes *:digest_twin *:dsm_worker_left *:dsm_call_acquires
     """,
     "it reports or configures this node's own state": """
         *:dsm_subscribers_of *:dsm_count_subscribers *:dsm_blocker_of *:dsm_set_refusal *:dsm_slab_flags_at
@@ -44,7 +44,7 @@ NO_PEER_BYTES = {
     "it frees memory at the end": """
         *:dsm_control_block_remove *:dsm_allowance_free *:dsm_page_driver_free *:dsm_records_free
         *:dsm_barriers_free *:dsm_update_driver_free *:dsm_updates_free *:dsm_free_twins
-        *:dsm_sequential_free *:dsm_record_free_lists
+        *:dsm_sequential_free *:dsm_record_free_lists *:dsm_awaited_commands_free
     """,
 }
 #: Parsers that must run, but have lines that need a death or a race at one moment.  The simulator has those.
