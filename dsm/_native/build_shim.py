@@ -49,6 +49,7 @@ _INLINE = (
     "_Bool dsm_call_releases(uint32_t op, uint64_t c);"
     "_Bool dsm_call_acquires(uint32_t op, uint64_t c);"
     "_Bool dsm_call_blocks(uint32_t op);"
+    "_Bool dsm_call_ends_early(uint32_t op);"
 )
 #: Python functions that C calls.
 _CALLBACKS = (

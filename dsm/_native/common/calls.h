@@ -1,6 +1,6 @@
 /* The synchronization calls, and how they order memory accesses (dsm/protocol/wire/calls.py gives the reasons).
  *
- * Python calls the last three functions too.  tests/native/test_calls.py compares the numbers with Python's.
+ * Python calls the dsm_call_ functions too.  tests/native/test_calls.py compares the numbers with Python's.
  */
 #ifndef DSM_CALLS_H
 #define DSM_CALLS_H
@@ -70,5 +70,9 @@ static inline bool dsm_call_acquires(uint32_t op, uint64_t c) {
 
 /* True if the call waits for other threads. */
 static inline bool dsm_call_blocks(uint32_t op) { return dsm_is_among(op, DSM_WAITING_CALLS); }
+
+/* True if the thread need not wait for a home on another node.  It has checked that it holds the lock, and its release
+ * follows the notification on the same link. */
+static inline bool dsm_call_ends_early(uint32_t op) { return op == DSM_OP_CONDITION_NOTIFY; }
 
 #endif

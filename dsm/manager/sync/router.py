@@ -380,9 +380,13 @@ class Sync:
                 self._finish(ticket, Status.CLOSED, 0)
             return
         time_here = () if relaxed else self.ordering.time
-        call = HomeCall(self.node, op, number, worker, ticket, a, b, time_here, value=value)
+        ends_early = info.home != self.node and not self._is_replicated and lib.dsm_call_ends_early(op)
+        sent = NO_TICKET if ends_early else ticket
+        call = HomeCall(self.node, op, number, worker, sent, a, b, time_here, value=value)
         if not self._call_home(info.home, call):
             self._finish_lost(ticket, info.home)
+        elif ends_early:
+            self._finish(ticket, Status.OK, 0)
 
     def _call_home(self, home: int, call: HomeCall) -> bool:
         """Pass a call to a home, which may be this node; return False if the home is lost."""

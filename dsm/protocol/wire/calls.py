@@ -38,7 +38,7 @@ broken while a rank of the job has no process.
 
 A condition is part of its lock.  Its operations name the lock as their object, so that one vector time covers
 everything that threads write under the lock.  CONDITION_WAIT releases the lock and, like an acquire, ends
-when the thread holds the lock again.  After CANCELLED, the thread does not hold the lock.  On the fast path,
+when the thread holds the lock again.  After CANCELLED, the thread does not hold the lock.  Without replicas,
 CONDITION_NOTIFY does not wait for a home on another node, and its result is then 0.
 
 *Memory order.*  An operation in `RELEASING` is performed only after the writes of its node have reached all

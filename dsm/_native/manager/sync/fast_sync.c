@@ -82,10 +82,9 @@ static bool is_plain(const struct dsm_record *record, uint64_t op, bool wants_re
 
 /* ---- on other nodes ---- */
 
-/* A notification needs no reply: its thread has checked that it holds the lock, whose release follows it. */
 static bool forward(struct dsm_records *records, struct dsm_record *record, struct dsm_caller *caller) {
   if (!dsm_path_reaches(&records->path, record->home)) return false;
-  if (caller->op == DSM_OP_CONDITION_NOTIFY && caller->ticket) {
+  if (dsm_call_ends_early(caller->op) && caller->ticket) {
     reply(records, record, caller, 0, 0);
     caller->ticket = 0;
   }
