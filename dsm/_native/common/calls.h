@@ -71,8 +71,8 @@ static inline bool dsm_call_acquires(uint32_t op, uint64_t c) {
 /* True if the call waits for other threads. */
 static inline bool dsm_call_blocks(uint32_t op) { return dsm_is_among(op, DSM_WAITING_CALLS); }
 
-/* True if the thread need not wait for a home on another node.  It has checked that it holds the lock, and its release
- * follows the notification on the same link. */
+/* True if the call need not wait for a home on another node.  A notifying thread has already checked that it holds the
+ * lock, and its unlock follows on the same link. */
 static inline bool dsm_call_ends_early(uint32_t op) { return op == DSM_OP_CONDITION_NOTIFY; }
 
 #endif

@@ -173,7 +173,7 @@ class RegionBase(abc.ABC):
         return False
 
     def may_claim(self, info: RegionInfo) -> bool:
-        """Return whether this node may claim untouched pages.  With replicas, it must track writes."""
+        """Return whether this node may claim untouched pages.  Replicas need every write to fault."""
         return info.members == (self.node,) and info.options.starts_as_zeros and not info.options.replicas
 
     def make_table(self, pages: int) -> PageTable:

@@ -341,7 +341,7 @@ struct dsm_revocation *dsm_revocation_of(struct dsm_sequential *protocol, uint64
  * message, `sender` and `directory`. */
 const char *dsm_check_message(struct dsm_sequential *protocol, const struct dsm_sequential_region *region,
                               uint32_t sender, const struct dsm_page_message *message);
-/* The same for the rule that some messages name their sender as `node`. */
+/* Like dsm_check_message, but only checks that the message's `node` is its sender. */
 const char *dsm_check_sender(uint32_t sender, const struct dsm_page_message *message);
 
 /* ---- payloads ---- */

@@ -135,7 +135,7 @@ static bool release_lock(record_t *lock, const caller_t *caller, bool can_lend) 
   return true;
 }
 
-/* Python has the conditions.  So it must reject an unknown one, and move the threads that are waiting for one. */
+/* Returns false if Python must decide, because only it knows the conditions and their waiting threads. */
 static bool notify(record_t *lock, const caller_t *caller) {
   bool is_owner = dsm_holds_lock(lock, caller);
   if (!lock->has_conditions || (is_owner && lock->has_sleepers)) return false;
